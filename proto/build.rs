@@ -61,7 +61,7 @@ const SPECIAL_NAMES: &[(&str, &str)] = &[
 ];
 
 /// Fields that are stored with an object but never appear in its manifest.
-const UNRENDERED: &[&str] = &[
+const SKIPPED_FIELDS: &[&str] = &[
     "ObjectMeta.last_applied",
     "ObjectMeta.managed_fields",
     "Namespace.extra_json",
@@ -113,7 +113,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (field, name) in SPECIAL_NAMES {
         build = build.field_attribute(format!(".fairlead.v1.{field}"), format!("#[serde(rename = \"{name}\")]"));
     }
-    for field in UNRENDERED {
+    for field in SKIPPED_FIELDS {
         build = build.field_attribute(format!(".fairlead.v1.{field}"), "#[serde(skip)]");
     }
     build = build.field_attribute(

@@ -1,6 +1,6 @@
 //! The agent's configuration.
 
-use crate::reconcile::status::Standing;
+use crate::reconcile::status::AgentStatus;
 use crate::workload::Settings;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
@@ -41,10 +41,6 @@ pub struct Config {
     pub pod_cidrs: Vec<IpNet>,
     /// Masquerade all traffic to ClusterIPs.
     pub masquerade_all: bool,
-    /// Accept Service traffic ahead of the host's iptables firewall.
-    pub manage_firewall: bool,
-    /// Set the sysctls, routes and hairpin mode that Service traffic needs.
-    pub manage_network: bool,
     /// Labels of this node.
     pub labels: BTreeMap<String, String>,
     /// Path of the network namespace in which rules are installed and probes run. `None` uses the process's own. The
@@ -59,7 +55,7 @@ pub struct Config {
     /// Notified once the agent has loaded its state and started its tasks.
     pub opened: Option<Arc<Notify>>,
     /// The agent's liveness and status line, which the agent keeps up to date for the caller.
-    pub standing: Arc<Standing>,
+    pub standing: Arc<AgentStatus>,
 }
 
 /// How an agent secures its connections to the servers.
@@ -87,8 +83,6 @@ impl Default for Config {
             cluster_cidrs: Vec::new(),
             pod_cidrs: Vec::new(),
             masquerade_all: false,
-            manage_firewall: true,
-            manage_network: true,
             labels: BTreeMap::new(),
             netns: None,
             workloads: None,
@@ -148,6 +142,22 @@ impl FromStr for Mode {
 
     fn from_str(text: &str) -> Result<Self, UnknownMode> {
         Self::ALL.into_iter().find(|mode| mode.name() == text).ok_or_else(|| UnknownMode(text.to_owned()))
+    }
+}
+
+/// Settings that were added after release 0.1.0. They are not in [`Config`], which programs may construct field by field.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RunOptions {
+    /// Accept Service traffic ahead of the host's iptables firewall.
+    pub manage_firewall: bool,
+    /// Set the sysctls, routes and hairpin mode that Service traffic needs.
+    pub manage_network: bool,
+}
+
+impl Default for RunOptions {
+    fn default() -> Self {
+        Self { manage_firewall: true, manage_network: true }
     }
 }
 

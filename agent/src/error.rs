@@ -3,7 +3,7 @@
 use crate::kernel::KernelError;
 use crate::plan::InvalidPrefix;
 use crate::view::store::StateError;
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::Ended;
 
 /// An error that prevents the agent from starting, or stops it.
@@ -48,10 +48,10 @@ pub enum AgentError {
     Ended(#[from] Ended),
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AgentError> + Send + 'static,
 ) -> Result<T, AgentError> {
-    match aside(work).await {
+    match spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(AgentError::Config(error.to_string())),
     }

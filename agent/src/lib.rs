@@ -20,8 +20,11 @@ pub mod sync;
 pub mod view;
 pub mod workload;
 
-pub use config::{Config, Mode, Security};
+pub use config::{Config, Mode, RunOptions, Security};
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
 pub use run::modes::{clean, resolve as resolve_mode};
-pub use run::{cleanup, run};
+pub use run::{cleanup, run, run_with};
+
+#[doc(hidden)]
+pub use crate::compat::*;

@@ -35,5 +35,5 @@ pub const METRICS: &[Metric] = &[
 /// Returns the current Unix time in seconds, for timestamp metrics.
 #[must_use]
 pub fn now() -> f64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since_epoch| since_epoch.as_secs_f64())
 }

@@ -46,13 +46,13 @@ struct Args {
 
 /// The API and response format to measure.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Face {
+enum Api {
     Grpc,
     Table,
     Json,
 }
 
-impl Face {
+impl Api {
     fn name(self) -> &'static str {
         match self {
             Self::Grpc => "gRPC",
@@ -62,30 +62,30 @@ impl Face {
     }
 }
 
-const SPACE: &str = "default";
-const TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
+const NAMESPACE: &str = "default";
+const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let mut objects = grpc(&args).await?;
-    for number in 0..args.services {
-        apply(&mut objects, &format!("kube-{number}"), 0).await?;
+    let mut objects = connect_grpc(&args).await?;
+    for index in 0..args.services {
+        apply(&mut objects, &format!("kube-{index}"), 0).await?;
     }
     println!("lists of {} services, {} clients", args.services, args.clients);
-    let beside = lists(&args, Face::Grpc).await?;
-    for face in [Face::Table, Face::Json] {
-        println!("  {:12} {:.2} x gRPC's lists/s", "", lists(&args, face).await? / beside);
+    let baseline = measure_lists(&args, Api::Grpc).await?;
+    for api in [Api::Table, Api::Json] {
+        println!("  {:12} {:.2} x gRPC's lists/s", "", measure_lists(&args, api).await? / baseline);
     }
     println!("{} watchers, {} changes", args.watchers, args.changes);
-    let beside = watches(&args, Face::Grpc).await?;
-    for face in [Face::Json, Face::Table] {
-        println!("  {:12} {:.2} x gRPC's CPU", "", watches(&args, face).await? / beside);
+    let baseline = measure_watches(&args, Api::Grpc).await?;
+    for api in [Api::Json, Api::Table] {
+        println!("  {:12} {:.2} x gRPC's CPU", "", measure_watches(&args, api).await? / baseline);
     }
     Ok(())
 }
 
-async fn grpc(args: &Args) -> anyhow::Result<ObjectsClient<tonic::transport::Channel>> {
+async fn connect_grpc(args: &Args) -> anyhow::Result<ObjectsClient<tonic::transport::Channel>> {
     let client = ObjectsClient::connect(format!("http://{}", args.grpc)).await?;
     Ok(client.max_decoding_message_size(64 << 20))
 }
@@ -99,7 +99,7 @@ async fn apply(objects: &mut ObjectsClient<tonic::transport::Channel>, name: &st
     Ok(())
 }
 
-async fn connect(args: &Args) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
+async fn connect_http(args: &Args) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
     let stream = TcpStream::connect(&args.https).await?;
     stream.set_nodelay(true)?;
     let (sender, connection) = handshake(TokioIo::new(stream)).await?;
@@ -107,112 +107,115 @@ async fn connect(args: &Args) -> anyhow::Result<SendRequest<Empty<Bytes>>> {
     Ok(sender)
 }
 
-fn request(args: &Args, face: Face, query: &str) -> anyhow::Result<hyper::Request<Empty<Bytes>>> {
-    let accept = if face == Face::Table { TABLE } else { "application/json" };
-    let uri = format!("/api/v1/namespaces/{SPACE}/services?{query}");
+fn build_request(args: &Args, api: Api, query: &str) -> anyhow::Result<hyper::Request<Empty<Bytes>>> {
+    let accept = if api == Api::Table { ACCEPT_TABLE } else { "application/json" };
+    let uri = format!("/api/v1/namespaces/{NAMESPACE}/services?{query}");
     Ok(hyper::Request::get(uri).header("host", &args.https).header("accept", accept).body(Empty::new())?)
 }
 
 /// Runs clients that list continuously, and returns the total number of lists per second.
-async fn lists(args: &Args, face: Face) -> anyhow::Result<f64> {
-    let done = Arc::new(AtomicU64::new(0));
-    let until = Instant::now() + Duration::from_secs(args.seconds);
-    let before = cpu(args.pid)?;
+async fn measure_lists(args: &Args, api: Api) -> anyhow::Result<f64> {
+    let completed = Arc::new(AtomicU64::new(0));
+    let deadline = Instant::now() + Duration::from_secs(args.seconds);
+    let before = cpu_seconds(args.pid)?;
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..args.clients {
-        let done = done.clone();
-        match face {
-            Face::Grpc => {
-                let mut objects = grpc(args).await?;
+        let completed = completed.clone();
+        match api {
+            Api::Grpc => {
+                let mut objects = connect_grpc(args).await?;
                 clients.spawn(async move {
-                    while Instant::now() < until {
-                        let asked = ListRequest {
+                    while Instant::now() < deadline {
+                        let grpc_request = ListRequest {
                             kind: Kind::Service as i32,
-                            namespace: SPACE.into(),
+                            namespace: NAMESPACE.into(),
                             ..ListRequest::default()
                         };
-                        ensure!(!objects.list(asked).await?.into_inner().items.is_empty(), "the list is empty");
-                        done.fetch_add(1, Ordering::Relaxed);
+                        ensure!(!objects.list(grpc_request).await?.into_inner().items.is_empty(), "the list is empty");
+                        completed.fetch_add(1, Ordering::Relaxed);
                     }
                     anyhow::Ok(())
                 });
             }
-            Face::Table | Face::Json => {
-                let mut sender = connect(args).await?;
+            Api::Table | Api::Json => {
+                let mut sender = connect_http(args).await?;
                 let (https, grpc) = (args.https.clone(), args.grpc.clone());
-                let own = Args { https, grpc, ..*args };
+                let client_args = Args { https, grpc, ..*args };
                 clients.spawn(async move {
-                    while Instant::now() < until {
+                    while Instant::now() < deadline {
                         sender.ready().await?;
-                        let answer = sender.send_request(request(&own, face, "limit=500")?).await?;
-                        ensure!(answer.status() == 200, "{}", answer.status());
-                        let bytes = answer.into_body().collect().await?.to_bytes();
+                        let response = sender.send_request(build_request(&client_args, api, "limit=500")?).await?;
+                        ensure!(response.status() == 200, "{}", response.status());
+                        let bytes = response.into_body().collect().await?.to_bytes();
                         ensure!(bytes.len() > 1_000, "the list response is too short");
-                        done.fetch_add(1, Ordering::Relaxed);
+                        completed.fetch_add(1, Ordering::Relaxed);
                     }
                     anyhow::Ok(())
                 });
             }
         }
     }
-    while let Some(ended) = clients.join_next().await {
-        ended??;
+    while let Some(result) = clients.join_next().await {
+        result??;
     }
-    let count = done.load(Ordering::Relaxed);
-    let spent = cpu(args.pid)? - before;
+    let count = completed.load(Ordering::Relaxed);
+    let cpu_used = cpu_seconds(args.pid)? - before;
     let rate = count as f64 / args.seconds as f64;
     println!(
         "  {:12} {rate:6.0} lists/s, {:5.0} us of server CPU each",
-        face.name(),
-        spent * 1e6 / count.max(1) as f64
+        api.name(),
+        cpu_used * 1e6 / count.max(1) as f64
     );
     Ok(rate)
 }
 
 /// Delivers changes to many watchers, and returns the server's CPU time per change and watcher in microseconds.
-async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
-    let (heard, mut news) = mpsc::unbounded_channel();
-    let mut watching = tokio::task::JoinSet::new();
+async fn measure_watches(args: &Args, api: Api) -> anyhow::Result<f64> {
+    let (event_tx, mut event_rx) = mpsc::unbounded_channel();
+    let mut tasks = tokio::task::JoinSet::new();
     // Like real clients, gRPC multiplexes many watches per connection, while HTTP/1.1 needs one connection each.
     let mut channels = Vec::new();
     for _ in 0..args.watchers.div_ceil(500) {
-        channels.push(grpc(args).await?);
+        channels.push(connect_grpc(args).await?);
     }
-    for number in 0..args.watchers {
-        let heard = heard.clone();
-        match face {
-            Face::Grpc => {
-                let mut objects = channels[number % channels.len()].clone();
-                let asked =
-                    WatchRequest { kind: Kind::Service as i32, namespace: SPACE.into(), ..WatchRequest::default() };
-                let mut stream = objects.watch(asked).await?.into_inner();
-                watching.spawn(async move {
-                    let mut begun = false;
+    for index in 0..args.watchers {
+        let event_tx = event_tx.clone();
+        match api {
+            Api::Grpc => {
+                let mut objects = channels[index % channels.len()].clone();
+                let grpc_request =
+                    WatchRequest { kind: Kind::Service as i32, namespace: NAMESPACE.into(), ..WatchRequest::default() };
+                let mut stream = objects.watch(grpc_request).await?.into_inner();
+                tasks.spawn(async move {
+                    let mut started = false;
                     while let Ok(Some(event)) = stream.message().await {
                         match event.r#type() {
-                            EventType::Bookmark => begun = true,
-                            EventType::Modified if begun => drop(heard.send(())),
+                            EventType::Bookmark => started = true,
+                            EventType::Modified if started => drop(event_tx.send(())),
                             _ => {}
                         }
                     }
                 });
             }
-            Face::Table | Face::Json => {
-                let mut sender = connect(args).await?;
+            Api::Table | Api::Json => {
+                let mut sender = connect_http(args).await?;
                 sender.ready().await?;
-                let answer =
-                    sender.send_request(request(args, face, "watch=true&resourceVersion=0&allowWatchBookmarks=true")?);
-                let mut body = answer.await?.into_body();
-                watching.spawn(async move {
+                let response = sender.send_request(build_request(
+                    args,
+                    api,
+                    "watch=true&resourceVersion=0&allowWatchBookmarks=true",
+                )?);
+                let mut body = response.await?.into_body();
+                tasks.spawn(async move {
                     let _connection = sender;
-                    let mut left = Vec::new();
+                    let mut buffer = Vec::new();
                     while let Some(Ok(frame)) = body.frame().await {
-                        left.extend_from_slice(frame.data_ref().map(Bytes::as_ref).unwrap_or_default());
-                        while let Some(end) = left.iter().position(|byte| *byte == b'\n') {
-                            if left.starts_with(b"{\"type\":\"MODIFIED\"") {
-                                let _ = heard.send(());
+                        buffer.extend_from_slice(frame.data_ref().map(Bytes::as_ref).unwrap_or_default());
+                        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                            if buffer.starts_with(b"{\"type\":\"MODIFIED\"") {
+                                let _ = event_tx.send(());
                             }
-                            left.drain(..=end);
+                            buffer.drain(..=end);
                         }
                     }
                 });
@@ -220,37 +223,39 @@ async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
         }
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let mut objects = grpc(args).await?;
-    let (before, mut times) = (cpu(args.pid)?, Vec::new());
+    let mut objects = connect_grpc(args).await?;
+    let (before, mut times) = (cpu_seconds(args.pid)?, Vec::new());
     for round in 0..args.changes {
-        let begun = Instant::now();
-        apply(&mut objects, "kube-0", 1 + round + face as usize * 10_000).await?;
+        let started = Instant::now();
+        apply(&mut objects, "kube-0", 1 + round + api as usize * 10_000).await?;
         for _ in 0..args.watchers {
-            tokio::time::timeout(Duration::from_secs(10), news.recv()).await?.context("all watchers have exited")?;
+            tokio::time::timeout(Duration::from_secs(10), event_rx.recv())
+                .await?
+                .context("all watchers have exited")?;
         }
-        times.push(begun.elapsed().as_secs_f64() * 1e3);
+        times.push(started.elapsed().as_secs_f64() * 1e3);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let spent = (cpu(args.pid)? - before) * 1e6 / (args.changes * args.watchers) as f64;
-    told(face, times, spent);
-    watching.shutdown().await;
+    let cpu_used = (cpu_seconds(args.pid)? - before) * 1e6 / (args.changes * args.watchers) as f64;
+    print_watch_results(api, times, cpu_used);
+    tasks.shutdown().await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    Ok(spent)
+    Ok(cpu_used)
 }
 
-fn told(face: Face, mut times: Vec<f64>, spent: f64) {
+fn print_watch_results(api: Api, mut times: Vec<f64>, cpu_used: f64) {
     times.sort_by(f64::total_cmp);
     println!(
-        "  {:12} write -> last watcher p50 {:.1} ms, p99 {:.1} ms; {spent:.1} us of server CPU per change and \
+        "  {:12} write -> last watcher p50 {:.1} ms, p99 {:.1} ms; {cpu_used:.1} us of server CPU per change and \
              watcher",
-        face.name(),
+        api.name(),
         times[times.len() / 2],
         times[times.len() * 99 / 100],
     );
 }
 
 /// Returns the CPU time that a process has used, in seconds.
-fn cpu(pid: u32) -> anyhow::Result<f64> {
+fn cpu_seconds(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let after = stat.rsplit_once(')').context("no such process")?.1;
     let fields: Vec<&str> = after.split_whitespace().collect();
@@ -258,7 +263,7 @@ fn cpu(pid: u32) -> anyhow::Result<f64> {
         .get(11..13)
         .context("too few fields in /proc/PID/stat")?
         .iter()
-        .filter_map(|one| one.parse::<f64>().ok())
+        .filter_map(|field| field.parse::<f64>().ok())
         .sum();
     Ok(ticks / 100.0)
 }

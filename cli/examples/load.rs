@@ -3,7 +3,7 @@
 //! thresholds.
 
 mod etcd;
-mod lean;
+mod raw_grpc;
 
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
@@ -12,9 +12,9 @@ use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
     ApplyRequest, CreateRequest, GetRequest, Input, Kind, UpdateRequest, WaitProgrammedRequest, WriteOptions, input,
 };
-use lean::{Line, payload};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use raw_grpc::{Connection, payload};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,11 +25,11 @@ use tonic::transport::Channel;
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// Run closed-loop clients, each with one request in flight
     Load {
         /// The store to benchmark
@@ -104,31 +104,38 @@ enum Op {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     match Args::parse().what {
-        What::Load { on, op, servers, clients, seconds } => {
+        Command::Load { on, op, servers, clients, seconds } => {
             for count in clients {
-                load((on, op), &servers, count, Duration::from_secs(seconds)).await?;
+                measure_load((on, op), &servers, count, Duration::from_secs(seconds)).await?;
             }
             Ok(())
         }
-        What::Nothing { listen } => lean::answer_all(tokio::net::TcpListener::bind(listen).await?, ANSWER).await,
-        What::Failover { on, servers, pids, planned } => failover(on, &servers, &pids, planned).await,
-        What::Endpoint { server, services, rounds, pod, node } => {
-            endpoint(&server, (services, rounds), pod, &node).await
+        Command::Nothing { listen } => {
+            raw_grpc::serve_fixed_response(tokio::net::TcpListener::bind(listen).await?, RESPONSE_BYTES).await
+        }
+        Command::Failover { on, servers, pids, planned } => measure_failover(on, &servers, &pids, planned).await,
+        Command::Endpoint { server, services, rounds, pod, node } => {
+            measure_endpoint_change(&server, (services, rounds), pod, &node).await
         }
     }
 }
 
 /// Size of the no-op server's response, about that of a response with the benchmark's Service.
-const ANSWER: u32 = 800;
+const RESPONSE_BYTES: u32 = 800;
 
-async fn load(what: (Store, Op), servers: &[String], clients: usize, lasting: Duration) -> anyhow::Result<()> {
-    let (on, op) = what;
+async fn measure_load(
+    workload: (Store, Op),
+    servers: &[String],
+    clients: usize,
+    duration: Duration,
+) -> anyhow::Result<()> {
+    let (store, op) = workload;
     ensure!(!servers.is_empty(), "no servers");
     // Share connections as a client library would: at least one per server, with up to 64 clients each.
     let mut channels = Vec::new();
     for index in 0..clients.div_ceil(64).max(servers.len()) {
         let server = &servers[index % servers.len()];
-        channels.push(Line::open(server).await?);
+        channels.push(Connection::open(server).await?);
     }
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
@@ -136,40 +143,40 @@ async fn load(what: (Store, Op), servers: &[String], clients: usize, lasting: Du
         let channel = channels[client % channels.len()].clone();
         let stop = stop.clone();
         tasks.push(tokio::spawn(async move {
-            match on {
+            match store {
                 Store::Fairlead => fairlead_client(channel, op, client, &stop).await,
                 Store::Etcd => etcd_client(channel, op, client, &stop).await,
             }
         }));
     }
-    let begun = Instant::now();
-    tokio::time::sleep(lasting).await;
+    let started = Instant::now();
+    tokio::time::sleep(duration).await;
     stop.store(true, Ordering::Relaxed);
     let mut latencies = Vec::new();
     for task in tasks {
         latencies.extend(task.await??);
     }
-    let elapsed = begun.elapsed();
-    report(on, op, clients, (latencies, elapsed));
+    let elapsed = started.elapsed();
+    print_results(store, op, clients, (latencies, elapsed));
     Ok(())
 }
 
-fn report(on: Store, op: Op, clients: usize, measured: (Vec<Duration>, Duration)) {
+fn print_results(store: Store, op: Op, clients: usize, measured: (Vec<Duration>, Duration)) {
     let (mut latencies, elapsed) = measured;
     latencies.sort_unstable();
-    let at = |share: f64| {
+    let percentile = |fraction: f64| {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
-        let index = ((latencies.len() as f64 * share) as usize).min(latencies.len().saturating_sub(1));
+        let index = ((latencies.len() as f64 * fraction) as usize).min(latencies.len().saturating_sub(1));
         latencies.get(index).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3)
     };
     #[allow(clippy::cast_precision_loss)]
     let rate = latencies.len() as f64 / elapsed.as_secs_f64();
     println!(
         "{:9} {:6} {clients:4} clients {rate:9.0} /s   p50 {:8.2} ms   p99 {:8.2} ms",
-        if on == Store::Fairlead { "fairlead" } else { "etcd" },
+        if store == Store::Fairlead { "fairlead" } else { "etcd" },
         if op == Op::Write { "writes" } else { "reads" },
-        at(0.50),
-        at(0.99),
+        percentile(0.50),
+        percentile(0.99),
     );
 }
 
@@ -177,27 +184,33 @@ fn manifest(value: &serde_json::Value) -> Option<Input> {
     Some(Input { form: Some(input::Form::ManifestJson(value.to_string())) })
 }
 
-async fn fairlead_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -> anyhow::Result<Vec<Duration>> {
+async fn fairlead_client(
+    connection: Connection,
+    op: Op,
+    client: usize,
+    stop: &AtomicBool,
+) -> anyhow::Result<Vec<Duration>> {
     let name = format!("load-{client}");
-    let service = |round: u64| lean::service(&name, round);
+    let service = |round: u64| raw_grpc::service(&name, round);
     let options = || Some(WriteOptions::default());
     // The object may exist from an earlier run. Any other failure surfaces in the requests below.
     let create = CreateRequest { input: service(0), options: options() };
-    let _ = line.call("/fairlead.v1.Objects/Create")?.ask(&create).await;
-    let (mut update, mut get) = (line.call("/fairlead.v1.Objects/Update")?, line.call("/fairlead.v1.Objects/Get")?);
+    let _ = connection.method("/fairlead.v1.Objects/Create")?.unary(&create).await;
+    let (mut update, mut get) =
+        (connection.method("/fairlead.v1.Objects/Update")?, connection.method("/fairlead.v1.Objects/Get")?);
     let key = fairlead_proto::model::Key::new(Kind::Service, "default", &*name).to_wire();
-    let wanted = GetRequest { key: Some(key), ..GetRequest::default() };
+    let get_request = GetRequest { key: Some(key), ..GetRequest::default() };
     let mut latencies = Vec::new();
     for round in 1.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         match op {
-            Op::Write => update.ask(&UpdateRequest { input: service(round), options: options() }).await?,
-            Op::Read => get.ask(&wanted).await?,
+            Op::Write => update.unary(&UpdateRequest { input: service(round), options: options() }).await?,
+            Op::Read => get.unary(&get_request).await?,
         };
-        latencies.push(begun.elapsed());
+        latencies.push(started.elapsed());
     }
     Ok(latencies)
 }
@@ -205,21 +218,26 @@ async fn fairlead_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -
 const PUT: &str = "/etcdserverpb.KV/Put";
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
-async fn etcd_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -> anyhow::Result<Vec<Duration>> {
-    let (mut put, mut range) = (line.call(PUT)?, line.call(RANGE)?);
+async fn etcd_client(
+    connection: Connection,
+    op: Op,
+    client: usize,
+    stop: &AtomicBool,
+) -> anyhow::Result<Vec<Duration>> {
+    let (mut put, mut range) = (connection.method(PUT)?, connection.method(RANGE)?);
     let key = format!("/load/{client}").into_bytes();
-    put.ask(&etcd::Request { key: key.clone(), value: payload(0).into_bytes() }).await?;
+    put.unary(&etcd::Request { key: key.clone(), value: payload(0).into_bytes() }).await?;
     let mut latencies = Vec::new();
     for round in 1_u64.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         match op {
-            Op::Write => put.ask(&etcd::Request { key: key.clone(), value: payload(round).into_bytes() }).await?,
-            Op::Read => range.ask(&etcd::Request { key: key.clone(), value: Vec::new() }).await?,
+            Op::Write => put.unary(&etcd::Request { key: key.clone(), value: payload(round).into_bytes() }).await?,
+            Op::Read => range.unary(&etcd::Request { key: key.clone(), value: Vec::new() }).await?,
         };
-        latencies.push(begun.elapsed());
+        latencies.push(started.elapsed());
     }
     Ok(latencies)
 }
@@ -240,22 +258,22 @@ struct EtcdHeader {
 }
 
 /// Time limit for one write attempt during a failover.
-const ATTEMPT: Duration = Duration::from_millis(100);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long writes continue after the leader receives SIGTERM.
-const HANDED_OVER: Duration = Duration::from_millis(1_500);
+const HANDOVER_WINDOW: Duration = Duration::from_millis(1_500);
 
-async fn leads(on: Store, channel: Channel, server: &str) -> anyhow::Result<bool> {
-    if on == Store::Fairlead {
+async fn is_leader(store: Store, channel: Channel, server: &str) -> anyhow::Result<bool> {
+    if store == Store::Fairlead {
         let status = ClusterClient::new(channel).status(fairlead_proto::v1::StatusRequest {}).await?.into_inner();
         return Ok(status.members.iter().any(|member| member.leader && member.grpc_address == server));
     }
     let mut grpc = tonic::client::Grpc::new(channel);
-    let status: EtcdStatus = etcd::ask(&mut grpc, "/etcdserverpb.Maintenance/Status", etcd::Answer {}).await?;
+    let status: EtcdStatus = etcd::unary(&mut grpc, "/etcdserverpb.Maintenance/Status", etcd::Response {}).await?;
     Ok(status.header.is_some_and(|header| header.member_id == status.leader))
 }
 
-async fn write_once(on: Store, channel: Channel, round: u64) -> anyhow::Result<()> {
-    if on == Store::Fairlead {
+async fn write_once(store: Store, channel: Channel, round: u64) -> anyhow::Result<()> {
+    if store == Store::Fairlead {
         let object = serde_json::json!({
             "apiVersion": "v1", "kind": "Service", "metadata": {"name": "failover", "annotations": {"load": payload(round)}},
             "spec": {"ports": [{"port": 80}]}
@@ -265,11 +283,11 @@ async fn write_once(on: Store, channel: Channel, round: u64) -> anyhow::Result<(
         return Ok(());
     }
     let request = etcd::Request { key: b"/load/failover".to_vec(), value: payload(round).into_bytes() };
-    let _: etcd::Answer = etcd::ask(&mut tonic::client::Grpc::new(channel), PUT, request).await?;
+    let _: etcd::Response = etcd::unary(&mut tonic::client::Grpc::new(channel), PUT, request).await?;
     Ok(())
 }
 
-async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
+async fn measure_failover(store: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
     ensure!(
         servers.len() == pids.len() && servers.len() > 2,
         "at least three servers are required, each with a process ID in --pids"
@@ -280,34 +298,37 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
     }
     let mut leader = None;
     for (index, server) in servers.iter().enumerate() {
-        if leads(on, channels[index].clone(), server).await? {
+        if is_leader(store, channels[index].clone(), server).await? {
             leader = Some(index);
         }
     }
     let leader = leader.context("no server is the leader")?;
-    let others: Vec<Channel> =
+    let followers: Vec<Channel> =
         (0..servers.len()).filter(|index| *index != leader).map(|index| channels[index].clone()).collect();
-    for channel in &others {
-        write_once(on, channel.clone(), 0).await?;
+    for channel in &followers {
+        write_once(store, channel.clone(), 0).await?;
     }
     kill(Pid::from_raw(pids[leader]), if planned { Signal::SIGTERM } else { Signal::SIGKILL })?;
-    let begun = Instant::now();
+    let started = Instant::now();
     // Run one client per remaining server, each retrying immediately.
     let mut clients = tokio::task::JoinSet::new();
-    for channel in others {
+    for channel in followers {
         clients.spawn(async move {
-            let (mut last, mut longest) = (begun, Duration::ZERO);
+            let (mut last_success, mut longest_gap) = (started, Duration::ZERO);
             for round in 1.. {
-                if !matches!(tokio::time::timeout(ATTEMPT, write_once(on, channel.clone(), round)).await, Ok(Ok(()))) {
+                if !matches!(
+                    tokio::time::timeout(ATTEMPT_TIMEOUT, write_once(store, channel.clone(), round)).await,
+                    Ok(Ok(()))
+                ) {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     continue;
                 }
-                (longest, last) = (longest.max(last.elapsed()), Instant::now());
-                if !planned || begun.elapsed() > HANDED_OVER {
+                (longest_gap, last_success) = (longest_gap.max(last_success.elapsed()), Instant::now());
+                if !planned || started.elapsed() > HANDOVER_WINDOW {
                     break;
                 }
             }
-            longest
+            longest_gap
         });
         // A second client would write the same object.
         if planned {
@@ -315,15 +336,15 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
         }
     }
     let first = tokio::time::timeout(Duration::from_secs(60), clients.join_next()).await;
-    let took = first.context("no write within 60 s")?.context("no client")??;
-    println!("{:.1} {}", took.as_secs_f64() * 1e3, pids[leader]);
+    let downtime = first.context("no write within 60 s")?.context("no client")??;
+    println!("{:.1} {}", downtime.as_secs_f64() * 1e3, pids[leader]);
     clients.shutdown().await;
     Ok(())
 }
 
 /// Starts the test pod's listener. It stays open throughout, so that only the rules decide whether a connection
 /// succeeds.
-fn pod(address: SocketAddr) -> anyhow::Result<()> {
+fn start_pod_listener(address: SocketAddr) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address).with_context(|| format!("pod address {address}"))?;
     std::thread::spawn(move || {
         for stream in listener.incoming() {
@@ -333,16 +354,21 @@ fn pod(address: SocketAddr) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node: &str) -> anyhow::Result<()> {
+async fn measure_endpoint_change(
+    server: &str,
+    size: (usize, usize),
+    address: SocketAddr,
+    node: &str,
+) -> anyhow::Result<()> {
     let (services, rounds) = size;
-    pod(address)?;
+    start_pod_listener(address)?;
     let channel = Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?;
     let objects = ObjectsClient::new(channel.clone());
     let mut cluster = ClusterClient::new(channel);
-    fill(&objects, services, node).await?;
+    create_filler_services(&objects, services, node).await?;
     let target = bench_service();
-    let answer = apply(&objects, &target, false).await?;
-    let vip = answer
+    let response = apply(&objects, &target, false).await?;
+    let vip = response
         .object
         .as_ref()
         .and_then(|object| object.as_service())
@@ -350,67 +376,73 @@ async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node:
         .map(|spec| spec.cluster_ip.clone());
     let vip: SocketAddr = format!("{}:80", vip.context("the Service has no ClusterIP")?).parse()?;
     apply(&objects, &bench_pod(address, true), false).await?;
-    programmed(&mut cluster, 0).await?;
-    let (mut answers, mut rules, mut connections) = (Vec::new(), Vec::new(), Vec::new());
+    wait_programmed(&mut cluster, 0).await?;
+    let (mut write_times, mut programmed_times, mut connect_times) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
         let down = apply(&objects, &bench_pod(address, false), true).await?;
-        programmed(&mut cluster, down.revision).await?;
-        ensure!(!connects(vip, GONE), "a connection succeeded although the Service has no ready endpoint");
-        let begun = Instant::now();
+        wait_programmed(&mut cluster, down.revision).await?;
+        ensure!(
+            !can_connect(vip, UNREACHABLE_TIMEOUT),
+            "a connection succeeded although the Service has no ready endpoint"
+        );
+        let started = Instant::now();
         let up = apply(&objects, &bench_pod(address, true), true).await?;
-        programmed(&mut cluster, up.revision).await?;
-        rules.push(begun.elapsed());
+        wait_programmed(&mut cluster, up.revision).await?;
+        programmed_times.push(started.elapsed());
     }
     // Make each change as soon as connections reflect the previous one.
     for _ in 0..rounds {
         apply(&objects, &bench_pod(address, false), true).await?;
-        tokio::task::spawn_blocking(move || until(vip, false)).await??;
-        let begun = Instant::now();
+        tokio::task::spawn_blocking(move || wait_for_reachability(vip, false)).await??;
+        let started = Instant::now();
         let connected = tokio::task::spawn_blocking(move || {
             // Connection attempts take CPU from the server and the agent, so wait until the change could have taken
             // effect.
             std::thread::sleep(Duration::from_millis(1));
-            until(vip, true).map(|()| begun.elapsed())
+            wait_for_reachability(vip, true).map(|()| started.elapsed())
         });
         apply(&objects, &bench_pod(address, true), true).await?;
-        answers.push(begun.elapsed());
-        connections.push(connected.await??);
+        write_times.push(started.elapsed());
+        connect_times.push(connected.await??);
     }
-    let all =
-        [("write response", answers), ("programmed (acknowledged)", rules), ("first answered connection", connections)];
-    for (what, mut times) in all {
+    let results = [
+        ("write response", write_times),
+        ("programmed (acknowledged)", programmed_times),
+        ("first answered connection", connect_times),
+    ];
+    for (label, mut times) in results {
         times.sort_unstable();
-        let at = |index: usize| times.get(index).copied().unwrap_or_default().as_secs_f64() * 1e3;
+        let millis_at = |index: usize| times.get(index).copied().unwrap_or_default().as_secs_f64() * 1e3;
         println!(
-            "{services:6} services: change → {what:26} median {:7.2} ms   max {:7.2} ms   ({rounds} changes)",
-            at(times.len() / 2),
-            at(times.len() - 1)
+            "{services:6} services: change → {label:26} median {:7.2} ms   max {:7.2} ms   ({rounds} changes)",
+            millis_at(times.len() / 2),
+            millis_at(times.len() - 1)
         );
     }
     Ok(())
 }
 
 /// Connect timeout when the connection is expected to fail.
-const GONE: Duration = Duration::from_millis(200);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Connect timeout while waiting for the first success. A SYN that is sent too early is lost, so a longer timeout would
 /// dominate the measurement.
-const FIRST: Duration = Duration::from_millis(3);
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(3);
 
-fn connects(vip: SocketAddr, within: Duration) -> bool {
-    TcpStream::connect_timeout(&vip, within).is_ok()
+fn can_connect(vip: SocketAddr, timeout: Duration) -> bool {
+    TcpStream::connect_timeout(&vip, timeout).is_ok()
 }
 
 /// Polls until connections to `vip` succeed, or until they fail if `reachable` is false.
-fn until(vip: SocketAddr, answered: bool) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    while connects(vip, if answered { FIRST } else { GONE }) != answered {
-        ensure!(begun.elapsed() < Duration::from_secs(30), "the change did not take effect within 30 s");
+fn wait_for_reachability(vip: SocketAddr, reachable: bool) -> anyhow::Result<()> {
+    let started = Instant::now();
+    while can_connect(vip, if reachable { FIRST_CONNECT_TIMEOUT } else { UNREACHABLE_TIMEOUT }) != reachable {
+        ensure!(started.elapsed() < Duration::from_secs(30), "the change did not take effect within 30 s");
         std::thread::sleep(Duration::from_micros(100));
     }
     Ok(())
 }
 
-async fn fill(objects: &ObjectsClient<Channel>, services: usize, node: &str) -> anyhow::Result<()> {
+async fn create_filler_services(objects: &ObjectsClient<Channel>, services: usize, node: &str) -> anyhow::Result<()> {
     let mut batch = tokio::task::JoinSet::new();
     for index in 0..services {
         let objects = objects.clone();
@@ -436,8 +468,8 @@ async fn fill(objects: &ObjectsClient<Channel>, services: usize, node: &str) -> 
             batch.join_next().await.context("empty")???;
         }
     }
-    while let Some(done) = batch.join_next().await {
-        done??;
+    while let Some(result) = batch.join_next().await {
+        result??;
     }
     Ok(())
 }
@@ -471,9 +503,9 @@ async fn apply(
     Ok(objects.clone().apply(request).await?.into_inner())
 }
 
-async fn programmed(cluster: &mut ClusterClient<Channel>, revision: u64) -> anyhow::Result<()> {
+async fn wait_programmed(cluster: &mut ClusterClient<Channel>, revision: u64) -> anyhow::Result<()> {
     let request = WaitProgrammedRequest { revision, timeout_ms: 120_000 };
-    let answer = cluster.wait_programmed(request).await?.into_inner();
-    ensure!(answer.programmed && answer.nodes > 0, "not programmed: {:?}", answer.laggards);
+    let response = cluster.wait_programmed(request).await?.into_inner();
+    ensure!(response.programmed && response.nodes > 0, "not programmed: {:?}", response.laggards);
     Ok(())
 }

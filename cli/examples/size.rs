@@ -20,13 +20,13 @@ use tonic::transport::Channel;
 /// Number of concurrent clients that create objects.
 const CLIENTS: usize = 64;
 /// Time limit for a server to start.
-const PATIENCE: Duration = Duration::from_secs(120);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Fill one server with Services and Pods, or measure its startup time.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
-    what: What,
+    what: Command,
     /// The store to benchmark
     #[arg(long, value_enum, global = true, default_value = "fairlead")]
     on: Store,
@@ -36,7 +36,7 @@ struct Args {
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// Create Services and the Pods that they select
     Fill {
         /// Number of Services to create
@@ -64,8 +64,8 @@ enum Store {
 async fn main() -> anyhow::Result<()> {
     let Args { what, on, server } = Args::parse();
     match what {
-        What::Fill { services, pods } => fill(on, &server, (services, pods)).await,
-        What::Ready { pods } => ready(on, &server, pods).await,
+        Command::Fill { services, pods } => fill(on, &server, services, pods).await,
+        Command::Ready { pods } => wait_ready(on, &server, pods).await,
     }
 }
 
@@ -115,9 +115,9 @@ async fn connect(server: &str) -> anyhow::Result<Channel> {
     endpoint.connect().await.with_context(|| server.to_owned())
 }
 
-async fn fill(on: Store, server: &str, (services, pods): (usize, usize)) -> anyhow::Result<()> {
+async fn fill(store: Store, server: &str, services: usize, pods: usize) -> anyhow::Result<()> {
     let channel = connect(server).await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     let next = Arc::new(AtomicUsize::new(0));
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..CLIENTS {
@@ -129,20 +129,20 @@ async fn fill(on: Store, server: &str, (services, pods): (usize, usize)) -> anyh
                     return anyhow::Ok(());
                 }
                 let object = if index < services { service(index) } else { pod(index - services, services) };
-                write(on, channel.clone(), &object).await?;
+                write(store, channel.clone(), &object).await?;
             }
         });
     }
-    while let Some(done) = clients.join_next().await {
-        done??;
+    while let Some(result) = clients.join_next().await {
+        result??;
     }
-    println!("{services} services and {pods} pods in {:.1} s", begun.elapsed().as_secs_f64());
+    println!("{services} services and {pods} pods in {:.1} s", started.elapsed().as_secs_f64());
     Ok(())
 }
 
 /// Creates `object`. etcd gets the same bytes that Fairlead stores, under a Kubernetes-style key.
-async fn write(on: Store, channel: Channel, object: &Value) -> anyhow::Result<()> {
-    if on == Store::Fairlead {
+async fn write(store: Store, channel: Channel, object: &Value) -> anyhow::Result<()> {
+    if store == Store::Fairlead {
         let input = Some(Input { form: Some(input::Form::ManifestJson(object.to_string())) });
         let create = CreateRequest { input, options: Some(WriteOptions::default()) };
         ObjectsClient::new(channel).create(create).await?;
@@ -153,7 +153,7 @@ async fn write(on: Store, channel: Channel, object: &Value) -> anyhow::Result<()
         Err(problems) => bail!("{problems:?}"),
     };
     let request = etcd::Request { key: etcd_key(&decoded.key()), value: decoded.encode_to_vec() };
-    let _: etcd::Answer = etcd::ask(&mut Grpc::new(channel), "/etcdserverpb.KV/Put", request).await?;
+    let _: etcd::Response = etcd::unary(&mut Grpc::new(channel), "/etcdserverpb.KV/Put", request).await?;
     Ok(())
 }
 
@@ -161,25 +161,25 @@ fn etcd_key(key: &Key) -> Vec<u8> {
     format!("/registry/{}/{}/{}", key.kind.plural(), key.namespace, key.name).into_bytes()
 }
 
-async fn ready(on: Store, server: &str, pods: usize) -> anyhow::Result<()> {
+async fn wait_ready(store: Store, server: &str, pods: usize) -> anyhow::Result<()> {
     let key = Key::new(Kind::Pod, "default", pod_name(pods.saturating_sub(1)));
-    let begun = Instant::now();
+    let started = Instant::now();
     let read = async || -> anyhow::Result<()> {
         let channel = connect(server).await?;
-        if on == Store::Fairlead {
+        if store == Store::Fairlead {
             ObjectsClient::new(channel).get(GetRequest { key: Some(key.to_wire()), ..GetRequest::default() }).await?;
             return Ok(());
         }
         let request = etcd::Request { key: etcd_key(&key), value: Vec::new() };
-        let _: etcd::Answer = etcd::ask(&mut Grpc::new(channel), "/etcdserverpb.KV/Range", request).await?;
+        let _: etcd::Response = etcd::unary(&mut Grpc::new(channel), "/etcdserverpb.KV/Range", request).await?;
         Ok(())
     };
     while let Err(error) = read().await {
-        if begun.elapsed() > PATIENCE {
+        if started.elapsed() > STARTUP_TIMEOUT {
             return Err(error);
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    println!("{:.0}", begun.elapsed().as_secs_f64() * 1e3);
+    println!("{:.0}", started.elapsed().as_secs_f64() * 1e3);
     Ok(())
 }

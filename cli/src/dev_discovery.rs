@@ -49,8 +49,8 @@ pub fn announce(instance: &Instance) -> io::Result<()> {
 
 /// Returns this user's instance, or else root's, which is where `sudo fairlead dev` runs.
 pub fn find() -> Option<Instance> {
-    let own = geteuid();
-    query(own.as_raw()).or_else(|| if own.is_root() { None } else { query(0) })
+    let user = geteuid();
+    query(user.as_raw()).or_else(|| if user.is_root() { None } else { query(0) })
 }
 
 fn query(uid: u32) -> Option<Instance> {

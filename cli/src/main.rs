@@ -29,7 +29,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 )]
 struct Cli {
     #[command(flatten)]
-    global: options::Global,
+    global: options::GlobalOptions,
     #[command(subcommand)]
     command: Command,
 }
@@ -53,15 +53,15 @@ fn main() -> ExitCode {
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
     let cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
-        Err(said) => {
-            let _ = said.print();
+        Err(parse_error) => {
+            let _ = parse_error.print();
             // Help and version exit with 0. Usage errors exit with 1 like kubectl, not with clap's 2, except for
             // `diff`, where 1 means that differences were found.
-            let differs = std::env::args().any(|word| word == "diff");
-            return ExitCode::from(if !said.use_stderr() { 0 } else { 1 + u8::from(differs) });
+            let is_diff = std::env::args().any(|arg| arg == "diff");
+            return ExitCode::from(if !parse_error.use_stderr() { 0 } else { 1 + u8::from(is_diff) });
         }
     };
-    let runtime = match runtime(&cli.command) {
+    let runtime = match build_runtime(&cli.command) {
         Ok(runtime) => runtime,
         Err(error) => {
             eprintln!("error: failed to start the async runtime: {error}");
@@ -85,7 +85,7 @@ fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-fn runtime(command: &Command) -> std::io::Result<Runtime> {
+fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     match command {
         Command::Client(_) | Command::Man(_) => Builder::new_current_thread().enable_all().build(),
         // Two workers suffice on any node, because slow work runs on dedicated threads.
@@ -96,14 +96,14 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
 
 async fn dispatch(name: String, cli: Cli) -> ExitCode {
     let Cli { global, command } = cli;
-    let ended = match command {
+    let result = match command {
         Command::Client(verb) => return client::run(global, &name, verb, command_tree).await,
         Command::Server(args) => daemon::server::main(&global, *args).await,
         Command::Agent(args) => daemon::agent::main(&global, *args).await,
         Command::Dev(args) => daemon::dev::main(&global, *args).await,
         Command::Man(args) => man::main(&args, command_tree()),
     };
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("error: {error:#}");

@@ -13,7 +13,7 @@ pub struct ManArgs {
 
 /// Writes one page per command, such as `fairlead.1` and `fairlead-server.1`.
 pub fn main(args: &ManArgs, commands: Command) -> anyhow::Result<()> {
-    let shown = args.dir.display();
-    std::fs::create_dir_all(&args.dir).with_context(|| format!("failed to create directory {shown}"))?;
-    clap_mangen::generate_to(commands, &args.dir).with_context(|| format!("failed to write manual pages to {shown}"))
+    let dir = args.dir.display();
+    std::fs::create_dir_all(&args.dir).with_context(|| format!("failed to create directory {dir}"))?;
+    clap_mangen::generate_to(commands, &args.dir).with_context(|| format!("failed to write manual pages to {dir}"))
 }

@@ -3,7 +3,7 @@
 //! The standard OpenTelemetry environment variables keep their meaning. An unreachable collector only causes spans to
 //! be dropped.
 
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use anyhow::Context as _;
 use fairlead_proto::metric::{Metric, MetricKind};
@@ -30,16 +30,16 @@ const BUCKETS: &[f64] =
     &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
 /// Interval at which buffered histogram samples are aggregated into buckets.
-const COUNT_EVERY: Duration = Duration::from_secs(2);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Default log filter of the daemons. It silences openraft's individual steps (the server logs their results), h2's
 /// message for each disconnected client, and OpenTelemetry's error for each batch ([`Collector`] logs it once).
-pub const USUAL: &str = "info,openraft=error,h2=error,opentelemetry=off";
+pub const DEFAULT_LOG_FILTER: &str = "info,openraft=error,h2=error,opentelemetry=off";
 
 /// Time limit for exporting the remaining spans when a daemon exits.
-const FLUSH: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same limit for client commands. It is shorter because a user is waiting.
-const FLUSH_OF_CLIENT: Duration = Duration::from_millis(500);
+const CLIENT_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Logging and tracing settings of a process.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +61,7 @@ pub struct Telemetry(Option<(SdkTracerProvider, Duration)>);
 
 impl Telemetry {
     /// Exports the remaining spans, with a time limit so that an unreachable collector cannot block the exit.
-    pub async fn end(self) {
+    pub async fn shutdown(self) {
         if let Some((provider, limit)) = self.0 {
             // Flush on another thread, because the exporter's connection may need this one.
             let flushed = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(limit));
@@ -74,20 +74,20 @@ impl Telemetry {
 #[derive(Debug)]
 struct Collector {
     exporter: SpanExporter,
-    is_gone: AtomicBool,
+    is_failing: AtomicBool,
 }
 
 impl trace_sdk::SpanExporter for Collector {
     async fn export(&self, batch: Vec<trace_sdk::SpanData>) -> OTelSdkResult {
-        let done = self.exporter.export(batch).await;
-        match &done {
-            Err(error) if !self.is_gone.swap(true, Ordering::Relaxed) => {
+        let result = self.exporter.export(batch).await;
+        match &result {
+            Err(error) if !self.is_failing.swap(true, Ordering::Relaxed) => {
                 tracing::warn!(%error, "failed to export traces; dropping spans until the collector is available");
             }
-            Ok(()) if self.is_gone.swap(false, Ordering::Relaxed) => tracing::info!("trace export recovered"),
+            Ok(()) if self.is_failing.swap(false, Ordering::Relaxed) => tracing::info!("trace export recovered"),
             _ => {}
         }
-        done
+        result
     }
 
     fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
@@ -124,15 +124,15 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let provider = tracer_provider(settings)?;
     // Avoid an `Option` layer: `None` has no filter, which would enable every span of every library.
     let started = match &provider {
-        Some(provider) => logging.with(exported(provider)).try_init(),
+        Some(provider) => logging.with(export_layer(provider)).try_init(),
         None => logging.try_init(),
     };
     started.context("logging is already initialized")?;
-    Ok(switched_on(provider, FLUSH))
+    Ok(enable_tracing(provider, FLUSH_TIMEOUT))
 }
 
 /// Starts tracing for a client command, which does not log. An invalid collector URL causes a warning, not a failure.
-pub fn client(global: &Global) -> Telemetry {
+pub fn start_for_client(global: &GlobalOptions) -> Telemetry {
     let settings = Settings { service: "fairlead", otlp_endpoint: global.otlp_endpoint.clone(), ..Settings::default() };
     let provider = match tracer_provider(&settings) {
         Ok(provider) => provider,
@@ -142,30 +142,30 @@ pub fn client(global: &Global) -> Telemetry {
         }
     };
     let Some(provider) = provider else { return Telemetry(None) };
-    match tracing_subscriber::registry().with(exported(&provider)).try_init() {
-        Ok(()) => switched_on(Some(provider), FLUSH_OF_CLIENT),
+    match tracing_subscriber::registry().with(export_layer(&provider)).try_init() {
+        Ok(()) => enable_tracing(Some(provider), CLIENT_FLUSH_TIMEOUT),
         Err(_) => Telemetry(None),
     }
 }
 
-fn switched_on(provider: Option<SdkTracerProvider>, flush: Duration) -> Telemetry {
+fn enable_tracing(provider: Option<SdkTracerProvider>, flush_timeout: Duration) -> Telemetry {
     if provider.is_some() {
-        trace::switch_on();
+        trace::enable();
     }
-    Telemetry(provider.map(|provider| (provider, flush)))
+    Telemetry(provider.map(|provider| (provider, flush_timeout)))
 }
 
-fn exported<S>(provider: &SdkTracerProvider) -> impl Layer<S> + use<S>
+fn export_layer<S>(provider: &SdkTracerProvider) -> impl Layer<S> + use<S>
 where
     S: tracing::Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
 {
-    let wanted = filter_fn(|metadata| metadata.is_span() && metadata.target() == trace::TARGET);
+    let span_filter = filter_fn(|metadata| metadata.is_span() && metadata.target() == trace::TARGET);
     tracing_opentelemetry::layer()
         .with_tracer(provider.tracer("fairlead"))
         .with_location(false)
         .with_threads(false)
         .with_target(false)
-        .with_filter(wanted.with_max_level_hint(LevelFilter::INFO))
+        .with_filter(span_filter.with_max_level_hint(LevelFilter::INFO))
 }
 
 /// Builds the tracer provider, or returns `None` if tracing is disabled.
@@ -173,18 +173,20 @@ fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvid
     let Some(endpoint) = settings.otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty()) else {
         return Ok(None);
     };
-    let says = |variable: &str, word: &str| std::env::var(variable).is_ok_and(|value| value.eq_ignore_ascii_case(word));
-    if says("OTEL_SDK_DISABLED", "true") || says("OTEL_TRACES_EXPORTER", "none") {
+    let env_equals = |variable: &str, expected: &str| {
+        std::env::var(variable).is_ok_and(|value| value.eq_ignore_ascii_case(expected))
+    };
+    if env_equals("OTEL_SDK_DISABLED", "true") || env_equals("OTEL_TRACES_EXPORTER", "none") {
         return Ok(None);
     }
     anyhow::ensure!(
-        is_collector(endpoint),
+        is_collector_url(endpoint),
         "invalid --otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}: must be the http://HOST:PORT of \
              an OTLP/gRPC collector"
     );
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
     let exporter = exporter.with_context(|| format!("--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}"))?;
-    let exporter = Collector { exporter, is_gone: AtomicBool::new(false) };
+    let exporter = Collector { exporter, is_failing: AtomicBool::new(false) };
     let mut resource = Resource::builder();
     if std::env::var_os("OTEL_SERVICE_NAME").is_none_or(|name| name.is_empty()) {
         resource = resource.with_service_name(settings.service);
@@ -197,12 +199,16 @@ fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvid
 }
 
 /// Returns whether `endpoint` has the form `http://HOST[:PORT]`. A gRPC endpoint has no path.
-fn is_collector(endpoint: &str) -> bool {
+fn is_collector_url(endpoint: &str) -> bool {
     let Ok(uri) = endpoint.parse::<http::Uri>() else { return false };
     let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let bare = authority.rsplit_once(']').map_or(authority, |(_, rest)| rest);
-    let has_port = !bare.contains(':') || uri.port_u16().is_some();
-    uri.scheme_str() == Some("http") && !authority.is_empty() && has_port && uri.path() == "/" && uri.query().is_none()
+    let after_ipv6 = authority.rsplit_once(']').map_or(authority, |(_, rest)| rest);
+    let port_is_valid = !after_ipv6.contains(':') || uri.port_u16().is_some();
+    uri.scheme_str() == Some("http")
+        && !authority.is_empty()
+        && port_is_valid
+        && uri.path() == "/"
+        && uri.query().is_none()
 }
 
 /// Installs the global metrics recorder with the metrics in `tables`, and returns a function that renders them in
@@ -210,12 +216,12 @@ fn is_collector(endpoint: &str) -> bool {
 ///
 /// # Errors
 /// Fails if a recorder is already installed.
-pub fn metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + Send + Sync>> {
-    let handle = recorder(tables)?;
+pub fn install_metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + Send + Sync>> {
+    let handle = install_recorder(tables)?;
     Ok(Arc::new(move || handle.render()))
 }
 
-fn recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
+fn install_recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKETS)?
         .install_recorder()?;
@@ -232,14 +238,14 @@ fn recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
             MetricKind::Histogram => metrics::describe_histogram!(name, help),
         }
     }
-    tokio::spawn(count_samples(handle.clone()));
+    tokio::spawn(run_recorder_upkeep(handle.clone()));
     Ok(handle)
 }
 
 /// Periodically aggregates histogram samples. Otherwise they accumulate without bound if `/metrics` is never scraped.
-async fn count_samples(recorder: PrometheusHandle) {
+async fn run_recorder_upkeep(recorder: PrometheusHandle) {
     loop {
-        tokio::time::sleep(COUNT_EVERY).await;
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         recorder.run_upkeep();
     }
 }
@@ -250,10 +256,10 @@ mod tests {
 
     #[test]
     fn validates_collector_url() {
-        for good in ["http://127.0.0.1:4317", "http://collector", "http://[::1]:4317/", "http://[::1]"] {
-            assert!(is_collector(good), "{good}");
+        for valid in ["http://127.0.0.1:4317", "http://collector", "http://[::1]:4317/", "http://[::1]"] {
+            assert!(is_collector_url(valid), "{valid}");
         }
-        for bad in [
+        for invalid in [
             "nonsense",
             "https://a:1",
             "http://",
@@ -262,20 +268,20 @@ mod tests {
             "http://a:1/v1/traces",
             "http://[::1]:70000",
         ] {
-            assert!(!is_collector(bad), "{bad}");
+            assert!(!is_collector_url(invalid), "{invalid}");
         }
     }
 
     #[tokio::test]
     async fn aggregates_histogram_samples_without_scrapes() {
-        let recorder = recorder(&[]).unwrap();
+        let recorder = install_recorder(&[]).unwrap();
         metrics::histogram!("fairlead_storage_commit_seconds").record(0.125);
         // Inspect the debug output, because rendering would aggregate the samples.
-        let is_counted = || format!("{recorder:?}").contains("sum: 0.125");
-        assert!(!is_counted());
+        let is_aggregated = || format!("{recorder:?}").contains("sum: 0.125");
+        assert!(!is_aggregated());
         tokio::task::yield_now().await;
-        tokio::time::sleep(COUNT_EVERY).await;
-        tokio::time::sleep(COUNT_EVERY / 10).await;
-        assert!(is_counted());
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
+        tokio::time::sleep(UPKEEP_INTERVAL / 10).await;
+        assert!(is_aggregated());
     }
 }

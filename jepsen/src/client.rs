@@ -17,10 +17,13 @@ use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+#[doc(hidden)]
+pub use crate::compat::client::*;
+
 /// The annotation that holds a register's value or a list.
-pub const VALUE: &str = "jepsen/value";
+pub const VALUE_ANNOTATION: &str = "jepsen/value";
 /// Timeout for one call, and separately for connecting.
-pub const PATIENCE: Duration = Duration::from_millis(3_000);
+pub const CALL_TIMEOUT: Duration = Duration::from_millis(3_000);
 
 /// A client of one server at a time. It connects on first use and reconnects after a transport failure.
 pub struct Client {
@@ -32,37 +35,37 @@ pub struct Client {
 
 /// How a call failed.
 #[derive(Debug)]
-pub enum Failed {
+pub enum CallError {
     /// The call definitely had no effect. Holds the reason.
     Refused(String),
     /// The call may or may not have taken effect. Holds the reason.
     Unknown(String),
 }
 
-impl From<Failed> for Answer {
-    fn from(failed: Failed) -> Self {
-        match failed {
-            Failed::Refused(why) => Self::Refused(why),
-            Failed::Unknown(why) => Self::Unknown(why),
+impl From<CallError> for Answer {
+    fn from(failure: CallError) -> Self {
+        match failure {
+            CallError::Refused(reason) => Self::Refused(reason),
+            CallError::Unknown(reason) => Self::Unknown(reason),
         }
     }
 }
 
 /// Classifies a gRPC error. A status without a [`Problem`] comes from a broken connection or from something other than
 /// the API, so its outcome is unknown.
-fn meaning(status: &Status) -> Failed {
-    let problem = problem(status);
-    let said = || format!("{:?}: {}", status.code(), status.message());
+fn classify_status(status: &Status) -> CallError {
+    let problem = decode_problem(status);
+    let describe = || format!("{:?}: {}", status.code(), status.message());
     match &problem {
-        Some(problem) if problem.unknown_outcome => Failed::Unknown(said()),
-        Some(problem) if problem.reason == "Conflict" => Failed::Refused("conflict".to_owned()),
-        Some(problem) => Failed::Refused(format!("{}: {}", problem.reason, problem.message)),
-        None => Failed::Unknown(said()),
+        Some(problem) if problem.unknown_outcome => CallError::Unknown(describe()),
+        Some(problem) if problem.reason == "Conflict" => CallError::Refused("conflict".to_owned()),
+        Some(problem) => CallError::Refused(format!("{}: {}", problem.reason, problem.message)),
+        None => CallError::Unknown(describe()),
     }
 }
 
 /// Decodes the API's [`Problem`] from the status details, if present.
-fn problem(status: &Status) -> Option<Problem> {
+fn decode_problem(status: &Status) -> Option<Problem> {
     Problem::decode(status.details()).ok().filter(|problem| !problem.reason.is_empty())
 }
 
@@ -74,7 +77,7 @@ impl Client {
     }
 
     /// Sends further calls to `host`, dropping the connection if that is a different server.
-    pub fn turn_to(&mut self, host: Host) {
+    pub fn switch_server(&mut self, host: Host) {
         if self.host != host {
             (self.host, self.channel) = (host, None);
         }
@@ -83,30 +86,30 @@ impl Client {
     async fn call<T>(
         &mut self,
         call: impl AsyncFnOnce(&mut ObjectsClient<Channel>) -> Result<tonic::Response<T>, Status>,
-    ) -> Result<T, Failed> {
+    ) -> Result<T, CallError> {
         let mut channel = match self.channel.take() {
             Some(channel) => channel,
             None => {
-                let channel = tokio::time::timeout(PATIENCE, self.cluster.dial(self.host)).await;
-                let channel = channel.map_err(|_| Failed::Refused("timed out connecting".to_owned()))?;
-                let channel = channel.map_err(|error| Failed::Refused(format!("failed to connect: {error:#}")))?;
+                let channel = tokio::time::timeout(CALL_TIMEOUT, self.cluster.dial(self.host)).await;
+                let channel = channel.map_err(|_| CallError::Refused("timed out connecting".to_owned()))?;
+                let channel = channel.map_err(|error| CallError::Refused(format!("failed to connect: {error:#}")))?;
                 ObjectsClient::new(channel).max_decoding_message_size(64 << 20)
             }
         };
-        match tokio::time::timeout(PATIENCE, call(&mut channel)).await {
-            Ok(Ok(answer)) => {
+        match tokio::time::timeout(CALL_TIMEOUT, call(&mut channel)).await {
+            Ok(Ok(response)) => {
                 self.channel = Some(channel);
-                Ok(answer.into_inner())
+                Ok(response.into_inner())
             }
             Ok(Err(status)) => {
-                let failed = meaning(&status);
+                let failure = classify_status(&status);
                 // Reuse the connection only if the error shows that the server is reachable and available.
                 if !status.details().is_empty() && status.code() != Code::Unavailable {
                     self.channel = Some(channel);
                 }
-                Err(failed)
+                Err(failure)
             }
-            Err(_) => Err(Failed::Unknown("request timed out".to_owned())),
+            Err(_) => Err(CallError::Unknown("request timed out".to_owned())),
         }
     }
 
@@ -114,11 +117,11 @@ impl Client {
     ///
     /// # Errors
     /// Always [`CallError::Refused`], because a failed read has no effect.
-    pub async fn get(&mut self, place: (&str, &str)) -> Result<(Option<Object>, u64), Failed> {
-        let request = GetRequest { key: Some(key(place)), ..GetRequest::default() };
+    pub async fn get(&mut self, namespaced_name: (&str, &str)) -> Result<(Option<Object>, u64), CallError> {
+        let request = GetRequest { key: Some(service_key(namespaced_name)), ..GetRequest::default() };
         match self.call(async |client| client.get(request).await).await {
             Ok(ObjectResponse { object, revision, .. }) => Ok((object, revision)),
-            Err(Failed::Refused(why) | Failed::Unknown(why)) => Err(Failed::Refused(why)),
+            Err(CallError::Refused(reason) | CallError::Unknown(reason)) => Err(CallError::Refused(reason)),
         }
     }
 
@@ -126,11 +129,11 @@ impl Client {
     ///
     /// # Errors
     /// Always [`CallError::Refused`], because a failed read has no effect.
-    pub async fn list(&mut self, (kind, namespace): (Kind, &str)) -> Result<(Vec<Object>, u64), Failed> {
+    pub async fn list_objects(&mut self, kind: Kind, namespace: &str) -> Result<(Vec<Object>, u64), CallError> {
         let request = ListRequest { kind: kind as i32, namespace: namespace.to_owned(), ..ListRequest::default() };
         match self.call(async |client| client.list(request).await).await {
-            Ok(answer) => Ok((answer.items, answer.revision)),
-            Err(Failed::Refused(why) | Failed::Unknown(why)) => Err(Failed::Refused(why)),
+            Ok(response) => Ok((response.items, response.revision)),
+            Err(CallError::Refused(reason) | CallError::Unknown(reason)) => Err(CallError::Refused(reason)),
         }
     }
 
@@ -138,8 +141,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the write was rejected or its outcome is unknown.
-    pub async fn create(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
-        let request = CreateRequest { input: Some(typed(object)), options: Some(options(id)) };
+    pub async fn create(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, CallError> {
+        let request = CreateRequest { input: Some(typed_input(object)), options: Some(write_options(id)) };
         self.call(async |client| client.create(request).await).await
     }
 
@@ -147,8 +150,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the write was rejected or its outcome is unknown.
-    pub async fn update(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
-        let request = UpdateRequest { input: Some(typed(object)), options: Some(options(id)) };
+    pub async fn update(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, CallError> {
+        let request = UpdateRequest { input: Some(typed_input(object)), options: Some(write_options(id)) };
         self.call(async |client| client.update(request).await).await
     }
 
@@ -156,31 +159,39 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the write was rejected or its outcome is unknown.
-    pub async fn delete(&mut self, place: (&str, &str), id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
-        let request = DeleteRequest { key: Some(key(place)), options: Some(options(id)), ..DeleteRequest::default() };
+    pub async fn delete(
+        &mut self,
+        namespaced_name: (&str, &str),
+        id: Option<RequestId>,
+    ) -> Result<ObjectResponse, CallError> {
+        let request = DeleteRequest {
+            key: Some(service_key(namespaced_name)),
+            options: Some(write_options(id)),
+            ..DeleteRequest::default()
+        };
         self.call(async |client| client.delete(request).await).await
     }
 }
 
-fn key((namespace, name): (&str, &str)) -> ObjectKey {
+fn service_key((namespace, name): (&str, &str)) -> ObjectKey {
     ObjectKey { kind: Kind::Service as i32, namespace: namespace.to_owned(), name: name.to_owned() }
 }
 
-fn typed(object: Object) -> Input {
+fn typed_input(object: Object) -> Input {
     Input { form: Some(input::Form::Object(object)) }
 }
 
-fn options(request_id: Option<RequestId>) -> WriteOptions {
+fn write_options(request_id: Option<RequestId>) -> WriteOptions {
     WriteOptions { request_id, ..WriteOptions::default() }
 }
 
 /// Builds a Service with one port and `value` in its [`VALUE_ANNOTATION`]. A headless Service uses no ClusterIP.
 #[must_use]
-pub fn service((namespace, name): (&str, &str), value: &str, headless: bool) -> Service {
+pub fn build_service(namespace: &str, name: &str, value: &str, headless: bool) -> Service {
     let metadata = ObjectMeta {
         name: name.to_owned(),
         namespace: namespace.to_owned(),
-        annotations: [(VALUE.to_owned(), value.to_owned())].into(),
+        annotations: [(VALUE_ANNOTATION.to_owned(), value.to_owned())].into(),
         ..ObjectMeta::default()
     };
     let target = IntOrString { value: Some(int_or_string::Value::Int(8080)) };
@@ -192,25 +203,25 @@ pub fn service((namespace, name): (&str, &str), value: &str, headless: bool) -> 
 
 /// Parses the register value in an object's [`VALUE_ANNOTATION`].
 #[must_use]
-pub fn value_of(object: &Object) -> Option<Value> {
-    object.metadata().annotations.get(VALUE)?.parse().ok()
+pub fn register_value(object: &Object) -> Option<Value> {
+    object.metadata().annotations.get(VALUE_ANNOTATION)?.parse().ok()
 }
 
 /// Parses the comma-separated list in an object's [`VALUE_ANNOTATION`].
 #[must_use]
-pub fn list_of(object: &Object) -> Vec<Value> {
-    let text = object.metadata().annotations.get(VALUE).map_or("", String::as_str);
+pub fn list_values(object: &Object) -> Vec<Value> {
+    let text = object.metadata().annotations.get(VALUE_ANNOTATION).map_or("", String::as_str);
     text.split(',').filter_map(|value| value.parse().ok()).collect()
 }
 
 /// Returns the name of an app's pod on a node. Each replacement (generation) gets a new name.
-pub(crate) fn pod_name(app: &str, (agent, generation): (u8, u8)) -> String {
+pub(crate) fn pod_name(app: &str, agent: u8, generation: u8) -> String {
     if generation == 0 { format!("{app}-{agent}") } else { format!("{app}-{agent}-{generation}") }
 }
 
 /// Returns the manifest of an app's pod on a node.
-pub(crate) fn pod_manifest(app: &str, (agent, generation): (u8, u8)) -> String {
-    let (name, address) = (pod_name(app, (agent, generation)), pod_address(agent, generation));
+pub(crate) fn pod_manifest(app: &str, agent: u8, generation: u8) -> String {
+    let (name, address) = (pod_name(app, agent, generation), pod_address(agent, generation));
     format!(
         r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"name":"{name}","labels":{{"app":"{app}"}}}},"spec":{{"nodeName":"a{agent}","containers":[{{"name":"{app}","image":"{app}","ports":[{{"containerPort":{POD_PORT}}}]}}]}},"status":{{"podIP":"{address}"}}}}"#
     )

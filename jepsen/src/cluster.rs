@@ -17,12 +17,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 
+#[doc(hidden)]
+pub use crate::compat::cluster::*;
+
 /// gRPC port of every server.
-pub const GRPC: u16 = 7400;
+pub const GRPC_PORT: u16 = 7400;
 /// Peer port of every server.
-pub const PEER: u16 = 7401;
+pub const PEER_PORT: u16 = 7401;
 /// Port of every server's Kubernetes API.
-pub const HTTPS: u16 = 7443;
+pub const HTTPS_PORT: u16 = 7443;
 /// Port on which pods listen.
 pub const POD_PORT: u16 = 8080;
 /// Size of a server's disk in MiB. It is small so that a fault can fill it.
@@ -75,11 +78,11 @@ pub struct Cluster {
     pub transport: Transport,
     program: PathBuf,
     /// The old binary of each host that has not been upgraded yet.
-    earlier: Mutex<BTreeMap<Host, PathBuf>>,
+    old_binaries: Mutex<BTreeMap<Host, PathBuf>>,
     processes: BTreeMap<Host, Mutex<Process>>,
     /// Extra environment variables per host, such as libfaketime settings or the mutant to enable.
     environment: Mutex<BTreeMap<Host, Vec<(String, String)>>>,
-    mounted: Mutex<Vec<PathBuf>>,
+    mount_points: Mutex<Vec<PathBuf>>,
     /// Servers that were replaced. They start with `--join` instead of `--initial-cluster`.
     joined: Mutex<BTreeSet<Host>>,
     /// The servers' FUSE disks. Empty unless the scenario simulates power loss.
@@ -92,12 +95,15 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if a directory cannot be created or a disk cannot be mounted.
-    pub fn new(
+    pub fn create(
         hosts: Hosts,
-        (servers, agents): (u8, u8),
-        (program, dir, disks): (&Path, &Path, bool),
+        servers: u8,
+        agents: u8,
+        program: &Path,
+        dir: &Path,
+        with_fuse_disks: bool,
     ) -> anyhow::Result<Self> {
-        let all = (1..=servers).map(Host::Server).chain((1..=agents + 1).map(Host::Agent));
+        let process_hosts = (1..=servers).map(Host::Server).chain((1..=agents + 1).map(Host::Agent));
         let cluster = Self {
             hosts,
             servers,
@@ -106,21 +112,21 @@ impl Cluster {
             admin: None,
             transport: Transport::plain(),
             program: program.to_owned(),
-            earlier: Mutex::default(),
-            processes: all.map(|host| (host, Mutex::default())).collect(),
+            old_binaries: Mutex::default(),
+            processes: process_hosts.map(|host| (host, Mutex::default())).collect(),
             environment: Mutex::default(),
-            mounted: Mutex::default(),
+            mount_points: Mutex::default(),
             joined: Mutex::default(),
             disks: BTreeMap::new(),
         };
         for host in cluster.processes.keys() {
-            let place = cluster.data(*host);
-            fs::create_dir_all(&place).with_context(|| place.display().to_string())?;
-            if matches!(host, Host::Server(_)) && !disks {
-                cluster.mount(&place)?;
+            let data_dir = cluster.data_dir(*host);
+            fs::create_dir_all(&data_dir).with_context(|| data_dir.display().to_string())?;
+            if matches!(host, Host::Server(_)) && !with_fuse_disks {
+                cluster.mount_tmpfs(&data_dir)?;
             }
         }
-        if disks { cluster.with_disks() } else { Ok(cluster) }
+        if with_fuse_disks { cluster.with_disks() } else { Ok(cluster) }
     }
 
     /// Creates a cluster without processes, for servers that run in a simulation.
@@ -134,10 +140,10 @@ impl Cluster {
             admin: None,
             transport: Transport::plain(),
             program: PathBuf::new(),
-            earlier: Mutex::default(),
+            old_binaries: Mutex::default(),
             processes: BTreeMap::new(),
             environment: Mutex::default(),
-            mounted: Mutex::default(),
+            mount_points: Mutex::default(),
             joined: Mutex::default(),
             disks: BTreeMap::new(),
         }
@@ -148,9 +154,9 @@ impl Cluster {
         for host in self.server_hosts().collect::<Vec<_>>() {
             let backing = self.dir.join(host.name()).join("disk");
             fs::create_dir_all(&backing).with_context(|| backing.display().to_string())?;
-            self.mount(&backing)?;
+            self.mount_tmpfs(&backing)?;
             let socket = self.dir.join(format!("{}.disk", host.name()));
-            self.disks.insert(host, Disk::mount(&self.data(host), &backing, &socket)?);
+            self.disks.insert(host, Disk::mount(&self.data_dir(host), &backing, &socket)?);
         }
         Ok(self)
     }
@@ -166,40 +172,40 @@ impl Cluster {
     }
 
     /// Mounts a small tmpfs, which can be filled without harming the machine.
-    fn mount(&self, place: &Path) -> anyhow::Result<()> {
+    fn mount_tmpfs(&self, mount_point: &Path) -> anyhow::Result<()> {
         let mut command = Command::new("mount");
-        command.args(["-t", "tmpfs", "-o", &format!("size={DISK_MIB}m"), "fairlead-jepsen"]).arg(place);
-        ensure!(command.status()?.success(), "failed to mount a tmpfs on {}", place.display());
-        lock(&self.mounted).push(place.to_owned());
+        command.args(["-t", "tmpfs", "-o", &format!("size={DISK_MIB}m"), "fairlead-jepsen"]).arg(mount_point);
+        ensure!(command.status()?.success(), "failed to mount a tmpfs on {}", mount_point.display());
+        lock(&self.mount_points).push(mount_point.to_owned());
         Ok(())
     }
 
     /// Returns the data directory of a host's process.
     #[must_use]
-    pub fn data(&self, host: Host) -> PathBuf {
+    pub fn data_dir(&self, host: Host) -> PathBuf {
         self.dir.join(host.name()).join("data")
     }
 
     /// Returns the log file of a host's process.
     #[must_use]
-    pub fn log(&self, host: Host) -> PathBuf {
+    pub fn log_path(&self, host: Host) -> PathBuf {
         self.dir.join(format!("{}.log", host.name()))
     }
 
     /// Returns the node reserved for the node failure workload. It has a short lease, and faults never target it.
     #[must_use]
-    pub fn frail(&self) -> Host {
+    pub fn lease_test_host(&self) -> Host {
         Host::Agent(self.agents + 1)
     }
 
     /// Returns the hosts of all servers and agents.
-    pub fn all(&self) -> impl Iterator<Item = Host> + '_ {
+    pub fn all_hosts(&self) -> impl Iterator<Item = Host> + '_ {
         self.processes.keys().copied()
     }
 
     /// Returns the hosts that faults may target: all except [`Cluster::lease_test_host`].
-    pub fn robust(&self) -> impl Iterator<Item = Host> + '_ {
-        self.all().filter(|host| *host != self.frail())
+    pub fn fault_targets(&self) -> impl Iterator<Item = Host> + '_ {
+        self.all_hosts().filter(|host| *host != self.lease_test_host())
     }
 
     /// Returns the hosts of all servers.
@@ -217,22 +223,22 @@ impl Cluster {
     }
 
     /// Makes each of the [`Cluster::fault_targets`] run an old binary until it is upgraded.
-    pub fn begin_with(&self, earlier: &Path) {
-        *lock(&self.earlier) = self.robust().map(|host| (host, earlier.to_owned())).collect();
+    pub fn use_old_binary(&self, old_binary: &Path) {
+        *lock(&self.old_binaries) = self.fault_targets().map(|host| (host, old_binary.to_owned())).collect();
     }
 
     /// Returns the hosts that still run the old binary.
-    pub fn to_upgrade(&self) -> Vec<Host> {
-        lock(&self.earlier).keys().copied().collect()
+    pub fn hosts_to_upgrade(&self) -> Vec<Host> {
+        lock(&self.old_binaries).keys().copied().collect()
     }
 
     /// Makes `host` run the binary under test from its next start.
     pub fn upgrade(&self, host: Host) {
-        lock(&self.earlier).remove(&host);
+        lock(&self.old_binaries).remove(&host);
     }
 
     /// Makes a server join the existing cluster from its next start, instead of starting as an initial member.
-    pub fn joins(&self, host: Host) {
+    pub fn mark_joined(&self, host: Host) {
         lock(&self.joined).insert(host);
     }
 
@@ -253,24 +259,24 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the log file cannot be opened or the process cannot be spawned.
-    pub fn start_with(&self, host: Host, more: &[(&str, String)]) -> anyhow::Result<()> {
+    pub fn start_with(&self, host: Host, extra_env: &[(&str, String)]) -> anyhow::Result<()> {
         let Some(mut process) = self.process(host) else { return Ok(()) };
         if process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))) {
             return Ok(());
         }
         process.reap();
-        let log = OpenOptions::new().create(true).append(true).open(self.log(host))?;
-        let program = lock(&self.earlier).get(&host).unwrap_or(&self.program).clone();
-        let mut command = self.hosts.on(host, &program.to_string_lossy());
+        let log = OpenOptions::new().create(true).append(true).open(self.log_path(host))?;
+        let program = lock(&self.old_binaries).get(&host).unwrap_or(&self.program).clone();
+        let mut command = self.hosts.command(host, &program.to_string_lossy());
         match host {
-            Host::Server(number) => self.server_arguments(&mut command, number),
-            Host::Agent(number) => self.agent_arguments(&mut command, number),
+            Host::Server(number) => self.add_server_args(&mut command, number),
+            Host::Agent(number) => self.add_agent_args(&mut command, number),
             Host::Client => return Ok(()),
         }
         let variables = lock(&self.environment).get(&host).cloned().unwrap_or_default();
         command
             .envs(variables)
-            .envs(more.iter().map(|(name, value)| (name, value)))
+            .envs(extra_env.iter().map(|(name, value)| (name, value)))
             .stdout(log.try_clone()?)
             .stderr(log);
         process.child = Some(command.spawn().context("failed to start the fairlead binary")?);
@@ -278,62 +284,64 @@ impl Cluster {
         Ok(())
     }
 
-    fn server_arguments(&self, command: &mut Command, number: u8) {
+    fn add_server_args(&self, command: &mut Command, number: u8) {
         let host = Host::Server(number);
         let members: Vec<String> =
-            self.server_hosts().map(|host| format!("{}={}:{PEER}", host.name(), host.address())).collect();
+            self.server_hosts().map(|host| format!("{}={}:{PEER_PORT}", host.name(), host.address())).collect();
         let address = host.address();
-        self.speak(command, host);
-        command.args(["server", "--name", &host.name(), "--data-dir"]).arg(self.data(host));
+        self.configure_transport(command, host);
+        command.args(["server", "--name", &host.name(), "--data-dir"]).arg(self.data_dir(host));
         match self.server_hosts().find(|other| *other != host).filter(|_| self.has_joined(host)) {
             Some(other) => {
-                command.args(["--join", &format!("{}:{GRPC}", other.address())]);
-                command.args(["--advertise-peer", &format!("{address}:{PEER}")]);
+                command.args(["--join", &format!("{}:{GRPC_PORT}", other.address())]);
+                command.args(["--advertise-peer", &format!("{address}:{PEER_PORT}")]);
             }
             None => drop(command.args(["--initial-cluster", &members.join(",")])),
         }
         command.args(["--service-cidr", SERVICE_CIDR]);
         command.args(["--node-port-range", &format!("{}-{}", NODE_PORTS.0, NODE_PORTS.1), "--min-free-mib", "8"]);
-        for (flag, port) in [("grpc", GRPC), ("peer", PEER), ("https", HTTPS), ("dns", 53), ("metrics", 7402)] {
+        for (flag, port) in
+            [("grpc", GRPC_PORT), ("peer", PEER_PORT), ("https", HTTPS_PORT), ("dns", 53), ("metrics", 7402)]
+        {
             command.args([&format!("--listen-{flag}"), &format!("{address}:{port}")]);
         }
     }
 
-    fn agent_arguments(&self, command: &mut Command, number: u8) {
+    fn add_agent_args(&self, command: &mut Command, number: u8) {
         let host = Host::Agent(number);
-        self.speak(command, host);
-        command.args(["--server", &self.addresses(), "agent", "--mode", "nftables"]);
+        self.configure_transport(command, host);
+        command.args(["--server", &self.server_addresses(), "agent", "--mode", "nftables"]);
         command.args(["--node-name", &host.name(), "--node-ip", &host.address().to_string()]);
-        let grace = if host == self.frail() { "3" } else { "40" };
-        command.args(["--renew-seconds", "1", "--grace-seconds", grace, "--state-dir"]).arg(self.data(host));
+        let grace = if host == self.lease_test_host() { "3" } else { "40" };
+        command.args(["--renew-seconds", "1", "--grace-seconds", grace, "--state-dir"]).arg(self.data_dir(host));
     }
 
     /// Returns the servers' gRPC addresses, comma-separated as `--server` expects.
     #[must_use]
-    pub fn addresses(&self) -> String {
-        let servers: Vec<String> = self.server_hosts().map(|host| format!("{}:{GRPC}", host.address())).collect();
+    pub fn server_addresses(&self) -> String {
+        let servers: Vec<String> = self.server_hosts().map(|host| format!("{}:{GRPC_PORT}", host.address())).collect();
         servers.join(",")
     }
 
     /// Returns a `fairlead` CLI command that runs on the harness's host with admin access to all servers.
     #[must_use]
-    pub fn command_line(&self) -> Command {
-        let mut command = self.hosts.on(Host::Client, &self.program.to_string_lossy());
+    pub fn cli_command(&self) -> Command {
+        let mut command = self.hosts.command(Host::Client, &self.program.to_string_lossy());
         match &self.admin {
             Some(admin) => command.arg("--config").arg(admin),
             None => command.arg("--insecure"),
         };
-        command.args(["--server", &self.addresses()]);
+        command.args(["--server", &self.server_addresses()]);
         command
     }
 
     /// Sends SIGKILL and waits for the process to exit. Returns whether it was running.
     pub fn kill(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
-        let ran = process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)));
+        let was_running = process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)));
         process.signal(Signal::SIGKILL);
         process.reap();
-        ran
+        was_running
     }
 
     /// Sends SIGTERM and waits for the process to exit. After ten seconds, kills it and returns `false`.
@@ -370,26 +378,26 @@ impl Cluster {
     }
 
     /// Returns whether a host's process is alive. A paused process counts as running.
-    pub fn runs(&self, host: Host) -> bool {
+    pub fn is_running(&self, host: Host) -> bool {
         self.process(host)
             .is_some_and(|mut process| process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))))
     }
 
     /// Fetches the cluster status from a server. Returns `None` on error or timeout.
-    pub async fn status(&self, host: Host, within: Duration) -> Option<StatusResponse> {
-        let ask = async {
+    pub async fn status(&self, host: Host, timeout: Duration) -> Option<StatusResponse> {
+        let request = async {
             let mut client = ClusterClient::new(self.dial(host).await.ok()?);
             Some(client.status(StatusRequest {}).await.ok()?.into_inner())
         };
-        tokio::time::timeout(within, ask).await.ok()?
+        tokio::time::timeout(timeout, request).await.ok()?
     }
 
     /// Queries all servers and returns the reported leader with the highest term.
     pub async fn leader(&self) -> Option<Host> {
-        let within = Duration::from_millis(800);
-        let asked = self.server_hosts().map(|host| self.status(host, within));
+        let timeout = Duration::from_millis(800);
+        let requests = self.server_hosts().map(|host| self.status(host, timeout));
         let mut newest = None;
-        for status in futures::future::join_all(asked).await.into_iter().flatten() {
+        for status in futures::future::join_all(requests).await.into_iter().flatten() {
             for member in status.members.iter().filter(|member| member.leader) {
                 let number = member.name.strip_prefix('n').and_then(|number| number.parse().ok());
                 newest = newest.max(number.map(|number| (member.term, Host::Server(number))));
@@ -403,7 +411,7 @@ impl Cluster {
     /// # Errors
     /// Fails if the connection cannot be established.
     pub async fn dial(&self, host: Host) -> anyhow::Result<Channel> {
-        let endpoint = Channel::from_shared(format!("http://{}:{GRPC}", host.address()))?;
+        let endpoint = Channel::from_shared(format!("http://{}:{GRPC_PORT}", host.address()))?;
         let endpoint = endpoint.connect_timeout(Duration::from_millis(500)).tcp_nodelay(true);
         Ok(self.transport.connect(endpoint, SERVER_NAME).await?)
     }
@@ -416,39 +424,39 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Unmounts all of the harness's disks under `store`. Used when the harness is interrupted during a run.
-pub fn sweep(store: &Path) {
+pub fn unmount_all(store: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let ours = mounts.lines().filter_map(|line| line.strip_prefix("fairlead-jepsen ")?.split_whitespace().next());
-    for place in ours.filter(|place| Path::new(place).starts_with(store)) {
-        let _ = Command::new("umount").arg("-l").arg(place).status();
+    let own_mounts = mounts.lines().filter_map(|line| line.strip_prefix("fairlead-jepsen ")?.split_whitespace().next());
+    for mount_point in own_mounts.filter(|mount_point| Path::new(mount_point).starts_with(store)) {
+        let _ = Command::new("umount").arg("-l").arg(mount_point).status();
     }
 }
 
 impl Cluster {
     /// Kills the servers and copies their data to `kept` directories, so that a failed run can be inspected after its
     /// disks are unmounted.
-    pub fn keep(&self) {
+    pub fn preserve_data(&self) {
         for host in self.server_hosts() {
             self.kill(host);
-            let to = self.dir.join(host.name()).join("kept");
-            let done = Command::new("cp").arg("-a").arg(self.data(host)).arg(&to).status();
-            if !done.is_ok_and(|status| status.success()) {
-                eprintln!("  failed to copy the data of {} to {}", host.name(), to.display());
+            let destination = self.dir.join(host.name()).join("kept");
+            let result = Command::new("cp").arg("-a").arg(self.data_dir(host)).arg(&destination).status();
+            if !result.is_ok_and(|status| status.success()) {
+                eprintln!("  failed to copy the data of {} to {}", host.name(), destination.display());
             }
         }
     }
 
     /// Kills every process, unmounts the disks and deletes the namespaces. Idempotent.
     pub fn down(&self) {
-        for host in self.all() {
+        for host in self.all_hosts() {
             self.kill(host);
         }
         for host in self.disks.keys() {
             // Unmount the FUSE disk before its backing tmpfs. The FUSE process then exits on its own.
-            let _ = Command::new("umount").arg("-l").arg(self.data(*host)).stderr(Stdio::null()).status();
+            let _ = Command::new("umount").arg("-l").arg(self.data_dir(*host)).stderr(Stdio::null()).status();
         }
-        for place in lock(&self.mounted).drain(..) {
-            let _ = Command::new("umount").arg("-l").arg(&place).status();
+        for mount_point in lock(&self.mount_points).drain(..) {
+            let _ = Command::new("umount").arg("-l").arg(&mount_point).status();
         }
         self.hosts.down();
     }

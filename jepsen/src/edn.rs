@@ -7,16 +7,16 @@ use std::fmt::Write as _;
 #[must_use]
 pub fn render(history: &[Operation]) -> String {
     let mut lines: Vec<(u64, usize, String)> = Vec::with_capacity(history.len() * 2);
-    for (place, operation) in history.iter().enumerate() {
-        let (f, invoked) = call(&operation.call);
-        let common = format!(":process {}, :f :{f}, :node \"n{}\"", operation.process, operation.node);
-        lines.push((operation.called, place, format!(":type :invoke, {common}, :value {invoked}")));
-        let (kind, value, extra) = end(operation, &invoked);
+    for (position, operation) in history.iter().enumerate() {
+        let (function, invoked) = render_invocation(&operation.call);
+        let common = format!(":process {}, :f :{function}, :node \"n{}\"", operation.process, operation.node);
+        lines.push((operation.called, position, format!(":type :invoke, {common}, :value {invoked}")));
+        let (kind, value, extra) = render_completion(operation, &invoked);
         // Unknown outcomes sort last, so Jepsen's checkers treat them as concurrent with everything after their
         // invocation.
-        lines.push((operation.returned, place, format!(":type :{kind}, {common}, :value {value}{extra}")));
+        lines.push((operation.returned, position, format!(":type :{kind}, {common}, :value {value}{extra}")));
     }
-    lines.sort_by_key(|(time, place, _)| (*time, *place));
+    lines.sort_by_key(|(time, position, _)| (*time, *position));
     let mut text = String::new();
     for (index, (time, _, rest)) in lines.iter().enumerate() {
         let _ = writeln!(text, "{{:index {index}, :time {time}, {rest}}}");
@@ -24,7 +24,7 @@ pub fn render(history: &[Operation]) -> String {
     text
 }
 
-fn call(call: &Call) -> (&'static str, String) {
+fn render_invocation(call: &Call) -> (&'static str, String) {
     match call {
         Call::Write(key, value) => ("write", format!("[{key:?} {value}]")),
         Call::Cas { key, from, to, .. } => ("cas", format!("[{key:?} [{from} {to}]]")),
@@ -40,27 +40,29 @@ fn call(call: &Call) -> (&'static str, String) {
     }
 }
 
-fn end(operation: &Operation, invoked: &str) -> (&'static str, String, String) {
-    let at = |revision: &u64| format!(", :rev {revision}");
+fn render_completion(operation: &Operation, invoked: &str) -> (&'static str, String, String) {
+    let revision_field = |revision: &u64| format!(", :rev {revision}");
     match &operation.answer {
-        Answer::Done { revision } => ("ok", invoked.to_owned(), at(revision)),
+        Answer::Done { revision } => ("ok", invoked.to_owned(), revision_field(revision)),
         Answer::Value { value, revision } => {
             let key = if let Call::Read(key) = &operation.call { key.as_str() } else { "" };
             let value = value.map_or_else(|| "nil".to_owned(), |(value, _)| value.to_string());
-            ("ok", format!("[{key:?} {value}]"), at(revision))
+            ("ok", format!("[{key:?} {value}]"), revision_field(revision))
         }
         Answer::Lists { lists, revision } => {
             let reads: Vec<String> =
-                lists.iter().map(|(key, values)| format!("[:r {key:?} [{}]]", spaced(values))).collect();
-            ("ok", format!("[{}]", reads.join(" ")), at(revision))
+                lists.iter().map(|(key, values)| format!("[:r {key:?} [{}]]", join_with_spaces(values))).collect();
+            ("ok", format!("[{}]", reads.join(" ")), revision_field(revision))
         }
-        Answer::Set { members, revision } => ("ok", format!("#{{{}}}", spaced(members)), at(revision)),
-        Answer::Refused(why) => ("fail", invoked.to_owned(), format!(", :error {why:?}")),
-        Answer::Unknown(why) => ("info", invoked.to_owned(), format!(", :error {why:?}")),
+        Answer::Set { members, revision } => {
+            ("ok", format!("#{{{}}}", join_with_spaces(members)), revision_field(revision))
+        }
+        Answer::Refused(reason) => ("fail", invoked.to_owned(), format!(", :error {reason:?}")),
+        Answer::Unknown(reason) => ("info", invoked.to_owned(), format!(", :error {reason:?}")),
     }
 }
 
-fn spaced(values: &[u64]) -> String {
+fn join_with_spaces(values: &[u64]) -> String {
     values.iter().map(u64::to_string).collect::<Vec<_>>().join(" ")
 }
 

@@ -144,9 +144,9 @@ pub enum Verdict {
 
 /// Returns the numbers of successful, rejected and unknown operations in a history.
 #[must_use]
-pub fn counts(history: &[Operation]) -> (usize, usize, usize) {
-    let of = |wanted: fn(&Answer) -> bool| history.iter().filter(|operation| wanted(&operation.answer)).count();
-    let refused = of(|answer| matches!(answer, Answer::Refused(_)));
-    let unknown = of(|answer| matches!(answer, Answer::Unknown(_)));
+pub fn count_outcomes(history: &[Operation]) -> (usize, usize, usize) {
+    let count = |wanted: fn(&Answer) -> bool| history.iter().filter(|operation| wanted(&operation.answer)).count();
+    let refused = count(|answer| matches!(answer, Answer::Refused(_)));
+    let unknown = count(|answer| matches!(answer, Answer::Unknown(_)));
     (history.len() - refused - unknown, refused, unknown)
 }

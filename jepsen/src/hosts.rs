@@ -17,8 +17,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+#[doc(hidden)]
+pub use crate::compat::hosts::*;
+
 /// Number of runs that this process has started. Keeps namespace names unique.
-static RUNS: AtomicU32 = AtomicU32::new(0);
+static RUN_COUNT: AtomicU32 = AtomicU32::new(0);
 
 /// A host in the test network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,29 +48,29 @@ impl Host {
     /// Returns the host's address on the bridge.
     #[must_use]
     pub fn address(self) -> Ipv4Addr {
-        let last = match self {
+        let last_octet = match self {
             Self::Server(number) => 10 + number,
             Self::Agent(number) => 50 + number,
             Self::Client => 90,
         };
-        Ipv4Addr::new(10, 77, 0, last)
+        Ipv4Addr::new(10, 77, 0, last_octet)
     }
 }
 
 /// The namespaces of one run.
 pub struct Hosts {
-    id: String,
-    made: Vec<String>,
+    prefix: String,
+    namespaces: Vec<String>,
 }
 
 /// Runs a command line such as `ip link …`, splitting it on whitespace.
-fn run(command: &str) -> anyhow::Result<()> {
-    let mut words = command.split_whitespace();
-    let program = words.next().context("empty command")?;
-    let output = Command::new(program).args(words).stdin(Stdio::null()).output();
+fn run_command(command: &str) -> anyhow::Result<()> {
+    let mut args = command.split_whitespace();
+    let program = args.next().context("empty command")?;
+    let output = Command::new(program).args(args).stdin(Stdio::null()).output();
     let output = output.with_context(|| command.to_owned())?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "{command}: {}", said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "{command}: {}", stderr.trim());
     Ok(())
 }
 
@@ -75,7 +78,7 @@ impl Hosts {
     /// Creates an instance without namespaces, for hosts that run in a simulation.
     #[cfg(test)]
     pub const fn simulated() -> Self {
-        Self { id: String::new(), made: Vec::new() }
+        Self { prefix: String::new(), namespaces: Vec::new() }
     }
 
     /// Creates the namespaces for the servers, the agents and the harness. Needs root.
@@ -83,13 +86,16 @@ impl Hosts {
     /// # Errors
     /// Fails if an `ip` command fails. The namespaces created so far are deleted.
     pub fn up(servers: u8, agents: u8) -> anyhow::Result<Self> {
-        let mut hosts = Self { id: format!("{}{}", id(), RUNS.fetch_add(1, Ordering::Relaxed)), made: Vec::new() };
-        hosts.make("sw")?;
+        let mut hosts = Self {
+            prefix: format!("{}{}", namespace_prefix(), RUN_COUNT.fetch_add(1, Ordering::Relaxed)),
+            namespaces: Vec::new(),
+        };
+        hosts.create_namespace("sw")?;
         let switch = hosts.namespace("sw");
-        run(&format!("ip -n {switch} link add br0 type bridge"))?;
-        run(&format!("ip -n {switch} link set br0 up"))?;
-        let all = (1..=servers).map(Host::Server).chain((1..=agents).map(Host::Agent)).chain([Host::Client]);
-        for host in all {
+        run_command(&format!("ip -n {switch} link add br0 type bridge"))?;
+        run_command(&format!("ip -n {switch} link set br0 up"))?;
+        let all_hosts = (1..=servers).map(Host::Server).chain((1..=agents).map(Host::Agent)).chain([Host::Client]);
+        for host in all_hosts {
             hosts.attach(host)?;
         }
         for agent in 1..=agents {
@@ -98,21 +104,21 @@ impl Hosts {
         Ok(hosts)
     }
 
-    fn make(&mut self, name: &str) -> anyhow::Result<()> {
+    fn create_namespace(&mut self, name: &str) -> anyhow::Result<()> {
         let namespace = self.namespace(name);
-        run(&format!("ip netns add {namespace}"))?;
-        self.made.push(namespace.clone());
-        run(&format!("ip -n {namespace} link set lo up"))
+        run_command(&format!("ip netns add {namespace}"))?;
+        self.namespaces.push(namespace.clone());
+        run_command(&format!("ip -n {namespace} link set lo up"))
     }
 
     fn attach(&mut self, host: Host) -> anyhow::Result<()> {
         let name = host.name();
-        self.make(&name)?;
+        self.create_namespace(&name)?;
         let (switch, namespace) = (self.namespace("sw"), self.namespace(&name));
-        run(&format!("ip link add {name} netns {switch} type veth peer name eth0 netns {namespace}"))?;
-        run(&format!("ip -n {switch} link set {name} master br0 up"))?;
-        run(&format!("ip -n {namespace} addr add {}/24 dev eth0", host.address()))?;
-        run(&format!("ip -n {namespace} link set eth0 up"))
+        run_command(&format!("ip link add {name} netns {switch} type veth peer name eth0 netns {namespace}"))?;
+        run_command(&format!("ip -n {switch} link set {name} master br0 up"))?;
+        run_command(&format!("ip -n {namespace} addr add {}/24 dev eth0", host.address()))?;
+        run_command(&format!("ip -n {namespace} link set eth0 up"))
     }
 
     /// Adds routes to the other nodes' pods, and a default route so that the node itself can connect to VIPs.
@@ -120,26 +126,32 @@ impl Hosts {
         let namespace = self.namespace(&Host::Agent(agent).name());
         for other in (1..=agents).filter(|other| *other != agent) {
             let via = Host::Agent(other).address();
-            run(&format!("ip -n {namespace} route add 10.244.{other}.0/24 via {via}"))?;
+            run_command(&format!("ip -n {namespace} route add 10.244.{other}.0/24 via {via}"))?;
         }
-        run(&format!("ip -n {namespace} route add default via {}", Host::Client.address()))?;
-        run(&format!("ip netns exec {namespace} sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0"))
+        run_command(&format!("ip -n {namespace} route add default via {}", Host::Client.address()))?;
+        run_command(&format!(
+            "ip netns exec {namespace} sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0"
+        ))
     }
 
     /// Deletes all namespaces and kills the processes in them. Idempotent.
     pub fn down(&self) {
-        self.made.iter().rev().filter(|namespace| is_there(namespace)).for_each(|namespace| take_away(namespace));
+        self.namespaces
+            .iter()
+            .rev()
+            .filter(|namespace| namespace_exists(namespace))
+            .for_each(|namespace| delete_namespace(namespace));
     }
 
     /// Returns the name of a host's namespace.
     #[must_use]
     pub fn namespace(&self, name: &str) -> String {
-        format!("{}-{name}", self.id)
+        format!("{}-{name}", self.prefix)
     }
 
     /// Returns a command that runs `program` on `host`.
     #[must_use]
-    pub fn on(&self, host: Host, program: &str) -> Command {
+    pub fn command(&self, host: Host, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(&host.name()), program]).stdin(Stdio::null());
         command
@@ -150,7 +162,7 @@ impl Hosts {
     /// # Errors
     /// Fails if the command fails. The error includes its standard error.
     pub fn exec(&self, host: Host, command: &str) -> anyhow::Result<()> {
-        run(&format!("ip netns exec {} {command}", self.namespace(&host.name())))
+        run_command(&format!("ip netns exec {} {command}", self.namespace(&host.name())))
     }
 
     /// Moves the calling thread into a host's namespace. Threads that it spawns afterwards inherit the namespace.
@@ -177,16 +189,16 @@ impl Drop for Hosts {
 }
 
 /// Returns the prefix of all namespace names of this process.
-fn id() -> String {
+fn namespace_prefix() -> String {
     format!("flj{}r", std::process::id())
 }
 
-fn is_there(namespace: &str) -> bool {
+fn namespace_exists(namespace: &str) -> bool {
     Path::new("/run/netns").join(namespace).exists()
 }
 
 /// Kills the processes in a namespace, all of which this run started, and deletes it.
-fn take_away(namespace: &str) {
+fn delete_namespace(namespace: &str) {
     if let Ok(pids) = Command::new("ip").args(["netns", "pids", namespace]).output() {
         for pid in String::from_utf8_lossy(&pids.stdout).split_whitespace() {
             if let Ok(pid) = pid.parse::<i32>().map(nix::unistd::Pid::from_raw)
@@ -196,14 +208,14 @@ fn take_away(namespace: &str) {
             }
         }
     }
-    let _ = run(&format!("ip netns del {namespace}"));
+    let _ = run_command(&format!("ip netns del {namespace}"));
 }
 
 /// Deletes every namespace of this process. Used when the harness is interrupted during a run.
-pub fn sweep() {
-    let listed = Command::new("ip").args(["netns", "list"]).output().map(|output| output.stdout).unwrap_or_default();
-    let own = id();
-    let names = String::from_utf8_lossy(&listed).into_owned();
+pub fn delete_all_namespaces() {
+    let listing = Command::new("ip").args(["netns", "list"]).output().map(|output| output.stdout).unwrap_or_default();
+    let prefix = namespace_prefix();
+    let names = String::from_utf8_lossy(&listing).into_owned();
     let names = names.lines().filter_map(|line| line.split_whitespace().next());
-    names.filter(|name| name.starts_with(&own)).for_each(take_away);
+    names.filter(|name| name.starts_with(&prefix)).for_each(delete_namespace);
 }

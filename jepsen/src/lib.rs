@@ -14,6 +14,7 @@ pub mod certificates;
 pub mod checker;
 pub mod client;
 pub mod cluster;
+mod compat;
 pub mod disk;
 pub mod edn;
 pub mod history;

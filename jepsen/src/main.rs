@@ -8,7 +8,7 @@ use fairlead_jepsen::random::Random;
 use fairlead_jepsen::report::{Outcome, Report};
 use fairlead_jepsen::run::run;
 use fairlead_jepsen::scenario::Plan;
-use fairlead_jepsen::scenario::{ALL, Scenario, named};
+use fairlead_jepsen::scenario::{ALL, Scenario, find_scenario};
 use fairlead_jepsen::{cluster, disk, hosts, mutants};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -17,11 +17,11 @@ use std::process::ExitCode;
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
-    what: What,
+    what: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     /// List the scenarios
     List,
     /// Check that the harness detects each mutant (a deliberate bug), and that the same seeds pass without it
@@ -58,11 +58,11 @@ enum What {
         socket: PathBuf,
     },
     /// Run scenarios in sequence
-    Run(Runs),
+    Run(RunArgs),
 }
 
 #[derive(clap::Args)]
-struct Runs {
+struct RunArgs {
     /// Scenarios to run [default: every scenario except "all", "crash" (needs debug assertions) and, without --earlier,
     /// "upgrade"]
     scenarios: Vec<String>,
@@ -91,49 +91,49 @@ struct Runs {
 
 fn main() -> anyhow::Result<ExitCode> {
     match Args::parse().what {
-        What::List => {
+        Command::List => {
             for scenario in ALL {
                 println!("{:10} {} ({} servers)", scenario.name, scenario.about, scenario.servers);
             }
             Ok(ExitCode::SUCCESS)
         }
-        What::Disk { at, backing, socket } => {
+        Command::Disk { at, backing, socket } => {
             disk::serve(&at, &backing, &socket)?;
             Ok(ExitCode::SUCCESS)
         }
-        What::Mutants { mutants, fairlead, count, seconds, seed, runs, store } => {
-            let chosen = chosen_mutants(&mutants)?;
-            let (chosen, seed) = some_of(chosen, count, seed.unwrap_or_else(now));
+        Command::Mutants { mutants, fairlead, count, seconds, seed, runs, store } => {
+            let chosen = select_mutants(&mutants)?;
+            let (chosen, seed) = sample(chosen, count, seed.unwrap_or_else(seed_from_clock));
             let (program, store) = prepare(&fairlead, &store)?;
-            hunt(&chosen, &Hunt { program, store, seconds, seed, runs })
+            test_mutants(&chosen, &MutantConfig { program, store, seconds, seed, runs })
         }
-        What::Run(runs) => run_all(runs),
+        Command::Run(runs) => run_scenarios(runs),
     }
 }
 
 /// Runs the selected scenarios and prints their reports.
-fn run_all(runs: Runs) -> anyhow::Result<ExitCode> {
-    let chosen: Vec<Scenario> = if runs.scenarios.is_empty() {
-        let left_out = ["all", "crash", if runs.earlier.is_none() { "upgrade" } else { "" }];
-        ALL.iter().filter(|scenario| !left_out.contains(&scenario.name)).copied().collect()
+fn run_scenarios(args: RunArgs) -> anyhow::Result<ExitCode> {
+    let chosen: Vec<Scenario> = if args.scenarios.is_empty() {
+        let excluded = ["all", "crash", if args.earlier.is_none() { "upgrade" } else { "" }];
+        ALL.iter().filter(|scenario| !excluded.contains(&scenario.name)).copied().collect()
     } else {
-        let named = runs.scenarios.iter().map(|name| {
-            named(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`"))
+        let named = args.scenarios.iter().map(|name| {
+            find_scenario(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`"))
         });
         named.collect::<anyhow::Result<_>>()?
     };
     let upgrade = chosen.iter().any(|scenario| scenario.name == "upgrade");
-    ensure!(runs.earlier.is_some() || !upgrade, "the upgrade scenario needs an older binary; pass --earlier PATH");
-    let seconds = runs.seconds;
-    let first = runs.seed.unwrap_or_else(now);
-    let schedule = runs.schedule.map(|path| anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?)).transpose()?;
+    ensure!(args.earlier.is_some() || !upgrade, "the upgrade scenario needs an older binary; pass --earlier PATH");
+    let seconds = args.seconds;
+    let first_seed = args.seed.unwrap_or_else(seed_from_clock);
+    let schedule = args.schedule.map(|path| anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?)).transpose()?;
     ensure!(schedule.is_none() || chosen.len() == 1, "--schedule requires exactly one scenario");
-    let whole = |path: PathBuf| path.canonicalize().with_context(|| path.display().to_string());
-    let (earlier, kubectl) = (runs.earlier.map(whole).transpose()?, runs.kubectl.map(whole).transpose()?);
-    let (fairlead, store) = prepare(&runs.fairlead, &runs.store)?;
+    let canonicalize = |path: PathBuf| path.canonicalize().with_context(|| path.display().to_string());
+    let (earlier, kubectl) = (args.earlier.map(canonicalize).transpose()?, args.kubectl.map(canonicalize).transpose()?);
+    let (fairlead, store) = prepare(&args.fairlead, &args.store)?;
     let mut outcomes = Vec::new();
-    for (place, scenario) in chosen.into_iter().enumerate() {
-        let seed = first.wrapping_add(place as u64);
+    for (index, scenario) in chosen.into_iter().enumerate() {
+        let seed = first_seed.wrapping_add(index as u64);
         eprintln!("{}: {} (seed {seed}, {seconds} s)", scenario.name, scenario.about);
         let plan = Plan {
             scenario,
@@ -166,30 +166,30 @@ fn prepare(fairlead: &Path, store: &Path) -> anyhow::Result<(PathBuf, PathBuf)> 
     let fairlead = fairlead.canonicalize().with_context(|| fairlead.display().to_string())?;
     std::fs::create_dir_all(store).with_context(|| store.display().to_string())?;
     let store = store.canonicalize()?;
-    clean_up_when_told_to_stop(store.clone())?;
+    install_signal_cleanup(store.clone())?;
     Ok((fairlead, store))
 }
 
-fn chosen_mutants(names: &[String]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
+fn select_mutants(names: &[String]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
     if names.is_empty() {
         return Ok(mutants::ALL.to_vec());
     }
-    let known = |name: &String| mutants::ALL.iter().find(|(mutant, _)| mutant == name).copied();
-    names.iter().map(|name| known(name).with_context(|| format!("unknown mutant {name}"))).collect()
+    let find_mutant = |name: &String| mutants::ALL.iter().find(|(mutant, _)| mutant == name).copied();
+    names.iter().map(|name| find_mutant(name).with_context(|| format!("unknown mutant {name}"))).collect()
 }
 
 /// Selects at most `count` items at random, and returns them with the seed.
-fn some_of<T>(mut of: Vec<T>, count: Option<usize>, seed: u64) -> (Vec<T>, u64) {
+fn sample<T>(mut items: Vec<T>, count: Option<usize>, seed: u64) -> (Vec<T>, u64) {
     let mut random = Random::new(seed);
-    while of.len() > count.unwrap_or(usize::MAX) {
-        let place = random.index(of.len());
-        of.swap_remove(place);
+    while items.len() > count.unwrap_or(usize::MAX) {
+        let index = random.index(items.len());
+        items.swap_remove(index);
     }
-    (of, seed)
+    (items, seed)
 }
 
 /// Settings for the `mutants` subcommand.
-struct Hunt {
+struct MutantConfig {
     program: PathBuf,
     store: PathBuf,
     seconds: u64,
@@ -197,9 +197,9 @@ struct Hunt {
     runs: u64,
 }
 
-impl Hunt {
+impl MutantConfig {
     fn run(&self, scenario: &str, seed: u64, mutant: &str) -> anyhow::Result<Report> {
-        let scenario = *named(scenario).context("unknown scenario")?;
+        let scenario = *find_scenario(scenario).context("unknown scenario")?;
         let (program, store) = (self.program.clone(), self.store.join(mutant));
         let environment = vec![("FAIRLEAD_MUTANT".to_owned(), mutant.to_owned())];
         run(Plan {
@@ -217,31 +217,31 @@ impl Hunt {
 }
 
 /// Tries to detect each mutant. Then, as a control, reruns the seeds that detected them with no mutant enabled.
-fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
+fn test_mutants(chosen: &[(&str, &str)], config: &MutantConfig) -> anyhow::Result<ExitCode> {
     let (mut missed, mut seeds) = (0, Vec::new());
     println!("{:20} {:10} {:>4} {:>8}  found by", "mutant", "scenario", "run", "seconds");
     for (mutant, scenario) in chosen {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         let mut found = None;
-        for attempt in 0..hunt.runs {
-            let seed = hunt.seed.wrapping_add(attempt);
+        for attempt in 0..config.runs {
+            let seed = config.seed.wrapping_add(attempt);
             // A run that ended in an error does not count as a detection.
-            let by = match hunt.run(scenario, seed, mutant) {
-                Ok(report) => report.broken(),
+            let violations = match config.run(scenario, seed, mutant) {
+                Ok(report) => report.violations(),
                 Err(error) => {
                     println!("{mutant:20} {scenario:10} inconclusive: {error:#}");
                     Vec::new()
                 }
             };
-            if !by.is_empty() {
+            if !violations.is_empty() {
                 seeds.push((*scenario, seed));
-                found = Some((attempt + 1, by.join(", ")));
+                found = Some((attempt + 1, violations.join(", ")));
                 break;
             }
         }
-        let seconds = begun.elapsed().as_secs();
+        let seconds = started.elapsed().as_secs();
         match found {
-            Some((attempt, by)) => println!("{mutant:20} {scenario:10} {attempt:4} {seconds:8}  {by}"),
+            Some((attempt, violations)) => println!("{mutant:20} {scenario:10} {attempt:4} {seconds:8}  {violations}"),
             None => {
                 missed += 1;
                 println!("{mutant:20} {scenario:10}    - {seconds:8}  not found");
@@ -250,11 +250,11 @@ fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
     }
     seeds.sort_unstable();
     seeds.dedup();
-    let mut wrong = 0;
+    let mut failed_controls = 0;
     for (scenario, seed) in &seeds {
-        let report = hunt.run(scenario, *seed, "none")?;
+        let report = config.run(scenario, *seed, "none")?;
         if report.outcome() != Outcome::Valid {
-            wrong += 1;
+            failed_controls += 1;
             print!("{}", report.text());
         }
     }
@@ -262,26 +262,26 @@ fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
         "{} of {} mutants found; {} of {} control runs without a mutant valid",
         chosen.len() - missed,
         chosen.len(),
-        seeds.len() - wrong,
+        seeds.len() - failed_controls,
         seeds.len()
     );
-    Ok(if missed + wrong == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if missed + failed_controls == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 /// Spawns a thread that, on SIGINT or SIGTERM, deletes the run's namespaces and mounts and exits the process.
-fn clean_up_when_told_to_stop(store: PathBuf) -> anyhow::Result<()> {
+fn install_signal_cleanup(store: PathBuf) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || {
-        let told = runtime.block_on(async {
+        let signal_result = runtime.block_on(async {
             let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
             tokio::select! {
-                told = tokio::signal::ctrl_c() => told,
+                signal_result = tokio::signal::ctrl_c() => signal_result,
                 _ = terminate.recv() => Ok(()),
             }
         });
-        if told.is_ok() {
-            hosts::sweep();
-            cluster::sweep(&store);
+        if signal_result.is_ok() {
+            hosts::delete_all_namespaces();
+            cluster::unmount_all(&store);
             std::process::exit(130);
         }
     });
@@ -300,7 +300,7 @@ fn exit_code(outcomes: &[Outcome]) -> ExitCode {
 }
 
 /// Returns the default seed: the current Unix time in seconds.
-fn now() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(1, |since| since.as_secs())
+fn seed_from_clock() -> u64 {
+    let since_epoch = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since_epoch.map_or(1, |since_epoch| since_epoch.as_secs())
 }

@@ -41,13 +41,13 @@ mod tests {
         let source = include_str!("../../proto/src/mutant.rs");
         let body = source.split("pub enum Mutant {").nth(1).unwrap().split('}').next().unwrap();
         let names = body.lines().map(str::trim).filter(|line| line.ends_with(',') && !line.starts_with("//"));
-        let mut there: Vec<&str> = names.map(|line| line.trim_end_matches(',')).collect();
-        let mut looked_for: Vec<&str> = ALL.iter().map(|(name, _)| *name).collect();
-        there.sort_unstable();
-        looked_for.sort_unstable();
-        assert_eq!(looked_for, there);
+        let mut defined: Vec<&str> = names.map(|line| line.trim_end_matches(',')).collect();
+        let mut covered: Vec<&str> = ALL.iter().map(|(name, _)| *name).collect();
+        defined.sort_unstable();
+        covered.sort_unstable();
+        assert_eq!(covered, defined);
         for (name, scenario) in ALL {
-            assert!(crate::scenario::named(scenario).is_some(), "{name} in {scenario}");
+            assert!(crate::scenario::find_scenario(scenario).is_some(), "{name} in {scenario}");
         }
     }
 }

@@ -15,27 +15,27 @@ impl Random {
     /// Returns an independent generator, seeded from this one.
     #[must_use]
     pub fn fork(&mut self) -> Self {
-        Self(self.draw())
+        Self(self.next_u64())
     }
 
     /// Returns the next 64 random bits.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ (word >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ (word >> 31)
+        let mut bits = self.0;
+        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        bits ^ (bits >> 31)
     }
 
     /// Returns a number less than `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        if bound == 0 { 0 } else { self.draw() % bound }
+        if bound == 0 { 0 } else { self.next_u64() % bound }
     }
 
     /// Returns a random element, or `None` if the slice is empty.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        let place = usize::try_from(self.below(of.len() as u64)).ok()?;
-        of.get(place)
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        let index = usize::try_from(self.below(items.len() as u64)).ok()?;
+        items.get(index)
     }
 
     /// Returns `true` with a probability of `percent` in 100.
@@ -49,12 +49,12 @@ impl Random {
     }
 
     /// Returns a copy of a random element, or `None` if the slice is empty.
-    pub fn choose<T: Copy>(&mut self, of: &[T]) -> Option<T> {
-        of.get(self.index(of.len())).copied()
+    pub fn choose<T: Copy>(&mut self, items: &[T]) -> Option<T> {
+        items.get(self.index(items.len())).copied()
     }
 
     /// Returns `true` with a probability of `rate` in 1,000.
-    pub fn per_mille(&mut self, many: usize) -> bool {
-        self.below(1_000) < many as u64
+    pub fn per_mille(&mut self, rate: usize) -> bool {
+        self.below(1_000) < rate as u64
     }
 }

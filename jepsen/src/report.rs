@@ -2,12 +2,12 @@
 
 use crate::cluster::lock;
 use crate::edn;
-use crate::history::counts;
+use crate::history::count_outcomes;
 use crate::history::{Operation, Verdict};
-use crate::nemesis::Happened;
+use crate::nemesis::FaultRecord;
 use crate::scenario::Plan;
-use crate::workload::Stage;
-use crate::workload::names::Said;
+use crate::workload::RunContext;
+use crate::workload::dns::DnsAnswer;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ pub struct Report {
     /// The name and verdict of each check.
     pub checks: Vec<(&'static str, Verdict)>,
     /// The faults that were injected or skipped.
-    pub faults: Vec<Happened>,
+    pub faults: Vec<FaultRecord>,
     /// Statistics by label, such as the number of operations.
     pub counts: BTreeMap<&'static str, u64>,
 }
@@ -42,31 +42,32 @@ pub enum Outcome {
 impl Report {
     /// Builds the report of a finished run.
     #[must_use]
-    pub fn new(plan: &Plan, stage: &Stage, found: (Vec<Happened>, Vec<(&'static str, Verdict)>)) -> Self {
-        let (faults, checks) = found;
-        let history = lock(&stage.history);
-        let (done, refused, unknown) = counts(&history);
-        let sessions = lock(&stage.watched);
-        let lookups = lock(&stage.lookups);
-        let said = |wanted: &[Said]| lookups.iter().filter(|lookup| wanted.contains(&lookup.said)).count();
-        let number = |count: usize| count as u64;
+    pub fn new(plan: &Plan, context: &RunContext, results: (Vec<FaultRecord>, Vec<(&'static str, Verdict)>)) -> Self {
+        let (faults, checks) = results;
+        let history = lock(&context.history);
+        let (done, refused, unknown) = count_outcomes(&history);
+        let sessions = lock(&context.watched);
+        let lookups = lock(&context.lookups);
+        let count_lookups =
+            |wanted: &[DnsAnswer]| lookups.iter().filter(|lookup| wanted.contains(&lookup.said)).count();
+        let to_u64 = |count: usize| count as u64;
         let counts = BTreeMap::from([
-            ("operations", number(history.len())),
-            ("operations done", number(done)),
-            ("operations refused", number(refused)),
-            ("operations unknown", number(unknown)),
-            ("faults", number(faults.iter().filter(|fault| fault.skipped.is_none()).count())),
-            ("faults skipped", number(faults.iter().filter(|fault| fault.skipped.is_some()).count())),
-            ("watch sessions", number(sessions.len())),
-            ("watch events", number(sessions.iter().map(|session| session.events.len()).sum())),
-            ("kubectl runs", stage.kubectl.load(Ordering::Relaxed)),
-            ("lookups", number(lookups.len())),
-            ("lookups answered stale", number(lookups.iter().filter(|lookup| lookup.stale).count())),
-            ("lookups without an answer", number(said(&[Said::Failure, Said::Silence]))),
-            ("connections", stage.connections.answered.load(Ordering::Relaxed)),
-            ("connections failed", stage.connections.failed.load(Ordering::Relaxed)),
-            ("pods replaced", stage.replaced.load(Ordering::Relaxed)),
-            ("deaths of a node", number(lock(&stage.deaths).len())),
+            ("operations", to_u64(history.len())),
+            ("operations done", to_u64(done)),
+            ("operations refused", to_u64(refused)),
+            ("operations unknown", to_u64(unknown)),
+            ("faults", to_u64(faults.iter().filter(|fault| fault.skipped.is_none()).count())),
+            ("faults skipped", to_u64(faults.iter().filter(|fault| fault.skipped.is_some()).count())),
+            ("watch sessions", to_u64(sessions.len())),
+            ("watch events", to_u64(sessions.iter().map(|session| session.events.len()).sum())),
+            ("kubectl runs", context.kubectl.load(Ordering::Relaxed)),
+            ("lookups", to_u64(lookups.len())),
+            ("lookups answered stale", to_u64(lookups.iter().filter(|lookup| lookup.stale).count())),
+            ("lookups without an answer", to_u64(count_lookups(&[DnsAnswer::Failure, DnsAnswer::Silence]))),
+            ("connections", context.connections.answered.load(Ordering::Relaxed)),
+            ("connections failed", context.connections.failed.load(Ordering::Relaxed)),
+            ("pods replaced", context.replaced.load(Ordering::Relaxed)),
+            ("deaths of a node", to_u64(lock(&context.deaths).len())),
         ]);
         Self { scenario: plan.scenario.name.to_owned(), seed: plan.seed, checks, faults, counts }
     }
@@ -86,7 +87,7 @@ impl Report {
 
     /// Returns `check: kind` for each check that found a violation, using the kind of its first anomaly.
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         let broken = self.checks.iter().filter_map(|(check, verdict)| match verdict {
             Verdict::Broken(anomalies) => Some(format!("{check}: {}", anomalies.first()?.kind)),
             Verdict::Valid | Verdict::Unknown(_) => None,
@@ -98,7 +99,7 @@ impl Report {
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = format!("{} (seed {}): {:?}\n", self.scenario, self.seed, self.outcome());
-        let counts: Vec<String> = self.counts.iter().map(|(what, count)| format!("{count} {what}")).collect();
+        let counts: Vec<String> = self.counts.iter().map(|(label, count)| format!("{count} {label}")).collect();
         let _ = writeln!(text, "  {}", counts.join(", "));
         let mut kinds: BTreeMap<String, usize> = BTreeMap::new();
         for fault in self.faults.iter().filter(|fault| fault.skipped.is_none()) {
@@ -109,7 +110,7 @@ impl Report {
         for (check, verdict) in &self.checks {
             match verdict {
                 Verdict::Valid => {}
-                Verdict::Unknown(why) => drop(writeln!(text, "  {check}: unknown: {why}")),
+                Verdict::Unknown(reason) => drop(writeln!(text, "  {check}: unknown: {reason}")),
                 Verdict::Broken(anomalies) => {
                     for anomaly in anomalies {
                         let _ = writeln!(text, "  {check}: {}: {}", anomaly.kind, anomaly.what);
@@ -127,9 +128,9 @@ impl Report {
             .checks
             .iter()
             .map(|(check, verdict)| {
-                let said = match verdict {
+                let entry = match verdict {
                     Verdict::Valid => json!({"valid": true}),
-                    Verdict::Unknown(why) => json!({"valid": "unknown", "why": why}),
+                    Verdict::Unknown(reason) => json!({"valid": "unknown", "why": reason}),
                     Verdict::Broken(anomalies) => json!({
                         "valid": false,
                         "anomalies": anomalies
@@ -138,7 +139,7 @@ impl Report {
                             .collect::<Vec<_>>(),
                     }),
                 };
-                (*check, said)
+                (*check, entry)
             })
             .collect();
         let valid = match self.outcome() {
@@ -160,7 +161,7 @@ impl Report {
         std::fs::write(dir.join("report.txt"), self.text())?;
         std::fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&self.json())?)?;
         std::fs::write(dir.join("history.edn"), edn::render(history))?;
-        std::fs::write(dir.join("timeline.svg"), picture(history, &self.faults))?;
+        std::fs::write(dir.join("timeline.svg"), render_timeline(history, &self.faults))?;
         Ok(())
     }
 }
@@ -168,34 +169,34 @@ impl Report {
 const WIDTH: f64 = 1_000.0;
 const HEIGHT: f64 = 160.0;
 /// Number of time buckets in the timeline.
-const PARTS: usize = 200;
+const BUCKETS: usize = 200;
 
 /// Renders an SVG chart of throughput and p99 latency over time, with faults shaded.
 #[allow(clippy::cast_precision_loss, reason = "a chart needs no exact values")]
-fn picture(history: &[Operation], faults: &[Happened]) -> String {
+fn render_timeline(history: &[Operation], faults: &[FaultRecord]) -> String {
     let done: Vec<&Operation> = history.iter().filter(|operation| operation.is_done()).collect();
     let end = done.iter().map(|operation| operation.returned).max().unwrap_or(1).max(1);
-    let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); PARTS];
+    let mut latencies: Vec<Vec<u64>> = vec![Vec::new(); BUCKETS];
     for operation in &done {
-        let part = (u128::from(operation.returned) * PARTS as u128 / (u128::from(end) + 1)) as usize;
-        if let Some(latencies) = latencies.get_mut(part) {
+        let bucket = (u128::from(operation.returned) * BUCKETS as u128 / (u128::from(end) + 1)) as usize;
+        if let Some(latencies) = latencies.get_mut(bucket) {
             latencies.push(operation.returned.saturating_sub(operation.called));
         }
     }
     let seconds = end as f64 / 1e9;
-    let rates: Vec<f64> = latencies.iter().map(|part| part.len() as f64 * PARTS as f64 / seconds).collect();
-    let slowest: Vec<f64> = latencies
+    let rates: Vec<f64> = latencies.iter().map(|bucket| bucket.len() as f64 * BUCKETS as f64 / seconds).collect();
+    let p99_ms: Vec<f64> = latencies
         .iter_mut()
-        .map(|part| {
-            part.sort_unstable();
-            part.get(part.len() * 99 / 100).copied().unwrap_or(0) as f64 / 1e6
+        .map(|bucket| {
+            bucket.sort_unstable();
+            bucket.get(bucket.len() * 99 / 100).copied().unwrap_or(0) as f64 / 1e6
         })
         .collect();
     let mut svg = format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{}" font-family="sans-serif" font-size="11">"#,
         HEIGHT * 2.0 + 50.0
     );
-    for (row, (title, values)) in [("operations/s", rates), ("p99, ms", slowest)].into_iter().enumerate() {
+    for (row, (title, values)) in [("operations/s", rates), ("p99, ms", p99_ms)].into_iter().enumerate() {
         let top = row as f64 * (HEIGHT + 20.0) + 15.0;
         for fault in faults.iter().filter(|fault| fault.skipped.is_none()) {
             let (from, to) = (fault.begun / seconds * WIDTH, fault.ended / seconds * WIDTH);
@@ -207,17 +208,18 @@ fn picture(history: &[Operation], faults: &[Happened]) -> String {
                 fault.hosts.join(" ")
             );
         }
-        let most = values.iter().copied().fold(1.0, f64::max);
+        let max_value = values.iter().copied().fold(1.0, f64::max);
         let points: Vec<String> = values
             .iter()
             .enumerate()
-            .map(|(part, value)| {
-                let (x, y) = (part as f64 * WIDTH / PARTS as f64, top + HEIGHT - value / most * HEIGHT);
+            .map(|(bucket, value)| {
+                let (x, y) = (bucket as f64 * WIDTH / BUCKETS as f64, top + HEIGHT - value / max_value * HEIGHT);
                 format!("{x:.1},{y:.1}")
             })
             .collect();
         let _ = write!(svg, r##"<polyline fill="none" stroke="#246" points="{}"/>"##, points.join(" "));
-        let _ = write!(svg, r#"<text x="4" y="{}">{title}, up to {most:.0}, over {seconds:.0} s</text>"#, top - 3.0);
+        let _ =
+            write!(svg, r#"<text x="4" y="{}">{title}, up to {max_value:.0}, over {seconds:.0} s</text>"#, top - 3.0);
     }
     svg.push_str("</svg>\n");
     svg

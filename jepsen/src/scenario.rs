@@ -4,6 +4,9 @@ use crate::nemesis::Kind;
 use crate::nemesis::Schedule;
 use std::path::PathBuf;
 
+#[doc(hidden)]
+pub use crate::compat::scenario::*;
+
 /// The faults and the cluster setup of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
@@ -207,21 +210,21 @@ pub const ALL: [Scenario; 17] = [
 impl Scenario {
     /// Returns whether the scenario includes upgrades.
     #[must_use]
-    pub fn upgrades(&self) -> bool {
+    pub fn has_upgrades(&self) -> bool {
         self.faults.contains(&Kind::Upgrade)
     }
 
     /// Returns whether servers, agents and clients use TLS. Never true together with clock faults, because a
     /// certificate issued by a clock that is an hour ahead is not valid yet.
     #[must_use]
-    pub fn certificates(&self) -> bool {
+    pub fn uses_tls(&self) -> bool {
         self.faults.contains(&Kind::RotateAuthority) && !self.clocks
     }
 }
 
 /// Looks up a scenario by name.
 #[must_use]
-pub fn named(name: &str) -> Option<&'static Scenario> {
+pub fn find_scenario(name: &str) -> Option<&'static Scenario> {
     ALL.iter().find(|scenario| scenario.name == name)
 }
 

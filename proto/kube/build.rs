@@ -31,9 +31,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         Patch,
         Status
     );
-    let mut all: Vec<_> = generator.take_definitions(true).into_iter().collect();
-    all.sort_by(|(left, _), (right, _)| left.cmp(right));
-    let all: serde_json::Map<String, serde_json::Value> = all.into_iter().collect();
-    let out = PathBuf::from(env::var("OUT_DIR")?);
-    Ok(fs::write(out.join("definitions.json"), serde_json::to_vec(&all)?)?)
+    let mut definitions: Vec<_> = generator.take_definitions(true).into_iter().collect();
+    definitions.sort_by(|(left, _), (right, _)| left.cmp(right));
+    let definitions: serde_json::Map<String, serde_json::Value> = definitions.into_iter().collect();
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    Ok(fs::write(out_dir.join("definitions.json"), serde_json::to_vec(&definitions)?)?)
 }

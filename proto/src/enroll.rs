@@ -9,11 +9,14 @@ use crate::v1::{EnrollRequest, JoinRequest, JoinResponse, RenewRequest};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
-const CONNECT: Duration = Duration::from_secs(5);
-const ANSWER: Duration = Duration::from_secs(25);
+#[doc(hidden)]
+pub use crate::compat::enroll::*;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum number of join attempts.
-const ATTEMPTS: u32 = 30;
-const AGAIN: Duration = Duration::from_secs(1);
+const MAX_JOIN_ATTEMPTS: u32 = 30;
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An error from enrolling, renewing a certificate or joining the cluster.
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +46,7 @@ pub enum EnrollError {
 ///
 /// # Errors
 /// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
-pub async fn node(server: &str, token: &JoinToken, name: &str) -> Result<Credentials, EnrollError> {
+pub async fn enroll_node(server: &str, token: &JoinToken, name: &str) -> Result<Credentials, EnrollError> {
     let (key, request) = tls::certificate_request(&[])?;
     let request = EnrollRequest {
         token_id: token.id.clone(),
@@ -53,9 +56,13 @@ pub async fn node(server: &str, token: &JoinToken, name: &str) -> Result<Credent
         certificate_request: request,
         ..EnrollRequest::default()
     };
-    let answer = pinned(server, token).await?.enroll(request).await.map_err(|status| refused(server, &status))?;
-    let answer = answer.into_inner();
-    Ok(Credentials { ca: answer.ca, certificate: answer.certificate, key })
+    let response = connect_pinned(server, token)
+        .await?
+        .enroll(request)
+        .await
+        .map_err(|status| rejection_error(server, &status))?;
+    let response = response.into_inner();
+    Ok(Credentials { ca: response.ca, certificate: response.certificate, key })
 }
 
 /// Exchanges a join token for a server's peer credentials and client-facing credentials, in that order. The
@@ -63,12 +70,13 @@ pub async fn node(server: &str, token: &JoinToken, name: &str) -> Result<Credent
 ///
 /// # Errors
 /// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
-pub async fn server(
+pub async fn enroll_server(
     server: &str,
     token: &JoinToken,
-    (name, names): (&str, &[String]),
+    name: &str,
+    alt_names: &[String],
 ) -> Result<[Credentials; 2], EnrollError> {
-    let (key, request) = tls::certificate_request(names)?;
+    let (key, request) = tls::certificate_request(alt_names)?;
     let (peer_key, peer_request) = tls::certificate_request(&[])?;
     let request = EnrollRequest {
         token_id: token.id.clone(),
@@ -78,11 +86,15 @@ pub async fn server(
         certificate_request: request,
         peer_certificate_request: peer_request,
     };
-    let answer = pinned(server, token).await?.enroll(request).await.map_err(|status| refused(server, &status))?;
-    let answer = answer.into_inner();
+    let response = connect_pinned(server, token)
+        .await?
+        .enroll(request)
+        .await
+        .map_err(|status| rejection_error(server, &status))?;
+    let response = response.into_inner();
     Ok([
-        Credentials { ca: answer.peer_ca, certificate: answer.peer_certificate, key: peer_key },
-        Credentials { ca: answer.ca, certificate: answer.certificate, key },
+        Credentials { ca: response.peer_ca, certificate: response.peer_certificate, key: peer_key },
+        Credentials { ca: response.ca, certificate: response.certificate, key },
     ])
 }
 
@@ -90,12 +102,13 @@ pub async fn server(
 ///
 /// # Errors
 /// Returns [`EnrollError`] if the server is unreachable or rejects the request.
-pub async fn renew(server: &str, held: &Credentials) -> Result<Credentials, EnrollError> {
+pub async fn renew(server: &str, current: &Credentials) -> Result<Credentials, EnrollError> {
     let (key, certificate_request) = tls::certificate_request(&[])?;
-    let mut client = connect(server, &Transport::tls(tls::client_config(held)?)).await?;
-    let answer = client.renew(RenewRequest { certificate_request }).await.map_err(|status| refused(server, &status))?;
-    let answer = answer.into_inner();
-    Ok(Credentials { ca: answer.ca, certificate: answer.certificate, key })
+    let mut client = connect(server, &Transport::tls(tls::client_config(current)?)).await?;
+    let response =
+        client.renew(RenewRequest { certificate_request }).await.map_err(|status| rejection_error(server, &status))?;
+    let response = response.into_inner();
+    Ok(Credentials { ca: response.ca, certificate: response.certificate, key })
 }
 
 /// Joins the cluster as a new member. Retries while the server is unreachable or the cluster has no leader.
@@ -103,55 +116,56 @@ pub async fn renew(server: &str, held: &Credentials) -> Result<Credentials, Enro
 /// # Errors
 /// Returns the last [`EnrollError`] if the request is rejected or all attempts fail.
 pub async fn join(server: &str, transport: &Transport, request: &JoinRequest) -> Result<JoinResponse, EnrollError> {
-    let mut last = None;
-    for _ in 0..ATTEMPTS {
-        let answer = match channel(server, transport).await {
+    let mut last_error = None;
+    for _ in 0..MAX_JOIN_ATTEMPTS {
+        let response = match open_channel(server, transport).await {
             Ok(channel) => MembersClient::new(channel).join(request.clone()).await,
             Err(error) => {
                 tracing::warn!("join attempt failed; retrying: {error}");
-                last = Some(error);
-                tokio::time::sleep(AGAIN).await;
+                last_error = Some(error);
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;
             }
         };
-        match answer {
-            Ok(answer) => return Ok(answer.into_inner()),
+        match response {
+            Ok(response) => return Ok(response.into_inner()),
             Err(status) => {
-                let again = matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown);
-                last = Some(refused(server, &status));
-                if !again {
+                let is_retryable = matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown);
+                last_error = Some(rejection_error(server, &status));
+                if !is_retryable {
                     break;
                 }
                 tracing::warn!("join attempt failed; retrying: {}", status.message());
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
-    Err(last.unwrap_or_else(|| EnrollError::Refused { server: server.to_owned(), why: "no response".into() }))
+    Err(last_error.unwrap_or_else(|| EnrollError::Refused { server: server.to_owned(), why: "no response".into() }))
 }
 
-async fn pinned(server: &str, token: &JoinToken) -> Result<BootstrapClient<Channel>, EnrollError> {
+async fn connect_pinned(server: &str, token: &JoinToken) -> Result<BootstrapClient<Channel>, EnrollError> {
     connect(server, &Transport::tls(tls::pinned_config(token)?)).await
 }
 
 async fn connect(server: &str, transport: &Transport) -> Result<BootstrapClient<Channel>, EnrollError> {
-    channel(server, transport).await.map(BootstrapClient::new)
+    open_channel(server, transport).await.map(BootstrapClient::new)
 }
 
-async fn channel(server: &str, transport: &Transport) -> Result<Channel, EnrollError> {
-    let failed = |error: &dyn std::error::Error| EnrollError::Connect { server: server.to_owned(), why: causes(error) };
-    let endpoint = Endpoint::from_shared(format!("http://{server}")).map_err(|error| failed(&error))?;
-    let endpoint = endpoint.connect_timeout(CONNECT).timeout(ANSWER);
-    transport.connect(endpoint, SERVER_NAME).await.map_err(|error| failed(&error))
+async fn open_channel(server: &str, transport: &Transport) -> Result<Channel, EnrollError> {
+    let connect_error =
+        |error: &dyn std::error::Error| EnrollError::Connect { server: server.to_owned(), why: root_cause(error) };
+    let endpoint = Endpoint::from_shared(format!("http://{server}")).map_err(|error| connect_error(&error))?;
+    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
+    transport.connect(endpoint, SERVER_NAME).await.map_err(|error| connect_error(&error))
 }
 
-fn refused(server: &str, status: &tonic::Status) -> EnrollError {
+fn rejection_error(server: &str, status: &tonic::Status) -> EnrollError {
     EnrollError::Refused { server: server.to_owned(), why: status.message().to_owned() }
 }
 
 /// Returns the message of the innermost source of `error`, which is usually the actionable one.
 #[must_use]
-pub fn causes(error: &dyn std::error::Error) -> String {
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;

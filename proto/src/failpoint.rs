@@ -4,6 +4,9 @@
 //! `FAIRLEAD_CRASH=NAME:N` aborts the process when it reaches the named [`Point`] for the Nth time. Failpoints exist
 //! only in builds with debug assertions.
 
+#[doc(hidden)]
+pub use crate::compat::failpoint::*;
+
 /// A location at which the process can be made to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
@@ -48,11 +51,11 @@ impl Point {
 /// Returns the environment variable and value that make a process crash when it reaches `point` for the `nth` time,
 /// counting from 1.
 #[must_use]
-pub fn setting(point: Point, nth: u64) -> (&'static str, String) {
-    (VARIABLE, format!("{point:?}:{nth}"))
+pub fn env_setting(point: Point, nth: u64) -> (&'static str, String) {
+    (ENV_VAR, format!("{point:?}:{nth}"))
 }
 
-const VARIABLE: &str = "FAIRLEAD_CRASH";
+const ENV_VAR: &str = "FAIRLEAD_CRASH";
 
 /// Marks a failpoint. Does nothing in release builds.
 #[cfg(not(debug_assertions))]
@@ -64,17 +67,17 @@ pub const fn pass(_: Point) {}
 pub fn pass(point: Point) {
     use std::sync::OnceLock;
     use std::sync::atomic::{AtomicU64, Ordering};
-    static CHOSEN: OnceLock<Option<(Point, u64)>> = OnceLock::new();
-    static PASSED: AtomicU64 = AtomicU64::new(0);
-    let chosen = CHOSEN.get_or_init(|| {
-        let set = std::env::var(VARIABLE).ok()?;
-        let (name, nth) = set.split_once(':')?;
+    static SELECTED: OnceLock<Option<(Point, u64)>> = OnceLock::new();
+    static HIT_COUNT: AtomicU64 = AtomicU64::new(0);
+    let selected = SELECTED.get_or_init(|| {
+        let value = std::env::var(ENV_VAR).ok()?;
+        let (name, nth) = value.split_once(':')?;
         let point = Point::ALL.into_iter().find(|point| format!("{point:?}") == name)?;
         Some((point, nth.parse().ok()?))
     });
-    if let Some((chosen, nth)) = chosen
-        && *chosen == point
-        && PASSED.fetch_add(1, Ordering::Relaxed) + 1 == *nth
+    if let Some((selected, nth)) = selected
+        && *selected == point
+        && HIT_COUNT.fetch_add(1, Ordering::Relaxed) + 1 == *nth
     {
         // Abort without unwinding, flushing or notifying anything.
         std::process::abort();

@@ -4,6 +4,7 @@
 //! which are the only ones that use tonic. Deliberately injected bugs (the `mutants` feature), failpoints and network
 //! simulation are not available in release builds.
 
+mod compat;
 pub mod convert;
 pub mod digest;
 #[cfg(feature = "rpc")]
@@ -26,6 +27,9 @@ pub mod trace;
 pub mod view;
 pub mod wire;
 
+#[doc(hidden)]
+pub use crate::compat::*;
+
 /// The public API, `fairlead.v1`.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod v1 {
@@ -43,7 +47,7 @@ pub mod internal {
 
 /// Maximum size in bytes of a gRPC message between cluster components, in either direction. Client requests have a
 /// lower limit.
-pub const MAX_MESSAGE: usize = 64 * 1024 * 1024;
+pub const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
 /// The encoded `FileDescriptorSet` of every .proto file, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

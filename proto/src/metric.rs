@@ -1,5 +1,8 @@
 //! Static metric descriptions: name, type and help text. Each process has one table of them.
 
+#[doc(hidden)]
+pub use crate::compat::metric::*;
+
 /// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
@@ -32,7 +35,7 @@ pub const fn counter(name: &'static str, help: &'static str) -> Metric {
 
 /// Describes a counter with labels.
 #[must_use]
-pub const fn counters(name: &'static str, help: &'static str) -> Metric {
+pub const fn labelled_counter(name: &'static str, help: &'static str) -> Metric {
     Metric { name, kind: MetricKind::Counter, help, labelled: true }
 }
 

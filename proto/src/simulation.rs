@@ -9,18 +9,21 @@ use std::sync::OnceLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
+#[doc(hidden)]
+pub use crate::compat::simulation::*;
+
 /// A bidirectional byte stream: one connection.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// A boxed future that resolves to an IO result.
-pub type Opening<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
+pub type IoFuture<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
 /// A simulated TCP listener.
 pub trait Port: Send + Sync {
     /// Accepts the next connection and returns it with the peer's address.
-    fn accept(&self) -> Opening<'_, (Box<dyn Duplex>, SocketAddr)>;
+    fn accept(&self) -> IoFuture<'_, (Box<dyn Duplex>, SocketAddr)>;
     /// Returns the local address.
     fn address(&self) -> SocketAddr;
 }
@@ -28,15 +31,15 @@ pub trait Port: Send + Sync {
 /// A simulated network, as seen from the calling host.
 pub trait Network: Send + Sync {
     /// Listens on a port.
-    fn listen(&self, address: SocketAddr) -> Opening<'_, Box<dyn Port>>;
+    fn listen(&self, address: SocketAddr) -> IoFuture<'_, Box<dyn Port>>;
     /// Connects to a host's port.
-    fn connect(&self, host: String, port: u16) -> Opening<'_, Box<dyn Duplex>>;
+    fn connect(&self, host: String, port: u16) -> IoFuture<'_, Box<dyn Duplex>>;
 }
 
 static NETWORK: OnceLock<Box<dyn Network>> = OnceLock::new();
 
 /// Installs `network` for the rest of the process's lifetime. Later calls have no effect.
-pub fn begin(network: impl Network + 'static) {
+pub fn install(network: impl Network + 'static) {
     let _ = NETWORK.set(Box::new(network));
 }
 
@@ -48,12 +51,12 @@ pub fn network() -> Option<&'static dyn Network> {
 
 /// Runs blocking or long-running work on tokio's blocking pool. A simulation is single-threaded, so there the work runs
 /// as an ordinary task.
-pub fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-    if is_on() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    if is_enabled() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 
 /// Returns whether this process is running a simulation, in which case it must behave deterministically.
 #[must_use]
-pub fn is_on() -> bool {
+pub fn is_enabled() -> bool {
     network().is_some()
 }

@@ -57,7 +57,7 @@ impl Tasks {
 
     /// Spawns a task on its own thread and runtime, so that it can block without delaying other tasks.
     pub fn spawn_on_thread(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
-        if simulation::is_on() {
+        if simulation::is_enabled() {
             return self.spawn_infallible(name, task);
         }
         let run = move || Builder::new_current_thread().enable_time().build().map(|runtime| runtime.block_on(task));

@@ -25,10 +25,13 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+#[doc(hidden)]
+pub use crate::compat::tls::*;
+
 /// The DNS name in every server's certificate, in addition to its addresses.
 pub const SERVER_NAME: &str = "server.fairlead.internal";
 /// Timeout for one TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An error from setting up TLS.
 #[derive(Debug, thiserror::Error)]
@@ -79,20 +82,20 @@ pub fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// Returns [`TlsError::Pem`] if `pem` is malformed or contains no certificate.
-pub fn certificates(pem: &str, what: &'static str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
-    let found = found.map_err(|error| TlsError::Pem { what, why: error.to_string() })?;
-    if found.is_empty() {
+pub fn parse_certificates(pem: &str, what: &'static str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let parsed = parsed.map_err(|error| TlsError::Pem { what, why: error.to_string() })?;
+    if parsed.is_empty() {
         return Err(TlsError::Pem { what, why: "no PEM certificate found".into() });
     }
-    Ok(found)
+    Ok(parsed)
 }
 
 /// Parses the private key in `pem`.
 ///
 /// # Errors
 /// Returns [`TlsError::Pem`] if `pem` is malformed or contains no private key.
-pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub fn parse_private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| TlsError::Pem { what: "the private key", why: error.to_string() })
 }
@@ -101,9 +104,9 @@ pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
 ///
 /// # Errors
 /// Returns [`TlsError`] if `pem` contains no certificate or an invalid one.
-pub fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
+pub fn parse_root_store(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(pem, "the CA")? {
+    for certificate in parse_certificates(pem, "the CA")? {
         roots.add(certificate)?;
     }
     Ok(Arc::new(roots))
@@ -115,12 +118,12 @@ pub fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
 /// Returns [`TlsError`] if the CA, certificate or key is invalid.
 pub fn client_config(credentials: &Credentials) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
-    let builder = builder.with_root_certificates(roots(&credentials.ca)?);
+    let builder = builder.with_root_certificates(parse_root_store(&credentials.ca)?);
     let mut config = if credentials.certificate.is_empty() {
         builder.with_no_client_auth()
     } else {
-        let chain = certificates(&credentials.certificate, "the certificate")?;
-        builder.with_client_auth_cert(chain, private_key(&credentials.key)?)?
+        let chain = parse_certificates(&credentials.certificate, "the certificate")?;
+        builder.with_client_auth_cert(chain, parse_private_key(&credentials.key)?)?
     };
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
@@ -132,7 +135,7 @@ pub fn client_config(credentials: &Credentials) -> Result<ClientConfig, TlsError
 /// # Errors
 /// Returns [`TlsError::Rustls`] if the crypto provider does not support TLS 1.3.
 pub fn pinned_config(token: &JoinToken) -> Result<ClientConfig, TlsError> {
-    let verifier = Arc::new(Pinned { ca_sha256: token.ca_sha256, provider: provider() });
+    let verifier = Arc::new(PinnedCaVerifier { ca_sha256: token.ca_sha256, provider: provider() });
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
@@ -147,12 +150,12 @@ pub fn sha256(certificate: &CertificateDer<'_>) -> [u8; 32] {
 
 /// Finds the CA with the pinned hash in the server's chain and verifies the chain against that CA alone.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCaVerifier {
     ca_sha256: [u8; 32],
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -161,16 +164,17 @@ impl ServerCertVerifier for Pinned {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let shown = intermediates.iter().find(|one| sha256(one) == self.ca_sha256).ok_or_else(|| {
-            rustls::Error::General(format!(
-                "the server's CA does not match the token ({}…), so nothing was sent to it; check that the \
+        let pinned_ca =
+            intermediates.iter().find(|certificate| sha256(certificate) == self.ca_sha256).ok_or_else(|| {
+                rustls::Error::General(format!(
+                    "the server's CA does not match the token ({}…), so nothing was sent to it; check that the \
                      address is the --listen-grpc port of the right cluster and that the connection is not being \
                      intercepted",
-                &hex(&self.ca_sha256)[..12]
-            ))
-        })?;
+                    &hex(&self.ca_sha256)[..12]
+                ))
+            })?;
         let mut roots = RootCertStore::empty();
-        roots.add(shown.clone().into_owned())?;
+        roots.add(pinned_ca.clone().into_owned())?;
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?
@@ -220,8 +224,8 @@ impl Transport {
 
     /// Replaces the TLS configuration for later connections. Does nothing on a plaintext transport.
     pub fn renew(&self, config: ClientConfig) {
-        if let Some(held) = &self.0 {
-            *held.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+        if let Some(shared_config) = &self.0 {
+            *shared_config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
         }
     }
 
@@ -232,8 +236,8 @@ impl Transport {
     }
 
     fn config(&self) -> Option<Arc<ClientConfig>> {
-        let held = self.0.as_ref()?;
-        Some(held.read().unwrap_or_else(PoisonError::into_inner).clone())
+        let shared_config = self.0.as_ref()?;
+        Some(shared_config.read().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
     /// Connects to `endpoint`. With TLS, the server's certificate must be valid for `name`.
@@ -243,7 +247,7 @@ impl Transport {
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.0, simulation::network()) {
             (None, None) => endpoint.connect().await,
-            (None, Some(network)) => endpoint.connect_with_connector(simulated(network)).await,
+            (None, Some(network)) => endpoint.connect_with_connector(simulated_connector(network)).await,
             (Some(_), _) => endpoint.connect_with_connector(self.connector(name.to_owned())).await,
         }
     }
@@ -253,7 +257,7 @@ impl Transport {
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
         match (&self.0, simulation::network()) {
             (None, None) => endpoint.connect_lazy(),
-            (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated(network)),
+            (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated_connector(network)),
             (Some(_), _) => endpoint.connect_with_connector_lazy(self.connector(name)),
         }
     }
@@ -278,15 +282,16 @@ impl Transport {
                 tcp.set_nodelay(true)?;
                 let name = ServerName::try_from(name).map_err(std::io::Error::other)?;
                 let handshake = TlsConnector::from(config).connect(name, tcp);
-                let late = |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out after 5 s");
-                let stream = tokio::time::timeout(HANDSHAKE, handshake).await.map_err(late)??;
+                let timeout_error =
+                    |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out after 5 s");
+                let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timeout_error)??;
                 Ok(TokioIo::new(stream))
             }
         })
     }
 }
 
-fn simulated(
+fn simulated_connector(
     network: &'static dyn Network,
 ) -> impl tower::Service<
     http::Uri,
@@ -305,7 +310,7 @@ fn simulated(
 ///
 /// # Errors
 /// Returns the connection error.
-pub async fn knock(address: &str) -> io::Result<()> {
+pub async fn probe_tcp(address: &str) -> io::Result<()> {
     let Some(network) = simulation::network() else {
         return TcpStream::connect(address).await.map(drop);
     };
@@ -328,18 +333,18 @@ pub fn certificate_request(names: &[String]) -> Result<(String, String), TlsErro
 
 /// Returns whether two thirds of a certificate's validity period have passed, or the certificate cannot be parsed.
 #[must_use]
-pub fn is_due(certificate: &str, now_s: i64) -> bool {
-    life(certificate).is_none_or(|(from, to)| now_s.saturating_sub(from) >= to.saturating_sub(from) / 3 * 2)
+pub fn is_renewal_due(certificate: &str, now_s: i64) -> bool {
+    validity_period(certificate).is_none_or(|(from, to)| now_s.saturating_sub(from) >= to.saturating_sub(from) / 3 * 2)
 }
 
 /// Returns a certificate's expiry in seconds since the epoch, or `None` if it cannot be parsed.
 #[must_use]
 pub fn not_after(certificate: &str) -> Option<i64> {
-    life(certificate).map(|(_, to)| to)
+    validity_period(certificate).map(|(_, to)| to)
 }
 
-fn life(certificate: &str) -> Option<(i64, i64)> {
-    let chain = certificates(certificate, "the certificate").ok()?;
+fn validity_period(certificate: &str) -> Option<(i64, i64)> {
+    let chain = parse_certificates(certificate, "the certificate").ok()?;
     let (_, parsed) = X509Certificate::from_der(chain.first()?).ok()?;
     Some((parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp()))
 }
@@ -349,18 +354,18 @@ fn life(certificate: &str) -> Option<(i64, i64)> {
 /// # Errors
 /// Returns the IO error, with `path` in its message.
 pub fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    let mut staged = path.as_os_str().to_owned();
-    staged.push(".new");
-    let staged = PathBuf::from(staged);
-    let written = || -> io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&staged)?;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    let temp_path = PathBuf::from(temp_path);
+    let write_atomically = || -> io::Result<()> {
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
-        std::fs::rename(&staged, path)?;
-        path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
+        std::fs::rename(&temp_path, path)?;
+        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     };
-    written().map_err(|error| {
-        let _ = std::fs::remove_file(&staged);
+    write_atomically().map_err(|error| {
+        let _ = std::fs::remove_file(&temp_path);
         io::Error::new(error.kind(), format!("{}: {error}", path.display()))
     })
 }

@@ -8,6 +8,9 @@ use sha2::{Digest as _, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
+#[doc(hidden)]
+pub use crate::compat::token::*;
+
 const PREFIX: &str = "fl1";
 const USER_PREFIX: &str = "flu1";
 /// Number of hex digits in a token ID.
@@ -32,7 +35,7 @@ pub struct JoinToken {
     "invalid join token: expected fl1.<64 hex digits>.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, \
          as printed by `fairlead token create`"
 )]
-pub struct NoToken;
+pub struct ParseJoinTokenError;
 
 impl JoinToken {
     /// Returns the hash that the cluster stores. The secret has 128 random bits, so it needs no salt or key stretching.
@@ -44,13 +47,14 @@ impl JoinToken {
     /// Checks in constant time whether the ID and secret have the given hash.
     #[must_use]
     pub fn matches(id: &str, secret: &str, hash: &[u8]) -> bool {
-        is_same(&Self::hash(id, secret), hash)
+        constant_time_eq(&Self::hash(id, secret), hash)
     }
 }
 
 /// Compares two hashes in constant time.
-fn is_same(own: &[u8; 32], hash: &[u8]) -> bool {
-    own.len() == hash.len() && own.iter().zip(hash).fold(0, |sum, (one, other)| sum | (one ^ other)) == 0
+fn constant_time_eq(computed: &[u8; 32], hash: &[u8]) -> bool {
+    computed.len() == hash.len()
+        && computed.iter().zip(hash).fold(0, |difference, (left, right)| difference | (left ^ right)) == 0
 }
 
 impl fmt::Display for JoinToken {
@@ -66,19 +70,19 @@ impl fmt::Debug for JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = NoToken;
+    type Err = ParseJoinTokenError;
 
-    fn from_str(text: &str) -> Result<Self, NoToken> {
+    fn from_str(text: &str) -> Result<Self, ParseJoinTokenError> {
         let parts: Vec<&str> = text.trim().split('.').collect();
         let [PREFIX, hash, id, secret] = parts.as_slice() else {
-            return Err(NoToken);
+            return Err(ParseJoinTokenError);
         };
         if !is_hex(hash, 64) || !is_hex(id, ID_DIGITS) || !is_hex(secret, SECRET_DIGITS) {
-            return Err(NoToken);
+            return Err(ParseJoinTokenError);
         }
         let mut ca_sha256 = [0; 32];
-        for (at, byte) in ca_sha256.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&hash[at * 2..at * 2 + 2], 16).map_err(|_| NoToken)?;
+        for (index, byte) in ca_sha256.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(&hash[index * 2..index * 2 + 2], 16).map_err(|_| ParseJoinTokenError)?;
         }
         Ok(Self { ca_sha256, id: (*id).to_owned(), secret: (*secret).to_owned() })
     }
@@ -99,7 +103,7 @@ pub struct UserToken {
     "invalid user token: expected flu1.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, as printed by \
          `fairlead user token create`"
 )]
-pub struct NoUserToken;
+pub struct ParseUserTokenError;
 
 impl UserToken {
     /// Returns the hash that the cluster stores. It differs from the hash of a [`JoinToken`] with the same ID and
@@ -112,7 +116,7 @@ impl UserToken {
     /// Checks in constant time whether this token has the given hash.
     #[must_use]
     pub fn matches(&self, hash: &[u8]) -> bool {
-        is_same(&self.hash(), hash)
+        constant_time_eq(&self.hash(), hash)
     }
 }
 
@@ -129,15 +133,15 @@ impl fmt::Debug for UserToken {
 }
 
 impl FromStr for UserToken {
-    type Err = NoUserToken;
+    type Err = ParseUserTokenError;
 
-    fn from_str(text: &str) -> Result<Self, NoUserToken> {
+    fn from_str(text: &str) -> Result<Self, ParseUserTokenError> {
         let parts: Vec<&str> = text.trim().splitn(4, '.').collect();
         let [USER_PREFIX, id, secret] = parts.as_slice() else {
-            return Err(NoUserToken);
+            return Err(ParseUserTokenError);
         };
         if !is_hex(id, ID_DIGITS) || !is_hex(secret, SECRET_DIGITS) {
-            return Err(NoUserToken);
+            return Err(ParseUserTokenError);
         }
         Ok(Self { id: (*id).to_owned(), secret: (*secret).to_owned() })
     }
@@ -179,13 +183,14 @@ mod tests {
 
     #[test]
     fn rejects_malformed_join_token_without_echoing_it() {
-        let good = JoinToken { ca_sha256: [1; 32], id: "0123456789".into(), secret: "0f".repeat(16) }.to_string();
-        let upper = good.to_uppercase();
-        let longer = format!("{good}0");
-        for wrong in ["", "fl1", "fl1...", "secret", &good[1..], &good[..good.len() - 1], &upper, &longer, "fl1.é.é.é"]
+        let valid = JoinToken { ca_sha256: [1; 32], id: "0123456789".into(), secret: "0f".repeat(16) }.to_string();
+        let upper = valid.to_uppercase();
+        let longer = format!("{valid}0");
+        for malformed in
+            ["", "fl1", "fl1...", "secret", &valid[1..], &valid[..valid.len() - 1], &upper, &longer, "fl1.é.é.é"]
         {
-            let refused = wrong.parse::<JoinToken>().unwrap_err().to_string();
-            assert!(wrong.len() < 8 || !refused.contains(wrong), "{refused}");
+            let message = malformed.parse::<JoinToken>().unwrap_err().to_string();
+            assert!(malformed.len() < 8 || !message.contains(malformed), "{message}");
         }
     }
 
@@ -204,10 +209,11 @@ mod tests {
         let join = JoinToken { ca_sha256: [1; 32], id: token.id.clone(), secret: token.secret.clone() }.to_string();
         let upper = text.to_uppercase();
         let longer = format!("{text}0");
-        for wrong in ["", "flu1", "flu1..", "flu1.é.é", &join, &upper, &longer, &text[..20], "flu1.0123456789.0f.0f"]
+        for malformed in
+            ["", "flu1", "flu1..", "flu1.é.é", &join, &upper, &longer, &text[..20], "flu1.0123456789.0f.0f"]
         {
-            let refused = wrong.parse::<UserToken>().unwrap_err().to_string();
-            assert!(wrong.len() < 8 || !refused.contains(wrong), "{refused}");
+            let message = malformed.parse::<UserToken>().unwrap_err().to_string();
+            assert!(malformed.len() < 8 || !message.contains(malformed), "{message}");
         }
         assert!(text.parse::<JoinToken>().is_err());
     }

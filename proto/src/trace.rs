@@ -13,53 +13,56 @@ use tonic::{Request, Status};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
+#[doc(hidden)]
+pub use crate::compat::trace::*;
+
 /// Target of every span that is exported.
 pub const TARGET: &str = "fairlead::trace";
 /// The gRPC metadata key that carries the trace context.
 pub const HEADER: &str = "traceparent";
 /// Maximum number of trace contexts in one delta. The newest ones are kept.
-pub const MOST: usize = 4;
+pub const MAX_CONTEXTS_PER_DELTA: usize = 4;
 
-static ON: AtomicBool = AtomicBool::new(false);
+static ENABLED: AtomicBool = AtomicBool::new(false);
 
 /// Enables span creation. Call this once an exporter is installed.
-pub fn switch_on() {
-    ON.store(true, Ordering::Relaxed);
+pub fn enable() {
+    ENABLED.store(true, Ordering::Relaxed);
 }
 
 /// Returns whether tracing is enabled.
 #[must_use]
-pub fn is_on() -> bool {
-    ON.load(Ordering::Relaxed)
+pub fn is_enabled() -> bool {
+    ENABLED.load(Ordering::Relaxed)
 }
 
 /// Returns a span's `traceparent`, or `None` if tracing is disabled or the span's target is not [`TARGET`]. Unsampled
 /// spans have one too, so that downstream processes make the same sampling decision.
 #[must_use]
 pub fn context(span: &Span) -> Option<String> {
-    if !is_on() || span.metadata().is_none_or(|metadata| metadata.target() != TARGET) {
+    if !is_enabled() || span.metadata().is_none_or(|metadata| metadata.target() != TARGET) {
         return None;
     }
     let context = span.context();
-    let found = context.span().span_context().clone();
-    found.is_valid().then(|| render(&found))
+    let span_context = context.span().span_context().clone();
+    span_context.is_valid().then(|| render(&span_context))
 }
 
 /// Returns a span's `traceparent` for storage, or an empty string if the span is not sampled.
 #[must_use]
-pub fn sampled(span: &Span) -> String {
+pub fn sampled_context(span: &Span) -> String {
     context(span).filter(|text| text.ends_with("01")).unwrap_or_default()
 }
 
 /// Returns whether the current span is part of a traced call.
 #[must_use]
-pub fn is_within() -> bool {
-    is_on() && context(&Span::current()).is_some()
+pub fn is_in_traced_call() -> bool {
+    is_enabled() && context(&Span::current()).is_some()
 }
 
 /// Makes `span` a child of the remote context `traceparent`, and returns it.
 #[must_use]
-pub fn child(span: Span, traceparent: &str) -> Span {
+pub fn with_remote_parent(span: Span, traceparent: &str) -> Span {
     if let Some(parent) = parse(traceparent) {
         // This fails only for a disabled span, which needs no parent.
         let _ = span.set_parent(Context::new().with_remote_span_context(parent));
@@ -68,7 +71,7 @@ pub fn child(span: Span, traceparent: &str) -> Span {
 }
 
 /// Adds the current span's `traceparent` to a call's metadata.
-pub fn carry(metadata: &mut MetadataMap) {
+pub fn inject(metadata: &mut MetadataMap) {
     if let Some(value) = context(&Span::current()).and_then(|text| text.parse().ok()) {
         metadata.insert(HEADER, value);
     }
@@ -80,7 +83,7 @@ pub fn carry(metadata: &mut MetadataMap) {
 /// Never fails.
 #[allow(clippy::result_large_err, reason = "tonic's interceptor signature")]
 pub fn intercept(mut request: Request<()>) -> Result<Request<()>, Status> {
-    carry(request.metadata_mut());
+    inject(request.metadata_mut());
     Ok(request)
 }
 
@@ -141,9 +144,9 @@ mod tests {
     #[test]
     fn sends_nothing_when_disabled() {
         let mut request = Request::new(());
-        carry(request.metadata_mut());
-        assert!(request.metadata().is_empty() && !is_within());
-        assert_eq!(sampled(&Span::current()), "");
+        inject(request.metadata_mut());
+        assert!(request.metadata().is_empty() && !is_in_traced_call());
+        assert_eq!(sampled_context(&Span::current()), "");
     }
 
     proptest! {

@@ -9,6 +9,9 @@ use crate::v1::{Endpoint, EndpointRef, NodeDelta, NodeItem, Pod, ServiceEndpoint
 use prost::Message as _;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::view::*;
+
 /// The namespace and name of a Service or Pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespacedName {
@@ -78,7 +81,7 @@ pub struct EndpointList(Vec<Box<[u8]>>);
 impl EndpointList {
     /// Iterates over the endpoints in order, decoding each.
     pub fn values(&self) -> impl Iterator<Item = Endpoint> {
-        self.0.iter().map(|encoded| decoded(encoded))
+        self.0.iter().map(|encoded| decode_endpoint(encoded))
     }
 
     /// Returns the number of endpoints.
@@ -96,19 +99,19 @@ impl EndpointList {
     /// Returns the endpoint with the given ID.
     #[must_use]
     pub fn get(&self, id: &EndpointId) -> Option<Endpoint> {
-        self.find(id).ok().map(|at| decoded(&self.0[at]))
+        self.find(id).ok().map(|index| decode_endpoint(&self.0[index]))
     }
 
     /// Inserts an endpoint and returns the one that it replaces, if any.
     pub fn insert(&mut self, endpoint: &Endpoint) -> Option<Endpoint> {
         let encoded = endpoint.encode_to_vec().into_boxed_slice();
         match self.find(&endpoint_id(endpoint)) {
-            Ok(at) => Some(decoded(&std::mem::replace(&mut self.0[at], encoded))),
-            Err(at) => {
-                if self.0.len() < FEW {
+            Ok(index) => Some(decode_endpoint(&std::mem::replace(&mut self.0[index], encoded))),
+            Err(index) => {
+                if self.0.len() < SMALL_LIST_LEN {
                     self.0.reserve_exact(1);
                 }
-                self.0.insert(at, encoded);
+                self.0.insert(index, encoded);
                 None
             }
         }
@@ -117,21 +120,22 @@ impl EndpointList {
     /// Removes and returns the referenced endpoint. A reference without a pod name also matches an endpoint if no other
     /// has the same address.
     fn take(&mut self, reference: &EndpointRef) -> Option<Endpoint> {
-        let at = match self.find(&(reference.address.clone(), reference.pod_name.clone())) {
-            Ok(at) => at,
+        let index = match self.find(&(reference.address.clone(), reference.pod_name.clone())) {
+            Ok(index) => index,
             // The list is sorted by address first, so an endpoint with this address would be at the insertion point.
-            Err(at) if reference.pod_name.is_empty() => {
-                let has_address =
-                    |at: usize| self.0.get(at).is_some_and(|one| decoded(one).address == reference.address);
-                Some(at).filter(|at| has_address(*at) && !has_address(at + 1))?
+            Err(index) if reference.pod_name.is_empty() => {
+                let has_address = |index: usize| {
+                    self.0.get(index).is_some_and(|encoded| decode_endpoint(encoded).address == reference.address)
+                };
+                Some(index).filter(|index| has_address(*index) && !has_address(index + 1))?
             }
             Err(_) => return None,
         };
-        Some(decoded(&self.0.remove(at)))
+        Some(decode_endpoint(&self.0.remove(index)))
     }
 
     fn find(&self, id: &EndpointId) -> Result<usize, usize> {
-        self.0.binary_search_by(|encoded| endpoint_id(&decoded(encoded)).cmp(id))
+        self.0.binary_search_by(|encoded| endpoint_id(&decode_endpoint(encoded)).cmp(id))
     }
 }
 
@@ -154,7 +158,7 @@ impl std::fmt::Debug for EndpointList {
 /// Decodes an element of an [`EndpointList`].
 ///
 /// INVARIANT: the list contains only encoded endpoints, so decoding cannot fail.
-fn decoded(encoded: &[u8]) -> Endpoint {
+fn decode_endpoint(encoded: &[u8]) -> Endpoint {
     Endpoint::decode(encoded).unwrap_or_default()
 }
 
@@ -193,7 +197,7 @@ pub enum FoldError {
 
 /// The parts of a view that a fold changed. The input for incremental rule compilation.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Touched {
+pub struct ViewChanges {
     /// The whole view was replaced.
     pub all: bool,
     /// Services whose item or endpoints changed or that were removed.
@@ -207,37 +211,37 @@ pub struct Touched {
 }
 
 /// Rebuilds a map to release unused memory, in O(n). Inserting keys in ascending order leaves B-tree nodes half empty.
-pub fn tighten<K: Ord, V>(map: &mut BTreeMap<K, V>) {
+pub fn shrink_map<K: Ord, V>(map: &mut BTreeMap<K, V>) {
     *map = std::mem::take(map).into_iter().collect();
 }
 
 /// Endpoint lists shorter than this grow without spare capacity.
-const FEW: usize = 8;
+const SMALL_LIST_LEN: usize = 8;
 /// Length of a view's digest in bytes.
 const DIGEST_BYTES: usize = 8;
-const SERVICE: u8 = 1;
-const ENDPOINT: u8 = 2;
-const POD: u8 = 3;
-const NODE: u8 = 4;
+const SERVICE_TAG: u8 = 1;
+const ENDPOINT_TAG: u8 = 2;
+const POD_TAG: u8 = 3;
+const NODE_TAG: u8 = 4;
 
 impl NodeView {
     /// Returns the digest of the view's content, excluding its revision. Equal views have equal digests on every
     /// machine.
     #[must_use]
     pub fn digest(&self) -> Vec<u8> {
-        shortened(self.digest)
+        truncate_digest(self.digest)
     }
 
     /// Applies one message of a delta to the view and returns what changed.
     ///
     /// # Errors
     /// Returns [`FoldError`] if the delta does not apply. The caller must then discard the view and request a full one.
-    pub fn fold(&mut self, delta: &NodeDelta) -> Result<Touched, FoldError> {
-        let mut touched = Touched::default();
+    pub fn fold(&mut self, delta: &NodeDelta) -> Result<ViewChanges, FoldError> {
+        let mut changes = ViewChanges::default();
         match delta.from {
             None => {
                 *self = Self::default();
-                touched.all = true;
+                changes.all = true;
             }
             Some(from) if from != self.revision => {
                 return Err(FoldError::Gap { from, have: self.revision });
@@ -247,63 +251,63 @@ impl NodeView {
         for path in &delta.remove_services {
             let key = NamespacedName::parse(path);
             self.remove_service(&key);
-            touched.services.insert(key);
+            changes.services.insert(key);
         }
         for item in &delta.upsert_services {
-            touched.services.insert(NamespacedName::new(&item.namespace, &item.name));
+            changes.services.insert(NamespacedName::new(&item.namespace, &item.name));
             self.upsert_service(item);
         }
         for group in &delta.endpoints {
             let name = NamespacedName::new(&group.namespace, &group.service);
             for reference in &group.remove {
-                let gone = self.remove_endpoint(&name, reference).filter(|_| reference.alive);
-                touched.released.extend(gone.map(|endpoint| (name.clone(), endpoint)));
+                let released = self.remove_endpoint(&name, reference).filter(|_| reference.alive);
+                changes.released.extend(released.map(|endpoint| (name.clone(), endpoint)));
             }
             for endpoint in &group.upsert {
                 self.upsert_endpoint(&name, endpoint)?;
             }
-            touched.services.insert(name);
+            changes.services.insert(name);
         }
         for path in &delta.remove_pods {
             let key = NamespacedName::parse(path);
             if let Some(old) = self.pods.remove(&key) {
-                self.digest.remove(POD, &old.encode_to_vec());
+                self.digest.remove(POD_TAG, &old.encode_to_vec());
             }
-            touched.pods.insert(key);
+            changes.pods.insert(key);
         }
         for pod in &delta.upsert_pods {
             let key = pod_key(pod);
-            self.digest.add(POD, &pod.encode_to_vec());
+            self.digest.add(POD_TAG, &pod.encode_to_vec());
             if let Some(old) = self.pods.insert(key.clone(), pod.clone()) {
-                self.digest.remove(POD, &old.encode_to_vec());
+                self.digest.remove(POD_TAG, &old.encode_to_vec());
             }
-            touched.pods.insert(key);
+            changes.pods.insert(key);
         }
         for name in &delta.remove_nodes {
             if let Some(old) = self.nodes.remove(name) {
-                self.digest.remove(NODE, &old.encode_to_vec());
+                self.digest.remove(NODE_TAG, &old.encode_to_vec());
             }
-            touched.nodes = true;
+            changes.nodes = true;
         }
         for node in &delta.upsert_nodes {
-            self.digest.add(NODE, &node.encode_to_vec());
+            self.digest.add(NODE_TAG, &node.encode_to_vec());
             if let Some(old) = self.nodes.insert(node.name.clone(), node.clone()) {
-                self.digest.remove(NODE, &old.encode_to_vec());
+                self.digest.remove(NODE_TAG, &old.encode_to_vec());
             }
-            touched.nodes = true;
+            changes.nodes = true;
         }
         // All parts of a delta share `from`, so the revision advances only with the last part. In a full view, the
         // first part resets the view and the others have `from: 0`.
         if !delta.more {
             if self.revision == 0 {
-                tighten(&mut self.services);
+                shrink_map(&mut self.services);
             }
             self.revision = delta.to;
             if !delta.digest.is_empty() && delta.digest != self.digest() {
                 return Err(FoldError::Digest(delta.to));
             }
         }
-        Ok(touched)
+        Ok(changes)
     }
 
     /// Returns the whole view as a single delta.
@@ -314,7 +318,7 @@ impl NodeView {
 
     /// Returns the whole view as a multi-part delta, so that the caller can process it with little memory. Each part
     /// has about `max_items` Services and endpoints; a Service's endpoints are never split.
-    pub fn parts(&self, items: usize) -> impl Iterator<Item = NodeDelta> {
+    pub fn parts(&self, max_items: usize) -> impl Iterator<Item = NodeDelta> {
         let mut services = self.services.iter();
         let mut from = Some(None);
         std::iter::from_fn(move || {
@@ -324,7 +328,7 @@ impl NodeView {
                 part.upsert_nodes = self.nodes.values().cloned().collect();
             }
             let mut count = 0;
-            while count < items {
+            while count < max_items {
                 let Some((name, service)) = services.next() else {
                     part.more = false;
                     break;
@@ -350,11 +354,11 @@ impl NodeView {
 
     fn upsert_service(&mut self, item: &ServiceItem) {
         let new = ServiceView::new(item, EndpointList::default());
-        self.digest.add(SERVICE, &new.item);
+        self.digest.add(SERVICE_TAG, &new.item);
         let entry = self.services.entry(NamespacedName::new(&item.namespace, &item.name));
         match entry {
             std::collections::btree_map::Entry::Occupied(mut old) => {
-                self.digest.remove(SERVICE, &old.get().item);
+                self.digest.remove(SERVICE_TAG, &old.get().item);
                 old.get_mut().item = new.item;
             }
             std::collections::btree_map::Entry::Vacant(slot) => {
@@ -365,9 +369,9 @@ impl NodeView {
 
     fn remove_service(&mut self, key: &NamespacedName) {
         if let Some(old) = self.services.remove(key) {
-            self.digest.remove(SERVICE, &old.item);
+            self.digest.remove(SERVICE_TAG, &old.item);
             for endpoint in old.endpoints.values() {
-                self.digest.remove(ENDPOINT, &encode_endpoint(key, &endpoint));
+                self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, &endpoint));
             }
         }
     }
@@ -376,9 +380,9 @@ impl NodeView {
         let Some(service) = self.services.get_mut(key) else {
             return Err(FoldError::UnknownService(key.clone()));
         };
-        self.digest.add(ENDPOINT, &encode_endpoint(key, endpoint));
+        self.digest.add(ENDPOINT_TAG, &encode_endpoint(key, endpoint));
         if let Some(old) = service.endpoints.insert(endpoint) {
-            self.digest.remove(ENDPOINT, &encode_endpoint(key, &old));
+            self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, &old));
         }
         Ok(())
     }
@@ -386,7 +390,7 @@ impl NodeView {
     fn remove_endpoint(&mut self, key: &NamespacedName, reference: &EndpointRef) -> Option<Endpoint> {
         let service = self.services.get_mut(key)?;
         let old = service.endpoints.take(reference)?;
-        self.digest.remove(ENDPOINT, &encode_endpoint(key, &old));
+        self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, &old));
         Some(old)
     }
 }
@@ -399,27 +403,27 @@ pub struct ViewDigest(SetDigest);
 impl ViewDigest {
     /// Adds a Service.
     pub fn add_service(&mut self, item: &ServiceItem) {
-        self.0.add(SERVICE, &item.encode_to_vec());
+        self.0.add(SERVICE_TAG, &item.encode_to_vec());
     }
     /// Removes a Service.
     pub fn remove_service(&mut self, item: &ServiceItem) {
-        self.0.remove(SERVICE, &item.encode_to_vec());
+        self.0.remove(SERVICE_TAG, &item.encode_to_vec());
     }
     /// Adds an endpoint of `service`.
     pub fn add_endpoint(&mut self, service: &NamespacedName, endpoint: &Endpoint) {
-        self.0.add(ENDPOINT, &encode_endpoint(service, endpoint));
+        self.0.add(ENDPOINT_TAG, &encode_endpoint(service, endpoint));
     }
     /// Removes an endpoint of `service`.
     pub fn remove_endpoint(&mut self, service: &NamespacedName, endpoint: &Endpoint) {
-        self.0.remove(ENDPOINT, &encode_endpoint(service, endpoint));
+        self.0.remove(ENDPOINT_TAG, &encode_endpoint(service, endpoint));
     }
     /// Adds one of the node's pods.
     pub fn add_pod(&mut self, pod: &Pod) {
-        self.0.add(POD, &pod.encode_to_vec());
+        self.0.add(POD_TAG, &pod.encode_to_vec());
     }
     /// Removes one of the node's pods.
     pub fn remove_pod(&mut self, pod: &Pod) {
-        self.0.remove(POD, &pod.encode_to_vec());
+        self.0.remove(POD_TAG, &pod.encode_to_vec());
     }
     /// Adds all items of another digest.
     pub fn add_all(&mut self, other: Self) {
@@ -427,21 +431,21 @@ impl ViewDigest {
     }
     /// Adds a node.
     pub fn add_node(&mut self, node: &NodeItem) {
-        self.0.add(NODE, &node.encode_to_vec());
+        self.0.add(NODE_TAG, &node.encode_to_vec());
     }
     /// Removes a node.
     pub fn remove_node(&mut self, node: &NodeItem) {
-        self.0.remove(NODE, &node.encode_to_vec());
+        self.0.remove(NODE_TAG, &node.encode_to_vec());
     }
     /// Returns the digest in the format of [`NodeView::digest`].
     #[must_use]
     pub fn to_bytes(self) -> Vec<u8> {
-        shortened(self.0)
+        truncate_digest(self.0)
     }
 }
 
 /// Truncates a digest to 64 bits. Every delta carries one, and 64 bits are enough to detect accidental divergence.
-fn shortened(digest: SetDigest) -> Vec<u8> {
+fn truncate_digest(digest: SetDigest) -> Vec<u8> {
     let mut bytes = digest.to_bytes();
     bytes.truncate(DIGEST_BYTES);
     bytes
@@ -502,31 +506,31 @@ mod tests {
     fn parts_fold_to_the_view() {
         for services in [0, 1, 7] {
             for items in [1, 2, 3, 8, usize::MAX] {
-                let whole = view(services);
+                let expected = view(services);
                 let mut folded = view(3);
-                for part in whole.parts(items) {
+                for part in expected.parts(items) {
                     folded.fold(&part).unwrap();
                 }
-                assert_eq!(folded, whole, "{services} services, {items} items");
+                assert_eq!(folded, expected, "{services} services, {items} items");
             }
         }
     }
 
     #[test]
     fn removes_endpoint_by_address_only_if_unambiguous() {
-        let all = ["a p", "b ", "b p", "c p", "c q"].map(|one| one.split_once(' ').unwrap());
+        let all = ["a p", "b ", "b p", "c p", "c q"].map(|pair| pair.split_once(' ').unwrap());
         let list: EndpointList = all.iter().map(|(address, pod)| endpoint(address, pod)).collect();
-        let taken = |address: &str, pod_name: &str| {
+        let remove = |address: &str, pod_name: &str| {
             let reference =
                 EndpointRef { address: address.into(), pod_name: pod_name.into(), ..EndpointRef::default() };
             list.clone().take(&reference).map(|endpoint| endpoint.pod_name)
         };
-        assert_eq!(taken("a", "").as_deref(), Some("p"));
-        assert_eq!(taken("a", "p").as_deref(), Some("p"));
-        assert_eq!(taken("a", "q"), None);
-        assert_eq!(taken("b", "").as_deref(), Some(""));
-        assert_eq!(taken("c", ""), None, "the address is ambiguous");
-        assert_eq!(taken("c", "q").as_deref(), Some("q"));
-        assert_eq!(taken("d", ""), None);
+        assert_eq!(remove("a", "").as_deref(), Some("p"));
+        assert_eq!(remove("a", "p").as_deref(), Some("p"));
+        assert_eq!(remove("a", "q"), None);
+        assert_eq!(remove("b", "").as_deref(), Some(""));
+        assert_eq!(remove("c", ""), None, "the address is ambiguous");
+        assert_eq!(remove("c", "q").as_deref(), Some("q"));
+        assert_eq!(remove("d", ""), None);
     }
 }

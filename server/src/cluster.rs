@@ -5,7 +5,7 @@ use crate::machine::MACHINE_VERSION;
 use crate::raft::{Consensus, PeerApi};
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::now_ms;
-use crate::sync::node_progress::Board;
+use crate::sync::node_progress::ProgressTable;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
@@ -20,9 +20,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum interval between full reports to the leader, so that a missing heartbeat is the node's fault and not this
 /// server's.
-const REPORT_EVERY: Duration = Duration::from_millis(500);
+const FULL_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reports, so that many acknowledgements are batched into one.
-const REPORT_PAUSE: Duration = Duration::from_millis(2);
+const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a status request to another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a request to the leader.
@@ -32,9 +32,9 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Nodes {
     consensus: Consensus,
     /// Progress of the nodes connected to this server.
-    local: Arc<Board>,
+    local: Arc<ProgressTable>,
     /// Progress of all nodes. Populated only on the leader.
-    pub cluster: Arc<Board>,
+    pub cluster: Arc<ProgressTable>,
     /// Active cluster-wide alarms. Populated only on the leader.
     pub alarms: Arc<Alarms>,
     /// Active alarms about this member itself.
@@ -44,7 +44,7 @@ pub struct Nodes {
 }
 
 /// The node progress and active alarms returned by [`Nodes::overview`].
-pub struct Shown {
+pub struct NodeOverview {
     /// Progress of every node.
     pub nodes: Vec<NodeProgress>,
     /// Active alarms.
@@ -56,14 +56,14 @@ pub struct Shown {
 impl Nodes {
     /// Creates the status provider. `local` tracks the nodes connected to this server.
     #[must_use]
-    pub fn new(consensus: Consensus, local: Arc<Board>) -> Self {
+    pub fn new(consensus: Consensus, local: Arc<ProgressTable>) -> Self {
         let (cluster, alarms, own) = (Arc::default(), Arc::default(), Arc::default());
         Self { consensus, local, cluster, alarms, own, addresses: Addresses::default() }
     }
 
     /// Returns the number of nodes connected to this server.
     #[must_use]
-    pub fn local(&self) -> usize {
+    pub fn local_count(&self) -> usize {
         self.local.len()
     }
 
@@ -80,20 +80,20 @@ impl Nodes {
     /// For a member that does not respond, the entry contains its membership data and the error.
     pub async fn members(&self) -> Vec<MemberStatus> {
         let raft = self.consensus.status();
-        let (own, voters) = (raft.id, &raft.voters);
-        let asked = self.consensus.members().into_iter().map(|member| async move {
-            if member.id == own {
+        let (own_id, voters) = (raft.id, &raft.voters);
+        let requests = self.consensus.members().into_iter().map(|member| async move {
+            if member.id == own_id {
                 return own_status(&self.consensus, self);
             }
-            let ask = async {
-                let mut peer = self.consensus.peer(member.id).await.map_err(|error| error.to_string())?;
-                let answer = peer.member_status(MemberStatusRequest {}).await;
-                answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+            let fetch = async {
+                let mut peer = self.consensus.peer_client(member.id).await.map_err(|error| error.to_string())?;
+                let response = peer.member_status(MemberStatusRequest {}).await;
+                response.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
             };
-            let answer = tokio::time::timeout(MEMBER_TIMEOUT, ask)
+            let response = tokio::time::timeout(MEMBER_TIMEOUT, fetch)
                 .await
                 .unwrap_or_else(|_| Err("no response within 1 s".into()));
-            answer.unwrap_or_else(|error| MemberStatus {
+            response.unwrap_or_else(|error| MemberStatus {
                 id: member.id,
                 name: member.name.clone(),
                 peer_address: member.peer_address.clone(),
@@ -103,25 +103,25 @@ impl Nodes {
                 ..MemberStatus::default()
             })
         });
-        let mut members = futures::future::join_all(asked).await;
+        let mut members = futures::future::join_all(requests).await;
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members
     }
 
     /// Returns node progress and alarms from the leader, or local data if the leader is unreachable.
-    pub async fn board(&self) -> Shown {
+    pub async fn overview(&self) -> NodeOverview {
         if self.consensus.is_leader() {
-            return Shown { nodes: self.progress(&self.cluster), alarms: self.alarms.list(), known: true };
+            return NodeOverview { nodes: self.progress(&self.cluster), alarms: self.alarms.list(), known: true };
         }
-        let ask = async {
+        let fetch = async {
             let leader = self.consensus.status().leader?;
-            let mut peer = self.consensus.peer(leader).await.ok()?;
-            let request = BoardRequest { header: Some(self.consensus.header(leader)) };
+            let mut peer = self.consensus.peer_client(leader).await.ok()?;
+            let request = BoardRequest { header: Some(self.consensus.peer_header(leader)) };
             peer.board(request).await.ok().map(tonic::Response::into_inner)
         };
-        match tokio::time::timeout(LEADER_TIMEOUT, ask).await {
-            Ok(Some(board)) => Shown { nodes: board.nodes, alarms: board.alarms, known: true },
-            _ => Shown {
+        match tokio::time::timeout(LEADER_TIMEOUT, fetch).await {
+            Ok(Some(board)) => NodeOverview { nodes: board.nodes, alarms: board.alarms, known: true },
+            _ => NodeOverview {
                 nodes: self.progress(&self.local),
                 alarms: vec![
                     "the leader is unreachable; node status reflects only this server's local view".to_owned(),
@@ -131,58 +131,61 @@ impl Nodes {
         }
     }
 
-    fn progress(&self, board: &Board) -> Vec<NodeProgress> {
-        let snapshot = self.consensus.local();
+    fn progress(&self, board: &ProgressTable) -> Vec<NodeProgress> {
+        let snapshot = self.consensus.local_snapshot();
         let nodes: BTreeMap<String, bool> =
             snapshot.state.leases().map(|lease| (lease.node.clone(), !lease.expired)).collect();
         board.progress(&nodes, snapshot.state.revision())
     }
 
     /// Reports the progress of this server's nodes to the leader until cancelled.
-    pub async fn report(self: Arc<Self>, cancel: CancellationToken) {
+    pub async fn run_reporter(self: Arc<Self>, cancel: CancellationToken) {
         // The leader that received the last full report, and when.
-        let mut told: Option<(u64, Instant)> = None;
+        let mut last_full_report: Option<(u64, Instant)> = None;
         loop {
             let changed = self.local.changed();
             let raft = self.consensus.status();
             if let Some(leader) = raft.leader {
-                let knows = told.is_some_and(|(to, at)| to == leader && at.elapsed() < REPORT_EVERY);
-                let nodes = if knows { self.local.news() } else { self.local.reports() };
-                if !self.report_to(leader, (raft.name, nodes)).await {
-                    told = None;
-                } else if !knows {
-                    told = Some((leader, Instant::now()));
+                let is_incremental = last_full_report.is_some_and(|(recipient, sent_at)| {
+                    recipient == leader && sent_at.elapsed() < FULL_REPORT_INTERVAL
+                });
+                let nodes = if is_incremental { self.local.incremental_report() } else { self.local.full_report() };
+                if !self.report_to(leader, raft.name, nodes).await {
+                    last_full_report = None;
+                } else if !is_incremental {
+                    last_full_report = Some((leader, Instant::now()));
                 }
             }
-            let left = REPORT_EVERY.saturating_sub(told.map_or(Duration::ZERO, |(_, at)| at.elapsed()));
+            let remaining = FULL_REPORT_INTERVAL
+                .saturating_sub(last_full_report.map_or(Duration::ZERO, |(_, sent_at)| sent_at.elapsed()));
             tokio::select! {
                 () = cancel.cancelled() => return,
-                _ = tokio::time::timeout(left, changed) => {}
+                _ = tokio::time::timeout(remaining, changed) => {}
             }
-            tokio::time::sleep(REPORT_PAUSE).await;
+            tokio::time::sleep(MIN_REPORT_INTERVAL).await;
         }
     }
 
     /// Sends `nodes` to the leader. Returns `false` if the leader may not have received the report.
-    async fn report_to(&self, leader: u64, (server, nodes): (String, Vec<NodeReport>)) -> bool {
+    async fn report_to(&self, leader: u64, server: String, nodes: Vec<NodeReport>) -> bool {
         if self.consensus.is_leader() {
-            self.cluster.take_report(&server, nodes);
+            self.cluster.merge_reports(&server, nodes);
             return true;
         }
         if nodes.is_empty() {
             return true;
         }
         let send = async {
-            let mut peer = self.consensus.peer(leader).await.ok()?;
-            let request = ReportNodesRequest { header: Some(self.consensus.header(leader)), server, nodes };
+            let mut peer = self.consensus.peer_client(leader).await.ok()?;
+            let request = ReportNodesRequest { header: Some(self.consensus.peer_header(leader)), server, nodes };
             peer.report_nodes(request).await.ok()
         };
-        let answer = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
-        let heard = answer.is_some_and(|answer| answer.get_ref().accepted);
-        if !heard {
+        let response = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
+        let accepted = response.is_some_and(|response| response.get_ref().accepted);
+        if !accepted {
             tracing::debug!(leader, "failed to report nodes to the leader");
         }
-        heard
+        accepted
     }
 }
 
@@ -190,13 +193,13 @@ impl Nodes {
 ///
 /// It is created before Raft starts, and returns UNAVAILABLE until [`Self::initialize`] is called.
 #[derive(Default)]
-pub struct PeerFace {
+pub struct PeerApiHandler {
     inner: OnceLock<(Arc<Nodes>, Arc<Sessions>)>,
 }
 
-impl PeerFace {
+impl PeerApiHandler {
     /// Supplies the components that exist only once Raft is running.
-    pub fn complete(&self, nodes: Arc<Nodes>, sessions: Arc<Sessions>) {
+    pub fn initialize(&self, nodes: Arc<Nodes>, sessions: Arc<Sessions>) {
         let _ = self.inner.set((nodes, sessions));
     }
 
@@ -206,12 +209,12 @@ impl PeerFace {
 }
 
 #[tonic::async_trait]
-impl PeerApi for PeerFace {
+impl PeerApi for PeerApiHandler {
     async fn report_nodes(&self, request: ReportNodesRequest) -> Result<ReportNodesResponse, tonic::Status> {
         let (nodes, _) = self.parts()?;
         let accepted = nodes.consensus.is_leader();
         if accepted {
-            nodes.cluster.take_report(&request.server, request.nodes);
+            nodes.cluster.merge_reports(&request.server, request.nodes);
         }
         Ok(ReportNodesResponse { accepted })
     }
@@ -244,13 +247,13 @@ impl PeerApi for PeerFace {
 #[must_use]
 pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
     let raft = consensus.status();
-    let snapshot = consensus.local();
-    let own = consensus.members().into_iter().find(|member| member.id == raft.id);
+    let snapshot = consensus.local_snapshot();
+    let own_member = consensus.members().into_iter().find(|member| member.id == raft.id);
     MemberStatus {
         id: raft.id,
         name: raft.name,
-        peer_address: own.as_ref().map(|member| member.peer_address.clone()).unwrap_or_default(),
-        grpc_address: own.map(|member| member.grpc_address).unwrap_or_default(),
+        peer_address: own_member.as_ref().map(|member| member.peer_address.clone()).unwrap_or_default(),
+        grpc_address: own_member.map(|member| member.grpc_address).unwrap_or_default(),
         leader: raft.leader == Some(raft.id),
         voter: raft.voters.contains(&raft.id),
         term: raft.term,
@@ -273,7 +276,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
 /// Queries the data planes of the nodes that are connected to this server.
 pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
     let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
-    let asked = wanted.map(|node| async move {
+    let requests = wanted.map(|node| async move {
         let query = DataplaneQuery {
             query_id: 0,
             rules: request.rules,
@@ -282,10 +285,10 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             trace: request.trace.clone(),
             reach: request.reach.clone(),
         };
-        let answer = sessions.links.dataplane(&node, query).await;
-        NodeDataplane { node, answer }
+        let response = sessions.links.query_dataplane(&node, query).await;
+        NodeDataplane { node, answer: response }
     });
-    futures::future::join_all(asked).await
+    futures::future::join_all(requests).await
 }
 
 /// A server's advertised addresses, as `host:port`. An address is empty if it is unknown or unreachable from other

@@ -9,6 +9,9 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::dns::*;
+
 /// Returns a [`ZoneSource`] that reads from a snapshot of the state machine.
 #[must_use]
 pub fn zone_source(snapshot: Arc<Snapshot>) -> Arc<dyn ZoneSource> {

@@ -22,7 +22,10 @@ pub mod storage;
 pub mod sync;
 pub mod transport;
 
-pub use config::{Config, TlsConfig};
+pub use config::{Config, RunOptions, TlsConfig};
 pub use error::ServerError;
 pub use fairlead_server_machine as machine;
-pub use run::run;
+pub use run::{run, run_with};
+
+#[doc(hidden)]
+pub use crate::compat::*;

@@ -5,14 +5,17 @@
 
 use crate::cluster::Nodes;
 use crate::machine::State;
-use crate::maintenance::certificates::Keeper;
+use crate::maintenance::certificates::MemberCertificates;
 use crate::maintenance::quota::Limits;
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::raft::Consensus;
 use crate::runtime::alarms::ALARMS;
-use fairlead_proto::metric::{Metric, counter, counters, gauge, histogram};
+use fairlead_proto::metric::{Metric, counter, gauge, histogram, labelled_counter};
 use fairlead_proto::tls;
+
+#[doc(hidden)]
+pub use crate::compat::metrics::*;
 
 /// All metrics that a server exports.
 pub const METRICS: &[Metric] = &[
@@ -47,9 +50,9 @@ pub const METRICS: &[Metric] = &[
         "fairlead_storage_min_free_bytes",
         "Minimum free disk space in bytes, set by --min-free-mib. 0 means no minimum.",
     ),
-    counters("fairlead_api_requests_total", "gRPC requests from clients, by RPC and status code (0 is OK)."),
+    labelled_counter("fairlead_api_requests_total", "gRPC requests from clients, by RPC and status code (0 is OK)."),
     histogram("fairlead_api_request_seconds", "gRPC request latency, until the response or the start of a stream."),
-    counters("fairlead_kube_requests_total", "Kubernetes REST API requests, by verb and HTTP status code."),
+    labelled_counter("fairlead_kube_requests_total", "Kubernetes REST API requests, by verb and HTTP status code."),
     histogram(
         "fairlead_kube_request_seconds",
         "Kubernetes REST API request latency, until the response or the start of a watch.",
@@ -68,7 +71,7 @@ pub const METRICS: &[Metric] = &[
         "fairlead_api_untaken_answers_total",
         "Large responses dropped because the client did not read them in time.",
     ),
-    counters("fairlead_api_writes_total", "Completed writes, by whether they were rejected."),
+    labelled_counter("fairlead_api_writes_total", "Completed writes, by whether they were rejected."),
     counter("fairlead_api_audit_errors_total", "Audit log records that could not be written."),
     gauge("fairlead_watch_watchers", "Number of open watches on this server."),
     counter("fairlead_watch_events_total", "Events sent to watchers."),
@@ -79,7 +82,7 @@ pub const METRICS: &[Metric] = &[
         "fairlead_sync_kernel_seconds",
         "Time taken to program a delta into the kernel, as reported by the node.",
     ),
-    counters("fairlead_dns_replies_total", "DNS responses, by response code."),
+    labelled_counter("fairlead_dns_replies_total", "DNS responses, by response code."),
     histogram("fairlead_dns_reply_seconds", "Time taken to answer a batch of DNS queries."),
     counter("fairlead_dns_overload_total", "DNS queries answered with SERVFAIL because of overload."),
     counter("fairlead_dns_unavailable_total", "DNS query batches that failed because no snapshot was fresh enough."),
@@ -88,67 +91,67 @@ pub const METRICS: &[Metric] = &[
 ];
 
 /// Sets the gauges to their current values.
-pub fn sample((consensus, nodes): (&Consensus, &Nodes), limits: Limits, keeper: Option<&Keeper>) {
+pub fn update_gauges(consensus: &Consensus, nodes: &Nodes, limits: Limits, keeper: Option<&MemberCertificates>) {
     let status = consensus.status();
-    let snapshot = consensus.local();
+    let snapshot = consensus.local_snapshot();
     let state = &snapshot.state;
-    let is = |condition: bool| f64::from(u8::from(condition));
+    let flag = |condition: bool| f64::from(u8::from(condition));
     let set = |name: &'static str, value: f64| metrics::gauge!(name).set(value);
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    set("fairlead_alarms", count(nodes.alarms.list().len() + nodes.own.list().len()));
-    set("fairlead_raft_is_leader", is(status.leader == Some(status.id)));
-    set("fairlead_raft_has_leader", is(consensus.is_led()));
-    set("fairlead_raft_is_voter", is(status.voters.contains(&status.id) && !consensus.is_returning()));
-    set("fairlead_raft_members", count(consensus.members().len()));
-    set("fairlead_raft_voters", count(status.voters.len()));
-    set("fairlead_raft_term", number(status.term));
-    set("fairlead_raft_last_log_index", number(status.last_log_index));
-    set("fairlead_raft_applied_index", number(status.applied_index));
-    set("fairlead_raft_proposals", count(consensus.proposals()));
-    set("fairlead_state_revision", number(state.revision()));
-    set("fairlead_state_compacted_revision", number(snapshot.history.compacted()));
-    set("fairlead_state_objects", count(state.count()));
-    set("fairlead_state_bytes", number(state.bytes()));
+    set("fairlead_alarms", usize_to_f64(nodes.alarms.list().len() + nodes.own.list().len()));
+    set("fairlead_raft_is_leader", flag(status.leader == Some(status.id)));
+    set("fairlead_raft_has_leader", flag(consensus.has_active_leader()));
+    set("fairlead_raft_is_voter", flag(status.voters.contains(&status.id) && !consensus.is_rejoining()));
+    set("fairlead_raft_members", usize_to_f64(consensus.members().len()));
+    set("fairlead_raft_voters", usize_to_f64(status.voters.len()));
+    set("fairlead_raft_term", u64_to_f64(status.term));
+    set("fairlead_raft_last_log_index", u64_to_f64(status.last_log_index));
+    set("fairlead_raft_applied_index", u64_to_f64(status.applied_index));
+    set("fairlead_raft_proposals", usize_to_f64(consensus.in_flight_proposals()));
+    set("fairlead_state_revision", u64_to_f64(state.revision()));
+    set("fairlead_state_compacted_revision", u64_to_f64(snapshot.history.compacted()));
+    set("fairlead_state_objects", usize_to_f64(state.count()));
+    set("fairlead_state_bytes", u64_to_f64(state.bytes()));
     set("fairlead_state_machine_version", f64::from(state.machine_version()));
-    set("fairlead_storage_free_bytes", number(consensus.free_bytes().unwrap_or(0)));
-    set("fairlead_state_quota_bytes", number(limits.quota));
-    set("fairlead_storage_min_free_bytes", number(limits.min_free));
-    set("fairlead_sync_nodes", count(nodes.local()));
+    set("fairlead_storage_free_bytes", u64_to_f64(consensus.free_bytes().unwrap_or(0)));
+    set("fairlead_state_quota_bytes", u64_to_f64(limits.quota));
+    set("fairlead_storage_min_free_bytes", u64_to_f64(limits.min_free));
+    set("fairlead_sync_nodes", usize_to_f64(nodes.local_count()));
     let expired = state.leases().filter(|lease| lease.expired).count();
     for (lease, nodes) in [("live", state.leases().count() - expired), ("expired", expired)] {
-        metrics::gauge!("fairlead_state_nodes", "lease" => lease).set(count(nodes));
+        metrics::gauge!("fairlead_state_nodes", "lease" => lease).set(usize_to_f64(nodes));
     }
     let alarms = nodes.alarms.names().into_iter().chain(nodes.own.names()).collect::<Vec<_>>();
     for name in ALARMS {
-        metrics::gauge!("fairlead_alarm_in_force", "alarm" => *name).set(is(alarms.contains(name)));
+        metrics::gauge!("fairlead_alarm_in_force", "alarm" => *name).set(flag(alarms.contains(name)));
     }
-    certificates(state, keeper);
+    update_certificate_gauges(state, keeper);
 }
 
 /// Sets the expiry gauges of this member's certificate and of the signing CA, for each [`Purpose`].
-fn certificates(state: &State, keeper: Option<&Keeper>) {
+fn update_certificate_gauges(state: &State, keeper: Option<&MemberCertificates>) {
     for purpose in Purpose::ALL {
-        let own = keeper.map(|keeper| keeper.credentials(purpose).certificate);
-        let authority = authorities(state, purpose).pop().map(|authority| authority.certificate_pem);
-        for (what, pem) in [(purpose.name().to_owned(), own), (format!("{}-authority", purpose.name()), authority)] {
-            if let Some(end) = pem.and_then(|pem| tls::not_after(&pem)) {
+        let member_pem = keeper.map(|keeper| keeper.credentials(purpose).certificate);
+        let ca = authorities(state, purpose).pop().map(|ca| ca.certificate_pem);
+        for (label, pem) in [(purpose.name().to_owned(), member_pem), (format!("{}-authority", purpose.name()), ca)] {
+            if let Some(not_after) = pem.and_then(|pem| tls::not_after(&pem)) {
                 let name = "fairlead_certificate_expiry_timestamp_seconds";
-                metrics::gauge!(name, "certificate" => what).set(seconds(end));
+                metrics::gauge!(name, "certificate" => label).set(i64_to_f64(not_after));
             }
         }
     }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
-fn seconds(value: i64) -> f64 {
+fn i64_to_f64(value: i64) -> f64 {
     value as f64
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
-fn number(value: u64) -> f64 {
+fn u64_to_f64(value: u64) -> f64 {
     value as f64
 }
 
-fn count(value: usize) -> f64 {
-    number(value as u64)
+fn usize_to_f64(value: usize) -> f64 {
+    u64_to_f64(value as u64)
 }

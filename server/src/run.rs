@@ -11,7 +11,7 @@
 use crate::api::access::AccessService;
 use crate::api::audit_log::Audit;
 use crate::api::cluster::ClusterService;
-use crate::api::fast_path::{MAX_REQUEST, Served};
+use crate::api::fast_path::{FastPathService, MAX_REQUEST_BYTES};
 use crate::api::guard::Guard;
 use crate::api::maintenance::{self, MaintenanceService};
 use crate::api::members::MembersService;
@@ -19,34 +19,34 @@ use crate::api::objects::ObjectsService;
 use crate::api::workloads::WorkloadsService;
 use crate::cluster::Addresses;
 use crate::cluster::own_status;
-use crate::cluster::{Nodes, PeerFace};
-use crate::config::Config;
+use crate::cluster::{Nodes, PeerApiHandler};
 use crate::config::advertise;
+use crate::config::{Config, RunOptions};
 use crate::controller::overlaps::{self, StartupGate};
 use crate::controller::{apiservers, consistency_check, events, lease, version};
 use crate::dns::zone_source;
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
 use crate::http::{self, Limits};
-use crate::kube::Kube;
+use crate::kube::RestApi;
 use crate::machine::MACHINE_VERSION;
-use crate::maintenance::certificates::{Keeper, PkiConfig, PkiError};
-use crate::maintenance::quota::Space;
+use crate::maintenance::certificates::{MemberCertificates, PkiConfig, PkiError};
+use crate::maintenance::quota::QuotaGate;
 use crate::maintenance::{backups, quota};
 use crate::metrics;
 use crate::pki::Purpose;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use crate::raft::{Consensus, ConsensusConfig};
 use crate::runtime::metrics::RenderMetrics;
-use crate::storage::joined::Joined;
-use crate::sync::newest;
+use crate::storage::joined::JoinRecord;
+use crate::sync::cache_updater;
 use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
 use crate::transport::grpc;
-use crate::transport::listener::{HttpListener, Port, Security, connections};
-use crate::transport::trace_layer::Tracer;
-use fairlead_proto::MAX_MESSAGE;
+use crate::transport::listener::{HttpListener, ListenSocket, Security, connections};
+use crate::transport::trace_layer::TraceLayer;
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::enroll;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::tls::{self, Transport};
@@ -66,12 +66,12 @@ use tower::Layer as _;
 
 /// Maximum request size in bytes for the bootstrap, access, maintenance and members services. It is small because some
 /// of them accept unauthenticated callers.
-const MAX_ACCESS: usize = 64 * 1024;
+const MAX_ADMIN_REQUEST: usize = 64 * 1024;
 /// Time that in-flight requests get to finish during shutdown.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The drain timeout after a failure. It is short because in-flight requests may be waiting for a leader that can only
 /// be elected once this member restarts.
-const DRAIN_FAILED: Duration = Duration::from_millis(250);
+const DRAIN_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
 /// Runs a server until cancelled. `started` receives the [`Consensus`] handle once the server is serving.
 ///
@@ -82,12 +82,26 @@ pub fn run(
     cancel: CancellationToken,
     started: Option<oneshot::Sender<Consensus>>,
 ) -> BoxFuture<'static, Result<(), ServerError>> {
+    run_with(config, RunOptions::default(), cancel, started)
+}
+
+/// Like [`run`], with further options.
+///
+/// # Errors
+/// As for [`run`].
+pub fn run_with(
+    config: Config,
+    options: RunOptions,
+    cancel: CancellationToken,
+    started: Option<oneshot::Sender<Consensus>>,
+) -> BoxFuture<'static, Result<(), ServerError>> {
     // Boxed so that the future is compiled once in this crate instead of in every binary that runs it.
-    Box::pin(serve(config, cancel, started))
+    Box::pin(serve(config, options, cancel, started))
 }
 
 async fn serve(
     config: Config,
+    options: RunOptions,
     cancel: CancellationToken,
     started: Option<oneshot::Sender<Consensus>>,
 ) -> Result<(), ServerError> {
@@ -95,147 +109,167 @@ async fn serve(
     // Streams and listeners stop first, then Raft.
     let serving = cancel.child_token();
     let mut tasks = Tasks::new(serving.clone());
-    let dns = serve_dns(&mut tasks, &config, &serving)?;
-    let face = Arc::new(PeerFace::default());
+    let dns_consensus = serve_dns(&mut tasks, &config, &serving)?;
+    let peer_api = Arc::new(PeerApiHandler::default());
     let mut consensus_config = consensus_config(&config)?;
     let grpc_address = consensus_config.grpc_address.clone();
-    let secured = Secured::open(&config, &mut consensus_config).await?;
+    let tls_context = TlsContext::open(&config, &mut consensus_config).await?;
     consensus_config.joined = tokio::select! {
-        joined = join(&config, &consensus_config, &secured) => joined?,
+        joined = load_or_join(&config, &consensus_config, &tls_context) => joined?,
         () = cancel.cancelled() => return Ok(()),
     };
     // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
-        started = Consensus::start(consensus_config, face.clone()) => started?,
+        started = Consensus::start(consensus_config, peer_api.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
     };
-    let _ = dns.set(consensus.clone());
-    let writer = Writer::new(consensus.clone());
-    let sessions = streams(&mut tasks, &config, (&consensus, &writer), &serving);
+    let _ = dns_consensus.set(consensus.clone());
+    let writer = Proposer::new(consensus.clone());
+    let sessions = spawn_sessions(&mut tasks, &config, &consensus, &writer, &serving);
     let mut nodes = Nodes::new(consensus.clone(), sessions.board.clone());
     nodes.addresses = listeners.addresses(&config, &grpc_address);
     let nodes = Arc::new(nodes);
-    secured.audit.iter().for_each(|audit| audit.alarm(&config.name, nodes.own.clone()));
-    face.complete(nodes.clone(), sessions.clone());
-    tasks.spawn_infallible("report", nodes.clone().report(serving.clone()));
-    lead(&mut tasks, (&consensus, &writer, &nodes), &serving);
-    tasks.spawn("storage", failure(consensus.clone(), serving.clone()));
+    tls_context.audit.iter().for_each(|audit| audit.set_alarms(&config.name, nodes.own.clone()));
+    peer_api.initialize(nodes.clone(), sessions.clone());
+    tasks.spawn_infallible("report", nodes.clone().run_reporter(serving.clone()));
+    spawn_controllers(&mut tasks, &consensus, &writer, &nodes, &serving);
+    tasks.spawn("storage", watch_for_failure(consensus.clone(), serving.clone()));
     let objects = ObjectsService::new(consensus.clone(), writer.clone(), serving.clone());
-    let objects = objects.allowing_external_ips(config.external_ip_cidrs.clone()).audited(secured.audit.clone());
-    let objects = objects.within(spawn_upkeep(&mut tasks, &config, (&consensus, &nodes), &serving));
-    let objects = objects.behind(spawn_overlaps(&mut tasks, &config, &consensus, &serving));
+    let objects = objects.with_external_ips(config.external_ip_cidrs.clone()).with_audit_log(tls_context.audit.clone());
+    let objects = objects.with_quota(spawn_maintenance(&mut tasks, &config, &consensus, &nodes, &serving));
+    let objects = objects.with_startup_gate(spawn_overlaps(&mut tasks, &options, &consensus, &serving));
     let access = AccessService {
         consensus: consensus.clone(),
         writer: writer.clone(),
-        keeper: secured.keeper.clone(),
-        audit: secured.audit.clone(),
+        keeper: tls_context.keeper.clone(),
+        audit: tls_context.audit.clone(),
         nodes: nodes.clone(),
     };
-    let members = MembersService { consensus: consensus.clone(), audit: secured.audit.clone() };
+    let members = MembersService { consensus: consensus.clone(), audit: tls_context.audit.clone() };
     let maintenance = MaintenanceService {
         consensus: consensus.clone(),
-        audit: secured.audit.clone(),
-        settings: config.shown().to_string().into(),
-        render: rendered((&config, &secured), &consensus, &nodes),
-        turns: Arc::new(Semaphore::new(maintenance::SNAPSHOTS)),
+        audit: tls_context.audit.clone(),
+        settings: config.to_redacted_json().to_string().into(),
+        render: metrics_renderer(&config, &tls_context, &consensus, &nodes),
+        turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
     };
-    let api = kubernetes(&objects, (&consensus, &nodes), &serving);
-    let routes = grpc_routes((objects, access, members, maintenance), &consensus, (&nodes, &sessions)).await?;
-    let routes = Tracer { begins: true }.layer(Guard::new(consensus.clone(), secured.audit.clone()).layer(routes));
-    let clients = connections(listeners.grpc, secured.security());
-    tasks.spawn_infallible("grpc", grpc::serve(clients, (routes, grpc::Limits::CLIENTS), serving.clone()));
-    let https = secured.http(listeners.https, config.listen_https)?;
-    tasks.spawn("https", http::serve(https, api, serving.clone()));
-    let metrics = scraped((&config, &secured), &consensus, &nodes);
-    let listener = secured.http(listeners.metrics, config.listen_metrics)?;
-    tasks.spawn("metrics", http::serve(listener, (metrics, Limits::SCRAPED), serving.clone()));
-    if let Some(keeper) = &secured.keeper {
+    let api = rest_api_router(&objects, &consensus, &nodes, &serving);
+    let routes = grpc_routes(objects, access, members, maintenance, &consensus, (&nodes, &sessions)).await?;
+    let routes =
+        TraceLayer { begins: true }.layer(Guard::new(consensus.clone(), tls_context.audit.clone()).layer(routes));
+    let clients = connections(listeners.grpc, tls_context.security());
+    tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
+    let https = tls_context.http_listener(listeners.https, config.listen_https)?;
+    tasks.spawn("https", http::run_server(https, api, serving.clone()));
+    let metrics = metrics_router(&config, &tls_context, &consensus, &nodes);
+    let listener = tls_context.http_listener(listeners.metrics, config.listen_metrics)?;
+    tasks.spawn("metrics", http::run_server(listener, (metrics, Limits::METRICS), serving.clone()));
+    if let Some(keeper) = &tls_context.keeper {
         tasks.spawn_infallible("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
     let _ = started.map(|started| started.send(consensus.clone()));
-    let ended = tasks.wait().await;
+    let result = tasks.wait().await;
     tracing::info!("shutting down");
     serving.cancel();
-    tasks.drain(if ended.is_ok() { DRAIN } else { DRAIN_FAILED }).await;
+    tasks.drain(if result.is_ok() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_AFTER_FAILURE }).await;
     consensus.shutdown().await;
-    Ok(ended?)
+    Ok(result?)
 }
 
 /// Creates the agent [`Sessions`] and spawns the tasks that they depend on.
-fn streams(
+fn spawn_sessions(
     tasks: &mut Tasks,
     config: &Config,
-    (consensus, writer): (&Consensus, &Writer),
+    consensus: &Consensus,
+    writer: &Proposer,
     serving: &CancellationToken,
 ) -> Arc<Sessions> {
-    let (stamp_to, stamped) = watch::channel(None);
-    let mut sessions = Sessions::new(consensus.clone(), writer.clone(), stamped, serving.clone());
-    let kept = newest::keep(consensus.subscribe(), stamp_to, sessions.wanted.clone(), serving.clone());
-    tasks.spawn_infallible("stamp", kept);
+    let (cache_tx, cache_rx) = watch::channel(None);
+    let mut sessions = Sessions::new(consensus.clone(), writer.clone(), cache_rx, serving.clone());
+    let cache_updater =
+        cache_updater::run_updater(consensus.subscribe(), cache_tx, sessions.wanted.clone(), serving.clone());
+    tasks.spawn_infallible("stamp", cache_updater);
     sessions.server.clone_from(&config.name);
     sessions.cluster_domain.clone_from(&config.cluster_domain);
-    tasks.spawn_infallible("reach", quorum_check::watch(consensus.clone(), sessions.lost.clone(), serving.clone()));
+    tasks.spawn_infallible("reach", quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()));
     Arc::new(sessions)
 }
 
 /// Spawns the controllers, which are active only while this member is the leader.
-fn lead(
+fn spawn_controllers(
     tasks: &mut Tasks,
-    (consensus, writer, nodes): (&Consensus, &Writer, &Arc<Nodes>),
+    consensus: &Consensus,
+    writer: &Proposer,
+    nodes: &Arc<Nodes>,
     serving: &CancellationToken,
 ) {
-    let watched = (nodes.cluster.clone(), nodes.alarms.clone());
-    tasks.spawn_infallible("lease", lease::run(consensus.clone(), writer.clone(), watched, serving.clone()));
+    let lease_inputs = (nodes.cluster.clone(), nodes.alarms.clone());
+    tasks.spawn_infallible("lease", lease::run(consensus.clone(), writer.clone(), lease_inputs, serving.clone()));
     tasks.spawn_infallible("audit", consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
     tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_infallible("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
-    let own = move || own_status(&status_consensus, &status_nodes);
-    tasks.spawn_infallible("apiservers", apiservers::run(consensus.clone(), writer.clone(), own, serving.clone()));
+    let local_status = move || own_status(&status_consensus, &status_nodes);
+    tasks.spawn_infallible(
+        "apiservers",
+        apiservers::run(consensus.clone(), writer.clone(), local_status, serving.clone()),
+    );
 }
 
 /// Returns the router and limits of the HTTPS port: the Kubernetes REST API and the health endpoints.
-fn kubernetes(
+fn rest_api_router(
     objects: &ObjectsService,
-    (consensus, nodes): (&Consensus, &Arc<Nodes>),
+    consensus: &Consensus,
+    nodes: &Arc<Nodes>,
     serving: &CancellationToken,
 ) -> (axum::Router, Limits) {
-    let kube = Kube::new(objects.clone(), (consensus.clone(), nodes.clone()), serving.clone());
-    (http::health(consensus.clone()).merge(kube.router()), Limits::SERVED)
+    let kube = RestApi::new(objects.clone(), (consensus.clone(), nodes.clone()), serving.clone());
+    (http::health(consensus.clone()).merge(kube.router()), Limits::REST_API)
 }
 
 /// Returns the router of the metrics port: metrics, Prometheus service discovery and the health endpoints.
-fn scraped((config, secured): (&Config, &Secured), consensus: &Consensus, nodes: &Arc<Nodes>) -> axum::Router {
+fn metrics_router(
+    config: &Config,
+    tls_context: &TlsContext,
+    consensus: &Consensus,
+    nodes: &Arc<Nodes>,
+) -> axum::Router {
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     http::health(consensus.clone())
-        .merge(http::metrics(rendered((config, secured), consensus, nodes)))
+        .merge(http::metrics(metrics_renderer(config, tls_context, consensus, nodes)))
         .merge(prometheus_sd::router(Discovery::new(scheme, consensus.clone(), nodes.clone())))
 }
 
 /// Returns a function that updates the gauges and then renders all metrics.
-fn rendered((config, secured): (&Config, &Secured), consensus: &Consensus, nodes: &Arc<Nodes>) -> RenderMetrics {
+fn metrics_renderer(
+    config: &Config,
+    tls_context: &TlsContext,
+    consensus: &Consensus,
+    nodes: &Arc<Nodes>,
+) -> RenderMetrics {
     let (render, consensus, nodes) = (config.render_metrics.clone(), consensus.clone(), nodes.clone());
-    let (limits, keeper) = (config.limits, secured.keeper.clone());
+    let (limits, keeper) = (config.limits, tls_context.keeper.clone());
     Arc::new(move || {
-        metrics::sample((&consensus, &nodes), limits, keeper.as_deref());
+        metrics::update_gauges(&consensus, &nodes, limits, keeper.as_deref());
         render()
     })
 }
 
-/// Spawns the disk-space monitor and scheduled backups. The returned [`Space`] reports whether writes still fit.
-fn spawn_upkeep(
+/// Spawns the disk-space monitor and scheduled backups. The returned [`QuotaGate`] reports whether writes still fit.
+fn spawn_maintenance(
     tasks: &mut Tasks,
     config: &Config,
-    (consensus, nodes): (&Consensus, &Nodes),
+    consensus: &Consensus,
+    nodes: &Nodes,
     serving: &CancellationToken,
-) -> Space {
-    let space = Space::default();
-    let told = (space.clone(), nodes.own.clone());
-    tasks.spawn_infallible("space", quota::run(consensus.clone(), config.limits, told, serving.clone()));
+) -> QuotaGate {
+    let space = QuotaGate::default();
+    let outputs = (space.clone(), nodes.own.clone());
+    tasks.spawn_infallible("space", quota::monitor(consensus.clone(), config.limits, outputs, serving.clone()));
     if let Some(schedule) = config.backups.clone() {
-        let kept = backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
-        tasks.spawn_infallible("backups", kept);
+        let backup_task = backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
+        tasks.spawn_infallible("backups", backup_task);
     }
     space
 }
@@ -243,11 +277,11 @@ fn spawn_upkeep(
 /// Starts the task that stores this host's overlaps with the Service range.
 fn spawn_overlaps(
     tasks: &mut Tasks,
-    config: &Config,
+    options: &RunOptions,
     consensus: &Consensus,
     serving: &CancellationToken,
 ) -> StartupGate {
-    let Some(find) = config.find_overlaps else { return StartupGate::default() };
+    let Some(find) = options.find_overlaps else { return StartupGate::default() };
     let gate = StartupGate::closed();
     tasks.spawn_infallible("overlaps", overlaps::run(consensus.clone(), find, gate.clone(), serving.clone()));
     gate
@@ -255,12 +289,12 @@ fn spawn_overlaps(
 
 /// The certificates and the audit log. Both are `None` on a plaintext server.
 #[derive(Default)]
-struct Secured {
-    keeper: Option<Arc<Keeper>>,
+struct TlsContext {
+    keeper: Option<Arc<MemberCertificates>>,
     audit: Option<Arc<Audit>>,
 }
 
-impl Secured {
+impl TlsContext {
     async fn open(config: &Config, consensus: &mut ConsensusConfig) -> Result<Self, ServerError> {
         let Some(tls) = &config.tls else {
             return Ok(Self::default());
@@ -274,17 +308,17 @@ impl Secured {
             grpc_address: consensus.grpc_address.clone(),
         };
         let keeper = match (&config.join, &tls.token) {
-            (Some(server), Some(token)) if !Keeper::is_there(&config.data_dir)? => {
-                let held = enroll::server(server, token, (&config.name, &pki.names)).await?;
-                Keeper::joined(pki, held)?
+            (Some(server), Some(token)) if !MemberCertificates::exists_in(&config.data_dir)? => {
+                let credentials = enroll::enroll_server(server, token, &config.name, &pki.names).await?;
+                MemberCertificates::from_enrollment(pki, credentials)?
             }
-            (Some(server), None) if !Keeper::is_there(&config.data_dir)? => {
+            (Some(server), None) if !MemberCertificates::exists_in(&config.data_dir)? => {
                 return Err(ServerError::Join(format!(
                     "{server} requires a join token; create one with `fairlead token create --role server \
                          --single-use` and pass it with --token-file"
                 )));
             }
-            _ => Keeper::open(pki)?,
+            _ => MemberCertificates::open(pki)?,
         };
         let keeper = Arc::new(keeper);
         consensus.security = keeper.security(Purpose::Peer);
@@ -298,7 +332,7 @@ impl Secured {
         self.keeper.as_ref().map_or(Security::Plain, |keeper| keeper.security(Purpose::Client))
     }
 
-    fn http(&self, listener: Port, address: SocketAddr) -> Result<HttpListener, ServerError> {
+    fn http_listener(&self, listener: ListenSocket, address: SocketAddr) -> Result<HttpListener, ServerError> {
         HttpListener::new(listener, self.security()).map_err(|error| ServerError::Listen {
             face: "metrics",
             address,
@@ -310,54 +344,59 @@ impl Secured {
 /// Returns the stored record of an earlier join, or joins the cluster now, retrying until the server responds.
 ///
 /// Returns `None` for a member of the initial cluster.
-async fn join(config: &Config, consensus: &ConsensusConfig, secured: &Secured) -> Result<Option<Joined>, ServerError> {
-    let files = ServerError::Join;
-    let founded = config.data_dir.join("db").join("CURRENT").exists();
-    let mut joined = match (Joined::read(&config.data_dir).map_err(|error| files(error.to_string()))?, &config.join) {
-        (Some(joined), _) if joined.id != 0 => return Ok(Some(joined)),
-        // The database exists without a completed join, so this is a member of the initial cluster.
-        (_, None) if founded => return Ok(None),
-        (_, Some(_)) if founded => {
-            return Err(files(format!(
-                "{} already contains the data of a cluster member; start without --join, or use an empty data \
+async fn load_or_join(
+    config: &Config,
+    consensus: &ConsensusConfig,
+    tls_context: &TlsContext,
+) -> Result<Option<JoinRecord>, ServerError> {
+    let join_error = ServerError::Join;
+    let has_database = config.data_dir.join("db").join("CURRENT").exists();
+    let mut joined =
+        match (JoinRecord::read(&config.data_dir).map_err(|error| join_error(error.to_string()))?, &config.join) {
+            (Some(joined), _) if joined.id != 0 => return Ok(Some(joined)),
+            // The database exists without a completed join, so this is a member of the initial cluster.
+            (_, None) if has_database => return Ok(None),
+            (_, Some(_)) if has_database => {
+                return Err(join_error(format!(
+                    "{} already contains the data of a cluster member; start without --join, or use an empty data \
                      directory to join another cluster",
-                config.data_dir.display()
-            )));
-        }
-        (None, None) => return Ok(None),
-        (Some(joined), _) => joined,
-        (None, Some(_)) => Joined { nonce: uuid::Uuid::new_v4().to_string(), ..Joined::default() },
-    };
+                    config.data_dir.display()
+                )));
+            }
+            (None, None) => return Ok(None),
+            (Some(joined), _) => joined,
+            (None, Some(_)) => JoinRecord { nonce: uuid::Uuid::new_v4().to_string(), ..JoinRecord::default() },
+        };
     let server =
-        config.join.as_ref().ok_or_else(|| files("an earlier join did not finish; pass --join again".into()))?;
-    joined.write(&config.data_dir).map_err(|error| files(error.to_string()))?;
-    let own = consensus.initial_cluster.iter().find(|(name, _)| *name == config.name);
+        config.join.as_ref().ok_or_else(|| join_error("an earlier join did not finish; pass --join again".into()))?;
+    joined.write(&config.data_dir).map_err(|error| join_error(error.to_string()))?;
+    let own_entry = consensus.initial_cluster.iter().find(|(name, _)| *name == config.name);
     let request = JoinRequest {
         name: config.name.clone(),
-        peer_address: own.map(|(_, address)| address.clone()).unwrap_or_default(),
+        peer_address: own_entry.map(|(_, address)| address.clone()).unwrap_or_default(),
         grpc_address: consensus.grpc_address.clone(),
         nonce: joined.nonce.clone(),
         machine_version: MACHINE_VERSION,
     };
-    let transport = match &secured.keeper {
+    let transport = match &tls_context.keeper {
         Some(keeper) => {
             Transport::tls(tls::client_config(&keeper.credentials(Purpose::Client)).map_err(PkiError::from)?)
         }
         None => Transport::plain(),
     };
-    let answer = enroll::join(server, &transport, &request).await?;
-    joined.id = answer.id;
-    joined.fingerprint = answer.fingerprint;
-    joined.members = answer.members.into_iter().map(|member| (member.id, member.name, member.peer_address)).collect();
-    joined.write(&config.data_dir).map_err(|error| files(error.to_string()))?;
+    let response = enroll::join(server, &transport, &request).await?;
+    joined.id = response.id;
+    joined.fingerprint = response.fingerprint;
+    joined.members = response.members.into_iter().map(|member| (member.id, member.name, member.peer_address)).collect();
+    joined.write(&config.data_dir).map_err(|error| join_error(error.to_string()))?;
     tracing::info!(id = joined.id, server, "joined the cluster as a learner");
     Ok(Some(joined))
 }
 
 struct Listeners {
-    grpc: Port,
-    https: Port,
-    metrics: Port,
+    grpc: ListenSocket,
+    https: ListenSocket,
+    metrics: ListenSocket,
 }
 
 impl Listeners {
@@ -373,19 +412,22 @@ impl Listeners {
     fn addresses(&self, config: &Config, grpc_address: &str) -> Addresses {
         Addresses {
             https: advertise::https_address(config, grpc_address).unwrap_or_default(),
-            metrics: advertise::reachable(self.metrics.local_addr().unwrap_or(config.listen_metrics), grpc_address),
-            dns: advertise::reachable(config.listen_dns, grpc_address),
+            metrics: advertise::advertised_address(
+                self.metrics.local_addr().unwrap_or(config.listen_metrics),
+                grpc_address,
+            ),
+            dns: advertise::advertised_address(config.listen_dns, grpc_address),
         }
     }
 }
 
-async fn listen(face: &'static str, address: SocketAddr) -> Result<Port, ServerError> {
-    Port::open(address).await.map_err(|error| ServerError::Listen { face, address, error })
+async fn listen(name: &'static str, address: SocketAddr) -> Result<ListenSocket, ServerError> {
+    ListenSocket::open(address).await.map_err(|error| ServerError::Listen { face: name, address, error })
 }
 
 fn consensus_config(config: &Config) -> Result<ConsensusConfig, ServerError> {
-    let own = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-    let Some((_, own_peer)) = own else {
+    let own_entry = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
+    let Some((_, own_peer)) = own_entry else {
         let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         return Err(ServerError::Config(format!(
             "--name {} is not in --initial-cluster, which lists {}; add it or correct the name",
@@ -417,7 +459,7 @@ fn consensus_config(config: &Config) -> Result<ConsensusConfig, ServerError> {
     })
 }
 
-async fn failure(consensus: Consensus, cancel: CancellationToken) -> Result<(), String> {
+async fn watch_for_failure(consensus: Consensus, cancel: CancellationToken) -> Result<(), String> {
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
         failure = consensus.failed() => Err(failure),
@@ -425,10 +467,13 @@ async fn failure(consensus: Consensus, cancel: CancellationToken) -> Result<(), 
 }
 
 async fn grpc_routes(
-    (objects, access, members, maintenance): (ObjectsService, AccessService, MembersService, MaintenanceService),
+    objects: ObjectsService,
+    access: AccessService,
+    members: MembersService,
+    maintenance: MaintenanceService,
     consensus: &Consensus,
     nodes: (&Arc<Nodes>, &Arc<Sessions>),
-) -> Result<Served, ServerError> {
+) -> Result<FastPathService, ServerError> {
     let (nodes, sessions) = nodes;
     let cluster = ClusterService::new(consensus.clone(), nodes.clone(), sessions.clone());
     let sync = NodeSyncService(sessions.clone());
@@ -439,20 +484,21 @@ async fn grpc_routes(
         .register_encoded_file_descriptor_set(fairlead_proto::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
-    let workloads = WorkloadsServer::new(WorkloadsService::of(&objects)).max_decoding_message_size(MAX_REQUEST);
-    let others = ObjectsServer::new(objects.clone());
-    let others = others.max_decoding_message_size(MAX_REQUEST).max_encoding_message_size(MAX_MESSAGE);
-    let others = tonic::service::Routes::new(others)
-        .add_service(ClusterServer::new(cluster).max_encoding_message_size(MAX_MESSAGE))
+    let workloads =
+        WorkloadsServer::new(WorkloadsService::from_objects(&objects)).max_decoding_message_size(MAX_REQUEST_BYTES);
+    let routes = ObjectsServer::new(objects.clone());
+    let routes = routes.max_decoding_message_size(MAX_REQUEST_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let routes = tonic::service::Routes::new(routes)
+        .add_service(ClusterServer::new(cluster).max_encoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(sync)
         .add_service(workloads)
-        .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ACCESS))
-        .add_service(AccessServer::new(access).max_decoding_message_size(MAX_ACCESS))
-        .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ACCESS))
-        .add_service(MembersServer::new(members).max_decoding_message_size(MAX_ACCESS))
+        .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(AccessServer::new(access).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(MembersServer::new(members).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(health_service)
         .add_service(reflection);
-    Ok(Served::new(objects, others.prepare()))
+    Ok(FastPathService::new(objects, routes.prepare()))
 }
 
 /// Starts the DNS server and returns the cell in which to set the [`Consensus`] handle.
@@ -464,15 +510,15 @@ fn serve_dns(
     serving: &CancellationToken,
 ) -> Result<Arc<OnceLock<Consensus>>, dns::DnsError> {
     let consensus: Arc<OnceLock<Consensus>> = Arc::default();
-    let (own, newest) = (consensus.clone(), consensus.clone());
+    let (for_read, for_local) = (consensus.clone(), consensus.clone());
     let read: dns::ReadFn = Arc::new(move || {
-        let consensus = own.get().cloned();
+        let consensus = for_read.get().cloned();
         Box::pin(async move {
             let consensus = consensus.ok_or_else(|| dns::ReadFailed("this member has no state yet".to_owned()))?;
             consensus.read().await.map(zone_source).map_err(|error| dns::ReadFailed(error.to_string()))
         })
     });
-    let local: dns::LocalFn = Arc::new(move || newest.get().map(Consensus::local).map(zone_source));
+    let local: dns::LocalFn = Arc::new(move || for_local.get().map(Consensus::local_snapshot).map(zone_source));
     let config = dns::Config {
         listen: config.listen_dns,
         zone: config.cluster_domain.clone(),

@@ -5,16 +5,16 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a benchmark may panic on failure")]
 
 mod agent;
-mod first;
+mod connect_latency;
 mod services;
 
 use fairlead_agent::kernel::Kernel;
 use fairlead_agent::kernel::linux::{Flavor, Iptables, Nftables};
-use fairlead_agent::plan::{Desired, Names, NodeFacts, Plane, Style, compile};
+use fairlead_agent::plan::{ChainNames, Desired, DiffStyle, NodeFacts, Plane, compile};
 use fairlead_proto::v1::NodeDelta;
 use fairlead_proto::view::NodeView;
 use nix::sys::resource::{UsageWho, getrusage};
-use services::{add, address, all, replace, vip};
+use services::{add_service, address, full_view, replace_endpoint, vip};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -24,18 +24,18 @@ use std::time::{Duration, Instant};
 /// Maximum number of changes measured for each kind of change.
 const ROUNDS: u32 = 100;
 /// Time after which no further round is started.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIME_LIMIT: Duration = Duration::from_secs(15);
 /// Largest size for kube-proxy's nftables layout, which takes 5 s to load 5,000 Services and 22 s for 10,000.
-const SHAPE_UP_TO: u32 = 10_000;
+const MAX_KUBE_PROXY_SIZE: u32 = 10_000;
 /// Smallest size for which the agent process is benchmarked. Smaller sizes are a baseline for connect latency.
-const AGENT_FROM: u32 = 1_000;
+const MIN_AGENT_SIZE: u32 = 1_000;
 /// Number of connections timed. With many more, source ports are reused and some SYNs hit a socket in `TIME_WAIT`,
 /// regardless of the rules.
 const CONNECTIONS: usize = 500;
 /// Bytes sent to measure the throughput of an established connection.
-const STREAMED: usize = 2 << 30;
+const THROUGHPUT_BYTES: usize = 2 << 30;
 /// Address of the listener in this namespace that acts as both endpoints of the first Service.
-const POD: &str = "10.244.0.2:8080";
+const POD_ADDRESS: &str = "10.244.0.2:8080";
 
 fn main() {
     let mut sizes: Vec<u32> = std::env::args()
@@ -44,7 +44,7 @@ fn main() {
         .split(',')
         .map(|size| size.parse().unwrap())
         .collect();
-    let peers: u32 = std::env::args().nth(2).unwrap_or("45000".into()).parse().unwrap();
+    let max_comparison_size: u32 = std::env::args().nth(2).unwrap_or("45000".into()).parse().unwrap();
     // Path of the `fairlead` binary, for benchmarking the real agent process.
     let fairlead = std::env::args().nth(3);
     enter_host();
@@ -59,31 +59,31 @@ fn main() {
         "first connect",
         "established"
     );
-    one_rule();
-    let (first, rate) = (connect().as_secs_f64() * 1e6, throughput());
-    println!("{:22} {:>8}  {:>67} {first:>11.1} µs {rate:>7.1} Gb/s", "single DNAT rule", 1, "");
+    install_single_rule();
+    let (connect_micros, rate) = (median_connect_time().as_secs_f64() * 1e6, throughput());
+    println!("{:22} {:>8}  {:>67} {connect_micros:>11.1} µs {rate:>7.1} Gb/s", "single DNAT rule", 1, "");
     run("nft delete table ip one", "");
     for size in &sizes {
         measure("nftables", Nftables::new(None), *size, None);
         run("nft delete table ip fairlead", "");
     }
-    for size in sizes.iter().filter(|size| **size <= peers) {
+    for size in sizes.iter().filter(|size| **size <= max_comparison_size) {
         for (name, flavor, program) in
             [("iptables-legacy", Flavor::Legacy, "iptables-legacy"), ("iptables-nft", Flavor::Nft, "iptables-nft")]
         {
-            measure(name, Iptables::new(Names::default()).flavor(flavor), *size, Some(program));
+            measure(name, Iptables::new(ChainNames::default()).flavor(flavor), *size, Some(program));
             for table in ["nat", "filter"] {
                 run(&format!("{program} -t {table} -F"), "");
                 run(&format!("{program} -t {table} -X"), "");
             }
         }
-        if *size <= SHAPE_UP_TO {
-            peer(*size);
+        if *size <= MAX_KUBE_PROXY_SIZE {
+            measure_kube_proxy_layout(*size);
         }
     }
-    first::measure(&sizes);
+    connect_latency::measure(&sizes);
     if let Some(fairlead) = fairlead {
-        sizes.retain(|size| *size >= AGENT_FROM);
+        sizes.retain(|size| *size >= MIN_AGENT_SIZE);
         agent::measure(&fairlead, &sizes);
     }
 }
@@ -99,7 +99,7 @@ fn enter_host() {
     ] {
         run(line, "");
     }
-    let listener = TcpListener::bind(POD).unwrap();
+    let listener = TcpListener::bind(POD_ADDRESS).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             std::thread::spawn(move || std::io::copy(&mut &stream, &mut std::io::sink()));
@@ -108,14 +108,14 @@ fn enter_host() {
 }
 
 /// Installs the baseline: a single DNAT rule to the first Service's pod.
-fn one_rule() {
+fn install_single_rule() {
     run(
         "nft -f -",
         "add table ip one\nadd chain ip one o { type nat hook output priority -100 ; }\nadd rule ip one o ip daddr 10.96.1.0 tcp dport 80 dnat to 10.244.0.2:8080\n",
     );
 }
 
-fn facts() -> NodeFacts {
+fn node_facts() -> NodeFacts {
     NodeFacts {
         node_name: "n".into(),
         node_ips: vec![Ipv4Addr::new(10, 244, 0, 1).into()],
@@ -130,92 +130,92 @@ fn facts() -> NodeFacts {
 ///
 /// If `baseline_program` names an iptables variant, each endpoint change alternates with a minimal restore by that
 /// program, for comparison.
-fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, by_hand: Option<&str>) {
+fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, baseline_program: Option<&str>) {
     let mut view = NodeView::default();
-    view.fold(&all(size)).unwrap();
-    let begun = Instant::now();
-    let mut desired: Desired<P> = compile(&view, &facts());
-    kernel.execute(&P::diff(&kernel.observe().unwrap(), &desired, Style::Edit)).unwrap();
-    let empty = begun.elapsed();
-    let begun = Instant::now();
-    let mut again: Desired<P> = compile(&view, &facts());
+    view.fold(&full_view(size)).unwrap();
+    let started = Instant::now();
+    let mut desired: Desired<P> = compile(&view, &node_facts());
+    kernel.execute(&P::diff(&kernel.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap();
+    let from_empty = started.elapsed();
+    let started = Instant::now();
+    let mut recompiled: Desired<P> = compile(&view, &node_facts());
     let observed = kernel.observe().unwrap();
-    P::adopt(&mut again, &observed);
-    let ops = P::diff(&observed, &again, Style::Edit);
-    let restart = begun.elapsed();
+    P::adopt(&mut recompiled, &observed);
+    let ops = P::diff(&observed, &recompiled, DiffStyle::Edit);
+    let restart = started.elapsed();
     assert!(ops.is_empty(), "a restart must not change any rule");
-    drop((again, observed));
+    drop((recompiled, observed));
     let mut step = |view: &mut NodeView, delta: &NodeDelta| {
-        let begun = Instant::now();
+        let started = Instant::now();
         let touched = view.fold(delta).unwrap();
         let step = desired.update(view, &touched.services);
         assert!(step.complete);
         kernel.execute(&step.ops).unwrap();
-        begun.elapsed()
+        started.elapsed()
     };
     let mut cpu = Duration::ZERO;
-    let mut restored = Vec::new();
+    let mut baseline = Vec::new();
     let replaced = repeat(|round| {
-        restored.extend(by_hand.map(|program| partial(program, round)));
-        let delta = replace(&view, size, round);
+        baseline.extend(baseline_program.map(|program| time_minimal_restore(program, round)));
+        let delta = replace_endpoint(&view, size, round);
         let before = cpu_time();
-        let took = step(&mut view, &delta);
+        let elapsed = step(&mut view, &delta);
         cpu += cpu_time() - before;
-        took
+        elapsed
     });
     let cpu = cpu.div_f64(replaced.len() as f64);
-    let ours = middle(&replaced);
+    let ours = median(&replaced);
     let added = repeat(|round| {
-        let delta = add(size + round, view.revision);
+        let delta = add_service(size + round, view.revision);
         step(&mut view, &delta)
     });
     println!(
         "{name:22} {size:>8}  {:>9.1} ms {:>9.1} ms {:>17} ms {:>17} ms {:>11.1} µs {:>7.1} Gb/s   {:.2} ms \
              CPU per change",
-        empty.as_secs_f64() * 1e3,
+        from_empty.as_secs_f64() * 1e3,
         restart.as_secs_f64() * 1e3,
-        spread(added),
-        spread(replaced),
-        connect().as_secs_f64() * 1e6,
+        format_percentiles(added),
+        format_percentiles(replaced),
+        median_connect_time().as_secs_f64() * 1e6,
         throughput(),
         cpu.as_secs_f64() * 1e3,
     );
-    if by_hand.is_some() {
-        let ratio = ours.div_duration_f64(middle(&restored));
-        let restored = spread(restored);
-        println!("{:22} {size:>8}  {:>51} {restored:>17} ms  ours: {ratio:.2} times that", "  minimal restore", "");
+    if baseline_program.is_some() {
+        let ratio = ours.div_duration_f64(median(&baseline));
+        let baseline = format_percentiles(baseline);
+        println!("{:22} {size:>8}  {:>51} {baseline:>17} ms  ours: {ratio:.2} times that", "  minimal restore", "");
     }
 }
 
 /// Times the minimal endpoint change with the existing rules in place: a restore of only one Service chain and its
 /// endpoint chains.
-fn partial(program: &str, round: u32) -> Duration {
+fn time_minimal_restore(program: &str, round: u32) -> Duration {
     let mut text = String::from("*nat\n:HAND-SVC - [0:0]\n:HAND-SEP-0 - [0:0]\n:HAND-SEP-1 - [0:0]\n");
     text.push_str(
         "-A HAND-SVC -m statistic --mode random --probability 0.5 -j HAND-SEP-0\n-A HAND-SVC -j HAND-SEP-1\n",
     );
-    for which in 0..2 {
-        let _ = writeln!(text, "-A HAND-SEP-{which} -p tcp -j DNAT --to-destination 10.245.{which}.{round}:8080");
+    for replica in 0..2 {
+        let _ = writeln!(text, "-A HAND-SEP-{replica} -p tcp -j DNAT --to-destination 10.245.{replica}.{round}:8080");
     }
     text.push_str("COMMIT\n");
-    let begun = Instant::now();
+    let started = Instant::now();
     run(&format!("{program}-restore --noflush -w 5"), &text);
-    begun.elapsed()
+    started.elapsed()
 }
 
 /// Benchmarks kube-proxy's nftables layout: one chain per Service and per endpoint, a verdict map, and a listing of the
 /// table before every change.
-fn peer(size: u32) {
+fn measure_kube_proxy_layout(size: u32) {
     let mut text = String::from(
         "add table ip kube\nadd map ip kube service-ips { type ipv4_addr . inet_proto . inet_service : verdict ; }\nadd chain ip kube nat-output { type nat hook output priority -100 ; }\nadd rule ip kube nat-output ip daddr . meta l4proto . th dport vmap @service-ips\n",
     );
     for index in 0..size {
         let _ = writeln!(text, "add chain ip kube service-{index}");
-        for which in 0..2 {
+        for replica in 0..2 {
             let _ = writeln!(
                 text,
-                "add chain ip kube endpoint-{index}-{which}\nadd rule ip kube endpoint-{index}-{which} meta l4proto tcp dnat to {}:8080",
-                address(index, which)
+                "add chain ip kube endpoint-{index}-{replica}\nadd rule ip kube endpoint-{index}-{replica} meta l4proto tcp dnat to {}:8080",
+                address(index, replica)
             );
         }
         let _ = writeln!(
@@ -225,11 +225,11 @@ fn peer(size: u32) {
         let _ =
             writeln!(text, "add element ip kube service-ips {{ {} . tcp . 80 : goto service-{index} }}", vip(index));
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     run("nft -f -", &text);
-    let empty = begun.elapsed();
+    let from_empty = started.elapsed();
     let replaced = repeat(|round| {
-        let begun = Instant::now();
+        let started = Instant::now();
         run("nft --json --terse list table ip kube", "");
         let index = round * 97 % (size - 1) + 1;
         run(
@@ -238,72 +238,72 @@ fn peer(size: u32) {
                 "add chain ip kube endpoint-{index}-new{round}\nadd rule ip kube endpoint-{index}-new{round} meta l4proto tcp dnat to 10.245.0.{round}:8080\nflush chain ip kube service-{index}\nadd rule ip kube service-{index} numgen random mod 2 vmap {{ 0 : goto endpoint-{index}-0 , 1 : goto endpoint-{index}-new{round} }}\n"
             ),
         );
-        begun.elapsed()
+        started.elapsed()
     });
     println!(
         "{:22} {size:>8}  {:>9.1} ms {:>12} {:>20} {:>17} ms {:>11.1} µs {:>7.1} Gb/s",
         "kube-proxy nft layout",
-        empty.as_secs_f64() * 1e3,
+        from_empty.as_secs_f64() * 1e3,
         "",
         "",
-        spread(replaced),
-        connect().as_secs_f64() * 1e6,
+        format_percentiles(replaced),
+        median_connect_time().as_secs_f64() * 1e6,
         throughput()
     );
     run("nft delete table ip kube", "");
 }
 
 /// Runs `run_round` up to [`ROUNDS`] times within [`TIME_LIMIT`] and collects the durations that it returns.
-fn repeat(mut one: impl FnMut(u32) -> Duration) -> Vec<Duration> {
-    let begun = Instant::now();
-    (0..ROUNDS).map_while(|round| (begun.elapsed() < PATIENCE).then(|| one(round))).collect()
+fn repeat(mut run_round: impl FnMut(u32) -> Duration) -> Vec<Duration> {
+    let started = Instant::now();
+    (0..ROUNDS).map_while(|round| (started.elapsed() < TIME_LIMIT).then(|| run_round(round))).collect()
 }
 
-fn middle(times: &[Duration]) -> Duration {
-    first::median(times.to_vec())
+fn median(times: &[Duration]) -> Duration {
+    connect_latency::median(times.to_vec())
 }
 
-fn spread(mut times: Vec<Duration>) -> String {
+fn format_percentiles(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
-    let at = |share: usize| times[(times.len() * share / 100).min(times.len() - 1)].as_secs_f64() * 1e3;
-    format!("{:.2} / {:.2}", at(50), at(99))
+    let percentile = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)].as_secs_f64() * 1e3;
+    format!("{:.2} / {:.2}", percentile(50), percentile(99))
 }
 
 /// Returns the median time to connect to the first Service's ClusterIP.
-fn connect() -> Duration {
-    first::median((0..CONNECTIONS).map(|_| first::connect()).collect())
+fn median_connect_time() -> Duration {
+    connect_latency::median((0..CONNECTIONS).map(|_| connect_latency::connect()).collect())
 }
 
 /// Returns the throughput of one connection to the first Service's ClusterIP, in Gb/s.
 fn throughput() -> f64 {
     let mut stream = TcpStream::connect((vip(0), 80)).expect("the ClusterIP should accept connections");
     let block = vec![0; 1 << 20];
-    let begun = Instant::now();
-    for _ in 0..STREAMED / block.len() {
+    let started = Instant::now();
+    for _ in 0..THROUGHPUT_BYTES / block.len() {
         stream.write_all(&block).expect("an open connection");
     }
-    STREAMED as f64 * 8.0 / begun.elapsed().as_secs_f64() / 1e9
+    THROUGHPUT_BYTES as f64 * 8.0 / started.elapsed().as_secs_f64() / 1e9
 }
 
 fn cpu_time() -> Duration {
-    let of = |who| {
-        let usage = getrusage(who).unwrap();
+    let cpu_used_by = |target| {
+        let usage = getrusage(target).unwrap();
         let micros = |time: nix::sys::time::TimeVal| u64::try_from(time.tv_sec() * 1_000_000 + time.tv_usec()).unwrap();
         Duration::from_micros(micros(usage.user_time()) + micros(usage.system_time()))
     };
-    of(UsageWho::RUSAGE_SELF) + of(UsageWho::RUSAGE_CHILDREN)
+    cpu_used_by(UsageWho::RUSAGE_SELF) + cpu_used_by(UsageWho::RUSAGE_CHILDREN)
 }
 
-fn run(line: &str, input: &str) {
-    let mut words = line.split(' ');
-    let mut child = Command::new(words.next().unwrap())
-        .args(words)
+fn run(command_line: &str, input: &str) {
+    let mut args = command_line.split(' ');
+    let mut child = Command::new(args.next().unwrap())
+        .args(args)
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .spawn()
-        .expect(line);
+        .expect(command_line);
     let mut stdin = child.stdin.take().unwrap();
-    stdin.write_all(input.as_bytes()).expect(line);
+    stdin.write_all(input.as_bytes()).expect(command_line);
     drop(stdin);
-    assert!(child.wait().unwrap().success(), "{line}");
+    assert!(child.wait().unwrap().success(), "{command_line}");
 }

@@ -20,16 +20,16 @@ pub fn vip(index: u32) -> Ipv4Addr {
 }
 
 /// Returns the address of endpoint `replica` (0 or 1) of Service `index`.
-pub fn address(index: u32, which: u32) -> Ipv4Addr {
+pub fn address(index: u32, replica: u32) -> Ipv4Addr {
     if index == 0 {
         Ipv4Addr::new(10, 244, 0, 2)
     } else {
-        Ipv4Addr::from_bits(Ipv4Addr::new(10, 200, 0, 0).to_bits() + index * 2 + which)
+        Ipv4Addr::from_bits(Ipv4Addr::new(10, 200, 0, 0).to_bits() + index * 2 + replica)
     }
 }
 
 /// Builds Service `index`, with one TCP port.
-pub fn item(index: u32) -> ServiceItem {
+pub fn service_item(index: u32) -> ServiceItem {
     ServiceItem {
         namespace: NAMESPACE.into(),
         name: name(index),
@@ -55,47 +55,47 @@ pub fn endpoint(address: Ipv4Addr) -> Endpoint {
 }
 
 /// Builds a change to the endpoints of Service `index`.
-fn change(index: u32, remove: Vec<EndpointRef>, upsert: Vec<Endpoint>) -> ServiceEndpoints {
+fn endpoint_change(index: u32, remove: Vec<EndpointRef>, upsert: Vec<Endpoint>) -> ServiceEndpoints {
     ServiceEndpoints { namespace: NAMESPACE.into(), service: name(index), remove, upsert }
 }
 
 /// Builds the change that adds both endpoints of Service `index`.
-fn both(index: u32) -> ServiceEndpoints {
-    change(index, Vec::new(), (0..2).map(|which| endpoint(address(index, which))).collect())
+fn initial_endpoints(index: u32) -> ServiceEndpoints {
+    endpoint_change(index, Vec::new(), (0..2).map(|replica| endpoint(address(index, replica))).collect())
 }
 
 /// Builds a full view of `size` Services with two endpoints each.
-pub fn all(size: u32) -> NodeDelta {
+pub fn full_view(size: u32) -> NodeDelta {
     NodeDelta {
         to: 1,
-        upsert_services: (0..size).map(item).collect(),
-        endpoints: (0..size).map(both).collect(),
+        upsert_services: (0..size).map(service_item).collect(),
+        endpoints: (0..size).map(initial_endpoints).collect(),
         ..NodeDelta::default()
     }
 }
 
 /// Builds a delta from `revision` that adds Service `index`.
-pub fn add(index: u32, revision: u64) -> NodeDelta {
+pub fn add_service(index: u32, revision: u64) -> NodeDelta {
     NodeDelta {
         from: Some(revision),
         to: revision + 1,
-        upsert_services: vec![item(index)],
-        endpoints: vec![both(index)],
+        upsert_services: vec![service_item(index)],
+        endpoints: vec![initial_endpoints(index)],
         ..NodeDelta::default()
     }
 }
 
 /// Builds a delta that replaces one endpoint of a Service chosen by `round`. Addresses are never reused.
-pub fn replace(view: &NodeView, size: u32, round: u32) -> NodeDelta {
+pub fn replace_endpoint(view: &NodeView, size: u32, round: u32) -> NodeDelta {
     let index = round.wrapping_mul(997) % (size - 1) + 1;
     let service = &view.services[&NamespacedName::new(NAMESPACE, name(index))];
     let old = service.endpoints.values().next().expect("an endpoint");
-    let gone = EndpointRef { address: old.address, ..EndpointRef::default() };
+    let removed = EndpointRef { address: old.address, ..EndpointRef::default() };
     let new = Ipv4Addr::from_bits(Ipv4Addr::new(10, 245, 0, 0).to_bits() + round);
     NodeDelta {
         from: Some(view.revision),
         to: view.revision + 1,
-        endpoints: vec![change(index, vec![gone], vec![endpoint(new)])],
+        endpoints: vec![endpoint_change(index, vec![removed], vec![endpoint(new)])],
         ..NodeDelta::default()
     }
 }

@@ -15,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::compat::flows::*;
+
 /// The protocol, address and port at which clients reach a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frontend {
@@ -28,7 +31,7 @@ pub struct Frontend {
 
 /// A condition on the source address of a flow's replies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Answered {
+pub enum ReplySource {
     /// Replies come from this endpoint.
     By(SocketAddr),
     /// Replies come from the original destination: the flow was created before any rule translated it.
@@ -39,23 +42,23 @@ pub enum Answered {
 
 /// Selects conntrack entries to delete.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Flows {
+pub struct FlowSelector {
     /// The address family.
     pub family: Family,
     /// The original destination of the flows.
     pub frontend: Frontend,
     /// The required source of their replies.
-    pub answered: Answered,
+    pub answered: ReplySource,
 }
 
-impl Flows {
+impl FlowSelector {
     /// Returns the reply source address, if it is the same for all selected flows.
     #[must_use]
-    pub fn answering(&self) -> Option<IpAddr> {
+    pub fn reply_address(&self) -> Option<IpAddr> {
         match &self.answered {
-            Answered::By(endpoint) => Some(endpoint.ip()),
-            Answered::Itself => self.frontend.address,
-            Answered::ByOthersThan(_) => None,
+            ReplySource::By(endpoint) => Some(endpoint.ip()),
+            ReplySource::Itself => self.frontend.address,
+            ReplySource::ByOthersThan(_) => None,
         }
     }
 }
@@ -71,10 +74,10 @@ pub struct Flow {
     pub answered_from: SocketAddr,
 }
 
-impl Answered {
+impl ReplySource {
     /// Returns `true` if the reply source of `flow` satisfies this condition.
     #[must_use]
-    pub fn fits(&self, flow: &Flow) -> bool {
+    pub fn matches(&self, flow: &Flow) -> bool {
         match self {
             Self::By(endpoint) => flow.answered_from == *endpoint,
             Self::Itself => flow.answered_from == flow.destination,
@@ -87,7 +90,7 @@ impl Answered {
 
 /// The endpoints of one [`Frontend`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Behind {
+pub struct FrontendEndpoints {
     /// Whether at least one endpoint accepts new flows.
     pub serves: bool,
     /// The endpoints whose flows must be preserved: those that accept new flows and those that are draining.
@@ -95,27 +98,27 @@ pub struct Behind {
 }
 
 /// A map from each frontend to its endpoints.
-pub type Bindings = BTreeMap<Frontend, Behind>;
+pub type Bindings = BTreeMap<Frontend, FrontendEndpoints>;
 
 /// Builds the bindings for `plans`. A frontend that several Services claim gets the endpoints of all of them.
 #[must_use]
 pub fn bindings<'a>(plans: impl IntoIterator<Item = &'a PortPlan>) -> Bindings {
     let mut bindings = Bindings::new();
-    bind(&mut bindings, plans);
+    add_bindings(&mut bindings, plans);
     bindings
 }
 
 /// Adds the frontends and endpoints of `plans` to `bindings`.
-pub fn bind<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a PortPlan>) {
+pub fn add_bindings<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a PortPlan>) {
     for plan in plans {
         let mut add = |address, port, served: &[&[Backend]]| {
-            let behind = bindings.entry(Frontend { protocol: plan.protocol, address, port }).or_default();
-            behind.serves |= served.iter().any(|list| !list.is_empty());
-            behind.living.extend(plan.cluster.iter().chain(&plan.local).map(|backend| backend.address));
-            behind.living.extend(&plan.kept);
+            let endpoints = bindings.entry(Frontend { protocol: plan.protocol, address, port }).or_default();
+            endpoints.serves |= served.iter().any(|list| !list.is_empty());
+            endpoints.living.extend(plan.cluster.iter().chain(&plan.local).map(|backend| backend.address));
+            endpoints.living.extend(&plan.kept);
         };
         for ip in &plan.cluster_ips {
-            add(Some(*ip), plan.port, &[plan.internal()]);
+            add(Some(*ip), plan.port, &[plan.internal_backends()]);
         }
         for ip in plan.external_ips.iter().chain(&plan.load_balancer_ips) {
             add(Some(*ip), plan.port, &[&plan.cluster, &plan.local]);
@@ -130,23 +133,27 @@ pub fn bind<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a Por
 ///
 /// `old` may be derived from the kernel's rules, in which case it can lack draining endpoints.
 #[must_use]
-pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
-    let none = Behind::default();
+pub fn stale_flows(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<FlowSelector> {
+    let empty = FrontendEndpoints::default();
     let mut stale = Vec::new();
     let frontends: BTreeSet<_> = old.keys().chain(new.keys()).copied().collect();
     for frontend in frontends {
-        let tcp = frontend.protocol == Protocol::Tcp;
-        let before = old.get(&frontend).unwrap_or(&none);
-        let after = new.get(&frontend).unwrap_or(&none);
-        if !tcp || new.contains_key(&frontend) {
-            let gone = before.living.difference(&after.living);
-            stale.extend(gone.map(|endpoint| Flows { family, frontend, answered: Answered::By(*endpoint) }));
+        let is_tcp = frontend.protocol == Protocol::Tcp;
+        let before = old.get(&frontend).unwrap_or(&empty);
+        let after = new.get(&frontend).unwrap_or(&empty);
+        if !is_tcp || new.contains_key(&frontend) {
+            let removed = before.living.difference(&after.living);
+            stale.extend(removed.map(|endpoint| FlowSelector {
+                family,
+                frontend,
+                answered: ReplySource::By(*endpoint),
+            }));
         }
         // Packets sent before the rules existed left untranslated entries that reach no endpoint. TCP is excluded: such
         // a client would have given up, and a surviving connection may be to the real owner of an external address.
-        if !tcp && !before.serves && after.serves {
-            let nowhere = |frontend| Flows { family, frontend, answered: Answered::Itself };
-            stale.extend(addressed(frontend, (family, facts)).map(nowhere));
+        if !is_tcp && !before.serves && after.serves {
+            let untranslated = |frontend| FlowSelector { family, frontend, answered: ReplySource::Itself };
+            stale.extend(resolve_frontend(frontend, family, facts).map(untranslated));
         }
     }
     stale
@@ -157,19 +164,20 @@ pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFact
 ///
 /// [`stale_flows`] can miss these, because draining endpoints do not appear in the kernel's rules.
 #[must_use]
-pub fn strays(new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
-    let others = |(frontend, behind): (&Frontend, &Behind)| {
-        let answered = Answered::ByOthersThan(behind.living.clone());
-        let frontends = addressed(*frontend, (family, facts)).collect::<Vec<_>>();
-        frontends.into_iter().map(move |frontend| Flows { family, frontend, answered: answered.clone() })
+pub fn stray_flows(new: &Bindings, family: Family, facts: &NodeFacts) -> Vec<FlowSelector> {
+    let selectors_for = |(frontend, endpoints): (&Frontend, &FrontendEndpoints)| {
+        let answered = ReplySource::ByOthersThan(endpoints.living.clone());
+        let frontends = resolve_frontend(*frontend, family, facts).collect::<Vec<_>>();
+        frontends.into_iter().map(move |frontend| FlowSelector { family, frontend, answered: answered.clone() })
     };
-    new.iter().flat_map(others).collect()
+    new.iter().flat_map(selectors_for).collect()
 }
 
 /// Expands a frontend into frontends with concrete addresses. A NodePort yields one for each node address.
-fn addressed(frontend: Frontend, (family, facts): (Family, &NodeFacts)) -> impl Iterator<Item = Frontend> {
-    let own = facts.node_ips.iter().filter(move |ip| Family::of(**ip) == family && frontend.address.is_none());
-    frontend.address.into_iter().chain(own.copied()).map(move |ip| Frontend { address: Some(ip), ..frontend })
+fn resolve_frontend(frontend: Frontend, family: Family, facts: &NodeFacts) -> impl Iterator<Item = Frontend> {
+    let node_ips =
+        facts.node_ips.iter().filter(move |ip| Family::from_ip(**ip) == family && frontend.address.is_none());
+    frontend.address.into_iter().chain(node_ips.copied()).map(move |ip| Frontend { address: Some(ip), ..frontend })
 }
 
 impl fmt::Display for Frontend {
@@ -182,14 +190,16 @@ impl fmt::Display for Frontend {
     }
 }
 
-impl fmt::Display for Flows {
+impl fmt::Display for FlowSelector {
     /// Formats the selector as a drift description.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "flows to {}", self.frontend)?;
         match &self.answered {
-            Answered::By(endpoint) => write!(f, " answered by {endpoint}")?,
-            Answered::Itself => f.write_str(" from before there were rules")?,
-            Answered::ByOthersThan(endpoints) => write!(f, " answered by none of its {} endpoints", endpoints.len())?,
+            ReplySource::By(endpoint) => write!(f, " answered by {endpoint}")?,
+            ReplySource::Itself => f.write_str(" from before there were rules")?,
+            ReplySource::ByOthersThan(endpoints) => {
+                write!(f, " answered by none of its {} endpoints", endpoints.len())?
+            }
         }
         f.write_str(" may be stale")
     }
@@ -202,8 +212,8 @@ mod tests {
     const A: &str = "10.244.0.1:53";
     const B: &str = "10.244.0.2:53";
 
-    fn plan(protocol: Protocol, served: &[&str], kept: &[&str]) -> PortPlan {
-        let served = served.iter().map(|one| Backend { address: one.parse().unwrap(), weight: 1 }).collect();
+    fn plan(protocol: Protocol, active: &[&str], draining: &[&str]) -> PortPlan {
+        let active = active.iter().map(|address| Backend { address: address.parse().unwrap(), weight: 1 }).collect();
         PortPlan {
             name: "default/dns".into(),
             protocol,
@@ -218,9 +228,9 @@ mod tests {
             scheduler: None,
             internal_local: false,
             external_local: false,
-            cluster: served,
+            cluster: active,
             local: Vec::new(),
-            kept: kept.iter().map(|one| one.parse().unwrap()).collect(),
+            kept: draining.iter().map(|address| address.parse().unwrap()).collect(),
             has_endpoints: true,
         }
     }
@@ -232,48 +242,52 @@ mod tests {
         }
     }
 
-    fn shown(flows: &[Flows]) -> Vec<String> {
+    fn describe(flows: &[FlowSelector]) -> Vec<String> {
         flows.iter().map(|flows| flows.to_string().replace("flows to ", "").replace(" may be stale", "")).collect()
     }
 
-    fn forgotten(old: &[PortPlan], new: &[PortPlan]) -> Vec<String> {
-        shown(&stale(&bindings(old), &bindings(new), (Family::V4, &facts())))
+    fn describe_stale(old: &[PortPlan], new: &[PortPlan]) -> Vec<String> {
+        describe(&stale_flows(&bindings(old), &bindings(new), (Family::V4, &facts())))
     }
 
     #[test]
     fn selects_stale_flows_for_each_endpoint_transition() {
         for protocol in [Protocol::Udp, Protocol::Sctp, Protocol::Tcp] {
-            let plan = |served: &[&str], kept: &[&str]| [plan(protocol, served, kept)];
+            let plan = |active: &[&str], draining: &[&str]| [plan(protocol, active, draining)];
             let name = protocol.name().to_uppercase();
-            let by = |endpoint: &str| {
+            let flows_to = |endpoint: &str| {
                 vec![
                     format!("{name} NodePort 30053 answered by {endpoint}"),
                     format!("{name} 10.96.0.53:53 answered by {endpoint}"),
                 ]
             };
-            let tcp = protocol == Protocol::Tcp;
-            let unless_tcp = |flows: Vec<String>| if tcp { Vec::new() } else { flows };
-            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[])), by(A), "endpoint removed");
-            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[A])), Vec::<String>::new(), "draining");
-            assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[B], &[])), by(A), "drained");
+            let is_tcp = protocol == Protocol::Tcp;
+            let unless_tcp = |flows: Vec<String>| if is_tcp { Vec::new() } else { flows };
+            assert_eq!(describe_stale(&plan(&[A, B], &[]), &plan(&[B], &[])), flows_to(A), "endpoint removed");
+            assert_eq!(describe_stale(&plan(&[A, B], &[]), &plan(&[B], &[A])), Vec::<String>::new(), "draining");
+            assert_eq!(describe_stale(&plan(&[B], &[A]), &plan(&[B], &[])), flows_to(A), "drained");
             assert_eq!(
-                forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])),
+                describe_stale(&plan(&[B], &[A]), &plan(&[A, B], &[])),
                 Vec::<String>::new(),
                 "draining endpoint is ready again"
             );
-            assert_eq!(forgotten(&plan(&[A], &[]), &plan(&[], &[])), by(A), "no endpoint left");
-            assert_eq!(forgotten(&plan(&[A], &[]), &[]), unless_tcp(by(A)), "the service is deleted");
-            let early = vec![
+            assert_eq!(describe_stale(&plan(&[A], &[]), &plan(&[], &[])), flows_to(A), "no endpoint left");
+            assert_eq!(describe_stale(&plan(&[A], &[]), &[]), unless_tcp(flows_to(A)), "the service is deleted");
+            let untranslated = vec![
                 format!("{name} 192.0.2.1:30053 from before there were rules"),
                 format!("{name} 10.96.0.53:53 from before there were rules"),
             ];
-            assert_eq!(forgotten(&plan(&[], &[]), &plan(&[A], &[])), unless_tcp(early.clone()), "the first endpoint");
-            assert_eq!(forgotten(&[], &plan(&[A], &[])), unless_tcp(early), "a new service");
+            assert_eq!(
+                describe_stale(&plan(&[], &[]), &plan(&[A], &[])),
+                unless_tcp(untranslated.clone()),
+                "the first endpoint"
+            );
+            assert_eq!(describe_stale(&[], &plan(&[A], &[])), unless_tcp(untranslated), "a new service");
             let mut moved = plan(&[A], &[]);
             moved[0].node_port = Some(30054);
-            let mut expected = by(A)[..1].to_vec();
+            let mut expected = flows_to(A)[..1].to_vec();
             expected.push(format!("{name} 192.0.2.1:30054 from before there were rules"));
-            assert_eq!(forgotten(&plan(&[A], &[]), &moved), unless_tcp(expected), "another nodePort");
+            assert_eq!(describe_stale(&plan(&[A], &[]), &moved), unless_tcp(expected), "another nodePort");
         }
     }
 
@@ -282,18 +296,18 @@ mod tests {
         let mut other = plan(Protocol::Tcp, &[B], &[]);
         other.name = "default/other".into();
         let both = [plan(Protocol::Tcp, &[A], &[]), other.clone()];
-        assert_eq!(forgotten(&both, &[plan(Protocol::Tcp, &[], &[]), other]).len(), 2);
-        assert_eq!(forgotten(&both, &both), Vec::<String>::new());
+        assert_eq!(describe_stale(&both, &[plan(Protocol::Tcp, &[], &[]), other]).len(), 2);
+        assert_eq!(describe_stale(&both, &both), Vec::<String>::new());
     }
 
     #[test]
     fn local_policy_without_local_endpoints_does_not_serve() {
         let local = PortPlan { internal_local: true, ..plan(Protocol::Udp, &[A], &[]) };
-        let found = bindings([&local]);
-        let serves: Vec<bool> = found.values().map(|behind| behind.serves).collect();
+        let by_frontend = bindings([&local]);
+        let serves: Vec<bool> = by_frontend.values().map(|endpoints| endpoints.serves).collect();
         assert_eq!(serves, [true, false], "the NodePort uses any endpoint, the ClusterIP only local ones");
         assert!(
-            found.values().all(|behind| behind.living.len() == 1),
+            by_frontend.values().all(|endpoints| endpoints.living.len() == 1),
             "existing flows are preserved on both frontends"
         );
     }
@@ -306,22 +320,25 @@ mod tests {
             answered_from: from.parse().unwrap(),
         };
         let vip = "10.96.0.53:53";
-        let by = Answered::By(A.parse().unwrap());
-        assert!(by.fits(&flow(vip, A)));
-        assert!(!by.fits(&flow(vip, B)) && !by.fits(&flow(vip, "10.244.0.1:54")));
-        assert!(Answered::Itself.fits(&flow(vip, vip)));
-        assert!(!Answered::Itself.fits(&flow(vip, A)));
-        assert!(!Answered::Itself.fits(&flow("192.0.2.1:30053", "192.0.2.1:53")), "an endpoint on the node itself");
-        let others = Answered::ByOthersThan(BTreeSet::from([A.parse().unwrap()]));
-        assert!(others.fits(&flow(vip, B)));
-        assert!(!others.fits(&flow(vip, A)));
-        assert!(!others.fits(&flow(vip, vip)), "untranslated flows are not selected");
+        let by_endpoint = ReplySource::By(A.parse().unwrap());
+        assert!(by_endpoint.matches(&flow(vip, A)));
+        assert!(!by_endpoint.matches(&flow(vip, B)) && !by_endpoint.matches(&flow(vip, "10.244.0.1:54")));
+        assert!(ReplySource::Itself.matches(&flow(vip, vip)));
+        assert!(!ReplySource::Itself.matches(&flow(vip, A)));
+        assert!(
+            !ReplySource::Itself.matches(&flow("192.0.2.1:30053", "192.0.2.1:53")),
+            "an endpoint on the node itself"
+        );
+        let by_others = ReplySource::ByOthersThan(BTreeSet::from([A.parse().unwrap()]));
+        assert!(by_others.matches(&flow(vip, B)));
+        assert!(!by_others.matches(&flow(vip, A)));
+        assert!(!by_others.matches(&flow(vip, vip)), "untranslated flows are not selected");
     }
 
     #[test]
     fn stray_flows_exclude_active_and_draining_endpoints() {
-        let found = strays(&bindings([&plan(Protocol::Udp, &[A], &[B])]), (Family::V4, &facts()));
+        let selectors = stray_flows(&bindings([&plan(Protocol::Udp, &[A], &[B])]), Family::V4, &facts());
         let text = "answered by none of its 2 endpoints";
-        assert_eq!(shown(&found), [format!("UDP 192.0.2.1:30053 {text}"), format!("UDP 10.96.0.53:53 {text}")]);
+        assert_eq!(describe(&selectors), [format!("UDP 192.0.2.1:30053 {text}"), format!("UDP 10.96.0.53:53 {text}")]);
     }
 }

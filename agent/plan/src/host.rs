@@ -62,7 +62,7 @@ impl HostFacts {
 
     /// The container networks of a family.
     pub fn container_networks(&self, family: Family) -> impl Iterator<Item = IpNet> {
-        self.container_networks.iter().copied().filter(move |net| Family::of(net.addr()) == family)
+        self.container_networks.iter().copied().filter(move |net| Family::from_ip(net.addr()) == family)
     }
 }
 

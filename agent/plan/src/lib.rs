@@ -4,6 +4,7 @@
 //! and a difference between rules into operations. [`compile()`] does this for a whole view. All of it is pure: no IO,
 //! no clock and no randomness.
 
+mod compat;
 pub mod compile;
 pub mod flows;
 pub mod host;
@@ -17,15 +18,18 @@ pub mod service;
 pub mod slow_start;
 pub mod trace;
 
-pub use compile::{Change, Changes, Desired, Step, compile};
+pub use compile::{Change, Changes, Desired, KernelUpdate, compile};
 pub use host::HostFacts;
-pub use iptables::{InvalidPrefix, IptablesPlane, Names};
+pub use iptables::{ChainNames, InvalidPrefix, IptablesPlane};
 pub use ipvs::IpvsPlane;
 pub use nftables::NftablesPlane;
-pub use plane::{Plane, Style};
+pub use plane::{DiffStyle, Plane};
 
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
+
+#[doc(hidden)]
+pub use crate::compat::*;
 
 /// An IP address family. Each family has its own kernel tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,7 +46,7 @@ impl Family {
 
     /// Returns the family of `address`.
     #[must_use]
-    pub fn of(address: IpAddr) -> Self {
+    pub fn from_ip(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 }
@@ -55,7 +59,7 @@ pub struct NodeFacts {
     /// The node's addresses. NodePorts are served on each of them.
     pub node_ips: Vec<IpAddr>,
     /// The iptables chain names.
-    pub names: Names,
+    pub names: ChainNames,
     /// Source ranges that count as internal: the pod CIDRs of the cluster or of this node. ClusterIP traffic from other
     /// sources is masqueraded. If empty, the ranges are unknown and no traffic is masqueraded for this reason.
     pub local_cidrs: Vec<IpNet>,
@@ -77,13 +81,13 @@ impl NodeFacts {
     /// Returns the Service ranges of `family` that the host uses for nothing else. Traffic to unallocated addresses in
     /// them is dropped.
     pub fn exclusive_ranges(&self, family: Family) -> impl Iterator<Item = IpNet> {
-        let ranges = self.service_cidrs.iter().copied().filter(move |range| Family::of(range.addr()) == family);
+        let ranges = self.service_cidrs.iter().copied().filter(move |range| Family::from_ip(range.addr()) == family);
         ranges.filter(|range| !self.host.shared_ranges.contains(range))
     }
 
     /// Returns the internal source range of `family`, if known.
     #[must_use]
     pub fn local_cidr(&self, family: Family) -> Option<IpNet> {
-        self.local_cidrs.iter().find(|cidr| Family::of(cidr.addr()) == family).copied()
+        self.local_cidrs.iter().find(|cidr| Family::from_ip(cidr.addr()) == family).copied()
     }
 }

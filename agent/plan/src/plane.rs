@@ -10,10 +10,13 @@
 //! - Kernel objects that belong to other programs are never modified.
 
 use crate::compile::{Changes, Desired};
-use crate::trace::{Packet, Traced};
+use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::fmt;
+
+#[doc(hidden)]
+pub use crate::compat::plane::*;
 
 /// Rule planning for one kernel mechanism: nftables, iptables or IPVS.
 pub trait Plane: Clone + fmt::Debug + PartialEq + Send + Sync + Sized + 'static {
@@ -39,14 +42,14 @@ pub trait Plane: Clone + fmt::Debug + PartialEq + Send + Sync + Sized + 'static 
     ///
     /// The flag is `true` if the operations cover the whole update. Otherwise the caller must read the kernel and call
     /// [`Plane::diff`].
-    fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Self::Book) -> (Vec<Self::Op>, bool);
+    fn step(changes: &Changes<Self>, facts: &NodeFacts, resources: &mut Self::Book) -> (Vec<Self::Op>, bool);
 
     /// Rebuilds the shared resources from scratch, reusing the kernel's arbitrary choices (IDs, marks, slot order) so
     /// that rules that are already installed need no change.
     fn adopt(desired: &mut Desired<Self>, observed: &Self::Observed);
 
     /// Returns the operations that turn the `observed` kernel state into the `desired` one.
-    fn diff(observed: &Self::Observed, desired: &Desired<Self>, style: Style) -> Vec<Self::Op>;
+    fn diff(observed: &Self::Observed, desired: &Desired<Self>, style: DiffStyle) -> Vec<Self::Op>;
 
     /// Returns operations that delete stale conntrack entries that [`Plane::diff`] cannot detect because the kernel was
     /// not monitored for a while. They never select a flow to an active or draining endpoint.
@@ -69,12 +72,12 @@ pub trait Plane: Clone + fmt::Debug + PartialEq + Send + Sync + Sized + 'static 
     fn is_repair(op: &Self::Op) -> bool;
 
     /// Traces each packet through the observed rules, never the desired ones. Returns one trace per packet.
-    fn trace(observed: &Self::Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced>;
+    fn trace(observed: &Self::Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace>;
 }
 
 /// How [`Plane::diff`] updates objects that support partial changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Style {
+pub enum DiffStyle {
     /// Insert and delete individual entries.
     Edit,
     /// Rewrite the whole object. Used after the kernel has rejected an update.

@@ -30,7 +30,7 @@ impl PublishedPorts {
     /// Returns the container address for `endpoint`, if it is a published port on one of the `host` addresses.
     #[must_use]
     pub fn container(&self, protocol: Protocol, endpoint: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
-        let get = |address| self.0.get(&(Family::of(endpoint.ip()), protocol, address, endpoint.port())).copied();
+        let get = |address| self.0.get(&(Family::from_ip(endpoint.ip()), protocol, address, endpoint.port())).copied();
         get(Some(endpoint.ip())).or_else(|| get(None)).filter(|_| host.contains(&endpoint.ip()))
     }
 }
@@ -40,7 +40,7 @@ impl FromIterator<PublishedPort> for PublishedPorts {
     fn from_iter<I: IntoIterator<Item = PublishedPort>>(ports: I) -> Self {
         let mut index = BTreeMap::new();
         for port in ports {
-            let key = (Family::of(port.container.ip()), port.protocol, port.host_address, port.host_port);
+            let key = (Family::from_ip(port.container.ip()), port.protocol, port.host_address, port.host_port);
             index.entry(key).or_insert(port.container);
         }
         Self(index)

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::compat::service::*;
+
 /// A transport protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
@@ -106,20 +109,20 @@ impl PortPlan {
 
     /// Returns the endpoints that receive ClusterIP traffic.
     #[must_use]
-    pub fn internal(&self) -> &[Backend] {
+    pub fn internal_backends(&self) -> &[Backend] {
         if self.internal_local { &self.local } else { &self.cluster }
     }
 
     /// Returns the endpoints that receive traffic from outside the cluster.
     #[must_use]
-    pub fn outside(&self) -> &[Backend] {
+    pub fn external_backends(&self) -> &[Backend] {
         if self.external_local { &self.local } else { &self.cluster }
     }
 }
 
 /// The local node's name and zone, used to select nearby endpoints.
 #[derive(Clone, Copy, Debug)]
-pub struct Place<'a> {
+pub struct NodeTopology<'a> {
     /// The node's name.
     pub node: &'a str,
     /// The node's zone; empty if unknown.
@@ -128,18 +131,18 @@ pub struct Place<'a> {
 
 /// Plans every port of `service` in one family. Returns nothing if the Service has no ClusterIP in that family.
 #[must_use]
-pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Family)) -> Vec<PortPlan> {
+pub fn plan_ports(service: &ServiceView, facts: &NodeFacts, zone: &str, family: Family) -> Vec<PortPlan> {
     let item = &service.item();
-    let mut cluster_ips = addresses(&item.cluster_ips, family);
+    let mut cluster_ips = parse_addresses(&item.cluster_ips, family);
     if cluster_ips.is_empty() {
         return Vec::new();
     }
     cluster_ips.retain(|ip| !facts.host.conflicts_with(*ip, serves_dns(item)));
-    let place = Place { node: &facts.node_name, zone };
+    let topology = NodeTopology { node: &facts.node_name, zone };
     let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
     let mut ports = Vec::new();
     for port in &item.ports {
-        let (Some(protocol), Some(number)) = (Protocol::from_kubernetes(&port.protocol), number(port.port)) else {
+        let (Some(protocol), Some(number)) = (Protocol::from_kubernetes(&port.protocol), parse_port(port.port)) else {
             continue;
         };
         let mut plan = PortPlan {
@@ -147,13 +150,13 @@ pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Fa
             protocol,
             port: number,
             cluster_ips: cluster_ips.clone(),
-            external_ips: free(&item.external_ips, (protocol, number), (facts, family)),
-            load_balancer_ips: free(&item.load_balancer_ips, (protocol, number), (facts, family)),
+            external_ips: claimable_addresses(&item.external_ips, protocol, number, facts, family),
+            load_balancer_ips: claimable_addresses(&item.load_balancer_ips, protocol, number, facts, family),
             source_ranges: source_ranges(item, family),
             node_port: node_port(item, port),
             health_check_node_port: u16::try_from(item.health_check_node_port).ok().filter(|port| *port != 0),
             affinity_seconds: (item.affinity_seconds > 0).then_some(item.affinity_seconds),
-            scheduler: item.annotations.get(annotations::SCHEDULER).and_then(|name| Scheduler::named(name)),
+            scheduler: item.annotations.get(annotations::SCHEDULER).and_then(|name| Scheduler::from_name(name)),
             internal_local: item.internal_local,
             external_local: item.external_local,
             cluster: Vec::new(),
@@ -161,7 +164,12 @@ pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Fa
             kept: Vec::new(),
             has_endpoints: false,
         };
-        choose(&mut plan, &backends(&endpoints, port, facts, family), (place, &item.traffic_distribution));
+        select_backends(
+            &mut plan,
+            &port_backends(&endpoints, port, facts, family),
+            topology,
+            &item.traffic_distribution,
+        );
         ports.push(plan);
     }
     ports
@@ -185,37 +193,39 @@ pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
 
 /// Returns the endpoints that serve `port`, keyed by address. A published port of this host is replaced by its
 /// container's address.
-fn backends<'a>(
+fn port_backends<'a>(
     endpoints: &'a [Endpoint],
     port: &ServicePort,
     facts: &NodeFacts,
     family: Family,
 ) -> BTreeMap<SocketAddr, &'a Endpoint> {
     let protocol = Protocol::from_kubernetes(&port.protocol);
-    let mut found: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
+    let mut by_address: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
     for endpoint in endpoints {
         // Skip addresses that no host can have: some data planes would reject the whole update.
         let address = endpoint.address.parse::<IpAddr>().ok();
         let Some(address) = address.filter(|address| !address.is_unspecified() && !address.is_multicast()) else {
             continue;
         };
-        let serves = endpoint
-            .ports
-            .iter()
-            .find(|one| one.name == port.name && Protocol::from_kubernetes(&one.protocol) == protocol);
-        let Some(target) = serves.and_then(|one| number(one.port)).filter(|_| Family::of(address) == family) else {
+        let endpoint_port = endpoint.ports.iter().find(|candidate| {
+            candidate.name == port.name && Protocol::from_kubernetes(&candidate.protocol) == protocol
+        });
+        let Some(target) = endpoint_port
+            .and_then(|candidate| parse_port(candidate.port))
+            .filter(|_| Family::from_ip(address) == family)
+        else {
             continue;
         };
         let address = SocketAddr::new(address, target);
         let container =
             protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
         // Host-network pods can share an address and port. Use the one that is most eligible for traffic.
-        let slot = found.entry(container.unwrap_or(address)).or_insert(endpoint);
-        if rank(endpoint) > rank(slot) {
-            *slot = endpoint;
+        let existing = by_address.entry(container.unwrap_or(address)).or_insert(endpoint);
+        if rank(endpoint) > rank(existing) {
+            *existing = endpoint;
         }
     }
-    found
+    by_address
 }
 
 /// Ranks an endpoint's eligibility for new connections: 2 if ready, 1 if usable as a fallback, otherwise 0.
@@ -233,21 +243,21 @@ fn weight(endpoint: &Endpoint) -> u32 {
 }
 
 /// Converts endpoints to [`Backend`]s, dividing the weights by their greatest common divisor.
-fn weighted<'a>(endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)>) -> Vec<Backend> {
-    let mut list: Vec<Backend> =
+fn weighted_backends<'a>(endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)>) -> Vec<Backend> {
+    let mut backends: Vec<Backend> =
         endpoints.map(|(address, endpoint)| Backend { address: *address, weight: weight(endpoint) }).collect();
-    let divisor = list.iter().fold(0, |divisor, backend| gcd(divisor, backend.weight)).max(1);
-    list.iter_mut().for_each(|backend| backend.weight /= divisor);
+    let divisor = backends.iter().fold(0, |divisor, backend| gcd(divisor, backend.weight)).max(1);
+    backends.iter_mut().for_each(|backend| backend.weight /= divisor);
     // These lists are numerous and long-lived, so spare capacity adds up.
-    list.shrink_to_fit();
-    list
+    backends.shrink_to_fit();
+    backends
 }
 
-fn gcd(mut one: u32, mut other: u32) -> u32 {
-    while other != 0 {
-        (one, other) = (other, one % other);
+fn gcd(mut a: u32, mut b: u32) -> u32 {
+    while b != 0 {
+        (a, b) = (b, a % b);
     }
-    one
+    a
 }
 
 /// Returns `true` if the endpoint is terminating but still serving. Such endpoints are used only if none is ready.
@@ -256,57 +266,70 @@ fn is_fallback(endpoint: &Endpoint) -> bool {
 }
 
 /// Fills in the endpoint lists of `plan` according to its traffic policies and traffic distribution.
-fn choose(plan: &mut PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>, (place, distribution): (Place<'_>, &str)) {
-    let pick = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<Backend> {
-        weighted(backends.iter().filter(|(_, endpoint)| weight(endpoint) > 0 && wanted(endpoint)))
+fn select_backends(
+    plan: &mut PortPlan,
+    backends: &BTreeMap<SocketAddr, &Endpoint>,
+    topology: NodeTopology<'_>,
+    distribution: &str,
+) {
+    let pick = |predicate: &dyn Fn(&Endpoint) -> bool| -> Vec<Backend> {
+        weighted_backends(backends.iter().filter(|(_, endpoint)| weight(endpoint) > 0 && predicate(endpoint)))
     };
     let external = plan.is_external();
     plan.has_endpoints = backends.values().any(|endpoint| rank(endpoint) > 0);
     if !plan.internal_local || external {
-        plan.cluster = preferred(backends, (place, distribution)).unwrap_or_else(|| pick(&|endpoint| endpoint.ready));
+        plan.cluster =
+            preferred_backends(backends, topology, distribution).unwrap_or_else(|| pick(&|endpoint| endpoint.ready));
         if plan.cluster.is_empty() {
             plan.cluster = pick(&is_fallback);
         }
     }
     if plan.internal_local || (plan.external_local && external) {
-        let here = |endpoint: &Endpoint| endpoint.node_name == place.node;
-        plan.local = pick(&|endpoint| endpoint.ready && here(endpoint));
+        let is_local = |endpoint: &Endpoint| endpoint.node_name == topology.node;
+        plan.local = pick(&|endpoint| endpoint.ready && is_local(endpoint));
         if plan.local.is_empty() {
-            plan.local = pick(&|endpoint| is_fallback(endpoint) && here(endpoint));
+            plan.local = pick(&|endpoint| is_fallback(endpoint) && is_local(endpoint));
         }
     }
-    plan.kept = kept(plan, backends);
+    plan.kept = draining_endpoints(plan, backends);
 }
 
-fn kept(plan: &PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>) -> Vec<SocketAddr> {
-    let chosen: BTreeSet<SocketAddr> = plan.cluster.iter().chain(&plan.local).map(|one| one.address).collect();
-    let lives = |endpoint: &Endpoint| !endpoint.lost && (endpoint.serving || plan.protocol == Protocol::Tcp);
-    let kept = backends.iter().filter(|(address, endpoint)| lives(endpoint) && !chosen.contains(address));
-    kept.map(|(address, _)| *address).collect()
+fn draining_endpoints(plan: &PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>) -> Vec<SocketAddr> {
+    let chosen: BTreeSet<SocketAddr> = plan.cluster.iter().chain(&plan.local).map(|backend| backend.address).collect();
+    let keeps_connections =
+        |endpoint: &Endpoint| !endpoint.lost && (endpoint.serving || plan.protocol == Protocol::Tcp);
+    let draining =
+        backends.iter().filter(|(address, endpoint)| keeps_connections(endpoint) && !chosen.contains(address));
+    draining.map(|(address, _)| *address).collect()
 }
 
 /// Returns the ready endpoints that `spec.trafficDistribution` prefers, or `None` if there is no preference or no such
 /// endpoint.
-fn preferred(
+fn preferred_backends(
     backends: &BTreeMap<SocketAddr, &Endpoint>,
-    (place, distribution): (Place<'_>, &str),
+    topology: NodeTopology<'_>,
+    distribution: &str,
 ) -> Option<Vec<Backend>> {
-    let pick = |wanted: &dyn Fn(&Endpoint) -> bool| -> Option<Vec<Backend>> {
-        let list = weighted(backends.iter().filter(|(_, endpoint)| rank(endpoint) == 2 && wanted(endpoint)));
-        (!list.is_empty()).then_some(list)
+    let pick = |predicate: &dyn Fn(&Endpoint) -> bool| -> Option<Vec<Backend>> {
+        let selected =
+            weighted_backends(backends.iter().filter(|(_, endpoint)| rank(endpoint) == 2 && predicate(endpoint)));
+        (!selected.is_empty()).then_some(selected)
     };
-    let zone = |endpoint: &Endpoint| !place.zone.is_empty() && endpoint.zone == place.zone;
-    let node = |endpoint: &Endpoint| endpoint.node_name == place.node;
+    let in_same_zone = |endpoint: &Endpoint| !topology.zone.is_empty() && endpoint.zone == topology.zone;
+    let on_same_node = |endpoint: &Endpoint| endpoint.node_name == topology.node;
     match distribution {
-        "PreferSameNode" => pick(&node).or_else(|| pick(&zone)),
-        "PreferClose" | "PreferSameZone" => pick(&zone),
+        "PreferSameNode" => pick(&on_same_node).or_else(|| pick(&in_same_zone)),
+        "PreferClose" | "PreferSameZone" => pick(&in_same_zone),
         _ => None,
     }
 }
 
-fn addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
-    let mut addresses: Vec<IpAddr> =
-        texts.iter().filter_map(|text| text.parse().ok()).filter(|address| Family::of(*address) == family).collect();
+fn parse_addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
+    let mut addresses: Vec<IpAddr> = texts
+        .iter()
+        .filter_map(|text| text.parse().ok())
+        .filter(|address| Family::from_ip(*address) == family)
+        .collect();
     addresses.sort();
     addresses.dedup();
     addresses.shrink_to_fit();
@@ -315,28 +338,35 @@ fn addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
 
 /// Parses external addresses and removes those that a Service may not claim: addresses in a Service range, which are
 /// reserved for ClusterIPs, and the address and TCP port of a server.
-fn free(texts: &[String], (protocol, port): (Protocol, u16), (facts, family): (&NodeFacts, Family)) -> Vec<IpAddr> {
-    let mut free = addresses(texts, family);
-    free.retain(|address| {
+fn claimable_addresses(
+    texts: &[String],
+    protocol: Protocol,
+    port: u16,
+    facts: &NodeFacts,
+    family: Family,
+) -> Vec<IpAddr> {
+    let mut claimable = parse_addresses(texts, family);
+    claimable.retain(|address| {
         let is_server = protocol == Protocol::Tcp && facts.servers.contains(&SocketAddr::new(*address, port));
         !is_server && !facts.service_cidrs.iter().any(|range| range.contains(address))
     });
-    free
+    claimable
 }
 
 fn source_ranges(item: &ServiceItem, family: Family) -> Vec<IpNet> {
     let ranges = item.load_balancer_source_ranges.iter().filter_map(|text| text.trim().parse::<IpNet>().ok());
-    let mut ranges: Vec<IpNet> = ranges.map(|net| net.trunc()).filter(|net| Family::of(net.addr()) == family).collect();
+    let mut ranges: Vec<IpNet> =
+        ranges.map(|net| net.trunc()).filter(|net| Family::from_ip(net.addr()) == family).collect();
     ranges.sort();
     ranges.dedup();
     ranges
 }
 
 fn node_port(item: &ServiceItem, port: &ServicePort) -> Option<u16> {
-    number(port.node_port).filter(|_| matches!(item.r#type.as_str(), "NodePort" | "LoadBalancer"))
+    parse_port(port.node_port).filter(|_| matches!(item.r#type.as_str(), "NodePort" | "LoadBalancer"))
 }
 
-fn number(port: i32) -> Option<u16> {
+fn parse_port(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
@@ -352,12 +382,16 @@ mod tests {
             ..NodeFacts::default()
         };
         let claimed = ["10.96.0.10", "10.0.0.1", "192.0.2.1"].map(str::to_owned);
-        let left = |protocol, port| {
-            let free = free(&claimed, (protocol, port), (&facts, Family::V4));
-            free.iter().map(ToString::to_string).collect::<Vec<_>>()
+        let remaining = |protocol, port| {
+            let claimable = claimable_addresses(&claimed, protocol, port, &facts, Family::V4);
+            claimable.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert_eq!(left(Protocol::Tcp, 7400), ["192.0.2.1"]);
-        assert_eq!(left(Protocol::Tcp, 80), ["10.0.0.1", "192.0.2.1"], "other ports of a server's host can be claimed");
-        assert_eq!(left(Protocol::Udp, 7400), ["10.0.0.1", "192.0.2.1"]);
+        assert_eq!(remaining(Protocol::Tcp, 7400), ["192.0.2.1"]);
+        assert_eq!(
+            remaining(Protocol::Tcp, 80),
+            ["10.0.0.1", "192.0.2.1"],
+            "other ports of a server's host can be claimed"
+        );
+        assert_eq!(remaining(Protocol::Udp, 7400), ["10.0.0.1", "192.0.2.1"]);
     }
 }

@@ -18,10 +18,10 @@ pub const STEPS: u32 = 10;
 
 /// Tracks when each endpoint became ready, for the Services that use slow start.
 #[derive(Clone, Debug, Default)]
-pub struct Ramps {
+pub struct SlowStartTracker {
     services: BTreeMap<NamespacedName, Ramp>,
     /// The Services with an endpoint below its full weight. Only their weights depend on the time.
-    rising: BTreeSet<NamespacedName>,
+    ramping: BTreeSet<NamespacedName>,
 }
 
 /// The slow-start state of one Service.
@@ -30,88 +30,95 @@ struct Ramp {
     /// The duration of one step, in milliseconds.
     step_ms: u64,
     /// When each endpoint became ready, or `None` if it was already ready when the Service was first seen.
-    since: BTreeMap<EndpointId, Option<u64>>,
+    ready_since_ms: BTreeMap<EndpointId, Option<u64>>,
 }
 
-impl Ramps {
+impl SlowStartTracker {
     /// Records the current endpoints of a Service, or removes the Service if `service` is `None`. `now_ms` is measured
     /// from an arbitrary fixed instant.
-    pub fn note(&mut self, name: &NamespacedName, service: Option<&ServiceView>, now_ms: u64) {
-        let Some((service, seconds)) = service.and_then(|service| Some((service, seconds(service)?))) else {
-            self.forget(name);
+    pub fn observe(&mut self, name: &NamespacedName, service: Option<&ServiceView>, now_ms: u64) {
+        let Some((service, seconds)) = service.and_then(|service| Some((service, slow_start_seconds(service)?))) else {
+            self.remove(name);
             return;
         };
-        let known = self.services.remove(name);
-        let since = |id: &EndpointId| match &known {
+        let previous = self.services.remove(name);
+        let since = |id: &EndpointId| match &previous {
             None => None,
-            Some(ramp) => ramp.since.get(id).copied().unwrap_or(Some(now_ms)),
+            Some(ramp) => ramp.ready_since_ms.get(id).copied().unwrap_or(Some(now_ms)),
         };
         let ready = service.endpoints.values().filter(|endpoint| endpoint.ready).map(|endpoint| endpoint_id(&endpoint));
         let since = ready.map(|id| (id.clone(), since(&id))).collect();
-        let ramp = Ramp { step_ms: u64::from(seconds) * 1_000 / u64::from(STEPS), since };
-        if ramp.is_rising(now_ms) {
-            self.rising.insert(name.clone());
+        let ramp = Ramp { step_ms: u64::from(seconds) * 1_000 / u64::from(STEPS), ready_since_ms: since };
+        if ramp.is_ramping(now_ms) {
+            self.ramping.insert(name.clone());
         } else {
-            self.rising.remove(name);
+            self.ramping.remove(name);
         }
         self.services.insert(name.clone(), ramp);
     }
 
-    fn forget(&mut self, name: &NamespacedName) {
+    fn remove(&mut self, name: &NamespacedName) {
         self.services.remove(name);
-        self.rising.remove(name);
+        self.ramping.remove(name);
     }
 
     /// Removes the Services for which `exists` returns `false`.
-    pub fn keep(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
+    pub fn retain(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
         self.services.retain(|name, _| exists(name));
-        self.rising.retain(|name| exists(name));
+        self.ramping.retain(|name| exists(name));
     }
 
     /// Returns `service` with the endpoint weights that apply at `now_ms`.
     #[must_use]
-    pub fn paced<'a>(&self, name: &NamespacedName, service: &'a ServiceView, now_ms: u64) -> Cow<'a, ServiceView> {
-        let Some(ramp) = self.services.get(name).filter(|ramp| ramp.is_rising(now_ms)) else {
+    pub fn apply_weights<'a>(
+        &self,
+        name: &NamespacedName,
+        service: &'a ServiceView,
+        now_ms: u64,
+    ) -> Cow<'a, ServiceView> {
+        let Some(ramp) = self.services.get(name).filter(|ramp| ramp.is_ramping(now_ms)) else {
             return Cow::Borrowed(service);
         };
-        let pace = |endpoint: Endpoint| {
-            let step = ramp.since.get(&endpoint_id(&endpoint)).map_or(STEPS, |since| ramp.step(*since, now_ms));
+        let scale_weight = |endpoint: Endpoint| {
+            let step =
+                ramp.ready_since_ms.get(&endpoint_id(&endpoint)).map_or(STEPS, |since| ramp.step(*since, now_ms));
             Endpoint { weight: Some(endpoint.weight.unwrap_or(1) * step), ..endpoint }
         };
-        let mut paced = service.clone();
-        paced.endpoints = service.endpoints.values().map(pace).collect();
-        Cow::Owned(paced)
+        let mut adjusted = service.clone();
+        adjusted.endpoints = service.endpoints.values().map(scale_weight).collect();
+        Cow::Owned(adjusted)
     }
 
     /// Returns the Services in which an endpoint advanced a step between the two times, and stops tracking completed
     /// ramps as active. Costs O(ramping Services).
     #[must_use]
-    pub fn due(&mut self, before_ms: u64, now_ms: u64) -> BTreeSet<NamespacedName> {
-        let Self { services, rising } = self;
-        let moved = |ramp: &Ramp| ramp.steps(before_ms).ne(ramp.steps(now_ms));
-        let due = rising.iter().filter(|name| services.get(*name).is_some_and(moved)).cloned().collect();
-        rising.retain(|name| services.get(name).is_some_and(|ramp| ramp.is_rising(now_ms)));
-        due
+    pub fn changed_between(&mut self, before_ms: u64, now_ms: u64) -> BTreeSet<NamespacedName> {
+        let Self { services, ramping } = self;
+        let step_changed = |ramp: &Ramp| ramp.steps(before_ms).ne(ramp.steps(now_ms));
+        let changed = ramping.iter().filter(|name| services.get(*name).is_some_and(step_changed)).cloned().collect();
+        ramping.retain(|name| services.get(name).is_some_and(|ramp| ramp.is_ramping(now_ms)));
+        changed
     }
 
     /// Returns the time of the next step, or `None` if every endpoint has its full weight.
     #[must_use]
-    pub fn next(&self, now_ms: u64) -> Option<u64> {
+    pub fn next_step_at(&self, now_ms: u64) -> Option<u64> {
         let next = |ramp: &Ramp| {
-            let rising = ramp.since.values().flatten().filter(|since| ramp.step(Some(**since), now_ms) < STEPS);
-            rising.map(|since| since + u64::from(ramp.step(Some(*since), now_ms)) * ramp.step_ms).min()
+            let ramping =
+                ramp.ready_since_ms.values().flatten().filter(|since| ramp.step(Some(**since), now_ms) < STEPS);
+            ramping.map(|since| since + u64::from(ramp.step(Some(*since), now_ms)) * ramp.step_ms).min()
         };
-        self.rising.iter().filter_map(|name| next(self.services.get(name)?)).min()
+        self.ramping.iter().filter_map(|name| next(self.services.get(name)?)).min()
     }
 }
 
 impl Ramp {
-    fn is_rising(&self, now_ms: u64) -> bool {
+    fn is_ramping(&self, now_ms: u64) -> bool {
         self.steps(now_ms).any(|step| step < STEPS)
     }
 
     fn steps(&self, now_ms: u64) -> impl Iterator<Item = u32> {
-        self.since.values().map(move |since| self.step(*since, now_ms))
+        self.ready_since_ms.values().map(move |since| self.step(*since, now_ms))
     }
 
     /// Returns an endpoint's current step, from 1 when it becomes ready up to [`STEPS`].
@@ -119,13 +126,13 @@ impl Ramp {
         let Some(since) = since.filter(|_| self.step_ms > 0) else {
             return STEPS;
         };
-        let passed = now_ms.saturating_sub(since) / self.step_ms;
-        u32::try_from(passed).unwrap_or(STEPS).saturating_add(1).min(STEPS)
+        let elapsed_steps = now_ms.saturating_sub(since) / self.step_ms;
+        u32::try_from(elapsed_steps).unwrap_or(STEPS).saturating_add(1).min(STEPS)
     }
 }
 
 /// Returns the slow-start duration from the Service's annotation, if it is valid and non-zero.
-fn seconds(service: &ServiceView) -> Option<u32> {
+fn slow_start_seconds(service: &ServiceView) -> Option<u32> {
     let item = service.item();
     let text = item.annotations.get(annotations::SLOW_START)?;
     annotations::parse_slow_start(text).filter(|seconds| *seconds > 0)
@@ -147,8 +154,8 @@ mod tests {
         ServiceView::new(&item, endpoints.iter().map(endpoint).collect())
     }
 
-    fn weights(ramps: &Ramps, view: &ServiceView, now_ms: u64) -> Vec<Option<u32>> {
-        ramps.paced(&name(), view, now_ms).endpoints.values().map(|endpoint| endpoint.weight).collect()
+    fn weights(tracker: &SlowStartTracker, view: &ServiceView, now_ms: u64) -> Vec<Option<u32>> {
+        tracker.apply_weights(&name(), view, now_ms).endpoints.values().map(|endpoint| endpoint.weight).collect()
     }
 
     fn name() -> NamespacedName {
@@ -157,46 +164,46 @@ mod tests {
 
     #[test]
     fn ramps_new_endpoint_up_to_full_weight() {
-        let mut ramps = Ramps::default();
-        ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 5_000);
+        let mut tracker = SlowStartTracker::default();
+        tracker.observe(&name(), Some(&service(&[("a", true), ("b", false)])), 5_000);
         let both = service(&[("a", true), ("b", true)]);
         assert_eq!(
-            weights(&ramps, &both, 5_000),
+            weights(&tracker, &both, 5_000),
             [None, None],
             "an endpoint that was already ready has its full weight"
         );
-        ramps.note(&name(), Some(&both), 10_000);
-        assert_eq!(weights(&ramps, &both, 10_000), [Some(10), Some(1)]);
-        assert_eq!(ramps.next(10_000), Some(11_000));
-        assert_eq!(weights(&ramps, &both, 14_500), [Some(10), Some(5)]);
-        assert_eq!(ramps.due(14_500, 14_900), [].into());
-        assert_eq!(ramps.due(14_500, 15_000), [name()].into());
+        tracker.observe(&name(), Some(&both), 10_000);
+        assert_eq!(weights(&tracker, &both, 10_000), [Some(10), Some(1)]);
+        assert_eq!(tracker.next_step_at(10_000), Some(11_000));
+        assert_eq!(weights(&tracker, &both, 14_500), [Some(10), Some(5)]);
+        assert_eq!(tracker.changed_between(14_500, 14_900), [].into());
+        assert_eq!(tracker.changed_between(14_500, 15_000), [name()].into());
         // An unrelated update of the Service does not restart the ramp.
-        ramps.note(&name(), Some(&both), 15_000);
-        assert_eq!(weights(&ramps, &both, 18_999), [Some(10), Some(9)]);
-        assert_eq!(weights(&ramps, &both, 19_000), [None, None]);
-        assert_eq!(ramps.next(19_000), None);
-        assert_eq!(ramps.due(15_000, 19_000), [name()].into(), "the final step is reported too");
+        tracker.observe(&name(), Some(&both), 15_000);
+        assert_eq!(weights(&tracker, &both, 18_999), [Some(10), Some(9)]);
+        assert_eq!(weights(&tracker, &both, 19_000), [None, None]);
+        assert_eq!(tracker.next_step_at(19_000), None);
+        assert_eq!(tracker.changed_between(15_000, 19_000), [name()].into(), "the final step is reported too");
         assert_eq!(
-            (ramps.due(15_000, 19_000), ramps.rising.len()),
+            (tracker.changed_between(15_000, 19_000), tracker.ramping.len()),
             ([].into(), 0),
             "a completed ramp is no longer tracked"
         );
         // An endpoint that becomes unready and then ready again restarts its ramp.
-        ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 20_000);
-        ramps.note(&name(), Some(&both), 21_000);
-        assert_eq!(weights(&ramps, &both, 21_000), [Some(10), Some(1)]);
+        tracker.observe(&name(), Some(&service(&[("a", true), ("b", false)])), 20_000);
+        tracker.observe(&name(), Some(&both), 21_000);
+        assert_eq!(weights(&tracker, &both, 21_000), [Some(10), Some(1)]);
     }
 
     #[test]
     fn ignores_service_without_annotation() {
-        let mut ramps = Ramps::default();
-        ramps.note(&name(), Some(&service(&[("a", true)])), 0);
-        let more = ServiceView::new(&ServiceItem::default(), service(&[("a", true), ("b", true)]).endpoints);
-        ramps.note(&name(), Some(&more), 1);
-        assert!(matches!(ramps.paced(&name(), &more, 1), Cow::Borrowed(_)));
-        assert_eq!(ramps.next(1), None);
-        ramps.note(&name(), None, 2);
-        assert_eq!(ramps.due(0, 9_999), [].into());
+        let mut tracker = SlowStartTracker::default();
+        tracker.observe(&name(), Some(&service(&[("a", true)])), 0);
+        let unannotated = ServiceView::new(&ServiceItem::default(), service(&[("a", true), ("b", true)]).endpoints);
+        tracker.observe(&name(), Some(&unannotated), 1);
+        assert!(matches!(tracker.apply_weights(&name(), &unannotated, 1), Cow::Borrowed(_)));
+        assert_eq!(tracker.next_step_at(1), None);
+        tracker.observe(&name(), None, 2);
+        assert_eq!(tracker.changed_between(0, 9_999), [].into());
     }
 }

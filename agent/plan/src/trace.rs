@@ -11,6 +11,9 @@ use crate::service::Protocol;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::compat::trace::*;
+
 /// The effect of the rule that sets [`crate::host::SERVICE_FLOW_MARK`].
 pub const MARKS_SERVICE_FLOW: &str = "marks the connection as Service traffic";
 
@@ -30,7 +33,7 @@ pub struct Packet {
 
 /// The final outcome for a traced packet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum End {
+pub enum TraceOutcome {
     /// The packet is forwarded or delivered locally.
     Reaches {
         /// The destination after DNAT.
@@ -47,11 +50,11 @@ pub enum End {
 }
 
 /// The possible outcomes for a packet, with their probabilities.
-pub type Ends = BTreeMap<End, f64>;
+pub type TraceOutcomes = BTreeMap<TraceOutcome, f64>;
 
 /// The effect of one rule on a traced packet.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Step {
+pub struct TraceStep {
     /// The table or chain type and the netfilter hook, such as `nat OUTPUT`.
     pub hook: String,
     /// The chain that contains the rule.
@@ -66,25 +69,25 @@ pub struct Step {
 
 /// The complete trace of one packet.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Traced {
+pub struct PacketTrace {
     /// The possible outcomes.
-    pub ends: Ends,
+    pub ends: TraceOutcomes,
     /// The steps in evaluation order. Identical steps on different branches are merged.
-    pub steps: Vec<Step>,
+    pub steps: Vec<TraceStep>,
 }
 
-impl Traced {
+impl PacketTrace {
     /// Returns the probability of each outcome, keyed by endpoint address or by `unserved`, `rejected`, `dropped` or
     /// `unknown`. `unserved` means that the packet still has its original `destination`.
     pub fn outcome(&self, destination: SocketAddr) -> BTreeMap<String, f64> {
         let mut outcome = BTreeMap::new();
         for (end, share) in &self.ends {
             let text = match end {
-                End::Reaches { destination: reached, .. } if *reached == destination => "unserved".to_owned(),
-                End::Reaches { destination: reached, .. } => reached.to_string(),
-                End::Rejected => "rejected".to_owned(),
-                End::Dropped => "dropped".to_owned(),
-                End::Unknown => "unknown".to_owned(),
+                TraceOutcome::Reaches { destination: reached, .. } if *reached == destination => "unserved".to_owned(),
+                TraceOutcome::Reaches { destination: reached, .. } => reached.to_string(),
+                TraceOutcome::Rejected => "rejected".to_owned(),
+                TraceOutcome::Dropped => "dropped".to_owned(),
+                TraceOutcome::Unknown => "unknown".to_owned(),
             };
             *outcome.entry(text).or_default() += share;
         }
@@ -100,7 +103,7 @@ pub fn is_local(facts: &NodeFacts, address: IpAddr) -> bool {
 
 /// Identifies a rule by its hook, chain and text.
 #[derive(Clone, Copy, Debug)]
-pub struct At<'a> {
+pub struct RuleLocation<'a> {
     /// See [`TraceStep::hook`].
     pub hook: &'a str,
     /// See [`TraceStep::chain`].
@@ -111,33 +114,33 @@ pub struct At<'a> {
 
 /// Builds a [`PacketTrace`] while a tracer evaluates rules.
 #[derive(Debug, Default)]
-pub struct Journal {
-    traced: Traced,
-    places: BTreeMap<[String; 4], usize>,
+pub struct TraceRecorder {
+    trace: PacketTrace,
+    step_indices: BTreeMap<[String; 4], usize>,
 }
 
-impl Journal {
+impl TraceRecorder {
     /// Records a rule's effect, adding `share` to an identical earlier step if there is one.
-    pub fn step(&mut self, at: At<'_>, effect: &str, share: f64) {
-        let key = [at.hook, at.chain, at.rule, effect].map(str::to_owned);
-        if let Some(place) = self.places.get(&key) {
-            self.traced.steps[*place].share += share;
+    pub fn record_step(&mut self, location: RuleLocation<'_>, effect: &str, share: f64) {
+        let key = [location.hook, location.chain, location.rule, effect].map(str::to_owned);
+        if let Some(index) = self.step_indices.get(&key) {
+            self.trace.steps[*index].share += share;
             return;
         }
         let [hook, chain, rule, effect] = key.clone();
-        self.places.insert(key, self.traced.steps.len());
-        self.traced.steps.push(Step { hook, chain, rule, effect, share });
+        self.step_indices.insert(key, self.trace.steps.len());
+        self.trace.steps.push(TraceStep { hook, chain, rule, effect, share });
     }
 
     /// Records the outcome of a branch that has probability `share`.
-    pub fn end(&mut self, end: End, share: f64) {
-        *self.traced.ends.entry(end).or_default() += share;
+    pub fn record_outcome(&mut self, end: TraceOutcome, share: f64) {
+        *self.trace.ends.entry(end).or_default() += share;
     }
 
     /// Returns the recorded trace.
     #[must_use]
-    pub fn done(self) -> Traced {
-        self.traced
+    pub fn finish(self) -> PacketTrace {
+        self.trace
     }
 }
 
@@ -147,17 +150,20 @@ mod tests {
 
     #[test]
     fn merges_identical_steps() {
-        let mut journal = Journal::default();
-        let at = At { hook: "nat OUTPUT", chain: "X", rule: "-j Y" };
-        journal.step(at, "jumps to Y", 0.25);
-        journal.step(At { rule: "-j Z", ..at }, "jumps to Z", 0.5);
-        journal.step(at, "jumps to Y", 0.25);
-        let to: SocketAddr = "10.96.0.1:80".parse().unwrap();
-        journal.end(End::Reaches { destination: to, masqueraded: false }, 0.5);
-        journal.end(End::Reaches { destination: to, masqueraded: true }, 0.25);
-        journal.end(End::Dropped, 0.25);
-        let traced = journal.done();
-        assert_eq!(traced.steps.iter().map(|step| step.share).collect::<Vec<_>>(), [0.5, 0.5]);
-        assert_eq!(traced.outcome(to), BTreeMap::from([("unserved".to_owned(), 0.75), ("dropped".to_owned(), 0.25)]));
+        let mut recorder = TraceRecorder::default();
+        let location = RuleLocation { hook: "nat OUTPUT", chain: "X", rule: "-j Y" };
+        recorder.record_step(location, "jumps to Y", 0.25);
+        recorder.record_step(RuleLocation { rule: "-j Z", ..location }, "jumps to Z", 0.5);
+        recorder.record_step(location, "jumps to Y", 0.25);
+        let destination: SocketAddr = "10.96.0.1:80".parse().unwrap();
+        recorder.record_outcome(TraceOutcome::Reaches { destination: destination, masqueraded: false }, 0.5);
+        recorder.record_outcome(TraceOutcome::Reaches { destination: destination, masqueraded: true }, 0.25);
+        recorder.record_outcome(TraceOutcome::Dropped, 0.25);
+        let trace = recorder.finish();
+        assert_eq!(trace.steps.iter().map(|step| step.share).collect::<Vec<_>>(), [0.5, 0.5]);
+        assert_eq!(
+            trace.outcome(destination),
+            BTreeMap::from([("unserved".to_owned(), 0.75), ("dropped".to_owned(), 0.25)])
+        );
     }
 }

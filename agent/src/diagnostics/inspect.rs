@@ -2,23 +2,23 @@
 //! traces packets through both.
 
 use crate::kernel::KernelError;
-use crate::plan::trace::{Packet, Traced};
-use crate::plan::{NodeFacts, Plane, Style};
-use crate::reconcile::consistent_read::{Reader, Unread};
+use crate::plan::trace::{Packet, PacketTrace};
+use crate::plan::{DiffStyle, NodeFacts, Plane};
+use crate::reconcile::consistent_read::{KernelReader, ReadError};
 use fairlead_proto::v1::DataplaneDiff;
 use std::collections::BTreeSet;
 
 /// Maximum number of differences named in one response.
-const NAMES: usize = 1_000;
+const MAX_NAMES: usize = 1_000;
 /// Above this many packets, the desired rules are traced separately only if the kernel differs from them.
-const MANY: usize = 100;
+const TRACE_SHORTCUT_THRESHOLD: usize = 100;
 
 /// The traces of one packet through the desired rules and through the kernel's rules.
-pub struct Ways {
+pub struct PacketTraces {
     /// The trace through the desired rules.
-    pub intent: Traced,
+    pub intent: PacketTrace,
     /// The trace through the rules read from the kernel.
-    pub kernel: Traced,
+    pub kernel: PacketTrace,
 }
 
 /// Read-only access to a kernel's rules. All methods block.
@@ -32,20 +32,20 @@ pub trait Inspect: Send + Sync {
     /// Returns the differences between the kernel and the desired rules.
     ///
     /// # Errors
-    /// Returns [`Unread`] if no consistent read was possible.
-    fn diff(&self) -> Result<DataplaneDiff, Unread>;
+    /// Returns [`ReadError`] if no consistent read was possible.
+    fn diff(&self) -> Result<DataplaneDiff, ReadError>;
 
     /// Traces `packets`. Returns the revision of the desired rules and one result per packet.
     ///
     /// # Errors
-    /// Returns [`Unread`] if no consistent read was possible.
-    fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<Ways>), Unread>;
+    /// Returns [`ReadError`] if no consistent read was possible.
+    fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<PacketTraces>), ReadError>;
 }
 
 /// Implements [`Inspect`] for the data plane `P`.
 pub struct Inspector<P: Plane> {
     /// Reads the kernel together with the desired rules.
-    pub reader: Reader<P>,
+    pub reader: KernelReader<P>,
     /// The node's facts, for rendering rules.
     pub facts: NodeFacts,
 }
@@ -55,42 +55,43 @@ impl<P: Plane> Inspect for Inspector<P> {
         Ok(P::render(&self.reader.kernel.observe()?, &self.facts))
     }
 
-    fn diff(&self) -> Result<DataplaneDiff, Unread> {
-        let differences = || -> Result<(Vec<String>, u64), Unread> {
-            let (observed, should) = self.reader.read()?;
-            let ops = P::diff(&observed, &should.desired, Style::Edit);
-            Ok((ops.iter().filter(|op| P::is_repair(op)).map(ToString::to_string).collect(), should.revision))
+    fn diff(&self) -> Result<DataplaneDiff, ReadError> {
+        let read_differences = || -> Result<(Vec<String>, u64), ReadError> {
+            let (observed, snapshot) = self.reader.read()?;
+            let ops = P::diff(&observed, &snapshot.desired, DiffStyle::Edit);
+            Ok((ops.iter().filter(|op| P::is_repair(op)).map(ToString::to_string).collect(), snapshot.revision))
         };
-        let (mut wrong, mut revision) = differences()?;
-        if !wrong.is_empty() {
+        let (mut drifted, mut revision) = read_differences()?;
+        if !drifted.is_empty() {
             // Report only what two reads agree on. The kernel does not flag every dump that skipped an entry, for
             // example while it resizes a hash table.
-            let first: BTreeSet<String> = wrong.into_iter().collect();
-            (wrong, revision) = differences()?;
-            wrong.retain(|name| first.contains(name));
+            let first: BTreeSet<String> = drifted.into_iter().collect();
+            (drifted, revision) = read_differences()?;
+            drifted.retain(|name| first.contains(name));
         }
         Ok(DataplaneDiff {
-            count: wrong.len() as u64,
-            names: wrong.into_iter().take(NAMES).collect(),
+            count: drifted.len() as u64,
+            names: drifted.into_iter().take(MAX_NAMES).collect(),
             revision,
             settings: self.reader.kernel.settings()?,
         })
     }
 
-    fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<Ways>), Unread> {
-        let (observed, should) = self.reader.read()?;
-        let facts = &should.desired.facts;
-        let kernels = P::trace(&observed, facts, packets);
-        let differs = || P::diff(&observed, &should.desired, Style::Edit).iter().any(P::is_repair);
-        if packets.len() > MANY && !differs() {
-            let same = |kernel: Traced| Ways { intent: kernel.clone(), kernel };
-            return Ok((should.revision, kernels.into_iter().map(same).collect()));
+    fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<PacketTraces>), ReadError> {
+        let (observed, snapshot) = self.reader.read()?;
+        let facts = &snapshot.desired.facts;
+        let kernel_traces = P::trace(&observed, facts, packets);
+        let has_drift = || P::diff(&observed, &snapshot.desired, DiffStyle::Edit).iter().any(P::is_repair);
+        if packets.len() > TRACE_SHORTCUT_THRESHOLD && !has_drift() {
+            let same = |kernel: PacketTrace| PacketTraces { intent: kernel.clone(), kernel };
+            return Ok((snapshot.revision, kernel_traces.into_iter().map(same).collect()));
         }
-        let mut wanted = P::Observed::default();
-        let ops = P::diff(&wanted, &should.desired, Style::Edit);
-        P::replay(&mut wanted, &ops);
-        let intents = P::trace(&wanted, facts, packets);
-        let ways = intents.into_iter().zip(kernels).map(|(intent, kernel)| Ways { intent, kernel });
-        Ok((should.revision, ways.collect()))
+        let mut desired_rules = P::Observed::default();
+        let ops = P::diff(&desired_rules, &snapshot.desired, DiffStyle::Edit);
+        P::replay(&mut desired_rules, &ops);
+        let desired_traces = P::trace(&desired_rules, facts, packets);
+        let traces =
+            desired_traces.into_iter().zip(kernel_traces).map(|(intent, kernel)| PacketTraces { intent, kernel });
+        Ok((snapshot.revision, traces.collect()))
     }
 }

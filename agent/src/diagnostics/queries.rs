@@ -2,13 +2,13 @@
 //! differences from the desired rules, packet traces and Service connectivity.
 
 use crate::diagnostics::connectivity;
-use crate::diagnostics::inspect::{Inspect, Ways};
-use crate::plan::service::{Backend, PortPlan, Protocol, ports};
-use crate::plan::trace::{End, Packet, Traced};
+use crate::diagnostics::inspect::{Inspect, PacketTraces};
+use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
+use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
-use crate::reconcile::drift_reports::Drifts;
+use crate::reconcile::drift_reports::DriftReports;
 use crate::reconcile::status::Progress;
-use crate::view::shared::Shared;
+use crate::view::shared::SharedView;
 use fairlead_proto::v1::{
     DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ReachAnswer, ReachQuery, TraceAnswer, TraceEnd, TraceQuery,
     TraceStep, Traced as TracedWire,
@@ -21,33 +21,33 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Maximum size of the rules in one response. Longer text is truncated, with a note.
-const RULES_BYTES: usize = 2 << 20;
+const MAX_RULES_BYTES: usize = 2 << 20;
 /// Maximum number of frontends in one response.
-const FRONTENDS: usize = 10_000;
+const MAX_FRONTENDS: usize = 10_000;
 /// Maximum number of steps in one packet trace.
-const STEPS: usize = 500;
+const MAX_TRACE_STEPS: usize = 500;
 /// Traffic shares that differ by no more than this are considered equal.
-const SHARE: f64 = 1e-6;
+const SHARE_TOLERANCE: f64 = 1e-6;
 
 /// The state needed to answer a [`DataplaneQuery`].
-pub struct Dataplane {
+pub struct DataplaneQueries {
     /// Name of the data plane mode.
     pub mode: &'static str,
     /// Reads the kernel.
     pub inspect: Box<dyn Inspect>,
     /// Repaired drift that has not been reported yet.
-    pub drifts: Arc<Drifts>,
+    pub drifts: Arc<DriftReports>,
     /// The node's facts at startup.
     pub facts: NodeFacts,
     /// The node's view.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<SharedView>,
     /// Network namespace of the rules, or `None` for the process's own.
     pub namespace: Option<PathBuf>,
     /// The reconciler's progress.
     pub progress: watch::Receiver<Progress>,
 }
 
-impl Dataplane {
+impl DataplaneQueries {
     /// Answers a query. Blocks while it reads the kernel.
     #[must_use]
     pub fn answer(&self, query: &DataplaneQuery) -> DataplaneAnswer {
@@ -59,7 +59,7 @@ impl Dataplane {
             error: progress.failed.map(|(_, error)| error).unwrap_or_default(),
             ..DataplaneAnswer::default()
         };
-        if let Err(error) = self.fill(query, &mut answer) {
+        if let Err(error) = self.fill_answer(query, &mut answer) {
             answer.error = error;
         }
         answer
@@ -69,28 +69,28 @@ impl Dataplane {
         self.shared.facts().unwrap_or_else(|| self.facts.clone())
     }
 
-    fn fill(&self, query: &DataplaneQuery, answer: &mut DataplaneAnswer) -> Result<(), String> {
+    fn fill_answer(&self, query: &DataplaneQuery, answer: &mut DataplaneAnswer) -> Result<(), String> {
         if query.rules {
-            answer.rules = cut(self.inspect.rules().map_err(|error| error.to_string())?);
+            answer.rules = truncate_rules(self.inspect.rules().map_err(|error| error.to_string())?);
         }
         if query.diff {
             answer.diff = Some(self.inspect.diff().map_err(|error| error.to_string())?);
         }
-        if let Some(asked) = &query.trace {
-            answer.trace = Some(self.trace(asked)?);
+        if let Some(request) = &query.trace {
+            answer.trace = Some(self.trace(request)?);
         }
-        if let Some(asked) = &query.reach {
-            answer.reach = Some(self.reach(asked)?);
+        if let Some(request) = &query.reach {
+            answer.reach = Some(self.test_connectivity(request)?);
         }
         if !query.diff && query.trace.is_none() && query.reach.is_none() {
             let facts = self.facts();
             let (mut frontends, packets): (Vec<_>, Vec<_>) =
-                self.shared.look(|view| frontends(view, &facts)).into_iter().unzip();
+                self.shared.with_view(|view| frontends(view, &facts)).into_iter().unzip();
             if query.observed {
-                let (_, ways) = self.inspect.trace(&packets).map_err(|error| error.to_string())?;
-                for ((frontend, packet), ways) in frontends.iter_mut().zip(&packets).zip(ways) {
-                    frontend.drifted = differs(&ways, packet.destination);
-                    frontend.observed = ways.kernel.outcome(packet.destination).into_keys().collect();
+                let (_, traces) = self.inspect.trace(&packets).map_err(|error| error.to_string())?;
+                for ((frontend, packet), traces) in frontends.iter_mut().zip(&packets).zip(traces) {
+                    frontend.drifted = has_drifted(&traces, packet.destination);
+                    frontend.observed = traces.kernel.outcome(packet.destination).into_keys().collect();
                 }
             }
             answer.frontends = frontends;
@@ -98,22 +98,22 @@ impl Dataplane {
         Ok(())
     }
 
-    fn reach(&self, asked: &ReachQuery) -> Result<ReachAnswer, String> {
+    fn test_connectivity(&self, request: &ReachQuery) -> Result<ReachAnswer, String> {
         if self.mode == "dry-run" {
             return Err("cannot test connectivity in dry-run mode, which installs no rules".to_owned());
         }
         let facts = self.facts();
-        let planned = self.shared.look(|view| connectivity::plan::plan(view, &facts, asked));
-        connectivity::test(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
+        let planned = self.shared.with_view(|view| connectivity::plan::plan(view, &facts, request));
+        connectivity::run_attempts(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
     }
 
-    fn trace(&self, asked: &TraceQuery) -> Result<TraceAnswer, String> {
-        let packet = packet(asked)?;
+    fn trace(&self, request: &TraceQuery) -> Result<TraceAnswer, String> {
+        let packet = parse_packet(request)?;
         let facts = self.facts();
-        let service = self.shared.look(|view| service_of(view, &facts, packet.destination.ip()));
-        let (revision, mut ways) =
+        let service = self.shared.with_view(|view| find_service_by_address(view, &facts, packet.destination.ip()));
+        let (revision, mut traces) =
             self.inspect.trace(std::slice::from_ref(&packet)).map_err(|error| error.to_string())?;
-        let Ways { intent, kernel } = ways.pop().ok_or("tracing the packet returned no result")?;
+        let PacketTraces { intent, kernel } = traces.pop().ok_or("tracing the packet returned no result")?;
         Ok(TraceAnswer {
             service: service.unwrap_or_default(),
             revision,
@@ -124,130 +124,132 @@ impl Dataplane {
 }
 
 /// Parses and validates the packet that a query describes.
-fn packet(asked: &TraceQuery) -> Result<Packet, String> {
+fn parse_packet(request: &TraceQuery) -> Result<Packet, String> {
     let address = |text: &str| text.parse::<IpAddr>().map_err(|_| format!("{text:?} is not an address"));
-    let (source, destination) = (address(&asked.source)?, address(&asked.destination)?);
-    if Family::of(source) != Family::of(destination) {
+    let (source, destination) = (address(&request.source)?, address(&request.destination)?);
+    if Family::from_ip(source) != Family::from_ip(destination) {
         return Err(format!("{source} and {destination} are of different families"));
     }
-    let port = u16::try_from(asked.port).ok().filter(|port| *port != 0);
-    let port = port.ok_or_else(|| format!("{} is not a port", asked.port))?;
-    let protocol = Protocol::from_kubernetes(&asked.protocol);
-    let protocol = protocol.ok_or_else(|| format!("{:?} is not a protocol: TCP, UDP or SCTP", asked.protocol))?;
+    let port = u16::try_from(request.port).ok().filter(|port| *port != 0);
+    let port = port.ok_or_else(|| format!("{} is not a port", request.port))?;
+    let protocol = Protocol::from_kubernetes(&request.protocol);
+    let protocol = protocol.ok_or_else(|| format!("{:?} is not a protocol: TCP, UDP or SCTP", request.protocol))?;
     Ok(Packet { source, destination: SocketAddr::new(destination, port), protocol, remembered: None })
 }
 
-fn to_wire(traced: Traced) -> TracedWire {
-    let more = u32::try_from(traced.steps.len().saturating_sub(STEPS)).unwrap_or(u32::MAX);
-    let step = |step: crate::plan::trace::Step| TraceStep {
+fn to_wire(traced: PacketTrace) -> TracedWire {
+    let more = u32::try_from(traced.steps.len().saturating_sub(MAX_TRACE_STEPS)).unwrap_or(u32::MAX);
+    let step = |step: crate::plan::trace::TraceStep| TraceStep {
         hook: step.hook,
         chain: step.chain,
         rule: step.rule,
         effect: step.effect,
         share: step.share,
     };
-    let end = |(end, share): (End, f64)| {
+    let end = |(end, share): (TraceOutcome, f64)| {
         let (verdict, destination, masqueraded) = match end {
-            End::Reaches { destination, masqueraded } => ("reaches", destination.to_string(), masqueraded),
-            End::Rejected => ("rejected", String::new(), false),
-            End::Dropped => ("dropped", String::new(), false),
-            End::Unknown => ("unknown", String::new(), false),
+            TraceOutcome::Reaches { destination, masqueraded } => ("reaches", destination.to_string(), masqueraded),
+            TraceOutcome::Rejected => ("rejected", String::new(), false),
+            TraceOutcome::Dropped => ("dropped", String::new(), false),
+            TraceOutcome::Unknown => ("unknown", String::new(), false),
         };
         TraceEnd { verdict: verdict.to_owned(), destination, masqueraded, share }
     };
     TracedWire {
-        steps: traced.steps.into_iter().take(STEPS).map(step).collect(),
+        steps: traced.steps.into_iter().take(MAX_TRACE_STEPS).map(step).collect(),
         ends: traced.ends.into_iter().map(end).collect(),
         more,
     }
 }
 
 /// Returns whether the kernel sends the packet to other destinations than the desired rules, or in other proportions.
-fn differs(ways: &Ways, destination: SocketAddr) -> bool {
-    let (intent, kernel) = (ways.intent.outcome(destination), ways.kernel.outcome(destination));
+fn has_drifted(traces: &PacketTraces, destination: SocketAddr) -> bool {
+    let (intent, kernel) = (traces.intent.outcome(destination), traces.kernel.outcome(destination));
     intent.len() != kernel.len()
-        || intent.iter().any(|(end, share)| kernel.get(end).is_none_or(|other| (share - other).abs() > SHARE))
+        || intent.iter().any(|(end, share)| kernel.get(end).is_none_or(|other| (share - other).abs() > SHARE_TOLERANCE))
 }
 
 /// Returns the name of the Service that has a frontend at `address`.
-fn service_of(view: &NodeView, facts: &NodeFacts, address: IpAddr) -> Option<String> {
+fn find_service_by_address(view: &NodeView, facts: &NodeFacts, address: IpAddr) -> Option<String> {
     let text = address.to_string();
-    let zone = crate::plan::compile::zone(view, facts);
-    let has = |service: &ServiceView| of_service(service, facts, &zone).any(|(one, _)| one.address == text);
-    view.services.iter().find(|(_, service)| has(service)).map(|(name, _)| name.to_string())
+    let zone = crate::plan::compile::node_zone(view, facts);
+    let has_address =
+        |service: &ServiceView| service_frontends(service, facts, &zone).any(|(frontend, _)| frontend.address == text);
+    view.services.iter().find(|(_, service)| has_address(service)).map(|(name, _)| name.to_string())
 }
 
 /// Returns the frontends that the node serves, up to a limit. Each comes with its endpoints and a sample packet from a
 /// source that it is meant to serve.
 #[must_use]
 pub fn frontends(view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
-    let zone = crate::plan::compile::zone(view, facts);
-    view.services.values().flat_map(|service| of_service(service, facts, &zone)).take(FRONTENDS).collect()
+    let zone = crate::plan::compile::node_zone(view, facts);
+    view.services.values().flat_map(|service| service_frontends(service, facts, &zone)).take(MAX_FRONTENDS).collect()
 }
 
-fn of_service<'a>(
+fn service_frontends<'a>(
     service: &'a ServiceView,
     facts: &'a NodeFacts,
     zone: &'a str,
 ) -> impl Iterator<Item = (DataplaneFrontend, Packet)> + 'a {
     Family::ALL.into_iter().flat_map(move |family| {
-        ports(service, facts, (zone, family)).into_iter().flat_map(move |plan| of_plan(&plan, facts, family))
+        plan_ports(service, facts, zone, family).into_iter().flat_map(move |plan| port_frontends(&plan, facts, family))
     })
 }
 
-fn of_plan(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<(DataplaneFrontend, Packet)> {
+fn port_frontends(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<(DataplaneFrontend, Packet)> {
     let frontend = |source: IpAddr, address: IpAddr, (port, endpoints): (u16, &[Backend])| {
         let frontend = DataplaneFrontend {
             service: plan.name.clone(),
             protocol: plan.protocol.name().to_ascii_uppercase(),
             address: address.to_string(),
             port: u32::from(port),
-            backends: endpoints.iter().map(|one| one.address.to_string()).collect(),
+            backends: endpoints.iter().map(|backend| backend.address.to_string()).collect(),
             ..DataplaneFrontend::default()
         };
         let destination = SocketAddr::new(address, port);
         (frontend, Packet { source, destination, protocol: plan.protocol, remembered: None })
     };
-    let (inside, outside) = (pod(facts, family), stranger(plan, family));
-    let mut all: Vec<_> =
-        plan.cluster_ips.iter().map(|ip| frontend(inside, *ip, (plan.port, plan.internal()))).collect();
+    let (pod_ip, external_ip) = (pod_source(facts, family), external_source(plan, family));
+    let mut entries: Vec<_> =
+        plan.cluster_ips.iter().map(|ip| frontend(pod_ip, *ip, (plan.port, plan.internal_backends()))).collect();
     let external = plan.external_ips.iter().chain(&plan.load_balancer_ips);
-    all.extend(external.map(|ip| frontend(outside, *ip, (plan.port, plan.outside()))));
-    let node_ips = facts.node_ips.iter().filter(|ip| Family::of(**ip) == family);
+    entries.extend(external.map(|ip| frontend(external_ip, *ip, (plan.port, plan.external_backends()))));
+    let node_ips = facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == family);
     let node_ports = plan.node_port.into_iter().flat_map(|port| node_ips.clone().map(move |ip| (*ip, port)));
-    all.extend(node_ports.map(|(ip, port)| frontend(outside, ip, (port, plan.outside()))));
-    all
+    entries.extend(node_ports.map(|(ip, port)| frontend(external_ip, ip, (port, plan.external_backends()))));
+    entries
 }
 
 /// Returns a sample source address for traffic from a pod.
-fn pod(facts: &NodeFacts, family: Family) -> IpAddr {
-    facts.local_cidr(family).map_or_else(|| documentation(family), first)
+fn pod_source(facts: &NodeFacts, family: Family) -> IpAddr {
+    facts.local_cidr(family).map_or_else(|| documentation_address(family), first_host)
 }
 
 /// Returns a sample source address outside the cluster that the Service's source ranges allow.
-fn stranger(plan: &PortPlan, family: Family) -> IpAddr {
-    plan.source_ranges.first().map_or_else(|| documentation(family), |net| first(*net))
+fn external_source(plan: &PortPlan, family: Family) -> IpAddr {
+    plan.source_ranges.first().map_or_else(|| documentation_address(family), |net| first_host(*net))
 }
 
 /// Returns an address reserved for documentation (RFC 5737, RFC 3849), which no real host has.
-fn documentation(family: Family) -> IpAddr {
+fn documentation_address(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::from([203, 0, 113, 250]),
         Family::V6 => IpAddr::from([0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 0xfa]),
     }
 }
 
-fn first(net: IpNet) -> IpAddr {
+fn first_host(net: IpNet) -> IpAddr {
     net.hosts().next().unwrap_or_else(|| net.addr())
 }
 
-fn cut(mut rules: String) -> String {
-    if rules.len() > RULES_BYTES {
-        let end = rules[..RULES_BYTES].rfind('\n').unwrap_or(0);
-        let left = rules[end..].lines().count();
+fn truncate_rules(mut rules: String) -> String {
+    if rules.len() > MAX_RULES_BYTES {
+        let end = rules[..MAX_RULES_BYTES].rfind('\n').unwrap_or(0);
+        let omitted = rules[end..].lines().count();
         rules.truncate(end);
-        rules
-            .push_str(&format!("\n# {left} more lines truncated; run iptables-save or nft list ruleset on the node\n"));
+        rules.push_str(&format!(
+            "\n# {omitted} more lines truncated; run iptables-save or nft list ruleset on the node\n"
+        ));
     }
     rules
 }

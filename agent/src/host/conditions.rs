@@ -15,7 +15,7 @@ pub(super) const MAX_TEXT_BYTES: usize = 1_024;
 const MAX_OVERLAPS: usize = 256;
 const MAX_ADDRESSES: usize = 32;
 /// Maximum number of overlaps listed in a message.
-const NAMED_OVERLAPS: usize = 4;
+const MAX_LISTED_OVERLAPS: usize = 4;
 
 /// The type of the firewall's condition.
 pub const FIREWALL: &str = "FirewallAllowsServices";
@@ -53,7 +53,7 @@ fn replace(report: &mut HostReport, conditions: Vec<HostCondition>) -> bool {
     let mut changed = false;
     for condition in conditions {
         let position = report.conditions.binary_search_by(|old| old.r#type.cmp(&condition.r#type));
-        let old = position.ok().map(|at| &report.conditions[at]);
+        let old = position.ok().map(|index| &report.conditions[index]);
         if old == Some(&condition) {
             continue;
         }
@@ -66,8 +66,8 @@ fn replace(report: &mut HostReport, conditions: Vec<HostCondition>) -> bool {
             _ => {}
         }
         match position {
-            Ok(at) => report.conditions[at] = condition,
-            Err(at) => report.conditions.insert(at, condition),
+            Ok(index) => report.conditions[index] = condition,
+            Err(index) => report.conditions.insert(index, condition),
         }
         changed = true;
     }
@@ -130,8 +130,10 @@ pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, 
     let Some(first) = overlaps.first() else {
         return without_fix(NAME, State::Ok, "NoOverlap", "no network of the host overlaps the Service range");
     };
-    let mut list: Vec<String> = overlaps.iter().take(NAMED_OVERLAPS).map(named).collect();
-    list.extend((overlaps.len() > NAMED_OVERLAPS).then(|| format!("{} more", overlaps.len() - NAMED_OVERLAPS)));
+    let mut list: Vec<String> = overlaps.iter().take(MAX_LISTED_OVERLAPS).map(named).collect();
+    list.extend(
+        (overlaps.len() > MAX_LISTED_OVERLAPS).then(|| format!("{} more", overlaps.len() - MAX_LISTED_OVERLAPS)),
+    );
     let effect = match first.covers_range() {
         true => "a ClusterIP hides any host that has the same address",
         false => "ClusterIPs are not allocated there",

@@ -8,14 +8,14 @@ use crate::host::firewall::probes::Context;
 use crate::host::forwarding::Forwarding;
 use crate::host::overlap::{self, Overlap};
 use crate::host::record::Record;
-use crate::host::settings::Needs;
+use crate::host::settings::SettingsContext;
 use crate::host::usage::Usage;
 use crate::host::{Options, PublishedBySource, facts};
 use crate::kernel::linux::{RouteSocket, in_namespace};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts, NodeFacts};
-use fairlead_proto::view::{NamespacedName, NodeView, Touched};
+use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -107,7 +107,7 @@ impl HostController {
     }
 
     /// Brings `facts` up to date with the host and the view.
-    pub fn update_facts(&mut self, view: &NodeView, touched: &Touched, facts: &mut NodeFacts) -> Invalidated {
+    pub fn update_facts(&mut self, view: &NodeView, touched: &ViewChanges, facts: &mut NodeFacts) -> Invalidated {
         if touched.all || touched.nodes {
             let others = view.nodes.values().filter(|node| node.name != facts.node_name);
             self.peers = others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
@@ -123,8 +123,8 @@ impl HostController {
         self.cluster = (facts.service_cidrs.clone(), facts.servers.clone());
         let before = facts.clone();
         self.derive(facts);
-        let but_published = HostFacts { published: before.host.published.clone(), ..facts.host.clone() };
-        if facts.node_ips != before.node_ips || but_published != before.host {
+        let with_old_published = HostFacts { published: before.host.published.clone(), ..facts.host.clone() };
+        if facts.node_ips != before.node_ips || with_old_published != before.host {
             Invalidated::Everything
         } else if facts.host.published == before.host.published {
             Invalidated::Nothing
@@ -187,7 +187,7 @@ impl HostController {
             socket.connect((*server, 1)).ok()?;
             socket.local_addr().ok().map(|address| address.ip())
         };
-        let of_family = servers.iter().filter(|server| Family::of(**server) == Family::of(old));
+        let of_family = servers.iter().filter(|server| Family::from_ip(**server) == Family::from_ip(old));
         if let Some(new) = of_family.filter_map(source).find(|ip| self.network.address(*ip).is_some()) {
             tracing::info!(%old, %new, "the node's address changed");
             self.outputs.node_ip.send_replace(new);
@@ -206,13 +206,13 @@ impl HostController {
         self.outputs.firewall.send_modify(|(usage, _)| match names {
             Some(names) => {
                 for name in names {
-                    self.settings_are_stale |= usage.note(name, view.services.get(name), facts);
+                    self.settings_are_stale |= usage.record(name, view.services.get(name), facts);
                 }
             }
             None => {
                 (*usage, self.settings_are_stale) = (Usage::default(), true);
                 for (name, service) in &view.services {
-                    usage.note(name, Some(service), facts);
+                    usage.record(name, Some(service), facts);
                 }
             }
         });
@@ -237,22 +237,22 @@ impl HostController {
         let shared = outputs.firewall.borrow();
         let usage = &shared.0;
         let (may_change, has_own_routes) = (options.manage_network, options.is_ipvs);
-        let needs = Needs { network, facts, usage, families: &self.families, may_change, has_own_routes };
+        let needs = SettingsContext { network, facts, usage, families: &self.families, may_change, has_own_routes };
         let applied = in_namespace(options.namespace.as_deref(), || needs.apply(record, &mut save));
-        let mut all =
+        let mut host_conditions =
             applied.inspect_err(|error| tracing::error!(%error, "cannot apply host settings")).unwrap_or_default();
-        all.push(conditions::service_range(&self.overlaps, &usage.conflicts));
+        host_conditions.push(conditions::service_range(&self.overlaps, &usage.conflicts));
         drop(shared);
 
         let is_assigned = |ip: &IpAddr| network.address(*ip).is_some();
         record.assigned =
             advertised.iter().copied().filter(|ip| is_assigned(ip) || record.assigned.contains(ip)).collect();
-        all.push(conditions::node_address(record.assigned.iter().copied().find(|ip| !is_assigned(ip))));
+        host_conditions.push(conditions::node_address(record.assigned.iter().copied().find(|ip| !is_assigned(ip))));
         save(record);
 
         let others = network.external_addresses().map(|address| address.net.addr());
         let others: BTreeSet<IpAddr> = others.filter(|ip| !advertised.contains(ip)).collect();
-        outputs.reporter.set_all(all, &self.overlaps, &Vec::from_iter(others));
+        outputs.reporter.set_all(host_conditions, &self.overlaps, &Vec::from_iter(others));
         let context = Context {
             network: network.clone(),
             node_ips: facts.node_ips.clone(),

@@ -29,7 +29,7 @@ pub struct Forwarding {
 /// The interfaces and families for which the agent enabled forwarding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Enabled {
+pub struct EnabledForwarding {
     /// IPv4 interfaces.
     pub ipv4: BTreeSet<String>,
     /// IPv6, which applies to all interfaces.
@@ -60,7 +60,7 @@ impl Forwarding {
     }
 
     /// Removes from `enabled` what the host has since enabled for itself, and interfaces that are gone.
-    pub fn release(&self, enabled: &mut Enabled, network: &Network) {
+    pub fn release(&self, enabled: &mut EnabledForwarding, network: &Network) {
         let exists = |name: &String| network.interfaces.values().any(|interface| interface.name == *name);
         enabled.ipv4.retain(|name| !self.ipv4_all && exists(name));
         enabled.ipv6 &= !(self.ipv6_all && self.ipv6_default);
@@ -69,7 +69,7 @@ impl Forwarding {
     /// Returns the guard required while the agent keeps forwarding enabled; `None` if the host has forwarding enabled
     /// anyway.
     #[must_use]
-    pub fn guard(&self, family: Family, enabled: &Enabled, network: &Network) -> Option<TransitGuard> {
+    pub fn guard(&self, family: Family, enabled: &EnabledForwarding, network: &Network) -> Option<TransitGuard> {
         let interfaces = match family {
             Family::V4 if self.ipv4_all => return None,
             Family::V4 => {
@@ -85,10 +85,10 @@ impl Forwarding {
     }
 }
 
-impl Enabled {
+impl EnabledForwarding {
     /// Returns the forwarding that is safe to enable while `guards` are installed.
     #[must_use]
-    pub fn behind<'a>(guards: impl Iterator<Item = &'a TransitGuard>) -> Self {
+    pub fn from_guards<'a>(guards: impl Iterator<Item = &'a TransitGuard>) -> Self {
         let mut enabled = Self::default();
         for guard in guards {
             enabled.ipv4.extend(guard.interfaces.iter().flatten().cloned());
@@ -149,7 +149,7 @@ mod tests {
         host(&[("eth0", "10.0.0.11/24"), ("br0", "fd00::11/64")])
     }
 
-    fn guards(forwarding: &Forwarding, enabled: &mut Enabled) -> Vec<TransitGuard> {
+    fn guards(forwarding: &Forwarding, enabled: &mut EnabledForwarding) -> Vec<TransitGuard> {
         forwarding.release(enabled, &network());
         Family::ALL.into_iter().filter_map(|family| forwarding.guard(family, enabled, &network())).collect()
     }
@@ -157,18 +157,18 @@ mod tests {
     #[test]
     fn keeps_guard_while_only_agent_enabled_forwarding() {
         let off = Forwarding { ipv4_disabled: ["eth0".into(), "a\"b".into()].into(), ..Forwarding::default() };
-        let planned = guards(&off, &mut Enabled::default());
-        let mut enabled = Enabled::behind(planned.iter());
-        assert_eq!(enabled, Enabled { ipv4: ["eth0".into()].into(), ipv6: true });
+        let planned = guards(&off, &mut EnabledForwarding::default());
+        let mut enabled = EnabledForwarding::from_guards(planned.iter());
+        assert_eq!(enabled, EnabledForwarding { ipv4: ["eth0".into()].into(), ipv6: true });
         assert_eq!(planned[0].bridges, ["br0"]);
         assert_eq!(guards(&Forwarding { ipv6_all: true, ..Forwarding::default() }, &mut enabled), planned);
     }
 
     #[test]
     fn removes_guard_when_host_enables_forwarding() {
-        let mut enabled = Enabled { ipv4: ["eth0".into()].into(), ipv6: true };
+        let mut enabled = EnabledForwarding { ipv4: ["eth0".into()].into(), ipv6: true };
         let on = Forwarding { ipv4_all: true, ipv6_all: true, ipv6_default: true, ..Forwarding::default() };
         assert_eq!(guards(&on, &mut enabled), []);
-        assert_eq!(enabled, Enabled::default());
+        assert_eq!(enabled, EnabledForwarding::default());
     }
 }

@@ -22,7 +22,7 @@ mod watch;
 
 pub use controller::{HostController, Invalidated};
 
-use crate::error::{AgentError, blocking};
+use crate::error::{AgentError, run_blocking};
 use crate::kernel::KernelError;
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
 use crate::plan::published::PublishedPort;
@@ -88,18 +88,19 @@ impl Host {
         options: Options,
         servers: &[String],
         node_ip: IpAddr,
-        (tasks, cancel): (&mut Tasks, &CancellationToken),
+        tasks: &mut Tasks,
+        cancel: &CancellationToken,
     ) -> Result<Self, AgentError> {
         let (namespace, enables_forwarding) =
             (options.namespace.clone(), options.routes_pods && options.manage_network);
-        let network = blocking(move || {
+        let network = run_blocking(move || {
             let started = in_namespace(namespace.as_deref(), || {
                 if enables_forwarding && let Err(error) = sysctl::write("ipv4/ip_forward", 1) {
                     tracing::warn!(%error, "cannot enable forwarding for the pod network");
                 }
                 watch::follow_network()
             });
-            Ok(started?.map_err(|source| failed("reading addresses and routes", source))?)
+            Ok(started?.map_err(|source| netlink_error("reading addresses and routes", source))?)
         });
         let (network, names) = (network.await?, ServerNames::resolve(servers).await);
         let record = Record::load(&options.state_dir);
@@ -152,10 +153,10 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
 /// The first change that fails.
 pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
     let undone = settings::undo(Record::load(state_dir)).and_then(|()| Record::remove(state_dir));
-    undone.map_err(|source| failed("restoring host settings", source))?;
+    undone.map_err(|source| netlink_error("restoring host settings", source))?;
     firewall::remove_accept_chains()
 }
 
-fn failed(what: &str, source: io::Error) -> KernelError {
+fn netlink_error(what: &str, source: io::Error) -> KernelError {
     KernelError::Netlink { what: what.to_owned(), source }
 }

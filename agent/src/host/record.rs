@@ -3,7 +3,7 @@
 //! It records the host settings that the agent changed, so that a later run can distinguish them from an
 //! administrator's and `agent cleanup` can undo them. It also stores the last known published ports.
 
-use crate::host::forwarding::Enabled;
+use crate::host::forwarding::EnabledForwarding;
 use crate::plan::published::PublishedPort;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +24,7 @@ pub struct Record {
     /// behind NAT.
     pub assigned: BTreeSet<IpAddr>,
     /// The forwarding that the agent enabled.
-    pub forwarding: Enabled,
+    pub forwarding: EnabledForwarding,
     /// Whether the agent set `nf_conntrack_tcp_be_liberal`.
     pub conntrack_liberal: bool,
     /// The IPVS sysctls that the agent changed, by path, with their previous values.

@@ -28,7 +28,7 @@ pub struct Plan {
 #[must_use]
 pub fn plan(network: &Network, node_ips: &[IpAddr], destinations: impl Iterator<Item = IpNet>) -> Plan {
     let via = Family::ALL.map(|family| {
-        let mut of_family = node_ips.iter().filter(|ip| Family::of(**ip) == family);
+        let mut of_family = node_ips.iter().filter(|ip| Family::from_ip(**ip) == family);
         of_family.find_map(|ip| Some((network.address(*ip)?.interface, *ip)))
     });
     let mut plan = Plan::default();

@@ -2,7 +2,7 @@
 //! and hairpin mode. Every function acts on the calling thread's network namespace.
 
 use crate::host::conditions;
-use crate::host::forwarding::{Enabled, Forwarding};
+use crate::host::forwarding::{EnabledForwarding, Forwarding};
 use crate::host::record::Record;
 use crate::host::routes;
 use crate::host::usage::Usage;
@@ -18,7 +18,7 @@ use std::io;
 use std::net::IpAddr;
 
 /// The inputs that determine the host settings.
-pub struct Needs<'a> {
+pub struct SettingsContext<'a> {
     /// The host's network.
     pub network: &'a Network,
     /// The facts that the installed rules were planned from.
@@ -33,16 +33,21 @@ pub struct Needs<'a> {
     pub has_own_routes: bool,
 }
 
-impl Needs<'_> {
+impl SettingsContext<'_> {
     /// Applies all settings and returns their conditions. `save` is called before a change that must be persisted
     /// first.
     pub fn apply(&self, record: &mut Record, save: impl FnOnce(&Record)) -> Vec<HostCondition> {
-        vec![self.forwarding(record, save), self.routes(), self.conntrack(record), self.hairpin(record)]
+        vec![
+            self.apply_forwarding(record, save),
+            self.apply_routes(),
+            self.apply_conntrack(record),
+            self.apply_hairpin(record),
+        ]
     }
 
-    fn forwarding(&self, record: &mut Record, save: impl FnOnce(&Record)) -> HostCondition {
+    fn apply_forwarding(&self, record: &mut Record, save: impl FnOnce(&Record)) -> HostCondition {
         let guards = self.families.iter().filter_map(|family| self.facts.host.transit_guard(*family));
-        let wanted = Enabled::behind(guards);
+        let wanted = EnabledForwarding::from_guards(guards);
         // The host may have enabled forwarding since the guards were planned. That must not be undone.
         Forwarding::read(self.network).release(&mut record.forwarding, self.network);
         let before = std::mem::replace(&mut record.forwarding, wanted.clone());
@@ -52,15 +57,15 @@ impl Needs<'_> {
         let error = wanted.apply(&before, self.network).err();
         let now = Forwarding::read(self.network);
         let has_address =
-            |family| self.network.addresses.iter().any(|address| Family::of(address.net.addr()) == family);
+            |family| self.network.addresses.iter().any(|address| Family::from_ip(address.net.addr()) == family);
         let disabled = self.families.iter().copied().find(|family| has_address(*family) && !now.is_enabled(*family));
         conditions::forwarding(disabled, &self.usage.forwarded, error.as_ref())
     }
 
-    fn routes(&self) -> HostCondition {
+    fn apply_routes(&self) -> HostCondition {
         let has_default = |family| {
             let mut defaults = self.network.routes.iter().filter(|route| route.destination.prefix_len() == 0);
-            defaults.any(|route| route.is_main && route.delivers && Family::of(route.destination.addr()) == family)
+            defaults.any(|route| route.is_main && route.delivers && Family::from_ip(route.destination.addr()) == family)
         };
         let unrouted: Vec<Family> = self.families.iter().copied().filter(|family| !has_default(*family)).collect();
         // Skip external addresses if every family has a default route: there can be one per Service.
@@ -68,7 +73,7 @@ impl Needs<'_> {
             (!unrouted.is_empty()).then_some(&self.usage.external_ips).into_iter().flat_map(BTreeMap::values);
         let external = external.flatten().filter(|ip| !self.facts.node_ips.contains(ip)).map(|ip| IpNet::from(*ip));
         let destinations = self.facts.service_cidrs.iter().copied().chain(external);
-        let is_needed = |net: &IpNet| !self.has_own_routes && self.families.contains(&Family::of(net.addr()));
+        let is_needed = |net: &IpNet| !self.has_own_routes && self.families.contains(&Family::from_ip(net.addr()));
         let plan = routes::plan(self.network, &self.facts.node_ips, destinations.filter(is_needed));
 
         let none = BTreeMap::new();
@@ -79,7 +84,8 @@ impl Needs<'_> {
         };
         let not_added = plan.wanted.keys().filter(|net| (!self.may_change || error.is_some()) && !elsewhere(net));
         let missing = plan.unreachable.iter().chain(not_added).next().map(|net| {
-            let mut addresses = self.facts.node_ips.iter().filter(|ip| Family::of(**ip) == Family::of(net.addr()));
+            let mut addresses =
+                self.facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == Family::from_ip(net.addr()));
             let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
             (*net, format!("ip route replace {net} dev {}", shlex::try_quote(name.unwrap_or("")).unwrap_or_default()))
         });
@@ -89,7 +95,7 @@ impl Needs<'_> {
     /// Conntrack does not translate a segment that it considers invalid. The host that receives it replies with a
     /// reset, which ends the connection. A rule could drop the segment, but cannot distinguish it from other programs'
     /// invalid packets.
-    fn conntrack(&self, record: &mut Record) -> HostCondition {
+    fn apply_conntrack(&self, record: &mut Record) -> HostCondition {
         let is_strict = || sysctl::read(CONNTRACK_LIBERAL) == Some(0);
         let mut written = Ok(());
         if self.may_change && is_strict() {
@@ -103,7 +109,7 @@ impl Needs<'_> {
 
     /// With `br_netfilter`, a container's packet that a Service sends back to it stays on the bridge. The bridge drops it
     /// unless the container's port is in hairpin mode, which Docker leaves off while its userland proxy is in use.
-    fn hairpin(&self, record: &mut Record) -> HostCondition {
+    fn apply_hairpin(&self, record: &mut Record) -> HostCondition {
         record.hairpin_ports.retain(|port| self.network.interfaces.contains_key(port));
         let ports = if sysctl::is_on(BRIDGE_NETFILTER) { self.ports_without_hairpin() } else { Vec::new() };
         for (port, services) in &ports {
@@ -167,7 +173,7 @@ pub fn undo(mut record: Record) -> io::Result<()> {
     let mut socket = RouteSocket::open()?;
     let network = socket.read()?;
     Forwarding::read(&network).release(&mut record.forwarding, &network);
-    Enabled::default().apply(&record.forwarding, &network)?;
+    EnabledForwarding::default().apply(&record.forwarding, &network)?;
     set_routes(&network, &BTreeMap::new())?;
     if record.conntrack_liberal {
         sysctl::write(CONNTRACK_LIBERAL, 0)?;

@@ -55,28 +55,29 @@ pub struct Sample {
 
 impl Usage {
     /// Records a Service, or its removal. Returns whether anything other than its sample changed.
-    pub fn note(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) -> bool {
+    pub fn record(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) -> bool {
         let item = service.map(ServiceView::item).unwrap_or_default();
         let endpoints = service.into_iter().flat_map(|service| service.endpoints.values());
         let (local, remote) = split_endpoints(endpoints, facts);
-        let external_ips: Vec<IpAddr> = parse(&item.external_ips).chain(parse(&item.load_balancer_ips)).collect();
+        let external_ips: Vec<IpAddr> =
+            parse_ips(&item.external_ips).chain(parse_ips(&item.load_balancer_ips)).collect();
         let node_ports = node_ports(&item);
         let is_exposed = !node_ports.is_empty() || !external_ips.is_empty();
         let is_forwarded = is_exposed && !item.external_local && !remote.is_empty();
         let used_by_other_nodes = !item.internal_local || (is_exposed && !item.external_local);
 
-        let conflict = parse(&item.cluster_ips).find(|ip| facts.host.conflicts_with(*ip, serves_dns(&item)));
+        let conflict = parse_ips(&item.cluster_ips).find(|ip| facts.host.conflicts_with(*ip, serves_dns(&item)));
         let local = (!local.is_empty()).then_some(LocalEndpoints { targets: local, used_by_other_nodes, is_exposed });
-        let mut changed = put(&mut self.conflicts, name, conflict);
-        changed |= put(&mut self.local, name, local);
-        changed |= put(&mut self.external_ips, name, Some(external_ips).filter(|ips| !ips.is_empty()));
+        let mut changed = set_entry(&mut self.conflicts, name, conflict);
+        changed |= set_entry(&mut self.local, name, local);
+        changed |= set_entry(&mut self.external_ips, name, Some(external_ips).filter(|ips| !ips.is_empty()));
         changed |= if is_forwarded { self.forwarded.insert(name.clone()) } else { self.forwarded.remove(name) };
 
         let remote = if item.internal_local && !is_forwarded { Vec::new() } else { remote };
         let sample = (is_exposed || !remote.is_empty()).then_some(Sample { remote, is_forwarded, node_ports });
         let limit = if is_exposed { MAX_SAMPLES.0 + MAX_SAMPLES.1 } else { MAX_SAMPLES.0 };
         if sample.is_none() || self.samples.len() < limit || self.samples.contains_key(name) {
-            put(&mut self.samples, name, sample);
+            set_entry(&mut self.samples, name, sample);
         } else {
             self.samples_are_partial = true;
         }
@@ -85,7 +86,7 @@ impl Usage {
 }
 
 /// Sets or removes the entry for `name`, and returns whether it changed.
-fn put<T: PartialEq>(map: &mut BTreeMap<NamespacedName, T>, name: &NamespacedName, value: Option<T>) -> bool {
+fn set_entry<T: PartialEq>(map: &mut BTreeMap<NamespacedName, T>, name: &NamespacedName, value: Option<T>) -> bool {
     if map.get(name) == value.as_ref() {
         return false;
     }
@@ -96,7 +97,7 @@ fn put<T: PartialEq>(map: &mut BTreeMap<NamespacedName, T>, name: &NamespacedNam
     true
 }
 
-fn parse(texts: &[String]) -> impl Iterator<Item = IpAddr> {
+fn parse_ips(texts: &[String]) -> impl Iterator<Item = IpAddr> {
     texts.iter().filter_map(|text| text.parse().ok())
 }
 
@@ -118,7 +119,7 @@ fn split_endpoints(endpoints: impl Iterator<Item = Endpoint>, facts: &NodeFacts)
             if facts.node_ips.contains(&ip) {
                 local.insert(target);
             } else if endpoint.ready {
-                remote.entry((Family::of(ip), protocol)).or_insert(target);
+                remote.entry((Family::from_ip(ip), protocol)).or_insert(target);
             }
         }
     }
@@ -150,11 +151,11 @@ pub(super) mod tests {
     #[test]
     fn replacing_remote_endpoint_needs_no_host_change() {
         let (mut usage, web) = (Usage::default(), NamespacedName::new("default", "web"));
-        assert!(usage.note(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.12"])), &facts()));
+        assert!(usage.record(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.12"])), &facts()));
         assert!(usage.forwarded.contains(&web));
         assert_eq!(usage.local[&web].targets, [(Protocol::Tcp, "10.0.0.11:8080".parse().unwrap())].into());
-        assert!(!usage.note(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.13"])), &facts()));
-        assert!(usage.note(&web, None, &facts()));
+        assert!(!usage.record(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.13"])), &facts()));
+        assert!(usage.record(&web, None, &facts()));
         assert!(usage.local.is_empty() && usage.forwarded.is_empty() && usage.samples.is_empty());
     }
 
@@ -162,13 +163,13 @@ pub(super) mod tests {
     fn sample_limit_reserves_slots_for_node_ports() {
         let mut usage = Usage::default();
         for number in 0..100 {
-            usage.note(
+            usage.record(
                 &NamespacedName::new("default", number.to_string()),
                 Some(&service(0, &["10.0.0.12"])),
                 &facts(),
             );
         }
-        usage.note(&NamespacedName::new("default", "web"), Some(&service(30080, &["10.0.0.12"])), &facts());
+        usage.record(&NamespacedName::new("default", "web"), Some(&service(30080, &["10.0.0.12"])), &facts());
         assert_eq!((usage.samples.len(), usage.samples_are_partial), (MAX_SAMPLES.0 + 1, true));
     }
 }

@@ -16,10 +16,13 @@ pub(crate) mod time_budget;
 use crate::plan::Plane;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::kernel::*;
+
 /// Callback for [`Kernel::watch`], called about once a second and after changes.
 ///
 /// The argument is `true` if another process changed Fairlead's rules. Returning `false` stops the watch.
-pub type Notice = Box<dyn FnMut(bool) -> bool + Send>;
+pub type WatchCallback = Box<dyn FnMut(bool) -> bool + Send>;
 
 /// A packet filter that can be read and changed. Calls block, and may run concurrently on different threads.
 pub trait Kernel<P: Plane>: Send + Sync {
@@ -55,8 +58,8 @@ pub trait Kernel<P: Plane>: Send + Sync {
     ///
     /// # Errors
     /// Returns [`KernelError`] if subscribing to notifications fails.
-    fn watch(&self, notice: Notice) -> Result<bool, KernelError> {
-        drop(notice);
+    fn watch(&self, callback: WatchCallback) -> Result<bool, KernelError> {
+        drop(callback);
         Ok(false)
     }
 
@@ -70,7 +73,7 @@ pub trait Kernel<P: Plane>: Send + Sync {
 
     /// Returns the interval between drift checks. The caller lengthens it if checks are slow.
     fn audit_every(&self) -> Duration {
-        AUDIT_EVERY
+        DRIFT_CHECK_INTERVAL
     }
 }
 
@@ -136,4 +139,4 @@ pub enum KernelError {
 }
 
 /// Default interval between drift checks. A [`Kernel`] can override it.
-pub const AUDIT_EVERY: Duration = Duration::from_secs(30);
+pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(30);

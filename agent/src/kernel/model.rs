@@ -3,9 +3,9 @@
 //! Invariant: after every batch, every jump targets an existing chain. A batch that would violate this changes nothing.
 
 use crate::kernel::{Kernel, KernelError};
-use crate::plan::flows::Flows;
-use crate::plan::iptables::observed::Line;
-use crate::plan::iptables::{IptablesPlane, Observed, Op, Space};
+use crate::plan::flows::FlowSelector;
+use crate::plan::iptables::observed::ObservedRule;
+use crate::plan::iptables::{FamilyTable, IptablesPlane, Observed, Op};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,7 +15,7 @@ pub struct Tables {
     /// All chains, including built-in ones.
     pub observed: Observed,
     /// The flows whose conntrack entries were to be deleted, oldest first.
-    pub forgotten: Vec<Flows>,
+    pub forgotten: Vec<FlowSelector>,
 }
 
 impl Tables {
@@ -25,62 +25,62 @@ impl Tables {
     /// Returns [`KernelError::Refused`] if the kernel would reject the batch.
     pub fn execute(&mut self, ops: &[Op]) -> Result<(), KernelError> {
         let mut next = self.clone();
-        let dropped = |op: &&Op| matches!(op, Op::Drop { .. });
-        for op in ops.iter().filter(|op| !dropped(op)) {
-            next.one(op)?;
+        let is_drop = |op: &&Op| matches!(op, Op::Drop { .. });
+        for op in ops.iter().filter(|op| !is_drop(op)) {
+            next.apply_op(op)?;
         }
-        for op in ops.iter().filter(dropped) {
-            next.one(op)?;
+        for op in ops.iter().filter(is_drop) {
+            next.apply_op(op)?;
         }
         next.check_references()?;
         *self = next;
         Ok(())
     }
 
-    fn one(&mut self, op: &Op) -> Result<(), KernelError> {
+    fn apply_op(&mut self, op: &Op) -> Result<(), KernelError> {
         match op {
             Op::Set { space, chain, rules } => {
-                let lines = rules.iter().cloned().map(Line::from).collect();
+                let lines = rules.iter().cloned().map(ObservedRule::from).collect();
                 self.chains(*space).insert(chain.clone(), lines);
             }
             Op::Insert { space, chain, rule } => {
-                let line = Line::from(rule.clone());
+                let line = ObservedRule::from(rule.clone());
                 self.chain(*space, chain)?.insert(0, line);
             }
             Op::Delete { space, chain, line } => {
                 let lines = self.chain(*space, chain)?;
-                let at = lines
+                let index = lines
                     .iter()
-                    .position(|one| one.is(line))
-                    .ok_or_else(|| refused(format!("no such rule in {chain}: {}", line.text)))?;
-                lines.remove(at);
+                    .position(|existing| existing.is_same_rule(line))
+                    .ok_or_else(|| rejection(format!("no such rule in {chain}: {}", line.text)))?;
+                lines.remove(index);
             }
             Op::Drop { space, chain } => {
-                self.chains(*space).remove(chain).ok_or_else(|| refused(format!("no chain {chain} to remove")))?;
+                self.chains(*space).remove(chain).ok_or_else(|| rejection(format!("no chain {chain} to remove")))?;
             }
             Op::Forget(flows) => self.forgotten.push(flows.clone()),
         }
         Ok(())
     }
 
-    fn chains(&mut self, space: Space) -> &mut BTreeMap<String, Vec<Line>> {
+    fn chains(&mut self, space: FamilyTable) -> &mut BTreeMap<String, Vec<ObservedRule>> {
         self.observed.chains.entry(space).or_default()
     }
 
-    fn chain(&mut self, space: Space, chain: &str) -> Result<&mut Vec<Line>, KernelError> {
+    fn chain(&mut self, space: FamilyTable, chain: &str) -> Result<&mut Vec<ObservedRule>, KernelError> {
         let chains = self.chains(space);
         if Observed::is_built_in(chain) {
             return Ok(chains.entry(chain.to_owned()).or_default());
         }
-        chains.get_mut(chain).ok_or_else(|| refused(format!("no chain {chain} in {space}")))
+        chains.get_mut(chain).ok_or_else(|| rejection(format!("no chain {chain} in {space}")))
     }
 
     fn check_references(&self) -> Result<(), KernelError> {
         for (space, chains) in &self.observed.chains {
             for (chain, lines) in chains {
-                for target in lines.iter().filter_map(Line::jumps_to).filter(|target| target.contains('-')) {
+                for target in lines.iter().filter_map(ObservedRule::jumps_to).filter(|target| target.contains('-')) {
                     if !chains.contains_key(target) {
-                        return Err(refused(format!("{chain} in {space} jumps to {target}, which does not exist")));
+                        return Err(rejection(format!("{chain} in {space} jumps to {target}, which does not exist")));
                     }
                 }
             }
@@ -89,8 +89,8 @@ impl Tables {
     }
 }
 
-fn refused(why: String) -> KernelError {
-    KernelError::Refused(why)
+fn rejection(reason: String) -> KernelError {
+    KernelError::Refused(reason)
 }
 
 /// A [`Kernel`] backed by in-memory [`Tables`].

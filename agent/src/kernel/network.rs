@@ -125,7 +125,7 @@ impl Network {
     /// True if the host has addresses of this family on more than one interface, not counting container bridges.
     #[must_use]
     pub fn is_multihomed(&self, family: Family) -> bool {
-        let of_family = self.external_addresses().filter(|address| Family::of(address.net.addr()) == family);
+        let of_family = self.external_addresses().filter(|address| Family::from_ip(address.net.addr()) == family);
         let mut interfaces = of_family.map(|address| address.interface);
         interfaces.next().is_some_and(|first| interfaces.any(|other| other != first))
     }

@@ -3,38 +3,38 @@
 //!
 //! Invariant: a prefix is recorded before its first chain is created, and dropped only after its last chain is deleted.
 
-use crate::plan::Names;
+use crate::plan::ChainNames;
 use fairlead_proto::tls::write_private;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const FILE: &str = "chain-prefixes";
+const FILE_NAME: &str = "chain-prefixes";
 
 /// Every prefix that may have chains in the kernel.
 #[derive(Clone, Debug)]
-pub(crate) struct Former {
+pub(crate) struct PrefixHistory {
     path: PathBuf,
-    current: Names,
+    current: ChainNames,
     /// The prefixes of earlier runs, excluding the current one.
-    pub names: Vec<Names>,
+    pub previous: Vec<ChainNames>,
 }
 
-impl Former {
+impl PrefixHistory {
     /// Reads the prefixes recorded in `state_dir`. A missing or unreadable file counts as empty.
-    pub fn read(state_dir: &Path, current: &Names) -> Self {
-        let path = state_dir.join(FILE);
+    pub fn read(state_dir: &Path, current: &ChainNames) -> Self {
+        let path = state_dir.join(FILE_NAME);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let mut names: Vec<Names> = text.lines().filter_map(|prefix| Names::new(prefix).ok()).collect();
-        names.retain(|one| one.prefix() != current.prefix());
-        Self { path, current: current.clone(), names }
+        let mut previous: Vec<ChainNames> = text.lines().filter_map(|prefix| ChainNames::new(prefix).ok()).collect();
+        previous.retain(|entry| entry.prefix() != current.prefix());
+        Self { path, current: current.clone(), previous }
     }
 
     /// Writes the previous prefixes and the current one to the state directory.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn note(&self) -> io::Result<()> {
-        let prefixes = self.names.iter().chain([&self.current]).map(|one| format!("{}\n", one.prefix()));
+    pub fn save(&self) -> io::Result<()> {
+        let prefixes = self.previous.iter().chain([&self.current]).map(|names| format!("{}\n", names.prefix()));
         write_private(&self.path, &prefixes.collect::<String>())
     }
 
@@ -42,9 +42,9 @@ impl Former {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn forget(&mut self) -> io::Result<()> {
-        self.names.clear();
-        self.note()
+    pub fn clear_previous(&mut self) -> io::Result<()> {
+        self.previous.clear();
+        self.save()
     }
 }
 
@@ -55,17 +55,19 @@ mod tests {
     #[test]
     fn retains_previous_prefixes_until_cleared() {
         let directory = tempfile::tempdir().unwrap();
-        let read = |prefix: &str| Former::read(directory.path(), &Names::new(prefix).unwrap());
-        let prefixes = |former: &Former| former.names.iter().map(|one| one.prefix().to_owned()).collect::<Vec<_>>();
+        let read = |prefix: &str| PrefixHistory::read(directory.path(), &ChainNames::new(prefix).unwrap());
+        let prefixes = |history: &PrefixHistory| {
+            history.previous.iter().map(|names| names.prefix().to_owned()).collect::<Vec<_>>()
+        };
         let first = read("KUBE");
         assert_eq!(prefixes(&first), [""; 0]);
-        first.note().unwrap();
+        first.save().unwrap();
         assert_eq!(prefixes(&read("KUBE")), [""; 0]);
-        read("FOO").note().unwrap();
+        read("FOO").save().unwrap();
         // The agent was killed before it removed any chains, and restarts with a third prefix.
         let mut third = read("BAR");
         assert_eq!(prefixes(&third), ["KUBE", "FOO"]);
-        third.forget().unwrap();
+        third.clear_previous().unwrap();
         assert_eq!(prefixes(&read("BAR")), [""; 0]);
         assert_eq!(prefixes(&read("KUBE")), ["BAR"]);
     }

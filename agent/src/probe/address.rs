@@ -4,7 +4,7 @@
 //! the one that the servers use to derive endpoints.
 
 use crate::plan::Family;
-use crate::workload::local::Local;
+use crate::workload::local::LocalWorkload;
 use fairlead_proto::v1::{Container, ContainerPort, Pod};
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ impl NodeAddresses {
 
     /// Sets the primary address and those that the cluster has for the node. Returns whether anything changed.
     pub fn update(&mut self, primary: IpAddr, registered: &[IpAddr]) -> bool {
-        let secondary = registered.iter().copied().find(|ip| Family::of(*ip) != Family::of(primary));
+        let secondary = registered.iter().copied().find(|ip| Family::from_ip(*ip) != Family::from_ip(primary));
         let changed = (primary, secondary) != (self.primary, self.secondary);
         if primary != self.primary {
             self.previous.retain(|ip| *ip != primary);
@@ -44,7 +44,7 @@ impl NodeAddresses {
     fn in_family(&self, family: Option<Family>) -> Result<IpAddr, String> {
         let Some(family) = family else { return Ok(self.primary) };
         let name = if family == Family::V4 { "IPv4" } else { "IPv6" };
-        std::iter::once(self.primary).chain(self.secondary).find(|ip| Family::of(*ip) == family).ok_or_else(|| {
+        std::iter::once(self.primary).chain(self.secondary).find(|ip| Family::from_ip(*ip) == family).ok_or_else(|| {
             format!(
                 "the container's ports are published only on {name}, and the node has no {name} address: publish them on {}",
                 self.primary
@@ -55,7 +55,7 @@ impl NodeAddresses {
 
 /// The address at which a pod is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target {
+pub struct ProbeTarget {
     /// The pod's address.
     pub ip: IpAddr,
     /// Whether the address is the node's. If so, the agent reports it as the pod's address.
@@ -64,34 +64,36 @@ pub struct Target {
     pub host_network: bool,
 }
 
-impl Target {
+impl ProbeTarget {
     /// Determines a pod's address. `local` is set if the pod belongs to a workload declared on this host.
     ///
     /// # Errors
     /// Returns an error if the pod has no address.
-    pub fn of(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Result<Self, String> {
+    pub fn resolve(pod: &Pod, node: &NodeAddresses, local: Option<&LocalWorkload>) -> Result<Self, String> {
         let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
         let ports = || pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|container| &container.ports);
         let uses_node = host_network || ports().any(|port| port.host_port != 0);
-        let given: Option<IpAddr> = pod.status.as_ref().and_then(|status| status.pod_ip.parse().ok());
+        let status_ip: Option<IpAddr> = pod.status.as_ref().and_then(|status| status.pod_ip.parse().ok());
         // The status also holds what the agent reported earlier, which must not pin the pod to an old address.
         let follows_node = match local {
             Some(local) => local.at_node,
-            None => given.is_none_or(|ip| node.previous.contains(&ip) && !ports().any(|port| is_bound_to(port, ip))),
+            None => {
+                status_ip.is_none_or(|ip| node.previous.contains(&ip) && !ports().any(|port| is_bound_to(port, ip)))
+            }
         };
         let ip = if uses_node && follows_node {
             node.in_family(local.and_then(|local| local.family))?
         } else {
-            given.ok_or("the pod has no address to probe: set status.podIP, hostNetwork or a hostPort")?
+            status_ip.ok_or("the pod has no address to probe: set status.podIP, hostNetwork or a hostPort")?
         };
         let is_node = uses_node && (ip == node.primary || Some(ip) == node.secondary);
         Ok(Self { ip, is_node, host_network })
     }
 
     /// Returns how a container's TCP ports are reached at this address.
-    pub fn ports(&self, container: &Container) -> Ports {
+    pub fn ports(&self, container: &Container) -> PortMap {
         if self.host_network {
-            return Ports::default();
+            return PortMap::default();
         }
         let is_mapped = |port: &&ContainerPort| {
             port.host_port != 0
@@ -101,7 +103,7 @@ impl Target {
         let pair =
             |port: &ContainerPort| u16::try_from(port.container_port).ok().zip(u16::try_from(port.host_port).ok());
         let mapped = container.ports.iter().filter(is_mapped).filter_map(pair).collect();
-        Ports { mapped, is_shared: self.is_node || container.ports.iter().any(|port| is_bound_to(port, self.ip)) }
+        PortMap { mapped, is_shared: self.is_node || container.ports.iter().any(|port| is_bound_to(port, self.ip)) }
     }
 }
 
@@ -111,27 +113,28 @@ fn is_bound_to(port: &ContainerPort, ip: IpAddr) -> bool {
 
 /// Maps a container's ports to the ports to connect to. The default maps every port to itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ports {
+pub struct PortMap {
     /// Pairs of container port and host port.
     pub mapped: Vec<(u16, u16)>,
     /// Whether the address belongs to a host, where an unmapped port would reach another process.
     pub is_shared: bool,
 }
 
-impl Ports {
+impl PortMap {
     /// Returns the port to connect to for a container port, or `None` if it is not reachable.
     pub fn resolve(&self, container_port: u16) -> Option<u16> {
-        let mapped = self.mapped.iter().find(|(inside, _)| *inside == container_port).map(|(_, outside)| *outside);
+        let mapped = self.mapped.iter().find(|(port, _)| *port == container_port).map(|(_, host_port)| *host_port);
         mapped.or((!self.is_shared).then_some(container_port))
     }
 
     /// Returns the port to connect to for a redirect from port `current` to port `requested`. A server may redirect to
     /// its container port or repeat the host port from the request.
-    pub fn resolve_redirect(&self, current: u16, named: u16) -> Option<u16> {
-        if named == current {
-            return Some(named);
+    pub fn resolve_redirect(&self, current: u16, requested: u16) -> Option<u16> {
+        if requested == current {
+            return Some(requested);
         }
-        self.resolve(named).or_else(|| self.mapped.iter().any(|(_, outside)| *outside == named).then_some(named))
+        self.resolve(requested)
+            .or_else(|| self.mapped.iter().any(|(_, host_port)| *host_port == requested).then_some(requested))
     }
 }
 
@@ -154,8 +157,8 @@ mod tests {
         }
     }
 
-    fn probed(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Result<String, String> {
-        let target = Target::of(pod, node, local)?;
+    fn describe_target(pod: &Pod, node: &NodeAddresses, local: Option<&LocalWorkload>) -> Result<String, String> {
+        let target = ProbeTarget::resolve(pod, node, local)?;
         let port = target.ports(&pod.spec.as_ref().unwrap().containers[0]).resolve(80).unwrap();
         Ok(format!("{} {port}{}", target.ip, if target.is_node { " node" } else { "" }))
     }
@@ -164,7 +167,7 @@ mod tests {
     fn only_pods_at_node_address_follow_it() {
         let mut node = NodeAddresses::new(OLD.parse().unwrap());
         assert!(node.update(NEW.parse().unwrap(), &[]) && !node.update(NEW.parse().unwrap(), &[]));
-        let (at_node, fixed) = (Local { at_node: true, ..Local::default() }, Local::default());
+        let (at_node, fixed) = (LocalWorkload { at_node: true, ..LocalWorkload::default() }, LocalWorkload::default());
         for (pod, local, expected) in [
             (pod("", "", 80), None, "10.0.0.2 80 node"),
             (pod("", "", 8080), None, "10.0.0.2 8080 node"),
@@ -179,26 +182,26 @@ mod tests {
             (pod(OLD, "", 80), Some(&fixed), "10.0.0.1 80"),
             (pod("fd00::5", "fd00:0::5", 8080), Some(&fixed), "fd00::5 8080"),
         ] {
-            assert_eq!(probed(&pod, &node, local).unwrap(), expected, "{pod:?}");
+            assert_eq!(describe_target(&pod, &node, local).unwrap(), expected, "{pod:?}");
         }
-        assert!(probed(&pod("", "", 0), &node, None).unwrap_err().contains("no address"));
+        assert!(describe_target(&pod("", "", 0), &node, None).unwrap_err().contains("no address"));
     }
 
     #[test]
     fn single_family_ports_use_node_address_of_that_family() {
         let primary = "fd00::1".parse().unwrap();
         let mut node = NodeAddresses::new(primary);
-        let local = Local { at_node: true, family: Some(Family::V4), ..Local::default() };
-        assert!(probed(&pod("", "", 8080), &node, Some(&local)).unwrap_err().contains("only on IPv4"));
+        let local = LocalWorkload { at_node: true, family: Some(Family::V4), ..LocalWorkload::default() };
+        assert!(describe_target(&pod("", "", 8080), &node, Some(&local)).unwrap_err().contains("only on IPv4"));
         assert!(node.update(primary, &[primary, OLD.parse().unwrap()]));
-        assert_eq!(probed(&pod("", "", 8080), &node, Some(&local)).unwrap(), "10.0.0.1 8080 node");
+        assert_eq!(describe_target(&pod("", "", 8080), &node, Some(&local)).unwrap(), "10.0.0.1 8080 node");
     }
 
     #[test]
     fn redirects_resolve_to_published_ports() {
-        let ports = Ports { mapped: vec![(80, 8080), (443, 8443), (8080, 9090)], is_shared: true };
-        let resolved = [80, 443, 8080, 8443, 22].map(|named| ports.resolve_redirect(8080, named));
+        let ports = PortMap { mapped: vec![(80, 8080), (443, 8443), (8080, 9090)], is_shared: true };
+        let resolved = [80, 443, 8080, 8443, 22].map(|requested| ports.resolve_redirect(8080, requested));
         assert_eq!(resolved, [Some(8080), Some(8443), Some(8080), Some(8443), None]);
-        assert_eq!(Ports::default().resolve_redirect(80, 22), Some(22));
+        assert_eq!(PortMap::default().resolve_redirect(80, 22), Some(22));
     }
 }

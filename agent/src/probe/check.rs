@@ -1,9 +1,9 @@
 //! Runs a single `httpGet`, `tcpSocket`, `grpc` or `exec` probe, with the kubelet's semantics and messages.
 
-use crate::probe::address::{Ports, Target};
-use crate::probe::exec::Runner;
+use crate::probe::address::{PortMap, ProbeTarget};
+use crate::probe::exec::ExecRunner;
 use crate::probe::http::HttpGet;
-use crate::workload::local::Local;
+use crate::workload::local::LocalWorkload;
 use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 /// The result of one probe. The error is a one-line message.
-pub type Outcome = Result<(), String>;
+pub type ProbeResult = Result<(), String>;
 
 /// The `User-Agent` of HTTP and gRPC probes. Applications recognize probes by its prefix.
 pub const USER_AGENT: &str = concat!("kube-probe/fairlead-", env!("CARGO_PKG_VERSION"));
@@ -54,39 +54,44 @@ impl Check {
     /// Resolves one probe of a container. `target` is the pod's address, or the reason it has none. `local` is set if
     /// the pod belongs to a workload declared on this host.
     #[must_use]
-    pub fn plan(container: &Container, probe: &Probe, target: &Result<Target, String>, local: Option<&Local>) -> Self {
-        plan(container, probe, target, local).unwrap_or_else(Self::Never)
+    pub fn plan(
+        container: &Container,
+        probe: &Probe,
+        target: &Result<ProbeTarget, String>,
+        local: Option<&LocalWorkload>,
+    ) -> Self {
+        try_plan(container, probe, target, local).unwrap_or_else(Self::Never)
     }
 
     /// Runs the probe once.
-    pub async fn run(&self, runner: &Runner, timeout: Duration) -> Outcome {
-        let asked = async {
+    pub async fn run(&self, runner: &ExecRunner, timeout: Duration) -> ProbeResult {
+        let probe = async {
             match self {
                 Self::Exec { user, command } => runner.run(user, command, timeout).await,
                 Self::Http(get) => get.run().await,
                 Self::Tcp { host, port } => connect(host, *port).await.map(|_| ()),
-                Self::Grpc { address, port, service } => grpc(*address, *port, service).await,
+                Self::Grpc { address, port, service } => check_grpc_health(*address, *port, service).await,
                 Self::Never(reason) => Err(reason.clone()),
             }
         };
         // systemd enforces the timeout of an exec probe and reports how the command ended.
-        let limit = if matches!(self, Self::Exec { .. }) { Duration::MAX } else { timeout };
-        let outcome = tokio::time::timeout(limit, asked).await;
+        let effective_timeout = if matches!(self, Self::Exec { .. }) { Duration::MAX } else { timeout };
+        let outcome = tokio::time::timeout(effective_timeout, probe).await;
         outcome.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
     }
 }
 
-fn plan(
+fn try_plan(
     container: &Container,
     probe: &Probe,
-    target: &Result<Target, String>,
-    local: Option<&Local>,
+    target: &Result<ProbeTarget, String>,
+    local: Option<&LocalWorkload>,
 ) -> Result<Check, String> {
     if let Some(exec) = &probe.exec {
         // Permission to write Pods must not grant permission to run commands on hosts.
         let declared = (container.name.clone(), exec.command.clone());
-        let own = local.filter(|local| local.declares(&declared));
-        let user = own.map(|local| local.user.clone()).ok_or(
+        let declaring_workload = local.filter(|local| local.declares_command(&declared));
+        let user = declaring_workload.map(|local| local.user.clone()).ok_or(
             "exec probes are only allowed for workloads in the node's own files and units: use httpGet, \
                  tcpSocket or grpc",
         )?;
@@ -98,29 +103,29 @@ fn plan(
             Ok((target.ip.to_string(), target.ports(container)))
         }
         Err(reason) if host.is_empty() => Err(reason.clone()),
-        _ => Ok((host.to_owned(), Ports::default())),
+        _ => Ok((host.to_owned(), PortMap::default())),
     };
     if let Some(get) = &probe.http_get {
         let (host, ports) = destination(&get.host)?;
-        let port = port(container, get.port.as_ref(), &ports)?;
+        let port = resolve_port(container, get.port.as_ref(), &ports)?;
         return Ok(Check::Http(Box::new(HttpGet::new(get, &authority(&host, port), ports)?)));
     }
     if let Some(tcp) = &probe.tcp_socket {
         let (host, ports) = destination(&tcp.host)?;
-        return Ok(Check::Tcp { host, port: port(container, tcp.port.as_ref(), &ports)? });
+        return Ok(Check::Tcp { host, port: resolve_port(container, tcp.port.as_ref(), &ports)? });
     }
     if let Some(grpc) = &probe.grpc {
-        let given = IntOrString { value: Some(int_or_string::Value::Int(grpc.port)) };
+        let grpc_port = IntOrString { value: Some(int_or_string::Value::Int(grpc.port)) };
         let target = target.clone()?;
-        let port = port(container, Some(&given), &target.ports(container))?;
+        let port = resolve_port(container, Some(&grpc_port), &target.ports(container))?;
         return Ok(Check::Grpc { address: target.ip, port, service: grpc.service.clone().unwrap_or_default() });
     }
     Err("the probe has no handler: set httpGet, tcpSocket or grpc".to_owned())
 }
 
 /// Resolves a port number or name to the port to connect to.
-fn port(container: &Container, given: Option<&IntOrString>, ports: &Ports) -> Result<u16, String> {
-    let number = match given.and_then(|given| given.value.as_ref()) {
+fn resolve_port(container: &Container, port_spec: Option<&IntOrString>, ports: &PortMap) -> Result<u16, String> {
+    let number = match port_spec.and_then(|port_spec| port_spec.value.as_ref()) {
         Some(int_or_string::Value::Int(number)) => *number,
         Some(int_or_string::Value::Str(name)) => {
             let named = container.ports.iter().find(|port| port.name == *name).map(|port| port.container_port);
@@ -149,7 +154,7 @@ pub async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
     TcpStream::connect((host, port)).await.map_err(|error| format!("dial tcp {}: {error}", authority(host, port)))
 }
 
-async fn grpc(address: IpAddr, port: u16, service: &str) -> Outcome {
+async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeResult {
     let authority = authority(&address.to_string(), port);
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{authority}"))
         .and_then(|endpoint| endpoint.user_agent(USER_AGENT))
@@ -157,22 +162,22 @@ async fn grpc(address: IpAddr, port: u16, service: &str) -> Outcome {
     let channel = endpoint
         .connect()
         .await
-        .map_err(|error| format!("failed to connect service {authority:?}: {}", cause(&error)))?;
+        .map_err(|error| format!("failed to connect service {authority:?}: {}", root_cause(&error)))?;
     let request = HealthCheckRequest { service: service.to_owned() };
-    let answer = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
+    let response = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
         tonic::Code::Unimplemented => {
             "this server does not implement the grpc health protocol (grpc.health.v1.Health)".to_owned()
         }
         _ => format!("health rpc probe failed: {}", status.message()),
     })?;
-    match answer.into_inner().status() {
+    match response.into_inner().status() {
         ServingStatus::Serving => Ok(()),
         other => Err(format!("service unhealthy (responded with {:?})", other.as_str_name())),
     }
 }
 
 /// Returns the message of the innermost error in a source chain.
-pub fn cause(error: &dyn std::error::Error) -> String {
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;
@@ -187,24 +192,26 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
-    const HERE: Option<(IpAddr, bool)> = Some((IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), false));
+    const LOOPBACK: Option<(IpAddr, bool)> = Some((IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), false));
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn runner() -> Runner {
-        Runner::new(crate::workload::systemd::Bus::Off)
+    fn runner() -> ExecRunner {
+        ExecRunner::new(crate::workload::systemd::Bus::Off)
     }
 
     /// Resolves a container's readiness probe. `address` is the pod's address and whether that is the node's.
-    fn readiness(container: &Container, at: Option<(IpAddr, bool)>, local: Option<&Local>) -> Check {
-        let target = at.map(|(ip, is_node)| Target { ip, is_node, host_network: false }).ok_or("no address".to_owned());
+    fn readiness_check(container: &Container, address: Option<(IpAddr, bool)>, local: Option<&LocalWorkload>) -> Check {
+        let target = address
+            .map(|(ip, is_node)| ProbeTarget { ip, is_node, host_network: false })
+            .ok_or("no address".to_owned());
         Check::plan(container, container.readiness_probe.as_ref().unwrap(), &target, local)
     }
 
-    fn number(port: u16) -> Option<IntOrString> {
+    fn port_number(port: u16) -> Option<IntOrString> {
         Some(IntOrString { value: Some(int_or_string::Value::Int(port.into())) })
     }
 
-    fn name(name: &str) -> Option<IntOrString> {
+    fn port_name(name: &str) -> Option<IntOrString> {
         Some(IntOrString { value: Some(int_or_string::Value::Str(name.into())) })
     }
 
@@ -223,7 +230,7 @@ mod tests {
         }
     }
 
-    fn get(path: &str, port: Option<IntOrString>) -> Probe {
+    fn http_probe(path: &str, port: Option<IntOrString>) -> Probe {
         Probe {
             http_get: Some(HttpGetAction { path: path.into(), port, ..HttpGetAction::default() }),
             ..Probe::default()
@@ -234,14 +241,14 @@ mod tests {
     async fn serve(status: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let served = tokio::spawn(async move {
+        let server = tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut buffer = [0; 4096];
             let length = stream.read(&mut buffer).await.unwrap();
             stream.write_all(format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n").as_bytes()).await.unwrap();
             String::from_utf8_lossy(&buffer[..length]).into_owned()
         });
-        (port, served)
+        (port, server)
     }
 
     #[tokio::test]
@@ -249,14 +256,14 @@ mod tests {
         for (status, ready) in
             [("200 OK", true), ("302 Found", true), ("399 x", true), ("404 x", false), ("503 x", false)]
         {
-            let (port, served) = serve(status).await;
-            let mut probe = get("healthz?full=1", number(port));
+            let (port, server) = serve(status).await;
+            let mut probe = http_probe("healthz?full=1", port_number(port));
             let headers = [("X-A", "1"), ("x-a", "2"), ("Host", "web.local")];
             probe.http_get.as_mut().unwrap().http_headers =
                 headers.map(|(name, value)| HttpHeader { name: name.into(), value: value.into() }).to_vec();
-            let outcome = readiness(&container(probe), HERE, None).run(&runner(), SECOND).await;
+            let outcome = readiness_check(&container(probe), LOOPBACK, None).run(&runner(), SECOND).await;
             assert_eq!(outcome.is_ok(), ready, "{status}: {outcome:?}");
-            let request = served.await.unwrap().to_lowercase();
+            let request = server.await.unwrap().to_lowercase();
             assert!(request.starts_with("get /healthz?full=1 http/1.1\r\n"), "{request}");
             assert!(
                 request.contains("x-a: 1")
@@ -272,32 +279,34 @@ mod tests {
     #[tokio::test]
     async fn failure_messages_name_the_cause() {
         let (port, _server) = serve("503 x").await;
-        let outcome = readiness(&container(get("/", number(port))), HERE, None).run(&runner(), SECOND).await;
+        let outcome = readiness_check(&container(http_probe("/", port_number(port))), LOOPBACK, None)
+            .run(&runner(), SECOND)
+            .await;
         assert_eq!(outcome.unwrap_err(), "HTTP probe failed with statuscode: 503");
         let closed = { TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port() };
         for probe in [
-            get("/", number(closed)),
+            http_probe("/", port_number(closed)),
             Probe {
-                tcp_socket: Some(TcpSocketAction { port: number(closed), ..TcpSocketAction::default() }),
+                tcp_socket: Some(TcpSocketAction { port: port_number(closed), ..TcpSocketAction::default() }),
                 ..Probe::default()
             },
             Probe { grpc: Some(GrpcAction { port: closed.into(), service: None }), ..Probe::default() },
         ] {
-            let said = readiness(&container(probe), HERE, None).run(&runner(), SECOND).await.unwrap_err();
-            assert!(said.contains("refused"), "{said}");
+            let error = readiness_check(&container(probe), LOOPBACK, None).run(&runner(), SECOND).await.unwrap_err();
+            assert!(error.contains("refused"), "{error}");
         }
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = silent.local_addr().unwrap().port();
-        let said = readiness(&container(get("/", number(port))), HERE, None)
+        let error = readiness_check(&container(http_probe("/", port_number(port))), LOOPBACK, None)
             .run(&runner(), Duration::from_millis(20))
             .await
             .unwrap_err();
-        assert!(said.contains("timed out after"), "{said}");
+        assert!(error.contains("timed out after"), "{error}");
         let open = Probe {
-            tcp_socket: Some(TcpSocketAction { port: number(port), ..TcpSocketAction::default() }),
+            tcp_socket: Some(TcpSocketAction { port: port_number(port), ..TcpSocketAction::default() }),
             ..Probe::default()
         };
-        assert_eq!(readiness(&container(open), HERE, None).run(&runner(), SECOND).await, Ok(()));
+        assert_eq!(readiness_check(&container(open), LOOPBACK, None).run(&runner(), SECOND).await, Ok(()));
     }
 
     #[tokio::test]
@@ -309,23 +318,23 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
         tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
-        let ask = |service: &str| {
+        let run_probe = |service: &str| {
             let probe = Probe {
                 grpc: Some(GrpcAction { port: port.into(), service: Some(service.into()) }),
                 ..Probe::default()
             };
-            let check = readiness(&container(probe), HERE, None);
+            let check = readiness_check(&container(probe), LOOPBACK, None);
             async move { check.run(&runner(), SECOND).await }
         };
-        assert_eq!(ask("up").await, Ok(()));
-        assert_eq!(ask("").await, Ok(()));
-        assert!(ask("down").await.unwrap_err().contains("NOT_SERVING"));
-        assert!(ask("unknown").await.is_err());
+        assert_eq!(run_probe("up").await, Ok(()));
+        assert_eq!(run_probe("").await, Ok(()));
+        assert!(run_probe("down").await.unwrap_err().contains("NOT_SERVING"));
+        assert!(run_probe("unknown").await.is_err());
     }
 
     #[test]
     fn resolves_named_and_published_ports() {
-        let check = |port, published| match readiness(
+        let check = |port, published| match readiness_check(
             &container(Probe { tcp_socket: Some(TcpSocketAction { port, host: String::new() }), ..Probe::default() }),
             Some(([10, 0, 0, 1].into(), published)),
             None,
@@ -334,24 +343,24 @@ mod tests {
             Check::Never(reason) => Err(reason),
             other => panic!("{other:?}"),
         };
-        assert_eq!(check(name("http"), false), Ok(80));
-        assert_eq!(check(name("http"), true), Ok(8080));
-        assert_eq!(check(number(80), true), Ok(8080));
+        assert_eq!(check(port_name("http"), false), Ok(80));
+        assert_eq!(check(port_name("http"), true), Ok(8080));
+        assert_eq!(check(port_number(80), true), Ok(8080));
         assert!(
-            check(name("admin"), true).unwrap_err().contains("81 is not published"),
+            check(port_name("admin"), true).unwrap_err().contains("81 is not published"),
             "port 81 on the node belongs to another process"
         );
-        assert_eq!(check(name("8443"), false), Ok(8443));
-        assert!(check(name("nope"), false).unwrap_err().contains("nope"));
+        assert_eq!(check(port_name("8443"), false), Ok(8443));
+        assert!(check(port_name("nope"), false).unwrap_err().contains("nope"));
         assert!(check(None, false).is_err());
     }
 
     #[test]
     fn port_mappings_do_not_apply_to_another_host() {
         for (host, expected) in [("10.0.0.1", 8080), ("10.0.0.2", 80), ("db.example", 80)] {
-            let tcp_socket = Some(TcpSocketAction { port: number(80), host: host.into() });
+            let tcp_socket = Some(TcpSocketAction { port: port_number(80), host: host.into() });
             let container = container(Probe { tcp_socket, ..Probe::default() });
-            let check = readiness(&container, Some(([10, 0, 0, 1].into(), true)), None);
+            let check = readiness_check(&container, Some(([10, 0, 0, 1].into(), true)), None);
             assert_eq!(check, Check::Tcp { host: host.into(), port: expected });
         }
     }
@@ -359,16 +368,16 @@ mod tests {
     #[tokio::test]
     async fn invalid_probes_fail_with_one_line_message() {
         let exec = Probe { exec: Some(ExecAction { command: vec!["true".into()] }), ..Probe::default() };
-        let mut ftp = get("/", number(443));
+        let mut ftp = http_probe("/", port_number(443));
         ftp.http_get.as_mut().unwrap().scheme = "FTP".into();
-        for (probe, at, part) in [
-            (exec, HERE, "exec probes are only allowed"),
-            (ftp, HERE, "is not HTTP or HTTPS"),
-            (get("/", number(80)), None, "no address"),
-            (Probe::default(), HERE, "no handler"),
+        for (probe, address, expected) in [
+            (exec, LOOPBACK, "exec probes are only allowed"),
+            (ftp, LOOPBACK, "is not HTTP or HTTPS"),
+            (http_probe("/", port_number(80)), None, "no address"),
+            (Probe::default(), LOOPBACK, "no handler"),
         ] {
-            let said = readiness(&container(probe), at, None).run(&runner(), SECOND).await.unwrap_err();
-            assert!(said.contains(part) && said.lines().count() == 1, "{said}");
+            let error = readiness_check(&container(probe), address, None).run(&runner(), SECOND).await.unwrap_err();
+            assert!(error.contains(expected) && error.lines().count() == 1, "{error}");
         }
     }
 }

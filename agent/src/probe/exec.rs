@@ -3,8 +3,8 @@
 //! Invariant: a command never runs as root or as a child of the agent, and it runs only if this host's own files or
 //! units declare it.
 
-use crate::workload::systemd::{Bus, Systemd, Unread};
-use crate::workload::units::PROBE;
+use crate::workload::systemd::{Bus, Systemd, SystemdError};
+use crate::workload::units::PROBE_UNIT_PREFIX;
 use nix::unistd::{Uid, User};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,25 +14,25 @@ use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, Value};
 
 /// Time that systemd gets, beyond the probe's timeout, to report the result.
-const MARGIN: Duration = Duration::from_secs(5);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// `LOG_NOTICE` of syslog(3).
-const NOTICE: i32 = 5;
+const LOG_NOTICE: i32 = 5;
 
 /// Runs the commands of `exec` probes. Connects to systemd on first use.
-pub struct Runner {
+pub struct ExecRunner {
     bus: Bus,
-    manager: Mutex<Option<Systemd>>,
-    next: AtomicU64,
+    systemd: Mutex<Option<Systemd>>,
+    next_id: AtomicU64,
 }
 
 /// The properties of a transient unit, as D-Bus name and value pairs.
 type Properties<'a> = Vec<(&'static str, Value<'a>)>;
 
-impl Runner {
+impl ExecRunner {
     /// Creates a runner that reaches systemd over `bus`.
     #[must_use]
     pub fn new(bus: Bus) -> Self {
-        Self { bus, manager: Mutex::default(), next: AtomicU64::new(0) }
+        Self { bus, systemd: Mutex::default(), next_id: AtomicU64::new(0) }
     }
 
     /// Runs `command` as `user`, for at most `timeout`.
@@ -40,45 +40,49 @@ impl Runner {
     /// # Errors
     /// Returns a one-line message if the command fails, times out or cannot be started.
     pub async fn run(&self, user: &str, command: &[String], timeout: Duration) -> Result<(), String> {
-        let program = check(user, command)?;
-        let unit = format!("{PROBE}{}-{}.service", std::process::id(), self.next.fetch_add(1, Ordering::Relaxed));
-        let ran = async {
-            let manager = self.manager().await?;
-            let removed = manager.jobs_removed().await?;
-            let job = manager.start_transient(&unit, properties(program, (user, command), timeout)).await?;
-            ended(removed, &job).await
+        let program = validate_command(user, command)?;
+        let unit = format!(
+            "{PROBE_UNIT_PREFIX}{}-{}.service",
+            std::process::id(),
+            self.next_id.fetch_add(1, Ordering::Relaxed)
+        );
+        let run_job = async {
+            let systemd = self.connect().await?;
+            let removed_jobs = systemd.jobs_removed().await?;
+            let job = systemd.start_transient(&unit, unit_properties(program, user, command, timeout)).await?;
+            wait_for_job(removed_jobs, &job).await
         };
-        let why = match tokio::time::timeout(timeout + MARGIN, ran).await {
+        let reason = match tokio::time::timeout(timeout + TIMEOUT_MARGIN, run_job).await {
             Ok(Ok(result)) if result == "done" => return Ok(()),
             Ok(Ok(result)) => format!("job result {result}; see journalctl -u {unit}"),
             Ok(Err(error)) => {
                 // Reconnect on the next probe.
-                *self.manager.lock().await = None;
+                *self.systemd.lock().await = None;
                 error.to_string()
             }
             Err(_) => format!("timed out after {} s", timeout.as_secs()),
         };
-        Err(format!("{program} as {user}: {why}"))
+        Err(format!("{program} as {user}: {reason}"))
     }
 
-    async fn manager(&self) -> Result<Systemd, Unread> {
-        let mut held = self.manager.lock().await;
-        if let Some(manager) = held.as_ref() {
-            return Ok(manager.clone());
+    async fn connect(&self) -> Result<Systemd, SystemdError> {
+        let mut cached = self.systemd.lock().await;
+        if let Some(systemd) = cached.as_ref() {
+            return Ok(systemd.clone());
         }
-        let manager = Systemd::connect(&self.bus).await?;
-        *held = Some(manager.clone());
-        Ok(manager)
+        let systemd = Systemd::connect(&self.bus).await?;
+        *cached = Some(systemd.clone());
+        Ok(systemd)
     }
 }
 
 /// Checks that `user` may run `command`, and returns the program's path.
-fn check<'a>(user: &str, command: &'a [String]) -> Result<&'a str, String> {
+fn validate_command<'a>(user: &str, command: &'a [String]) -> Result<&'a str, String> {
     // A user that is unknown here may be one of systemd's dynamic users, which are never root.
-    let id = user
+    let uid = user
         .parse()
-        .map_or_else(|_| User::from_name(user).ok().flatten().map(|user| user.uid), |id| Some(Uid::from_raw(id)));
-    if user.is_empty() || id.is_some_and(Uid::is_root) {
+        .map_or_else(|_| User::from_name(user).ok().flatten().map(|user| user.uid), |uid| Some(Uid::from_raw(uid)));
+    if user.is_empty() || uid.is_some_and(Uid::is_root) {
         return Err("exec probes don't run as root: set User= in the unit, or `user` in the workload".to_owned());
     }
     match command.first() {
@@ -88,10 +92,10 @@ fn check<'a>(user: &str, command: &'a [String]) -> Result<&'a str, String> {
     }
 }
 
-fn properties<'a>(program: &'a str, (user, command): (&'a str, &'a [String]), timeout: Duration) -> Properties<'a> {
+fn unit_properties<'a>(program: &'a str, user: &'a str, command: &'a [String], timeout: Duration) -> Properties<'a> {
     let micros = u64::try_from(timeout.as_micros()).unwrap_or(u64::MAX);
     let exec: Vec<(&str, Vec<String>, bool)> =
-        vec![(program, command.iter().map(|word| literal(word)).collect(), false)];
+        vec![(program, command.iter().map(|argument| escape_variables(argument)).collect(), false)];
     vec![
         ("Description", Value::from("Fairlead exec probe")),
         // The start job of a oneshot unit finishes when the command exits.
@@ -104,27 +108,27 @@ fn properties<'a>(program: &'a str, (user, command): (&'a str, &'a [String]), ti
         ("TimeoutStopUSec", Value::from(500_000_u64)),
         ("CollectMode", Value::from("inactive-or-failed")),
         // Log the command's output to the journal, but not the unit's start and stop messages.
-        ("LogLevelMax", Value::from(NOTICE)),
-        ("SyslogLevel", Value::from(NOTICE)),
+        ("LogLevelMax", Value::from(LOG_NOTICE)),
+        ("SyslogLevel", Value::from(LOG_NOTICE)),
     ]
 }
 
 /// Escapes `$` in an argument, because systemd would expand `$NAME` and `${NAME}`.
-fn literal(argument: &str) -> String {
+fn escape_variables(argument: &str) -> String {
     argument.replace('$', "$$")
 }
 
 /// Waits for a job to finish and returns its result: `done`, `failed`, `timeout` and so on.
-async fn ended(mut removed: MessageStream, job: &OwnedObjectPath) -> Result<String, Unread> {
-    while let Some(message) = removed.next().await {
-        let said = message?.body().deserialize::<(u32, OwnedObjectPath, String, String)>();
-        if let Ok((_, path, _, result)) = said
+async fn wait_for_job(mut removed_jobs: MessageStream, job: &OwnedObjectPath) -> Result<String, SystemdError> {
+    while let Some(message) = removed_jobs.next().await {
+        let signal = message?.body().deserialize::<(u32, OwnedObjectPath, String, String)>();
+        if let Ok((_, path, _, result)) = signal
             && path == *job
         {
             return Ok(result);
         }
     }
-    Err(Unread::Ended)
+    Err(SystemdError::Ended)
 }
 
 #[cfg(test)]
@@ -133,17 +137,17 @@ mod tests {
 
     #[test]
     fn escapes_variables_in_arguments() {
-        assert_eq!(literal("i=1; echo \"${i} $$\""), "i=1; echo \"$${i} $$$$\"");
+        assert_eq!(escape_variables("i=1; echo \"${i} $$\""), "i=1; echo \"$${i} $$$$\"");
     }
 
     #[test]
     fn rejects_root_and_relative_programs() {
         let command = |program: &str| vec![program.to_owned()];
-        assert_eq!(check("www-data", &command("/bin/true")), Ok("/bin/true"));
+        assert_eq!(validate_command("www-data", &command("/bin/true")), Ok("/bin/true"));
         for user in ["", "root", "0", "00"] {
-            assert!(check(user, &command("/bin/true")).unwrap_err().contains("don't run as root"), "{user}");
+            assert!(validate_command(user, &command("/bin/true")).unwrap_err().contains("don't run as root"), "{user}");
         }
-        assert!(check("www", &command("true")).unwrap_err().contains("absolute path"));
-        assert!(check("www", &[]).unwrap_err().contains("has no command"));
+        assert!(validate_command("www", &command("true")).unwrap_err().contains("absolute path"));
+        assert!(validate_command("www", &[]).unwrap_err().contains("has no command"));
     }
 }

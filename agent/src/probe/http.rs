@@ -1,7 +1,7 @@
 //! The `httpGet` probe, with the kubelet's rules for headers, redirects and the response body.
 
-use crate::probe::address::Ports;
-use crate::probe::check::{Outcome, USER_AGENT, cause, connect};
+use crate::probe::address::PortMap;
+use crate::probe::check::{ProbeResult, USER_AGENT, connect, root_cause};
 use crate::probe::tls;
 use bytes::Bytes;
 use fairlead_proto::v1::{HttpGetAction, HttpHeader};
@@ -31,12 +31,12 @@ type Connection = JoinSet<hyper::Result<()>>;
 pub struct HttpGet {
     url: Url,
     headers: HeaderMap,
-    ports: Ports,
+    ports: PortMap,
 }
 
 impl HttpGet {
     /// Builds the first request, to `authority` (`HOST:PORT`). `ports` applies to redirects.
-    pub fn new(action: &HttpGetAction, authority: &str, ports: Ports) -> Result<Self, String> {
+    pub fn new(action: &HttpGetAction, authority: &str, ports: PortMap) -> Result<Self, String> {
         let scheme = match action.scheme.as_str() {
             "" | "HTTP" => "http",
             "HTTPS" => "https",
@@ -45,16 +45,16 @@ impl HttpGet {
         let path = action.path.strip_prefix('/').unwrap_or(&action.path);
         let url = format!("{scheme}://{authority}/{path}");
         let url = Url::parse(&url).map_err(|error| format!("{url:?} is not a URL: {error}"))?;
-        Ok(Self { url, headers: headers(&action.http_headers)?, ports })
+        Ok(Self { url, headers: build_headers(&action.http_headers)?, ports })
     }
 
     /// Sends the request and follows redirects. The caller applies one timeout to all of it.
-    pub async fn run(&self) -> Outcome {
+    pub async fn run(&self) -> ProbeResult {
         let mut get = self.clone();
         for _ in 0..MAX_REDIRECTS {
-            let failed = |error: String| format!("Get \"{}\": {error}", get.url);
-            let (response, _connection) = get.send().await.map_err(failed)?;
-            if let Some(next) = get.redirect(&response).map_err(failed)? {
+            let with_url = |error: String| format!("Get \"{}\": {error}", get.url);
+            let (response, _connection) = get.send().await.map_err(with_url)?;
+            if let Some(next) = get.redirect(&response).map_err(with_url)? {
                 get = next;
                 continue;
             }
@@ -62,7 +62,9 @@ impl HttpGet {
             if !(200..400).contains(&status) {
                 return Err(format!("HTTP probe failed with statuscode: {status}"));
             }
-            return read_body(response).await.map_err(|error| failed(format!("reading the body: {}", cause(&error))));
+            return read_body(response)
+                .await
+                .map_err(|error| with_url(format!("reading the body: {}", root_cause(&error))));
         }
         Err(format!("Get \"{}\": stopped after {MAX_REDIRECTS} redirects", get.url))
     }
@@ -80,7 +82,7 @@ impl HttpGet {
         if !matches!(url.scheme(), "http" | "https") {
             return Err(invalid("unsupported scheme"));
         }
-        let Some(port) = self.ports.resolve_redirect(port(&self.url), port(&url)) else { return Ok(None) };
+        let Some(port) = self.ports.resolve_redirect(url_port(&self.url), url_port(&url)) else { return Ok(None) };
         url.set_port(Some(port)).map_err(|()| invalid("invalid port"))?;
         let mut headers = self.headers.clone();
         // A configured Host header applies to relative redirects only.
@@ -92,20 +94,20 @@ impl HttpGet {
 
     async fn send(&self) -> Result<(Response<Incoming>, Connection), String> {
         let host = self.url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let stream = connect(host, port(&self.url)).await?;
+        let stream = connect(host, url_port(&self.url)).await?;
         if self.url.scheme() == "http" {
-            return send_http1(stream, self.request(false)?).await.map_err(|error| cause(&error));
+            return send_http1(stream, self.build_request(false)?).await.map_err(|error| root_cause(&error));
         }
         let stream = tls::handshake(host, stream).await?;
-        let sent = if stream.get_ref().1.alpn_protocol() == Some(tls::H2) {
-            send_http2(stream, self.request(true)?).await
+        let result = if stream.get_ref().1.alpn_protocol() == Some(tls::H2) {
+            send_http2(stream, self.build_request(true)?).await
         } else {
-            send_http1(stream, self.request(false)?).await
+            send_http1(stream, self.build_request(false)?).await
         };
-        sent.map_err(|error| cause(&error))
+        result.map_err(|error| root_cause(&error))
     }
 
-    fn request(&self, is_http2: bool) -> Result<Request<Empty<Bytes>>, String> {
+    fn build_request(&self, is_http2: bool) -> Result<Request<Empty<Bytes>>, String> {
         let mut headers = self.headers.clone();
         let configured = headers.remove(header::HOST);
         let host = configured.as_ref().map(|host| String::from_utf8_lossy(host.as_bytes()));
@@ -123,12 +125,12 @@ impl HttpGet {
     }
 }
 
-fn port(url: &Url) -> u16 {
+fn url_port(url: &Url) -> u16 {
     url.port_or_known_default().unwrap_or_default()
 }
 
 /// Returns the configured headers and the defaults. An empty value removes a default.
-fn headers(configured: &[HttpHeader]) -> Result<HeaderMap, String> {
+fn build_headers(configured: &[HttpHeader]) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
     for HttpHeader { name, value } in configured {
         let parsed = HeaderName::from_bytes(name.as_bytes()).ok().zip(HeaderValue::from_str(value).ok());

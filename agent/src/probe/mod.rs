@@ -11,16 +11,16 @@ pub mod pending_reports;
 mod pod;
 mod tls;
 
-use crate::probe::pending_reports::Book;
-use crate::view::shared::Shared;
-use crate::workload::Told;
-use crate::workload::local::Locals;
+use crate::probe::pending_reports::PendingReports;
+use crate::view::shared::SharedView;
+use crate::workload::LocalWorkloadsReceiver;
+use crate::workload::local::LocalWorkloads;
 use crate::workload::systemd::Bus;
 use address::NodeAddresses;
-use exec::Runner;
+use exec::ExecRunner;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::{NamespacedName, NodeView};
-use pod::{Face, Tools, Watched};
+use pod::{PodProber, ProbeConfig, ProbeContext};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -29,37 +29,45 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::probe::*;
+
 /// Offset between the first probes of pods that are added together, so that they do not all run at once.
-const SPREAD: Duration = Duration::from_millis(50);
+const STAGGER_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The task that runs one prober for each pod on this node.
-pub struct Probes {
-    shared: Arc<Shared>,
-    tools: Tools,
+pub struct ProbeController {
+    shared: Arc<SharedView>,
+    context: ProbeContext,
     node_ip: watch::Receiver<IpAddr>,
     addresses: NodeAddresses,
-    told: Told,
-    locals: Arc<Locals>,
-    watched: BTreeMap<NamespacedName, Watched>,
+    locals_receiver: LocalWorkloadsReceiver,
+    locals: Arc<LocalWorkloads>,
+    probers: BTreeMap<NamespacedName, PodProber>,
 }
 
-impl Probes {
+impl ProbeController {
     /// Creates the task. Pods that use the host's network or a published port are probed at `node_ip`. The
     /// [`LocalWorkloadsReceiver`] supplies the workloads declared on this host, and `exec` probes reach systemd over
     /// `bus`.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, book: Arc<Book>, node_ip: IpAddr, (told, bus): (Told, Bus)) -> Self {
+    pub fn new(
+        shared: Arc<SharedView>,
+        reports: Arc<PendingReports>,
+        node_ip: IpAddr,
+        (locals_receiver, bus): (LocalWorkloadsReceiver, Bus),
+    ) -> Self {
         let node_ip = watch::channel(node_ip).1;
-        let tools = Tools { book, runner: Arc::new(Runner::new(bus)) };
+        let context = ProbeContext { book: reports, runner: Arc::new(ExecRunner::new(bus)) };
         // The saved view has the address of the previous run, in case it changed while the agent was stopped.
-        let saved = shared.look(registered_addresses).first().copied();
-        let addresses = NodeAddresses::new(saved.unwrap_or_else(|| *node_ip.borrow()));
-        Self { shared, tools, node_ip, addresses, told, locals: Arc::default(), watched: BTreeMap::new() }
+        let saved_ip = shared.with_view(registered_addresses).first().copied();
+        let addresses = NodeAddresses::new(saved_ip.unwrap_or_else(|| *node_ip.borrow()));
+        Self { shared, context, node_ip, addresses, locals_receiver, locals: Arc::default(), probers: BTreeMap::new() }
     }
 
     /// Tracks changes of the node's address, and moves the pods that use it.
     #[must_use]
-    pub fn following(mut self, node_ip: watch::Receiver<IpAddr>) -> Self {
+    pub fn with_node_ip_updates(mut self, node_ip: watch::Receiver<IpAddr>) -> Self {
         self.node_ip = node_ip;
         self
     }
@@ -67,17 +75,18 @@ impl Probes {
     /// Runs until cancelled. If `namespace` is set, probes run in that network namespace.
     pub async fn run(self, namespace: Option<PathBuf>, cancel: CancellationToken) {
         match namespace {
-            None => self.watch(cancel).await,
+            None => self.run_loop(cancel).await,
             Some(path) => {
                 // A dedicated thread enters the namespace and runs its own runtime, so every probe socket is created
                 // there.
-                let inside = move || {
+                let run_on_thread = move || {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                    runtime.map(|runtime| runtime.block_on(self.watch(cancel)))
+                    runtime.map(|runtime| runtime.block_on(self.run_loop(cancel)))
                 };
-                let ended =
-                    tokio::task::spawn_blocking(move || crate::kernel::linux::in_namespace(Some(&path), inside)).await;
-                match ended {
+                let result =
+                    tokio::task::spawn_blocking(move || crate::kernel::linux::in_namespace(Some(&path), run_on_thread))
+                        .await;
+                match result {
                     Ok(Ok(Ok(()))) => {}
                     Ok(Ok(Err(error))) => tracing::error!(%error, "probe task failed"),
                     Ok(Err(error)) => tracing::error!(%error, "probe task failed"),
@@ -87,78 +96,79 @@ impl Probes {
         }
     }
 
-    async fn watch(mut self, cancel: CancellationToken) {
-        let mut view = self.shared.subscribe_own();
+    async fn run_loop(mut self, cancel: CancellationToken) {
+        let mut view = self.shared.subscribe_local();
         // Wait for the first scan of the local workloads. The host may have rebooted, so the saved readiness alone
         // cannot be trusted.
-        let known = async { drop(self.told.wait_for(Option::is_some).await) };
+        let first_scan = async { drop(self.locals_receiver.wait_for(Option::is_some).await) };
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = known => {}
+            () = first_scan => {}
         }
         loop {
             view.borrow_and_update();
-            let told = self.told.borrow_and_update().clone().unwrap_or_default();
-            let moved =
-                self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.look(registered_addresses));
-            let is_news = moved || told != self.locals;
-            self.locals = told;
-            if let Some((changes, all)) = self.shared.take_for_probes() {
-                if all {
-                    let gone: Vec<_> =
-                        self.watched.keys().filter(|name| !changes.contains_key(*name)).cloned().collect();
-                    gone.iter().for_each(|name| self.forget(name));
+            let locals = self.locals_receiver.borrow_and_update().clone().unwrap_or_default();
+            let address_changed =
+                self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.with_view(registered_addresses));
+            let inputs_changed = address_changed || locals != self.locals;
+            self.locals = locals;
+            if let Some((changes, is_full_sync)) = self.shared.take_for_probes() {
+                if is_full_sync {
+                    let removed: Vec<_> =
+                        self.probers.keys().filter(|name| !changes.contains_key(*name)).cloned().collect();
+                    removed.iter().for_each(|name| self.remove_pod(name));
                 }
-                let together = changes.len();
+                let batch_size = changes.len();
                 for (index, (name, pod)) in changes.into_iter().enumerate() {
-                    self.change(
+                    self.sync_pod(
                         &name,
                         pod.as_ref(),
-                        SPREAD.saturating_mul(u32::try_from(index % together.max(1)).unwrap_or(0)),
+                        STAGGER_INTERVAL.saturating_mul(u32::try_from(index % batch_size.max(1)).unwrap_or(0)),
                     );
                 }
             }
-            if is_news {
+            if inputs_changed {
                 // Commands and addresses may have changed.
-                let pods = self.shared.look(|view| view.pods.clone());
-                let names: Vec<_> = self.watched.keys().cloned().collect();
-                names.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
+                let pods = self.shared.with_view(|view| view.pods.clone());
+                let names: Vec<_> = self.probers.keys().cloned().collect();
+                names.iter().for_each(|name| self.sync_pod(name, pods.get(name), Duration::ZERO));
             }
-            for (name, watched) in &self.watched {
-                watched.hold(self.locals.get(name));
+            for (name, prober) in &self.probers {
+                prober.update_not_ready_reason(self.locals.get(name));
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
                 changed = view.changed() => if changed.is_err() { return },
                 // Ignore a closed channel: there is no sender if workload discovery is not running.
-                Ok(()) = self.told.changed() => {}
+                Ok(()) = self.locals_receiver.changed() => {}
                 Ok(()) = self.node_ip.changed() => {}
             }
         }
     }
 
-    fn change(&mut self, name: &NamespacedName, pod: Option<&Pod>, delay: Duration) {
+    fn sync_pod(&mut self, name: &NamespacedName, pod: Option<&Pod>, delay: Duration) {
         let Some(pod) = pod.filter(|pod| !is_finished(pod)) else {
-            return self.forget(name);
+            return self.remove_pod(name);
         };
         let local = self.locals.get(name);
-        let face = Face::of(pod, &self.addresses, local);
-        match self.watched.get_mut(name).filter(|watched| watched.face == face) {
-            Some(watched) => watched.mark(pod),
+        let config = ProbeConfig::new(pod, &self.addresses, local);
+        match self.probers.get_mut(name).filter(|prober| prober.face == config) {
+            Some(prober) => prober.observe_deletion(pod),
             None => {
                 // If only the configuration changed and the UID is the same, carry the readiness over.
-                let known = self.watched.get(name).filter(|old| old.face.uid == face.uid).and_then(Watched::ready);
+                let last_ready =
+                    self.probers.get(name).filter(|old| old.face.uid == config.uid).and_then(PodProber::ready);
                 // Drop the old prober first, so that it cannot overwrite the new one's reports.
-                self.watched.remove(name);
-                let watched = Watched::start(pod, face, (known, delay, local), &self.tools);
-                self.watched.insert(name.clone(), watched);
+                self.probers.remove(name);
+                let prober = PodProber::spawn(pod, config, last_ready, delay, local, &self.context);
+                self.probers.insert(name.clone(), prober);
             }
         }
     }
 
-    fn forget(&mut self, name: &NamespacedName) {
-        self.watched.remove(name);
-        self.tools.book.remove(name);
+    fn remove_pod(&mut self, name: &NamespacedName) {
+        self.probers.remove(name);
+        self.context.book.remove(name);
     }
 }
 
@@ -177,13 +187,13 @@ mod tests {
     use super::*;
     use fairlead_proto::v1::{NodeDelta, NodeItem, ObjectMeta, PodSpec, PodStatus};
 
-    async fn next_address(book: &Book) -> String {
+    async fn next_address(reports: &PendingReports) -> String {
         loop {
-            if let Some(report) = book.take(1).pop() {
+            if let Some(report) = reports.take_unsent(1).pop() {
                 assert!(report.ready);
                 return report.pod_ip;
             }
-            tokio::time::timeout(Duration::from_secs(10), book.changed()).await.unwrap();
+            tokio::time::timeout(Duration::from_secs(10), reports.changed()).await.unwrap();
         }
     }
 
@@ -199,17 +209,19 @@ mod tests {
         let mut view = NodeView::default();
         view.fold(&NodeDelta { to: 1, upsert_nodes: vec![node], upsert_pods: vec![pod], ..NodeDelta::default() })
             .unwrap();
-        let (shared, book) = (Arc::new(Shared::new(view, Default::default())), Arc::new(Book::default()));
+        let (shared, reports) =
+            (Arc::new(SharedView::new(view, Default::default())), Arc::new(PendingReports::default()));
         let (address, node_ip) = watch::channel(IpAddr::from([192, 0, 2, 2]));
-        let told = watch::channel(Some(Arc::default())).1;
-        let first = *node_ip.borrow();
-        let probes = Probes::new(shared, book.clone(), first, (told, Bus::Off)).following(node_ip);
-        let running = tokio::spawn(probes.run(None, CancellationToken::new()));
-        assert_eq!(next_address(&book).await, "192.0.2.2");
+        let locals_receiver = watch::channel(Some(Arc::default())).1;
+        let initial_ip = *node_ip.borrow();
+        let probes = ProbeController::new(shared, reports.clone(), initial_ip, (locals_receiver, Bus::Off))
+            .with_node_ip_updates(node_ip);
+        let task = tokio::spawn(probes.run(None, CancellationToken::new()));
+        assert_eq!(next_address(&reports).await, "192.0.2.2");
         address.send_replace([192, 0, 2, 3].into());
-        assert_eq!(next_address(&book).await, "192.0.2.3");
+        assert_eq!(next_address(&reports).await, "192.0.2.3");
         drop(address);
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(!running.is_finished());
+        assert!(!task.is_finished());
     }
 }

@@ -11,61 +11,61 @@ use tokio::sync::Notify;
 
 /// The latest [`PodReadiness`] of each pod, written by the probes and sent by the sync task.
 #[derive(Default)]
-pub struct Book {
-    pages: Mutex<Pages>,
+pub struct PendingReports {
+    inner: Mutex<Inner>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Pages {
-    words: BTreeMap<NamespacedName, PodReadiness>,
+struct Inner {
+    reports: BTreeMap<NamespacedName, PodReadiness>,
     unsent: BTreeSet<NamespacedName>,
 }
 
-impl Book {
+impl PendingReports {
     /// Records a pod's latest report and marks it unsent, unless it equals the previous one.
-    pub fn write(&self, word: PodReadiness) {
-        let name = NamespacedName::new(&word.namespace, &word.name);
-        let mut pages = self.lock();
-        if pages.words.get(&name) == Some(&word) {
+    pub fn record(&self, report: PodReadiness) {
+        let name = NamespacedName::new(&report.namespace, &report.name);
+        let mut inner = self.lock();
+        if inner.reports.get(&name) == Some(&report) {
             return;
         }
-        pages.words.insert(name.clone(), word);
-        pages.unsent.insert(name);
-        drop(pages);
+        inner.reports.insert(name.clone(), report);
+        inner.unsent.insert(name);
+        drop(inner);
         self.changed.notify_one();
     }
 
     /// Removes a pod's report.
     pub fn remove(&self, name: &NamespacedName) {
-        let mut pages = self.lock();
-        pages.words.remove(name);
-        pages.unsent.remove(name);
+        let mut inner = self.lock();
+        inner.reports.remove(name);
+        inner.unsent.remove(name);
     }
 
     /// Marks every report unsent.
-    pub fn report_all(&self) {
-        let mut pages = self.lock();
-        pages.unsent = pages.words.keys().cloned().collect();
-        drop(pages);
+    pub fn resend_all(&self) {
+        let mut inner = self.lock();
+        inner.unsent = inner.reports.keys().cloned().collect();
+        drop(inner);
         self.changed.notify_one();
     }
 
     /// Returns up to `limit` unsent reports and marks them sent.
     #[must_use]
-    pub fn take(&self, limit: usize) -> Vec<PodReadiness> {
-        let mut pages = self.lock();
-        let names: Vec<_> = pages.unsent.iter().take(limit).cloned().collect();
-        let words = names.iter().filter_map(|name| pages.words.get(name).cloned()).collect();
+    pub fn take_unsent(&self, limit: usize) -> Vec<PodReadiness> {
+        let mut inner = self.lock();
+        let names: Vec<_> = inner.unsent.iter().take(limit).cloned().collect();
+        let reports = names.iter().filter_map(|name| inner.reports.get(name).cloned()).collect();
         for name in &names {
-            pages.unsent.remove(name);
+            inner.unsent.remove(name);
         }
-        let more = !pages.unsent.is_empty();
-        drop(pages);
-        if more {
+        let has_more = !inner.unsent.is_empty();
+        drop(inner);
+        if has_more {
             self.changed.notify_one();
         }
-        words
+        reports
     }
 
     /// Waits until there may be unsent reports.
@@ -73,8 +73,8 @@ impl Book {
         self.changed.notified().await;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Pages> {
-        self.pages.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -82,24 +82,24 @@ impl Book {
 mod tests {
     use super::*;
 
-    fn word(name: &str, ready: bool) -> PodReadiness {
+    fn readiness(name: &str, ready: bool) -> PodReadiness {
         PodReadiness { namespace: "default".into(), name: name.into(), ready, ..PodReadiness::default() }
     }
 
     #[test]
     fn sends_only_changes_until_resend_all() {
-        let book = Book::default();
+        let pending = PendingReports::default();
         for name in ["a", "b", "c"] {
-            book.write(word(name, false));
+            pending.record(readiness(name, false));
         }
-        assert_eq!(book.take(2).len(), 2);
-        assert_eq!(book.take(2).len(), 1);
-        book.write(word("a", false));
-        assert_eq!(book.take(9).len(), 0);
-        book.write(word("a", true));
-        assert_eq!(book.take(9), [word("a", true)]);
-        book.remove(&NamespacedName::new("default", "b"));
-        book.report_all();
-        assert_eq!(book.take(9), [word("a", true), word("c", false)]);
+        assert_eq!(pending.take_unsent(2).len(), 2);
+        assert_eq!(pending.take_unsent(2).len(), 1);
+        pending.record(readiness("a", false));
+        assert_eq!(pending.take_unsent(9).len(), 0);
+        pending.record(readiness("a", true));
+        assert_eq!(pending.take_unsent(9), [readiness("a", true)]);
+        pending.remove(&NamespacedName::new("default", "b"));
+        pending.resend_all();
+        assert_eq!(pending.take_unsent(9), [readiness("a", true), readiness("c", false)]);
     }
 }

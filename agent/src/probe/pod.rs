@@ -1,13 +1,13 @@
 //! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
 //! a readiness report.
 
-use crate::probe::address::{NodeAddresses, Target};
-use crate::probe::check::{Check, Outcome};
-use crate::probe::exec::Runner;
-use crate::probe::pending_reports::Book;
-use crate::workload::local::Local;
+use crate::probe::address::{NodeAddresses, ProbeTarget};
+use crate::probe::check::{Check, ProbeResult};
+use crate::probe::exec::ExecRunner;
+use crate::probe::pending_reports::PendingReports;
+use crate::workload::local::LocalWorkload;
 use fairlead_proto::convert::probe::startup_probes;
-use fairlead_proto::model::workload::Mark;
+use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec, Probe};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,244 +16,255 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
-const GRACE_SECONDS: i64 = 30;
+const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Maximum length of a report's message, in bytes.
-const MESSAGE_BYTES: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 4096;
 const NOT_PROBED: &str = "not probed yet";
 
 /// Everything that a [`PodProber`] depends on. If any of it changes, the prober is replaced.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Face {
+pub struct ProbeConfig {
     /// The pod's UID.
     pub uid: String,
     spec: PodSpec,
     /// Startup probes by container name.
     startup_probes: BTreeMap<String, Probe>,
     /// Where the pod is reached, or why it has no address.
-    target: Result<Target, String>,
+    target: Result<ProbeTarget, String>,
     /// The run ID in the pod's annotations; `None` if the pod does not belong to a workload.
     run: Option<String>,
     /// The local workload, if it declares `exec` probes. It has their commands and user.
-    local: Option<Local>,
+    local: Option<LocalWorkload>,
 }
 
-impl Face {
+impl ProbeConfig {
     /// Extracts the configuration from a pod. `local` is set if a workload with this pod name is declared on this host.
     #[must_use]
-    pub fn of(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Self {
+    pub fn new(pod: &Pod, node: &NodeAddresses, local: Option<&LocalWorkload>) -> Self {
         let spec = pod.spec.clone().unwrap_or_default();
         let metadata = pod.metadata.clone().unwrap_or_default();
-        let run = Mark::read(&metadata.annotations).map(|mark| mark.run.to_owned());
+        let run = WorkloadAnnotations::parse(&metadata.annotations).map(|mark| mark.run.to_owned());
         let local = local.filter(|_| run.is_some());
-        let target = Target::of(pod, node, local);
+        let target = ProbeTarget::resolve(pod, node, local);
         let startup_probes =
-            startup_probes(pod).into_iter().map(|one| (one.container.name.clone(), one.probe)).collect();
+            startup_probes(pod).into_iter().map(|startup| (startup.container.name.clone(), startup.probe)).collect();
         // Leave out the not-ready reason: it changes often and must not restart the prober.
         let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
-        let local = local.map(|local| Local { held: None, ..local.clone() });
+        let local = local.map(|local| LocalWorkload { held: None, ..local.clone() });
         Self { uid: metadata.uid, spec, startup_probes, target, run, local }
     }
 
     /// Returns the reason, if any, why the local workload keeps the pod not ready regardless of its probes.
-    fn held(&self, local: Option<&Local>) -> Option<String> {
+    fn not_ready_reason(&self, local: Option<&LocalWorkload>) -> Option<String> {
         let (run, local) = self.run.as_deref().zip(local)?;
         let unreachable = self.target.as_ref().err().filter(|_| local.family.is_some());
-        local.held(run).map(str::to_owned).or_else(|| unreachable.cloned())
+        local.not_ready_reason(run).map(str::to_owned).or_else(|| unreachable.cloned())
     }
 }
 
 /// The resources that all [`PodProber`]s share.
 #[derive(Clone)]
-pub struct Tools {
+pub struct ProbeContext {
     /// The queue of pod reports to send to the servers.
-    pub book: Arc<Book>,
+    pub book: Arc<PendingReports>,
     /// Runs the commands of `exec` probes.
-    pub runner: Arc<Runner>,
+    pub runner: Arc<ExecRunner>,
 }
 
 /// The probe workers of one pod. Dropping it stops them.
-pub struct Watched {
+pub struct PodProber {
     /// The configuration that the prober was started with.
-    pub face: Face,
-    word: Arc<Word>,
+    pub face: ProbeConfig,
+    reporter: Arc<PodReporter>,
     workers: JoinSet<()>,
-    marked: bool,
+    is_terminating: bool,
 }
 
-impl Watched {
+impl PodProber {
     /// Starts probing a pod. `last_ready` is the readiness found by the previous prober for the same UID, and `delay`
     /// postpones the first probe. `local` is set if the pod belongs to a workload declared on this host.
-    pub fn start(
+    pub fn spawn(
         pod: &Pod,
-        face: Face,
-        (known, delay, local): (Option<bool>, Duration, Option<&Local>),
-        tools: &Tools,
+        config: ProbeConfig,
+        last_ready: Option<bool>,
+        delay: Duration,
+        local: Option<&LocalWorkload>,
+        context: &ProbeContext,
     ) -> Self {
         let metadata = pod.metadata.clone().unwrap_or_default();
-        let believed = known.unwrap_or_else(|| believed_ready(pod));
-        let first = PodReadiness {
+        let initially_ready = last_ready.unwrap_or_else(|| has_ready_condition(pod));
+        let template = PodReadiness {
             namespace: metadata.namespace,
             name: metadata.name,
             uid: metadata.uid,
-            pod_ip: face.target.iter().filter(|target| target.is_node).map(|target| target.ip.to_string()).collect(),
+            pod_ip: config.target.iter().filter(|target| target.is_node).map(|target| target.ip.to_string()).collect(),
             dual_stack_host_ports: local.is_some_and(|local| local.at_node && local.dual_stack_host_ports),
             ..PodReadiness::default()
         };
         // A ready pod has started, so its startup probes do not run again.
-        let startup = |container: &Container| face.startup_probes.get(&container.name).filter(|_| !believed);
-        let containers: Vec<&Container> =
-            counted(&face.spec).filter(|one| one.readiness_probe.is_some() || startup(one).is_some()).collect();
-        let states = containers.iter().map(|one| State::new(&one.name, believed)).collect();
-        let word = Arc::new(Word {
-            book: tools.book.clone(),
-            inner: Mutex::new(Inner { first, states, held: face.held(local), terminated: false, ended: false }),
+        let startup = |container: &Container| config.startup_probes.get(&container.name).filter(|_| !initially_ready);
+        let containers: Vec<&Container> = readiness_containers(&config.spec)
+            .filter(|candidate| candidate.readiness_probe.is_some() || startup(candidate).is_some())
+            .collect();
+        let states = containers.iter().map(|candidate| ContainerState::new(&candidate.name, initially_ready)).collect();
+        let reporter = Arc::new(PodReporter {
+            reports: context.book.clone(),
+            inner: Mutex::new(ReporterState {
+                template,
+                containers: states,
+                not_ready_reason: config.not_ready_reason(local),
+                terminated: false,
+                stopped: false,
+            }),
         });
         let mut workers = JoinSet::new();
         for (index, container) in containers.into_iter().enumerate() {
-            let plan = |probe: &Probe| Planned {
-                check: Check::plan(container, probe, &face.target, face.local.as_ref()),
-                timing: Timing::of(probe),
+            let plan = |probe: &Probe| ScheduledProbe {
+                check: Check::plan(container, probe, &config.target, config.local.as_ref()),
+                timing: Timing::from_probe(probe),
             };
             let worker = Worker {
                 startup: startup(container).map(plan),
                 readiness: container.readiness_probe.as_ref().map(plan),
                 index,
-                believed,
-                word: word.clone(),
-                runner: tools.runner.clone(),
+                initially_ready,
+                reporter: reporter.clone(),
+                runner: context.runner.clone(),
             };
             workers.spawn(worker.run(delay));
         }
         // Report at once, unless the pod is already ready and has probes: then the first probe result triggers the
         // report.
-        if !believed || states_empty(&word) {
-            word.speak();
+        if !initially_ready || has_no_probes(&reporter) {
+            reporter.report();
         }
-        let mut watched = Self { face, word, workers, marked: false };
-        watched.mark(pod);
-        watched
+        let mut prober = Self { face: config, reporter, workers, is_terminating: false };
+        prober.observe_deletion(pod);
+        prober
     }
 
     /// Starts the grace period if the pod is marked for deletion. Probing continues, and the pod is reported as
     /// terminated when the period ends.
-    pub fn mark(&mut self, pod: &Pod) {
+    pub fn observe_deletion(&mut self, pod: &Pod) {
         let metadata = pod.metadata.as_ref();
-        if self.marked || metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
+        if self.is_terminating || metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
             return;
         }
-        self.marked = true;
-        let own = self.face.spec.termination_grace_period_seconds;
-        let seconds =
-            metadata.and_then(|metadata| metadata.deletion_grace_period_seconds).or(own).unwrap_or(GRACE_SECONDS);
+        self.is_terminating = true;
+        let spec_seconds = self.face.spec.termination_grace_period_seconds;
+        let seconds = metadata
+            .and_then(|metadata| metadata.deletion_grace_period_seconds)
+            .or(spec_seconds)
+            .unwrap_or(DEFAULT_GRACE_SECONDS);
         let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
-        let word = self.word.clone();
+        let reporter = self.reporter.clone();
         self.workers.spawn(async move {
             tokio::time::sleep(grace).await;
-            word.lock().terminated = true;
-            word.speak();
+            reporter.lock().terminated = true;
+            reporter.report();
         });
     }
 
     /// Updates the reason why the local workload keeps the pod not ready, and reports the pod if it changed.
-    pub fn hold(&self, local: Option<&Local>) {
-        let held = self.face.held(local);
-        let mut inner = self.word.lock();
-        if inner.held == held {
+    pub fn update_not_ready_reason(&self, local: Option<&LocalWorkload>) {
+        let not_ready_reason = self.face.not_ready_reason(local);
+        let mut inner = self.reporter.lock();
+        if inner.not_ready_reason == not_ready_reason {
             return;
         }
-        inner.held = held;
+        inner.not_ready_reason = not_ready_reason;
         drop(inner);
-        self.word.speak();
+        self.reporter.report();
     }
 
     /// Returns whether all probed containers are ready, or `None` until each has been probed once.
     pub fn ready(&self) -> Option<bool> {
-        let inner = self.word.lock();
-        inner.states.iter().all(|state| state.probed).then(|| inner.states.iter().all(|state| state.ready))
+        let inner = self.reporter.lock();
+        inner.containers.iter().all(|state| state.probed).then(|| inner.containers.iter().all(|state| state.ready))
     }
 }
 
-impl Drop for Watched {
+impl Drop for PodProber {
     fn drop(&mut self) {
-        self.word.lock().ended = true;
+        self.reporter.lock().stopped = true;
     }
 }
 
-fn states_empty(word: &Word) -> bool {
-    word.lock().states.is_empty()
+fn has_no_probes(reporter: &PodReporter) -> bool {
+    reporter.lock().containers.is_empty()
 }
 
 /// Returns the containers that count towards readiness, including sidecar init containers.
-fn counted(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    spec.containers.iter().chain(spec.init_containers.iter().filter(|one| one.restart_policy == "Always"))
+fn readiness_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
+    spec.containers.iter().chain(spec.init_containers.iter().filter(|container| container.restart_policy == "Always"))
 }
 
-fn believed_ready(pod: &Pod) -> bool {
+fn has_ready_condition(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|status| &status.conditions);
     conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
 }
 
 /// Combines the states of a pod's containers into its readiness report.
-struct Word {
-    book: Arc<Book>,
-    inner: Mutex<Inner>,
+struct PodReporter {
+    reports: Arc<PendingReports>,
+    inner: Mutex<ReporterState>,
 }
 
-struct Inner {
-    first: PodReadiness,
-    states: Vec<State>,
+struct ReporterState {
+    template: PodReadiness,
+    containers: Vec<ContainerState>,
     /// A reason that keeps the pod not ready regardless of its probes.
-    held: Option<String>,
+    not_ready_reason: Option<String>,
     terminated: bool,
     /// Set when the [`PodProber`] is dropped, so that a worker that is still running cannot report.
-    ended: bool,
+    stopped: bool,
 }
 
-struct State {
+struct ContainerState {
     container: String,
     ready: bool,
     probed: bool,
     message: String,
 }
 
-impl State {
-    fn new(container: &str, believed: bool) -> Self {
-        Self { container: container.to_owned(), ready: believed, probed: false, message: NOT_PROBED.to_owned() }
+impl ContainerState {
+    fn new(container: &str, initially_ready: bool) -> Self {
+        Self { container: container.to_owned(), ready: initially_ready, probed: false, message: NOT_PROBED.to_owned() }
     }
 }
 
-impl Word {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+impl PodReporter {
+    fn lock(&self) -> MutexGuard<'_, ReporterState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a report of the current state. Holds the lock while doing so, so that an older report cannot overwrite a
     /// newer one.
-    fn speak(&self) {
+    fn report(&self) {
         let inner = self.lock();
-        if inner.ended {
+        if inner.stopped {
             return;
         }
-        let unready: Vec<&State> = inner.states.iter().filter(|state| !state.ready).collect();
-        let ready = unready.is_empty() && inner.held.is_none();
-        let mut word = PodReadiness { ready, ..inner.first.clone() };
+        let unready: Vec<&ContainerState> = inner.containers.iter().filter(|state| !state.ready).collect();
+        let ready = unready.is_empty() && inner.not_ready_reason.is_none();
+        let mut report = PodReadiness { ready, ..inner.template.clone() };
         if inner.terminated {
-            word.ready = false;
-            word.terminated = true;
-            word.reason = "PodTerminated".to_owned();
-        } else if !word.ready {
-            let texts = unready.iter().map(|state| format!("container {}: {}", state.container, state.message));
-            let texts: Vec<_> = inner.held.iter().cloned().chain(texts).collect();
-            word.reason = "ContainersNotReady".to_owned();
-            word.message = shortened(texts.join("; "));
+            report.ready = false;
+            report.terminated = true;
+            report.reason = "PodTerminated".to_owned();
+        } else if !report.ready {
+            let messages = unready.iter().map(|state| format!("container {}: {}", state.container, state.message));
+            let messages: Vec<_> = inner.not_ready_reason.iter().cloned().chain(messages).collect();
+            report.reason = "ContainersNotReady".to_owned();
+            report.message = truncate_message(messages.join("; "));
         }
-        self.book.write(word);
+        self.reports.record(report);
         drop(inner);
     }
 }
 
-fn shortened(mut text: String) -> String {
-    let end = (0..=MESSAGE_BYTES.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+fn truncate_message(mut text: String) -> String {
+    let end = (0..=MAX_MESSAGE_BYTES.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     text.truncate(end);
     text
 }
@@ -264,39 +275,39 @@ struct Timing {
     initial_delay: Duration,
     period: Duration,
     timeout: Duration,
-    success: u32,
-    failure: u32,
+    success_threshold: u32,
+    failure_threshold: u32,
 }
 
 impl Timing {
-    fn of(probe: &Probe) -> Self {
-        let seconds = |given: i32, default: u32| Duration::from_secs(u64::from(count(given, default)));
+    fn from_probe(probe: &Probe) -> Self {
+        let seconds = |value: i32, default: u32| Duration::from_secs(u64::from(positive_or(value, default)));
         Self {
             initial_delay: seconds(probe.initial_delay_seconds, 0),
             period: seconds(probe.period_seconds, 10),
             timeout: seconds(probe.timeout_seconds, 1),
-            success: count(probe.success_threshold, 1),
-            failure: count(probe.failure_threshold, 3),
+            success_threshold: positive_or(probe.success_threshold, 1),
+            failure_threshold: positive_or(probe.failure_threshold, 3),
         }
     }
 }
 
 /// Returns `value` if it is positive, otherwise `default`.
-fn count(given: i32, default: u32) -> u32 {
-    u32::try_from(given).ok().filter(|given| *given > 0).unwrap_or(default)
+fn positive_or(value: i32, default: u32) -> u32 {
+    u32::try_from(value).ok().filter(|value| *value > 0).unwrap_or(default)
 }
 
 /// A probe and its schedule.
-struct Planned {
+struct ScheduledProbe {
     check: Check,
     timing: Timing,
 }
 
-impl Planned {
+impl ScheduledProbe {
     /// Returns an interval that ticks once per period. The first tick is `delay` after `started_at`, or now if that has
     /// passed.
-    fn ticks(&self, begun: Instant, delay: Duration) -> Interval {
-        let mut ticks = tokio::time::interval_at((begun + delay).max(Instant::now()), self.timing.period);
+    fn interval(&self, started_at: Instant, delay: Duration) -> Interval {
+        let mut ticks = tokio::time::interval_at((started_at + delay).max(Instant::now()), self.timing.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks
     }
@@ -304,28 +315,28 @@ impl Planned {
 
 /// Probes one container.
 struct Worker {
-    startup: Option<Planned>,
-    readiness: Option<Planned>,
+    startup: Option<ScheduledProbe>,
+    readiness: Option<ScheduledProbe>,
     index: usize,
-    believed: bool,
-    word: Arc<Word>,
-    runner: Arc<Runner>,
+    initially_ready: bool,
+    reporter: Arc<PodReporter>,
+    runner: Arc<ExecRunner>,
 }
 
 impl Worker {
-    async fn run(self, spread: Duration) {
+    async fn run(self, stagger: Duration) {
         // As with the kubelet, both initial delays count from the start of the container.
-        let begun = Instant::now();
-        let ticks = |probe: &Planned| {
+        let started_at = Instant::now();
+        let ticks = |probe: &ScheduledProbe| {
             // A pod that is already ready has been running for a while, so skip the initial delay.
-            let delay = if self.believed { Duration::ZERO } else { probe.timing.initial_delay };
-            probe.ticks(begun, delay + spread.min(probe.timing.period))
+            let delay = if self.initially_ready { Duration::ZERO } else { probe.timing.initial_delay };
+            probe.interval(started_at, delay + stagger.min(probe.timing.period))
         };
         if let Some(startup) = &self.startup {
             self.wait_for_startup(startup, ticks(startup)).await;
             // Replaces the message of the last failure.
             let outcome = if self.readiness.is_some() { Err(NOT_PROBED.to_owned()) } else { Ok(()) };
-            self.note(&outcome, true);
+            self.record_result(&outcome, true);
         }
         if let Some(readiness) = &self.readiness {
             self.watch_readiness(readiness, ticks(readiness)).await;
@@ -334,8 +345,8 @@ impl Worker {
 
     /// Returns at the first success. The kubelet restarts a container at the failure threshold; the agent cannot, so it
     /// reports that the threshold was reached and keeps probing.
-    async fn wait_for_startup(&self, probe: &Planned, mut ticks: Interval) {
-        let (threshold, mut failures) = (probe.timing.failure, 0_u32);
+    async fn wait_for_startup(&self, probe: &ScheduledProbe, mut ticks: Interval) {
+        let (threshold, mut failures) = (probe.timing.failure_threshold, 0_u32);
         loop {
             ticks.tick().await;
             let Err(error) = probe.check.run(&self.runner, probe.timing.timeout).await else { return };
@@ -344,37 +355,41 @@ impl Worker {
             if failures >= threshold {
                 message += &format!(" (failureThreshold {threshold} reached; Fairlead does not restart workloads)");
             }
-            self.note(&Err(message), true);
+            self.record_result(&Err(message), true);
         }
     }
 
-    async fn watch_readiness(&self, probe: &Planned, mut ticks: Interval) {
-        let (mut last, mut times) = (None, 0_u32);
+    async fn watch_readiness(&self, probe: &ScheduledProbe, mut ticks: Interval) {
+        let (mut last_succeeded, mut consecutive) = (None, 0_u32);
         loop {
             ticks.tick().await;
             let outcome = probe.check.run(&self.runner, probe.timing.timeout).await;
-            times = if last == Some(outcome.is_ok()) { times.saturating_add(1) } else { 1 };
-            last = Some(outcome.is_ok());
-            let enough = if outcome.is_ok() { probe.timing.success } else { probe.timing.failure };
-            self.note(&outcome.map_err(|error| format!("Readiness probe failed: {error}")), times >= enough);
+            consecutive = if last_succeeded == Some(outcome.is_ok()) { consecutive.saturating_add(1) } else { 1 };
+            last_succeeded = Some(outcome.is_ok());
+            let threshold =
+                if outcome.is_ok() { probe.timing.success_threshold } else { probe.timing.failure_threshold };
+            self.record_result(
+                &outcome.map_err(|error| format!("Readiness probe failed: {error}")),
+                consecutive >= threshold,
+            );
         }
     }
 
     /// Records a probe result and reports the pod. Readiness changes only if `threshold_reached` is set.
-    fn note(&self, outcome: &Outcome, enough: bool) {
-        let mut inner = self.word.lock();
-        let Some(state) = inner.states.get_mut(self.index) else {
+    fn record_result(&self, outcome: &ProbeResult, threshold_reached: bool) {
+        let mut inner = self.reporter.lock();
+        let Some(state) = inner.containers.get_mut(self.index) else {
             return;
         };
         state.probed = true;
-        if enough {
+        if threshold_reached {
             state.ready = outcome.is_ok();
         }
         if let Err(message) = outcome {
             state.message.clone_from(message);
         }
         drop(inner);
-        self.word.speak();
+        self.reporter.report();
     }
 }
 
@@ -382,34 +397,37 @@ impl Worker {
 mod tests {
     use super::*;
     use crate::plan::Family;
-    use crate::workload::form::{self, Place};
+    use crate::workload::spec::{self, Placement};
     use fairlead_proto::model::workload::Source;
     use fairlead_proto::v1::Condition;
     use tokio::net::TcpListener;
 
-    fn watch(pod: &Pod, local: Option<&Local>) -> (Watched, Arc<Book>) {
-        let book = Arc::new(Book::default());
-        let tools = Tools { book: book.clone(), runner: Arc::new(Runner::new(crate::workload::systemd::Bus::Off)) };
-        let face = Face::of(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local);
-        (Watched::start(pod, face, (None, Duration::ZERO, local), &tools), book)
+    fn start_prober(pod: &Pod, local: Option<&LocalWorkload>) -> (PodProber, Arc<PendingReports>) {
+        let reports = Arc::new(PendingReports::default());
+        let context = ProbeContext {
+            book: reports.clone(),
+            runner: Arc::new(ExecRunner::new(crate::workload::systemd::Bus::Off)),
+        };
+        let config = ProbeConfig::new(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local);
+        (PodProber::spawn(pod, config, None, Duration::ZERO, local, &context), reports)
     }
 
-    fn workload(fields: &str) -> Pod {
-        let forms = form::read(&format!("{{name: web, {fields}}}")).unwrap();
-        form::place(&forms[0], Place { node: "n1", source: Source::File, origin: "web.yaml", run: "" }).unwrap()
+    fn workload_pod(fields: &str) -> Pod {
+        let forms = spec::parse_file(&format!("{{name: web, {fields}}}")).unwrap();
+        spec::build_pod(&forms[0], Placement { node: "n1", source: Source::File, origin: "web.yaml", run: "" }).unwrap()
     }
 
     /// Waits for a report with `text` in its message, and fails if the pod is ready before that.
-    async fn report(book: &Book, text: Option<&str>) {
+    async fn wait_for_report(reports: &PendingReports, text: Option<&str>) {
         let wait = async {
             loop {
-                if let Some(report) = book.take(1).pop() {
+                if let Some(report) = reports.take_unsent(1).pop() {
                     assert!(text.is_none() || !report.ready, "ready while waiting for {text:?}");
                     if text.map_or(report.ready, |text| report.message.contains(text)) {
                         return;
                     }
                 }
-                book.changed().await;
+                reports.changed().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(20), wait).await.unwrap_or_else(|_| panic!("no report: {text:?}"));
@@ -427,79 +445,84 @@ mod tests {
     async fn readiness_waits_for_startup_probe_past_failure_threshold() {
         let ((startup, startup_probe), (readiness, readiness_probe)) = (closed_port(), closed_port());
         let readiness: TcpListener = readiness.listen(16).unwrap();
-        let pod = workload(&format!("startupProbe: {startup_probe}, readinessProbe: {readiness_probe}"));
-        let (_prober, book) = watch(&pod, None);
-        report(&book, Some("Startup probe failed: dial tcp")).await;
-        report(&book, Some("failureThreshold 2 reached")).await;
+        let pod = workload_pod(&format!("startupProbe: {startup_probe}, readinessProbe: {readiness_probe}"));
+        let (_prober, reports) = start_prober(&pod, None);
+        wait_for_report(&reports, Some("Startup probe failed: dial tcp")).await;
+        wait_for_report(&reports, Some("failureThreshold 2 reached")).await;
         let _startup = startup.listen(16).unwrap();
-        report(&book, None).await;
+        wait_for_report(&reports, None).await;
         drop(readiness);
-        report(&book, Some("Readiness probe failed: dial tcp")).await;
+        wait_for_report(&reports, Some("Readiness probe failed: dial tcp")).await;
     }
 
     #[tokio::test]
     async fn startup_probe_gates_readiness_and_is_skipped_when_ready() {
         let (socket, probe) = closed_port();
-        let mut pod = workload(&format!("startupProbe: {probe}"));
-        let (_prober, book) = watch(&pod, None);
-        report(&book, Some("Startup probe failed")).await;
+        let mut pod = workload_pod(&format!("startupProbe: {probe}"));
+        let (_prober, reports) = start_prober(&pod, None);
+        wait_for_report(&reports, Some("Startup probe failed")).await;
         let listener = socket.listen(16).unwrap();
-        report(&book, None).await;
+        wait_for_report(&reports, None).await;
         drop(listener);
         let ready = Condition { r#type: "Ready".into(), status: "True".into(), ..Condition::default() };
         pod.status.get_or_insert_default().conditions = vec![ready];
-        let (restarted, book) = watch(&pod, None);
-        assert!(book.take(1)[0].ready && restarted.workers.is_empty());
+        let (restarted, reports) = start_prober(&pod, None);
+        assert!(reports.take_unsent(1)[0].ready && restarted.workers.is_empty());
     }
 
     #[tokio::test]
     async fn startup_command_runs_only_if_declared_locally() {
-        let mut pod = workload("startupProbe: {exec: {command: [/bin/true]}}");
-        let declared = |program: &str| Local {
+        let mut pod = workload_pod("startupProbe: {exec: {command: [/bin/true]}}");
+        let declared = |program: &str| LocalWorkload {
             commands: [("workload".to_owned(), vec![program.to_owned()])].into(),
             user: "root".into(),
-            ..Local::default()
+            ..LocalWorkload::default()
         };
-        let refused = Some("Startup probe failed: exec probes are only allowed");
-        report(&watch(&pod, None).1.clone(), refused).await;
-        report(&watch(&pod, Some(&declared("/bin/false"))).1.clone(), refused).await;
-        report(&watch(&pod, Some(&declared("/bin/true"))).1.clone(), Some("don't run as root")).await;
+        let rejected = Some("Startup probe failed: exec probes are only allowed");
+        wait_for_report(&start_prober(&pod, None).1.clone(), rejected).await;
+        wait_for_report(&start_prober(&pod, Some(&declared("/bin/false"))).1.clone(), rejected).await;
+        wait_for_report(&start_prober(&pod, Some(&declared("/bin/true"))).1.clone(), Some("don't run as root")).await;
         pod.metadata.get_or_insert_default().annotations.clear();
-        report(&watch(&pod, Some(&declared("/bin/true"))).1.clone(), refused).await;
+        wait_for_report(&start_prober(&pod, Some(&declared("/bin/true"))).1.clone(), rejected).await;
     }
 
     #[tokio::test]
     async fn not_ready_if_node_lacks_address_family() {
-        let local = Local { at_node: true, family: Some(Family::V6), ..Local::default() };
-        let (_prober, book) = watch(&workload("ports: [80]"), Some(&local));
-        report(&book, Some("only on IPv6")).await;
+        let local = LocalWorkload { at_node: true, family: Some(Family::V6), ..LocalWorkload::default() };
+        let (_prober, reports) = start_prober(&workload_pod("ports: [80]"), Some(&local));
+        wait_for_report(&reports, Some("only on IPv6")).await;
     }
 
     #[test]
     fn timing_uses_kubelet_defaults() {
         let seconds = Duration::from_secs;
-        let kubelets =
-            Timing { initial_delay: seconds(0), period: seconds(10), timeout: seconds(1), success: 1, failure: 3 };
-        assert_eq!(Timing::of(&Probe::default()), kubelets);
-        assert_eq!(Timing::of(&Probe { period_seconds: -1, ..Probe::default() }), kubelets);
-        assert_eq!(Timing::of(&Probe { period_seconds: 2, ..Probe::default() }).period, seconds(2));
+        let defaults = Timing {
+            initial_delay: seconds(0),
+            period: seconds(10),
+            timeout: seconds(1),
+            success_threshold: 1,
+            failure_threshold: 3,
+        };
+        assert_eq!(Timing::from_probe(&Probe::default()), defaults);
+        assert_eq!(Timing::from_probe(&Probe { period_seconds: -1, ..Probe::default() }), defaults);
+        assert_eq!(Timing::from_probe(&Probe { period_seconds: 2, ..Probe::default() }).period, seconds(2));
     }
 
     #[tokio::test]
     async fn dropped_prober_does_not_report() {
-        let (watched, book) = watch(&Pod::default(), None);
-        let word = watched.word.clone();
-        assert_eq!(book.take(9).len(), 1);
-        drop(watched);
+        let (prober, reports) = start_prober(&Pod::default(), None);
+        let reporter = prober.reporter.clone();
+        assert_eq!(reports.take_unsent(9).len(), 1);
+        drop(prober);
         // Simulate a worker that was still running when its prober was dropped.
-        word.lock().terminated = true;
-        word.speak();
-        assert_eq!(book.take(9), []);
+        reporter.lock().terminated = true;
+        reporter.report();
+        assert_eq!(reports.take_unsent(9), []);
     }
 
     #[test]
     fn truncates_message_at_char_boundary() {
-        assert_eq!(shortened("é".repeat(4000)).len(), 4096);
-        assert_eq!(shortened("x".to_owned() + &"é".repeat(4000)).len(), 4095);
+        assert_eq!(truncate_message("é".repeat(4000)).len(), 4096);
+        assert_eq!(truncate_message("x".to_owned() + &"é".repeat(4000)).len(), 4095);
     }
 }

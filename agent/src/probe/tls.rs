@@ -16,7 +16,8 @@ pub const H2: &[u8] = b"h2";
 pub async fn handshake(host: &str, stream: TcpStream) -> Result<TlsStream<TcpStream>, String> {
     let builder = ClientConfig::builder_with_provider(fairlead_proto::tls::provider());
     let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
-    let mut config = builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAny)).with_no_client_auth();
+    let mut config =
+        builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate)).with_no_client_auth();
     config.alpn_protocols = vec![H2.to_vec(), b"http/1.1".to_vec()];
     config.resumption = Resumption::disabled();
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
@@ -26,9 +27,9 @@ pub async fn handshake(host: &str, stream: TcpStream) -> Result<TlsStream<TcpStr
 /// Accepts every certificate. It skips the handshake signature too: that proves nothing about an unverified key, and
 /// checking it would reject X.509 v1 certificates and key types that the kubelet accepts.
 #[derive(Debug)]
-struct AcceptAny;
+struct AcceptAnyCertificate;
 
-impl ServerCertVerifier for AcceptAny {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

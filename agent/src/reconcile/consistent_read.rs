@@ -13,87 +13,87 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
 /// Maximum number of concurrent reads. A new read evicts the oldest.
-const READERS: usize = 8;
+const MAX_READS: usize = 8;
 /// Maximum number of operations recorded for one read.
-const OPS: usize = 100_000;
+const MAX_RECORDED_OPS: usize = 100_000;
 
 /// A request from a [`KernelReader`] to the reconcile loop.
-pub enum Ask<P: Plane> {
+pub enum ReadRequest<P: Plane> {
     /// Registers a read. The reply is its ID.
     Begin(oneshot::Sender<u64>),
     /// Finishes the read with this ID. The reply channel is dropped if the read was invalidated.
-    End(u64, oneshot::Sender<Should<P>>),
+    End(u64, oneshot::Sender<DesiredSnapshot<P>>),
 }
 
 /// The desired rules at the end of a read.
-pub struct Should<P: Plane> {
+pub struct DesiredSnapshot<P: Plane> {
     /// The desired rules.
     pub desired: Desired<P>,
     /// The revision that they were compiled from.
     pub revision: u64,
     /// Operations executed since the read started.
-    since: Vec<P::Op>,
+    executed_ops: Vec<P::Op>,
 }
 
 /// The reconcile loop's record of the reads in progress.
-pub struct Witnesses<P: Plane> {
-    asks: Option<mpsc::Receiver<Ask<P>>>,
-    last: u64,
-    since: BTreeMap<u64, Vec<P::Op>>,
+pub struct ActiveReads<P: Plane> {
+    requests: Option<mpsc::Receiver<ReadRequest<P>>>,
+    last_id: u64,
+    executed_ops: BTreeMap<u64, Vec<P::Op>>,
 }
 
-impl<P: Plane> Default for Witnesses<P> {
+impl<P: Plane> Default for ActiveReads<P> {
     fn default() -> Self {
-        Self { asks: None, last: 0, since: BTreeMap::new() }
+        Self { requests: None, last_id: 0, executed_ops: BTreeMap::new() }
     }
 }
 
-impl<P: Plane> Witnesses<P> {
+impl<P: Plane> ActiveReads<P> {
     /// Creates an empty record that serves `requests`.
     #[must_use]
-    pub fn new(asks: mpsc::Receiver<Ask<P>>) -> Self {
-        Self { asks: Some(asks), ..Self::default() }
+    pub fn new(requests: mpsc::Receiver<ReadRequest<P>>) -> Self {
+        Self { requests: Some(requests), ..Self::default() }
     }
 
     /// Waits for the next request. Never completes once all senders are dropped.
-    pub async fn asked(&mut self) -> Ask<P> {
-        if let Some(asks) = &mut self.asks
-            && let Some(ask) = asks.recv().await
+    pub async fn next_request(&mut self) -> ReadRequest<P> {
+        if let Some(requests) = &mut self.requests
+            && let Some(request) = requests.recv().await
         {
-            return ask;
+            return request;
         }
-        self.asks = None;
+        self.requests = None;
         std::future::pending().await
     }
 
     /// Records operations that the kernel accepted, and invalidates reads that exceed the limit.
-    pub fn executed(&mut self, ops: &[P::Op]) {
-        self.since.retain(|_, since| since.len() + ops.len() <= OPS);
-        for since in self.since.values_mut() {
-            since.extend_from_slice(ops);
+    pub fn record_executed(&mut self, ops: &[P::Op]) {
+        self.executed_ops.retain(|_, executed_ops| executed_ops.len() + ops.len() <= MAX_RECORDED_OPS);
+        for executed_ops in self.executed_ops.values_mut() {
+            executed_ops.extend_from_slice(ops);
         }
     }
 
     /// Invalidates all reads in progress. Call this after a failed batch, which may be partly applied.
-    pub fn refused(&mut self) {
-        self.since.clear();
+    pub fn invalidate_all(&mut self) {
+        self.executed_ops.clear();
     }
 
     /// Responds to a request, given the current desired rules and their revision.
-    pub fn answer(&mut self, ask: Ask<P>, desired: Option<&Desired<P>>, revision: u64) {
-        match ask {
-            Ask::Begin(reply) => {
-                if self.since.len() >= READERS {
-                    self.since.pop_first();
+    pub fn respond(&mut self, request: ReadRequest<P>, desired: Option<&Desired<P>>, revision: u64) {
+        match request {
+            ReadRequest::Begin(reply) => {
+                if self.executed_ops.len() >= MAX_READS {
+                    self.executed_ops.pop_first();
                 }
-                self.last += 1;
-                if reply.send(self.last).is_ok() {
-                    self.since.insert(self.last, Vec::new());
+                self.last_id += 1;
+                if reply.send(self.last_id).is_ok() {
+                    self.executed_ops.insert(self.last_id, Vec::new());
                 }
             }
-            Ask::End(reader, reply) => {
-                if let (Some(since), Some(desired)) = (self.since.remove(&reader), desired) {
-                    let _ = reply.send(Should { desired: desired.clone(), revision, since });
+            ReadRequest::End(read_id, reply) => {
+                if let (Some(executed_ops), Some(desired)) = (self.executed_ops.remove(&read_id), desired) {
+                    let _ = reply.send(DesiredSnapshot { desired: desired.clone(), revision, executed_ops });
                 }
             }
         }
@@ -102,7 +102,7 @@ impl<P: Plane> Witnesses<P> {
 
 /// Why a consistent read failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Unread {
+pub enum ReadError {
     /// The kernel could not be read.
     #[error(transparent)]
     Kernel(#[from] KernelError),
@@ -112,27 +112,27 @@ pub enum Unread {
 }
 
 /// Reads the kernel concurrently with the reconcile loop.
-pub struct Reader<P: Plane> {
+pub struct KernelReader<P: Plane> {
     /// The kernel to read.
     pub kernel: Arc<dyn Kernel<P>>,
     /// Sends requests to the reconcile loop.
-    pub asks: mpsc::Sender<Ask<P>>,
+    pub asks: mpsc::Sender<ReadRequest<P>>,
 }
 
-impl<P: Plane> Reader<P> {
+impl<P: Plane> KernelReader<P> {
     /// Returns the kernel's rules and the desired rules as of the same moment. Blocks.
     ///
     /// # Errors
     /// Returns [`ReadError`] if the kernel cannot be read or the read is invalidated.
-    pub fn read(&self) -> Result<(P::Observed, Should<P>), Unread> {
-        let (reply, begun) = oneshot::channel();
-        self.asks.blocking_send(Ask::Begin(reply)).map_err(|_| Unread::Spoilt)?;
-        let reader = begun.blocking_recv().map_err(|_| Unread::Spoilt)?;
+    pub fn read(&self) -> Result<(P::Observed, DesiredSnapshot<P>), ReadError> {
+        let (reply, id_rx) = oneshot::channel();
+        self.asks.blocking_send(ReadRequest::Begin(reply)).map_err(|_| ReadError::Spoilt)?;
+        let read_id = id_rx.blocking_recv().map_err(|_| ReadError::Spoilt)?;
         let mut observed = self.kernel.observe()?;
-        let (reply, done) = oneshot::channel();
-        self.asks.blocking_send(Ask::End(reader, reply)).map_err(|_| Unread::Spoilt)?;
-        let should = done.blocking_recv().map_err(|_| Unread::Spoilt)?;
-        P::replay(&mut observed, &should.since);
-        Ok((observed, should))
+        let (reply, snapshot_rx) = oneshot::channel();
+        self.asks.blocking_send(ReadRequest::End(read_id, reply)).map_err(|_| ReadError::Spoilt)?;
+        let snapshot = snapshot_rx.blocking_recv().map_err(|_| ReadError::Spoilt)?;
+        P::replay(&mut observed, &snapshot.executed_ops);
+        Ok((observed, snapshot))
     }
 }

@@ -3,9 +3,9 @@
 //! Both steps run concurrently with the reconcile loop, which records the operations that it executes in the meantime.
 
 use crate::kernel::{Kernel, KernelError};
-use crate::plan::{Desired, Plane, Style};
-use crate::reconcile::drift_reports::NAMES;
-use fairlead_proto::simulation::aside;
+use crate::plan::{Desired, DiffStyle, Plane};
+use crate::reconcile::drift_reports::MAX_NAMES;
+use fairlead_proto::simulation::spawn_blocking;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -13,53 +13,53 @@ use tokio::time::Instant;
 
 /// Reading a large rule set is slow, so drift checks use at most `1 / CHECK_TIME_DIVISOR` of the time, unless that
 /// would exceed [`MAX_DETECTION_TIME`].
-pub(crate) const AUDIT_SHARE: u32 = 10;
+pub(crate) const CHECK_TIME_DIVISOR: u32 = 10;
 /// Target for the longest time between drift and its detection.
-const FOUND_WITHIN: Duration = Duration::from_secs(22);
+const MAX_DETECTION_TIME: Duration = Duration::from_secs(22);
 
 /// A drift check in progress.
-pub(crate) struct Audit<P: Plane> {
-    pub(crate) begun: Instant,
-    work: JoinHandle<Result<Read<P>, KernelError>>,
+pub(crate) struct DriftCheck<P: Plane> {
+    pub(crate) started: Instant,
+    task: JoinHandle<Result<CheckOutcome<P>, KernelError>>,
     /// Operations executed since the current step (reading or comparing) started.
-    pub(crate) since: Vec<P::Op>,
+    pub(crate) executed_ops: Vec<P::Op>,
 }
 
 /// The result of one step of a [`DriftCheck`].
-pub(crate) enum Read<P: Plane> {
+pub(crate) enum CheckOutcome<P: Plane> {
     /// The kernel was read, but not compared yet.
-    Whole(P::Observed),
+    Observed(P::Observed),
     /// The kernel matches the desired rules.
-    Same,
+    InSync,
     /// The kernel differs from the desired rules.
-    Differs(P::Observed),
+    Drifted(P::Observed),
 }
 
-impl<P: Plane> Audit<P> {
+impl<P: Plane> DriftCheck<P> {
     /// Starts reading the kernel in the background.
-    pub(crate) fn begin(kernel: Arc<dyn Kernel<P>>) -> Self {
-        let work = aside(move || kernel.audit().map(Read::Whole));
-        Self { begun: Instant::now(), work, since: Vec::new() }
+    pub(crate) fn start(kernel: Arc<dyn Kernel<P>>) -> Self {
+        let task = spawn_blocking(move || kernel.audit().map(CheckOutcome::Observed));
+        Self { started: Instant::now(), task, executed_ops: Vec::new() }
     }
 
     /// Starts comparing `observed` with `desired` in the background, after replaying the operations that were executed
     /// during the read.
     pub(crate) fn compare(self, mut observed: P::Observed, desired: Desired<P>) -> Self {
-        let since = self.since;
+        let executed_ops = self.executed_ops;
         let compare = move || {
-            P::replay(&mut observed, &since);
-            let same = P::diff(&observed, &desired, Style::Edit).is_empty();
-            Ok(if same { Read::Same } else { Read::Differs(observed) })
+            P::replay(&mut observed, &executed_ops);
+            let in_sync = P::diff(&observed, &desired, DiffStyle::Edit).is_empty();
+            Ok(if in_sync { CheckOutcome::InSync } else { CheckOutcome::Drifted(observed) })
         };
-        Self { begun: self.begun, work: aside(compare), since: Vec::new() }
+        Self { started: self.started, task: spawn_blocking(compare), executed_ops: Vec::new() }
     }
 }
 
 /// Waits for the current step of the check to finish. Never completes if no check is running.
-pub(crate) async fn read<P: Plane>(audit: &mut Option<Audit<P>>) -> Result<Read<P>, KernelError> {
-    match audit {
-        Some(audit) => match (&mut audit.work).await {
-            Ok(read) => read,
+pub(crate) async fn next_outcome<P: Plane>(check: &mut Option<DriftCheck<P>>) -> Result<CheckOutcome<P>, KernelError> {
+    match check {
+        Some(check) => match (&mut check.task).await {
+            Ok(outcome) => outcome,
             Err(error) => Err(KernelError::Refused(error.to_string())),
         },
         None => std::future::pending().await,
@@ -68,19 +68,20 @@ pub(crate) async fn read<P: Plane>(audit: &mut Option<Audit<P>>) -> Result<Read<
 
 /// Returns the pause after a check that took `cost`. It allows for two checks within [`MAX_DETECTION_TIME`], because
 /// drift that one check just missed is found only at the end of the next.
-pub(crate) fn rest(cost: Duration) -> Duration {
-    (cost * AUDIT_SHARE).min(FOUND_WITHIN.saturating_sub(cost * 2)).max(cost)
+pub(crate) fn cooldown(cost: Duration) -> Duration {
+    (cost * CHECK_TIME_DIVISOR).min(MAX_DETECTION_TIME.saturating_sub(cost * 2)).max(cost)
 }
 
 /// Logs and counts the repairs among `ops`. Returns descriptions of the first few, and the total number.
-pub(crate) fn name_drift<P: Plane>(ops: &[P::Op]) -> (Vec<String>, u64) {
+pub(crate) fn log_drift<P: Plane>(ops: &[P::Op]) -> (Vec<String>, u64) {
     let count = ops.iter().filter(|op| P::is_repair(op)).count() as u64;
-    let names: Vec<String> = ops.iter().filter(|op| P::is_repair(op)).take(NAMES).map(ToString::to_string).collect();
+    let names: Vec<String> =
+        ops.iter().filter(|op| P::is_repair(op)).take(MAX_NAMES).map(ToString::to_string).collect();
     metrics::counter!("fairlead_agent_drift_total").increment(count);
     for name in &names {
         tracing::warn!("repairing drift: {name}");
     }
-    if let Some(more) = count.checked_sub(NAMES as u64).filter(|more| *more > 0) {
+    if let Some(more) = count.checked_sub(MAX_NAMES as u64).filter(|more| *more > 0) {
         tracing::warn!(more, "further drift repairs not logged");
     }
     (names, count)
@@ -92,8 +93,8 @@ mod tests {
 
     #[test]
     fn cooldown_scales_with_cost_within_detection_limit() {
-        for (cost, expect) in [(10, 100), (1_000, 10_000), (3_300, 15_400), (20_000, 20_000)] {
-            assert_eq!(rest(Duration::from_millis(cost)), Duration::from_millis(expect), "{cost} ms");
+        for (cost, expected) in [(10, 100), (1_000, 10_000), (3_300, 15_400), (20_000, 20_000)] {
+            assert_eq!(cooldown(Duration::from_millis(cost)), Duration::from_millis(expected), "{cost} ms");
         }
     }
 }

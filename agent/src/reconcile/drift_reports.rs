@@ -5,23 +5,23 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// Maximum number of names in one report.
-pub const NAMES: usize = 20;
+pub const MAX_NAMES: usize = 20;
 
 /// The pending [`DriftReport`], written by the reconciler and sent by the sync task.
 #[derive(Default)]
-pub struct Drifts {
-    due: Mutex<DriftReport>,
+pub struct DriftReports {
+    pending: Mutex<DriftReport>,
     changed: Notify,
 }
 
-impl Drifts {
+impl DriftReports {
     /// Records `count` repairs, of which `names` describes the first few.
-    pub fn note(&self, names: Vec<String>, count: u64) {
-        let mut due = self.lock();
-        due.count += count;
-        due.names.extend(names);
-        due.names.truncate(NAMES);
-        drop(due);
+    pub fn record(&self, names: Vec<String>, count: u64) {
+        let mut pending = self.lock();
+        pending.count += count;
+        pending.names.extend(names);
+        pending.names.truncate(MAX_NAMES);
+        drop(pending);
         self.changed.notify_one();
     }
 
@@ -32,13 +32,13 @@ impl Drifts {
     }
 
     /// Requeues a report that could not be sent, merging it with any newer repairs.
-    pub fn put_back(&self, report: DriftReport) {
-        let mut due = self.lock();
-        let later = std::mem::replace(&mut *due, report);
-        due.count += later.count;
-        due.names.extend(later.names);
-        due.names.truncate(NAMES);
-        drop(due);
+    pub fn requeue(&self, report: DriftReport) {
+        let mut pending = self.lock();
+        let newer = std::mem::replace(&mut *pending, report);
+        pending.count += newer.count;
+        pending.names.extend(newer.names);
+        pending.names.truncate(MAX_NAMES);
+        drop(pending);
         self.changed.notify_one();
     }
 
@@ -48,7 +48,7 @@ impl Drifts {
     }
 
     fn lock(&self) -> MutexGuard<'_, DriftReport> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -58,14 +58,14 @@ mod tests {
 
     #[test]
     fn truncates_names_and_merges_requeued_report() {
-        let drifts = Drifts::default();
-        assert_eq!(drifts.take(), None);
-        drifts.note((0..NAMES + 3).map(|n| format!("rule {n}")).collect(), 25);
-        let report = drifts.take().unwrap();
-        assert_eq!((report.names.len(), report.count), (NAMES, 25));
-        assert_eq!(drifts.take(), None);
-        drifts.note(vec!["later".to_owned()], 1);
-        drifts.put_back(DriftReport { names: vec!["first".into()], count: 1 });
-        assert_eq!(drifts.take(), Some(DriftReport { names: vec!["first".into(), "later".into()], count: 2 }));
+        let reports = DriftReports::default();
+        assert_eq!(reports.take(), None);
+        reports.record((0..MAX_NAMES + 3).map(|n| format!("rule {n}")).collect(), 25);
+        let report = reports.take().unwrap();
+        assert_eq!((report.names.len(), report.count), (MAX_NAMES, 25));
+        assert_eq!(reports.take(), None);
+        reports.record(vec!["later".to_owned()], 1);
+        reports.requeue(DriftReport { names: vec!["first".into()], count: 1 });
+        assert_eq!(reports.take(), Some(DriftReport { names: vec!["first".into(), "later".into()], count: 2 }));
     }
 }

@@ -9,47 +9,49 @@
 //!
 //! Invariant: a revision is reported as applied only after the kernel has accepted it.
 
-mod audits;
 pub mod consistent_read;
 mod drift_check;
+mod drift_repair;
 pub mod drift_reports;
 pub mod status;
 
 use crate::host::{HostController, Invalidated};
-use crate::kernel::time_budget::Budget;
+use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{Kernel, KernelError};
 use crate::metrics::now;
-use crate::plan::compile::Pace;
-use crate::plan::release::Releases;
-use crate::plan::slow_start::Ramps;
-use crate::plan::{Desired, Family, NodeFacts, Plane, Step, Style, compile};
-use crate::reconcile::consistent_read::{Ask, Witnesses};
-use crate::reconcile::drift_check::{AUDIT_SHARE, Audit};
-use crate::reconcile::drift_reports::Drifts;
-use crate::reconcile::status::Progress;
-use crate::reconcile::status::Standing;
-use crate::view::shared::{ClusterFacts, Shared};
-use fairlead_proto::view::{NodeView, Touched};
+use crate::plan::compile::ServiceAdjuster;
+use crate::plan::release::ReleasedEndpoints;
+use crate::plan::slow_start::SlowStartTracker;
+use crate::plan::{Desired, DiffStyle, Family, KernelUpdate, NodeFacts, Plane, compile};
+use crate::reconcile::consistent_read::{ActiveReads, ReadRequest};
+use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, DriftCheck};
+use crate::reconcile::drift_reports::DriftReports;
+use crate::reconcile::status::AgentStatus;
+use crate::view::shared::{ClusterFacts, SharedView};
+use fairlead_proto::view::{NodeView, ViewChanges};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::reconcile::*;
+
 /// Time that drift checks may use in a burst before they are rate-limited.
-const AUDIT_SAVINGS: Duration = Duration::from_secs(2);
+const DRIFT_CHECK_BURST: Duration = Duration::from_secs(2);
 /// Initial and maximum delay before a failed update is retried.
-const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
 /// The reconcile loop for the data plane `P`.
-pub struct Reconcile<P: Plane> {
-    shared: Arc<Shared>,
+pub struct Reconciler<P: Plane> {
+    shared: Arc<SharedView>,
     kernel: Arc<dyn Kernel<P>>,
     facts: NodeFacts,
-    progress: watch::Sender<Progress>,
-    audit_every: Duration,
+    progress: watch::Sender<status::Progress>,
+    check_interval: Duration,
     /// Whether the kernel sends notifications of external changes.
-    hears: bool,
+    has_notifications: bool,
     /// The desired rules, or `None` before the first view.
     desired: Option<Desired<P>>,
     /// Revision that `desired` was compiled from.
@@ -57,34 +59,34 @@ pub struct Reconcile<P: Plane> {
     /// Version of the view that `desired` was compiled from.
     version: u64,
     /// Whether the kernel is known to match `desired`.
-    known: bool,
-    style: Style,
-    retry: Duration,
+    in_sync: bool,
+    style: DiffStyle,
+    retry_delay: Duration,
     retry_at: Option<Instant>,
-    audit: Option<Audit<P>>,
-    audit_at: Instant,
-    readings: Budget,
+    drift_check: Option<DriftCheck<P>>,
+    next_check_at: Instant,
+    check_budget: TimeBudget,
     /// Earliest start of the next drift check, as allowed by `check_budget`.
-    rest_until: Instant,
+    cooldown_until: Instant,
     /// The error of the last drift check, so that a repeated error is logged only once.
-    unreadable: Option<String>,
+    last_read_error: Option<String>,
     /// Whether another drift check is needed soon, for example after an external change since the last one started.
-    noticed: bool,
-    ramps: Ramps,
-    releases: Releases,
+    recheck_needed: bool,
+    ramps: SlowStartTracker,
+    releases: ReleasedEndpoints,
     /// Origin of the millisecond timestamps in `ramps` and `releases`.
     epoch: Instant,
     /// When `desired` was last compiled, in milliseconds since `epoch`.
-    paced_at: u64,
+    compiled_at_ms: u64,
     /// When a slow start or a release next changes `desired`. `None` if none is pending, or if the time passed while
     /// there was no view to compile.
-    step_at: Option<Instant>,
+    recompile_at: Option<Instant>,
     /// Whether stale conntrack entries from before the agent started have been deleted.
-    watched: bool,
+    stale_flows_deleted: bool,
     /// Kernel reads that run concurrently with this loop.
-    witnesses: Witnesses<P>,
-    drifts: Arc<Drifts>,
-    standing: Arc<Standing>,
+    active_reads: ActiveReads<P>,
+    drift_reports: Arc<DriftReports>,
+    status: Arc<AgentStatus>,
     /// Manages the host's settings. If `None`, the host is neither examined nor changed.
     host: Option<HostController>,
     /// Whether `facts` changed since they were last published.
@@ -92,52 +94,52 @@ pub struct Reconcile<P: Plane> {
 }
 
 /// How to update the kernel.
-enum Round<P: Plane> {
+enum PendingUpdate<P: Plane> {
     /// Execute these operations. The kernel matches the previous desired rules.
-    Step(Vec<P::Op>),
+    Incremental(Vec<P::Op>),
     /// Read the kernel and diff it against the desired rules.
-    Whole,
+    Full,
 }
 
-impl<P: Plane> Reconcile<P> {
+impl<P: Plane> Reconciler<P> {
     /// Creates a reconciler that programs `kernel` from `shared` and publishes its `progress`.
     #[must_use]
     pub fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedView>,
         kernel: Arc<dyn Kernel<P>>,
         facts: NodeFacts,
-        progress: watch::Sender<Progress>,
+        progress: watch::Sender<status::Progress>,
     ) -> Self {
-        let audit_every = kernel.audit_every();
+        let check_interval = kernel.audit_every();
         Self {
             shared,
             kernel,
             facts,
             progress,
-            audit_every,
-            hears: false,
+            check_interval,
+            has_notifications: false,
             desired: None,
             revision: 0,
             version: 0,
-            known: false,
-            style: Style::Edit,
-            retry: RETRY.0,
+            in_sync: false,
+            style: DiffStyle::Edit,
+            retry_delay: RETRY_BACKOFF.0,
             retry_at: None,
-            audit: None,
-            audit_at: Instant::now() + audit_every,
-            readings: Budget::new(AUDIT_SHARE, AUDIT_SAVINGS, Instant::now().into()),
-            rest_until: Instant::now(),
-            unreadable: None,
-            noticed: false,
-            ramps: Ramps::default(),
-            releases: Releases::default(),
+            drift_check: None,
+            next_check_at: Instant::now() + check_interval,
+            check_budget: TimeBudget::new(CHECK_TIME_DIVISOR, DRIFT_CHECK_BURST, Instant::now().into()),
+            cooldown_until: Instant::now(),
+            last_read_error: None,
+            recheck_needed: false,
+            ramps: SlowStartTracker::default(),
+            releases: ReleasedEndpoints::default(),
             epoch: Instant::now(),
-            paced_at: 0,
-            step_at: None,
-            watched: false,
-            witnesses: Witnesses::default(),
-            drifts: Arc::default(),
-            standing: Arc::default(),
+            compiled_at_ms: 0,
+            recompile_at: None,
+            stale_flows_deleted: false,
+            active_reads: ActiveReads::default(),
+            drift_reports: Arc::default(),
+            status: Arc::default(),
             host: None,
             facts_changed: false,
         }
@@ -145,16 +147,20 @@ impl<P: Plane> Reconcile<P> {
 
     /// Serves consistent kernel reads for `read_requests`, and records repairs in `drift_reports`.
     #[must_use]
-    pub fn watched(mut self, asks: mpsc::Receiver<Ask<P>>, drifts: Arc<Drifts>) -> Self {
-        self.witnesses = Witnesses::new(asks);
-        self.drifts = drifts;
+    pub fn with_diagnostics(
+        mut self,
+        read_requests: mpsc::Receiver<ReadRequest<P>>,
+        drift_reports: Arc<DriftReports>,
+    ) -> Self {
+        self.active_reads = ActiveReads::new(read_requests);
+        self.drift_reports = drift_reports;
         self
     }
 
     /// Reports the loop's liveness to `status`.
     #[must_use]
-    pub fn tells(mut self, standing: Arc<Standing>) -> Self {
-        self.standing = standing;
+    pub fn with_status(mut self, status: Arc<AgentStatus>) -> Self {
+        self.status = status;
         self
     }
 
@@ -167,75 +173,77 @@ impl<P: Plane> Reconcile<P> {
 
     /// Overrides the interval between drift checks.
     #[must_use]
-    pub fn audit_every(mut self, every: Duration) -> Self {
-        self.audit_every = every;
+    pub fn with_check_interval(mut self, interval: Duration) -> Self {
+        self.check_interval = interval;
         self
     }
 
     /// Runs until cancelled. The rules stay in the kernel afterwards.
     pub async fn run(mut self, cancel: CancellationToken) {
         let mut version = self.shared.subscribe();
-        let mut noticed = None;
-        let standing = self.standing.clone();
+        let mut notifications = None;
+        let status = self.status.clone();
         loop {
-            standing.works();
+            status.mark_busy();
             self.version = *version.borrow_and_update();
-            if let Some(round) = self.take() {
-                self.bring_about(round);
-            } else if self.known {
+            if let Some(update) = self.next_update() {
+                self.apply_update(update);
+            } else if self.in_sync {
                 self.apply_host_settings();
-                self.note_version();
+                self.publish_version();
             }
             // Subscribe only after the first sync, which notifications for thousands of elements would slow by half.
-            if self.known && noticed.is_none() {
-                noticed = Some(self.watch());
+            if self.in_sync && notifications.is_none() {
+                notifications = Some(self.subscribe_to_kernel());
             }
-            let (retry_at, step_at) = (self.retry_at, self.step_at);
-            standing.waits();
+            let (retry_at, recompile_at) = (self.retry_at, self.recompile_at);
+            status.mark_idle();
             tokio::select! {
                 () = cancel.cancelled() => return,
                 changed = version.changed() => if changed.is_err() { return },
                 () = host_changed(&mut self.host) => {}
                 () = sleep_until(retry_at) => self.retry_at = None,
-                () = sleep_until(step_at) => self.step_at = None,
-                read = drift_check::read(&mut self.audit) => {
-                    standing.works();
-                    self.judge(read);
+                () = sleep_until(recompile_at) => self.recompile_at = None,
+                outcome = drift_check::next_outcome(&mut self.drift_check) => {
+                    status.mark_busy();
+                    self.on_check_outcome(outcome);
                 }
-                told = told(&mut noticed), if self.hears => match told {
-                    Some(()) => self.notice(),
-                    None => self.listen_no_more(),
+                notification = next_notification(&mut notifications), if self.has_notifications => match notification {
+                    Some(()) => self.schedule_recheck(),
+                    None => self.fall_back_to_polling(),
                 },
-                ask = self.witnesses.asked() => self.witnesses.answer(ask, self.desired.as_ref(), self.revision),
-                () = tokio::time::sleep_until(self.audit_at), if self.audit.is_none() => self.begin_audit(),
-                () = standing.asked() => standing.answer(),
+                request = self.active_reads.next_request() => self.active_reads.respond(request, self.desired.as_ref(), self.revision),
+                () = tokio::time::sleep_until(self.next_check_at), if self.drift_check.is_none() => self.start_drift_check(),
+                () = status.pinged() => status.pong(),
             }
         }
     }
 
     /// Compiles pending changes and returns the kernel update that is due, if any.
-    fn take(&mut self) -> Option<Round<P>> {
+    fn next_update(&mut self) -> Option<PendingUpdate<P>> {
         let shared = self.shared.clone();
-        self.take_cluster();
+        self.refresh_cluster_facts();
         let ops = shared.take_for_rules(|view, touched| self.compile(view, &touched));
         if std::mem::take(&mut self.facts_changed) {
             shared.set_facts(&self.facts);
         }
-        let waiting = self.retry_at.is_some();
+        let retry_pending = self.retry_at.is_some();
         match ops {
             // A new view may fix a failed update, so it does not wait for the retry delay.
-            Some(Some(ops)) if self.known => Some(Round::Step(ops)),
-            Some(Some(_)) => Some(Round::Whole),
-            Some(None) | None => (!self.known && !waiting && self.desired.is_some()).then_some(Round::Whole),
+            Some(Some(ops)) if self.in_sync => Some(PendingUpdate::Incremental(ops)),
+            Some(Some(_)) => Some(PendingUpdate::Full),
+            Some(None) | None => {
+                (!self.in_sync && !retry_pending && self.desired.is_some()).then_some(PendingUpdate::Full)
+            }
         }
     }
 
     /// Picks up changed [`ClusterFacts`]. The ClusterIP ranges are part of the fixed rules, so a change forces a full
     /// sync.
-    fn take_cluster(&mut self) {
+    fn refresh_cluster_facts(&mut self) {
         let cluster = self.shared.cluster();
         if ClusterFacts::from(&self.facts) != cluster {
-            self.known &= self.desired.is_none();
+            self.in_sync &= self.desired.is_none();
             self.facts_changed = true;
             let facts = self.desired.iter_mut().map(|desired| &mut desired.facts).chain([&mut self.facts]);
             for facts in facts {
@@ -246,14 +254,14 @@ impl<P: Plane> Reconcile<P> {
     }
 
     /// Picks up the host's latest facts and returns the rules that they invalidate.
-    fn take_host(&mut self, view: &NodeView, touched: &Touched) -> Invalidated {
+    fn refresh_host_facts(&mut self, view: &NodeView, touched: &ViewChanges) -> Invalidated {
         let Some(host) = &mut self.host else { return Invalidated::Nothing };
         let invalidated = host.update_facts(view, touched, &mut self.facts);
         if invalidated != Invalidated::Nothing {
             self.facts_changed = true;
             self.desired.iter_mut().for_each(|desired| desired.facts = self.facts.clone());
             // The fixed rules depend on the facts, and only a diff against the kernel rewrites those.
-            self.known &= invalidated != Invalidated::Everything;
+            self.in_sync &= invalidated != Invalidated::Everything;
         }
         invalidated
     }
@@ -266,86 +274,88 @@ impl<P: Plane> Reconcile<P> {
     }
 
     /// Marks the latest view version as applied when it required no kernel change.
-    fn note_version(&self) {
+    fn publish_version(&self) {
         let version = self.version;
         self.progress.send_if_modified(|progress| std::mem::replace(&mut progress.version, version) != version);
     }
 
     /// Updates `desired` from the view and returns the resulting operations, or `None` if nothing changed.
-    fn compile(&mut self, view: &NodeView, touched: &Touched) -> Option<Vec<P::Op>> {
+    fn compile(&mut self, view: &NodeView, touched: &ViewChanges) -> Option<Vec<P::Op>> {
         metrics::gauge!("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds").set(now());
         let count = if touched.all { view.services.len() } else { touched.services.len() };
         metrics::counter!("kubeproxy_sync_proxy_rules_service_changes_total").increment(count as u64);
-        let moved = self.revision != view.revision;
+        let revision_changed = self.revision != view.revision;
         self.revision = view.revision;
-        let first = self.desired.is_none();
-        let invalidated = self.take_host(view, touched);
+        let is_first = self.desired.is_none();
+        let invalidated = self.refresh_host_facts(view, touched);
         let desired = self.desired.get_or_insert_with(|| Desired::empty(self.facts.clone()));
-        let elsewhere = touched.nodes && compile::zone(view, &self.facts) != desired.zone;
-        let whole = first || touched.all || elsewhere || invalidated == Invalidated::Everything;
+        let zone_changed = touched.nodes && compile::node_zone(view, &self.facts) != desired.zone;
+        let recompile_all = is_first || touched.all || zone_changed || invalidated == Invalidated::Everything;
         let now = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut due = self.ramps.due(self.paced_at, now);
-        self.releases.note(&touched.released, now);
+        let mut due = self.ramps.changed_between(self.compiled_at_ms, now);
+        self.releases.record(&touched.released, now);
         due.append(&mut self.releases.expire(now));
-        self.paced_at = now;
+        self.compiled_at_ms = now;
         if let Invalidated::Services(mut services) = invalidated {
             due.append(&mut services);
         }
         if let Some(host) = &mut self.host {
-            host.note_services(view, (!whole).then_some(&touched.services), &self.facts);
+            host.note_services(view, (!recompile_all).then_some(&touched.services), &self.facts);
         }
-        if whole {
-            self.ramps.keep(|name| view.services.contains_key(name));
-            self.releases.keep(|name| view.services.contains_key(name));
+        if recompile_all {
+            self.ramps.retain(|name| view.services.contains_key(name));
+            self.releases.retain(|name| view.services.contains_key(name));
         }
         // Visit only the changed Services, so that the cost does not grow with the view.
-        let noted = touched.services.iter().chain(whole.then(|| view.services.keys()).into_iter().flatten());
-        for name in noted {
+        let changed_services =
+            touched.services.iter().chain(recompile_all.then(|| view.services.keys()).into_iter().flatten());
+        for name in changed_services {
             let service = view.services.get(name);
-            self.ramps.note(name, service, now);
+            self.ramps.observe(name, service, now);
             if service.is_none() {
-                self.releases.forget(name);
+                self.releases.remove(name);
             }
         }
-        let pace: Pace<'_> = &|name, service| self.releases.shown(name, self.ramps.paced(name, service, now));
-        let named = || touched.services.union(&due).cloned().collect();
-        let Step { ops, complete } = match (self.known, whole) {
-            (true, true) => desired.update_all_paced(view, pace),
-            (true, false) => desired.update_paced(view, &named(), pace),
-            (false, true) => desired.replace_all(view, pace),
-            (false, false) => desired.replace(view, &named(), pace),
+        let pace: ServiceAdjuster<'_> =
+            &|name, service| self.releases.add_to_service(name, self.ramps.apply_weights(name, service, now));
+        let services_to_update = || touched.services.union(&due).cloned().collect();
+        let KernelUpdate { ops, complete } = match (self.in_sync, recompile_all) {
+            (true, true) => desired.update_all_with(view, pace),
+            (true, false) => desired.update_with(view, &services_to_update(), pace),
+            (false, true) => desired.update_all_without_ops(view, pace),
+            (false, false) => desired.update_without_ops(view, &services_to_update(), pace),
         };
-        self.known &= complete;
-        let next = self.ramps.next(now).into_iter().chain(self.releases.next()).min();
-        self.step_at = next.map(|next| self.epoch + Duration::from_millis(next));
-        (first || moved || !complete || !ops.is_empty()).then_some(ops)
+        self.in_sync &= complete;
+        let next = self.ramps.next_step_at(now).into_iter().chain(self.releases.next_expiry()).min();
+        self.recompile_at = next.map(|next| self.epoch + Duration::from_millis(next));
+        (is_first || revision_changed || !complete || !ops.is_empty()).then_some(ops)
     }
 
-    fn bring_about(&mut self, round: Round<P>) {
-        let begun = Instant::now();
-        let done = match round {
-            Round::Step(ops) => self.execute(ops),
-            Round::Whole => self.whole(),
+    fn apply_update(&mut self, update: PendingUpdate<P>) {
+        let started = Instant::now();
+        let result = match update {
+            PendingUpdate::Incremental(ops) => self.execute(ops),
+            PendingUpdate::Full => self.full_sync(),
         };
-        if done.is_ok() {
+        if result.is_ok() {
             self.apply_host_settings();
         }
-        self.report(begun, done);
+        self.finish_update(started, result);
     }
 
     /// Reads the kernel and fixes every difference from the desired rules.
-    fn whole(&mut self) -> Result<(), KernelError> {
+    fn full_sync(&mut self) -> Result<(), KernelError> {
         let observed = self.kernel.observe()?;
         let Some(desired) = &mut self.desired else {
             return Ok(());
         };
         P::adopt(desired, &observed);
         let mut ops = P::diff(&observed, desired, self.style);
-        if !self.watched {
+        if !self.stale_flows_deleted {
             ops.extend(P::strays(desired));
         }
         self.execute(ops)?;
-        self.watched = true;
+        self.stale_flows_deleted = true;
         Ok(())
     }
 
@@ -354,41 +364,46 @@ impl<P: Plane> Reconcile<P> {
             return Ok(());
         }
         self.kernel.execute(&ops)?;
-        self.witnesses.executed(&ops);
-        if let Some(audit) = &mut self.audit {
-            audit.since.extend(ops);
+        self.active_reads.record_executed(&ops);
+        if let Some(check) = &mut self.drift_check {
+            check.executed_ops.extend(ops);
         }
         Ok(())
     }
 
     /// Publishes the result of a kernel update, and schedules a retry if it failed.
-    fn report(&mut self, begun: Instant, done: Result<(), KernelError>) {
-        let took = begun.elapsed();
+    fn finish_update(&mut self, started: Instant, result: Result<(), KernelError>) {
+        let took = started.elapsed();
         let revision = self.revision;
-        match done {
+        match result {
             Ok(()) => {
                 metrics::histogram!("kubeproxy_sync_proxy_rules_duration_seconds").record(took.as_secs_f64());
                 metrics::gauge!("kubeproxy_sync_proxy_rules_last_timestamp_seconds").set(now());
                 #[allow(clippy::cast_precision_loss, reason = "a metric")]
                 metrics::gauge!("fairlead_agent_applied_revision").set(revision as f64);
-                self.known = true;
-                self.style = Style::Edit;
-                self.retry = RETRY.0;
+                self.in_sync = true;
+                self.style = DiffStyle::Edit;
+                self.retry_delay = RETRY_BACKOFF.0;
                 self.retry_at = None;
-                self.progress.send_replace(Progress { version: self.version, applied: revision, took, failed: None });
+                self.progress.send_replace(status::Progress {
+                    version: self.version,
+                    applied: revision,
+                    took,
+                    failed: None,
+                });
             }
             Err(error) => {
                 metrics::counter!("fairlead_agent_sync_failures_total").increment(1);
-                tracing::error!(revision, %error, retry_ms = self.retry.as_millis(), "failed to update the kernel rules; existing rules stay in place");
-                self.known = false;
+                tracing::error!(revision, %error, retry_ms = self.retry_delay.as_millis(), "failed to update the kernel rules; existing rules stay in place");
+                self.in_sync = false;
                 // The batch may be partly applied, which invalidates reads in progress.
-                self.audit = None;
-                self.witnesses.refused();
+                self.drift_check = None;
+                self.active_reads.invalidate_all();
                 // Either another program is changing the rules or they were read incorrectly, so rewrite them instead
                 // of editing.
-                self.style = Style::Rewrite;
-                self.retry_at = Some(Instant::now() + self.retry);
-                self.retry = (self.retry * 2).min(RETRY.1);
+                self.style = DiffStyle::Rewrite;
+                self.retry_at = Some(Instant::now() + self.retry_delay);
+                self.retry_delay = (self.retry_delay * 2).min(RETRY_BACKOFF.1);
                 let version = self.version;
                 self.progress.send_modify(|progress| {
                     progress.version = version;
@@ -399,9 +414,9 @@ impl<P: Plane> Reconcile<P> {
     }
 }
 
-async fn told(noticed: &mut Option<mpsc::Receiver<()>>) -> Option<()> {
-    match noticed {
-        Some(noticed) => noticed.recv().await,
+async fn next_notification(notifications: &mut Option<mpsc::Receiver<()>>) -> Option<()> {
+    match notifications {
+        Some(notifications) => notifications.recv().await,
         None => std::future::pending().await,
     }
 }
@@ -413,9 +428,9 @@ async fn host_changed(host: &mut Option<HostController>) {
     }
 }
 
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => tokio::time::sleep_until(deadline).await,
         None => std::future::pending().await,
     }
 }

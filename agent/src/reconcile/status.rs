@@ -11,46 +11,46 @@ use tokio::sync::{Notify, watch};
 
 /// A loop that is busy for longer than this is considered stuck. iptables-nft needs minutes for tens of thousands of
 /// Services.
-pub const LONGEST_WORK: Duration = Duration::from_secs(600);
+pub const MAX_BUSY_TIME: Duration = Duration::from_secs(600);
 /// Interval for checking whether a loop that has not answered a ping has become busy.
-const LOOK: Duration = Duration::from_millis(200);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The liveness and status of an agent, updated by its tasks.
 #[derive(Debug)]
-pub struct Standing {
-    asked: Notify,
-    answers: watch::Sender<u64>,
+pub struct AgentStatus {
+    ping: Notify,
+    pongs: watch::Sender<u64>,
     inner: Mutex<Inner>,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     /// When the loop became busy, or `None` while it is idle.
-    works_since: Option<Instant>,
+    busy_since: Option<Instant>,
     mode: &'static str,
     progress: Option<watch::Receiver<Progress>>,
     /// The server that the agent is connected to.
     server: Option<String>,
 }
 
-impl Default for Standing {
+impl Default for AgentStatus {
     fn default() -> Self {
-        Self { asked: Notify::new(), answers: watch::Sender::new(0), inner: Mutex::default() }
+        Self { ping: Notify::new(), pongs: watch::Sender::new(0), inner: Mutex::default() }
     }
 }
 
-impl Standing {
+impl AgentStatus {
     /// Returns `true` once the loop answers a ping or is busy, and `false` if it has been busy for [`MAX_BUSY_TIME`].
     ///
     /// Waits indefinitely for a loop that is neither busy nor answering, so the caller must apply a timeout.
-    pub async fn turns(&self) -> bool {
-        let mut answers = self.answers.subscribe();
-        self.asked.notify_one();
+    pub async fn is_alive(&self) -> bool {
+        let mut pongs = self.pongs.subscribe();
+        self.ping.notify_one();
         loop {
-            if let Some(since) = self.lock().works_since {
-                return since.elapsed() < LONGEST_WORK;
+            if let Some(since) = self.lock().busy_since {
+                return since.elapsed() < MAX_BUSY_TIME;
             }
-            if let Ok(changed) = tokio::time::timeout(LOOK, answers.changed()).await {
+            if let Ok(changed) = tokio::time::timeout(BUSY_POLL_INTERVAL, pongs.changed()).await {
                 return changed.is_ok();
             }
         }
@@ -58,50 +58,51 @@ impl Standing {
 
     /// Returns a human-readable, one-line status.
     #[must_use]
-    pub fn line(&self) -> String {
+    pub fn status_line(&self) -> String {
         let inner = self.lock();
         let Some(progress) = inner.progress.as_ref().map(|progress| progress.borrow().clone()) else {
             return "starting".to_owned();
         };
-        let serves = match (&progress.failed, progress.applied) {
-            (Some((revision, why)), applied) => {
-                format!("failed to apply revision {revision} ({why}), still at {applied}")
+        let rules = match (&progress.failed, progress.applied) {
+            (Some((revision, error)), applied) => {
+                format!("failed to apply revision {revision} ({error}), still at {applied}")
             }
             (None, 0) => "no view yet".to_owned(),
             (None, applied) => format!("serves revision {applied}"),
         };
-        let stream = inner.server.as_ref().map_or("no server connection".to_owned(), |at| format!("connected to {at}"));
-        format!("{}: {serves}; {stream}", inner.mode)
+        let connection =
+            inner.server.as_ref().map_or("no server connection".to_owned(), |server| format!("connected to {server}"));
+        format!("{}: {rules}; {connection}", inner.mode)
     }
 
     /// Waits for a liveness ping.
-    pub(crate) async fn asked(&self) {
-        self.asked.notified().await;
+    pub(crate) async fn pinged(&self) {
+        self.ping.notified().await;
     }
 
     /// Answers a liveness ping.
-    pub(crate) fn answer(&self) {
-        self.answers.send_modify(|count| *count += 1);
+    pub(crate) fn pong(&self) {
+        self.pongs.send_modify(|count| *count += 1);
     }
 
     /// Marks the loop as busy with work that may block. If it is busy already, the start time is unchanged.
-    pub(crate) fn works(&self) {
-        self.lock().works_since.get_or_insert_with(Instant::now);
+    pub(crate) fn mark_busy(&self) {
+        self.lock().busy_since.get_or_insert_with(Instant::now);
     }
 
     /// Marks the loop as idle.
-    pub(crate) fn waits(&self) {
-        self.lock().works_since = None;
+    pub(crate) fn mark_idle(&self) {
+        self.lock().busy_since = None;
     }
 
     /// Sets the data plane mode and the progress that the status line shows.
-    pub(crate) fn programs(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
+    pub(crate) fn set_dataplane(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
         let mut inner = self.lock();
         (inner.mode, inner.progress) = (mode, Some(progress));
     }
 
     /// Sets the server that the agent is connected to.
-    pub(crate) fn connected(&self, server: Option<String>) {
+    pub(crate) fn set_server(&self, server: Option<String>) {
         self.lock().server = server;
     }
 
@@ -128,59 +129,59 @@ mod tests {
     use super::*;
     use std::sync::Arc;
 
-    const SOON: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     #[tokio::test]
     async fn responsive_or_busy_loop_is_alive() {
-        let standing = Arc::new(Standing::default());
-        let own = standing.clone();
-        let answering = tokio::spawn(async move {
+        let status = Arc::new(AgentStatus::default());
+        let loop_status = status.clone();
+        let responder = tokio::spawn(async move {
             loop {
-                own.asked().await;
-                own.answer();
+                loop_status.pinged().await;
+                loop_status.pong();
             }
         });
         for _ in 0..3 {
-            assert!(tokio::time::timeout(SOON, standing.turns()).await.unwrap());
+            assert!(tokio::time::timeout(TIMEOUT, status.is_alive()).await.unwrap());
         }
-        answering.abort();
-        let _ = answering.await;
-        standing.works();
-        assert!(standing.turns().await, "a busy loop is alive");
-        standing.waits();
-        let silent = tokio::time::timeout(Duration::from_millis(700), standing.turns()).await;
+        responder.abort();
+        let _ = responder.await;
+        status.mark_busy();
+        assert!(status.is_alive().await, "a busy loop is alive");
+        status.mark_idle();
+        let silent = tokio::time::timeout(Duration::from_millis(700), status.is_alive()).await;
         assert!(silent.is_err(), "an idle loop that does not answer should time out");
-        let (own, asking) = (standing.clone(), standing.clone());
-        let asked = tokio::spawn(async move { asking.turns().await });
-        own.asked().await;
-        own.works();
+        let (loop_status, checker) = (status.clone(), status.clone());
+        let check = tokio::spawn(async move { checker.is_alive().await });
+        loop_status.pinged().await;
+        loop_status.mark_busy();
         assert!(
-            tokio::time::timeout(SOON, asked).await.unwrap().unwrap(),
+            tokio::time::timeout(TIMEOUT, check).await.unwrap().unwrap(),
             "a loop that becomes busy during a ping is alive"
         );
     }
 
     #[tokio::test]
     async fn loop_busy_for_too_long_is_not_alive() {
-        let standing = Standing::default();
-        standing.lock().works_since = Instant::now().checked_sub(LONGEST_WORK);
-        standing.works();
-        assert!(!standing.turns().await, "marking it busy again must not reset the start time");
+        let status = AgentStatus::default();
+        status.lock().busy_since = Instant::now().checked_sub(MAX_BUSY_TIME);
+        status.mark_busy();
+        assert!(!status.is_alive().await, "marking it busy again must not reset the start time");
     }
 
     #[test]
     fn status_line_shows_progress_and_connection() {
-        let standing = Standing::default();
-        assert_eq!(standing.line(), "starting");
-        let (to, progress) = watch::channel(Progress::default());
-        standing.programs("nftables", progress);
-        assert_eq!(standing.line(), "nftables: no view yet; no server connection");
-        standing.connected(Some("10.0.0.11:7400".into()));
-        to.send_modify(|progress| progress.applied = 812);
-        assert_eq!(standing.line(), "nftables: serves revision 812; connected to 10.0.0.11:7400");
-        to.send_modify(|progress| progress.failed = Some((813, "no memory".into())));
-        standing.connected(None);
-        let line = standing.line();
+        let status = AgentStatus::default();
+        assert_eq!(status.status_line(), "starting");
+        let (progress_tx, progress) = watch::channel(Progress::default());
+        status.set_dataplane("nftables", progress);
+        assert_eq!(status.status_line(), "nftables: no view yet; no server connection");
+        status.set_server(Some("10.0.0.11:7400".into()));
+        progress_tx.send_modify(|progress| progress.applied = 812);
+        assert_eq!(status.status_line(), "nftables: serves revision 812; connected to 10.0.0.11:7400");
+        progress_tx.send_modify(|progress| progress.failed = Some((813, "no memory".into())));
+        status.set_server(None);
+        let line = status.status_line();
         assert_eq!(line, "nftables: failed to apply revision 813 (no memory), still at 812; no server connection");
     }
 }

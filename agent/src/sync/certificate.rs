@@ -15,15 +15,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks whether the certificate is due for renewal.
-const LOOK: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval for the first 60 checks, so that very short lifetimes work in experiments.
-const SOON: Duration = Duration::from_secs(1);
-const OWN: &str = "node.pem";
-const TRUSTED: &str = "ca.pem";
+const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const CERTIFICATE_FILE: &str = "node.pem";
+const CA_FILE: &str = "ca.pem";
 
 /// Why no usable node certificate is available.
 #[derive(Debug, thiserror::Error)]
-pub enum NoCertificate {
+pub enum CertificateError {
     /// The node has neither a certificate nor a join token.
     #[error(
         "this node has no certificate; pass a join token from `fairlead token create` with --token or \
@@ -42,34 +42,37 @@ pub enum NoCertificate {
 }
 
 /// The node's credentials, and the settings needed to obtain and renew them.
-pub struct Certificate {
+pub struct NodeCertificate {
     security: Security,
     node: String,
     servers: Mutex<Vec<String>>,
     dir: PathBuf,
-    held: Mutex<Option<Credentials>>,
+    credentials: Mutex<Option<Credentials>>,
     /// Set after repeated connection failures, which the certificate may have caused.
-    doubted: AtomicBool,
+    rejoin_requested: AtomicBool,
 }
 
-impl Certificate {
+impl NodeCertificate {
     /// Loads the certificate from the state directory, if there is one.
     ///
     /// # Errors
     /// Fails if a file exists but cannot be read.
     pub fn open(config: &Config) -> io::Result<Self> {
-        let held = match (read(&config.state_dir.join(OWN))?, read(&config.state_dir.join(TRUSTED))?) {
-            (Some(own), Some(ca)) => Some(Credentials { ca, certificate: own.clone(), key: own }),
+        let credentials = match (
+            read_optional(&config.state_dir.join(CERTIFICATE_FILE))?,
+            read_optional(&config.state_dir.join(CA_FILE))?,
+        ) {
+            (Some(pem), Some(ca)) => Some(Credentials { ca, certificate: pem.clone(), key: pem }),
             _ => None,
         };
-        held.iter().for_each(tell);
+        credentials.iter().for_each(record_expiry_metric);
         Ok(Self {
             security: config.security.clone(),
             node: config.node_name.clone(),
             servers: Mutex::new(config.servers.clone()),
             dir: config.state_dir.clone(),
-            held: Mutex::new(held),
-            doubted: AtomicBool::new(false),
+            credentials: Mutex::new(credentials),
+            rejoin_requested: AtomicBool::new(false),
         })
     }
 
@@ -77,17 +80,17 @@ impl Certificate {
     ///
     /// Called after repeated connection failures. The certificate's CA may no longer be trusted, or this node may lack
     /// the newest CA, and a failed handshake reveals neither.
-    pub fn doubt(&self) {
-        self.doubted.store(true, Ordering::Relaxed);
+    pub fn request_rejoin(&self) {
+        self.rejoin_requested.store(true, Ordering::Relaxed);
     }
 
     /// Sets the servers to use for renewal.
-    pub fn learn(&self, servers: Vec<String>) {
+    pub fn set_servers(&self, servers: Vec<String>) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers;
     }
 
     /// Picks a server in round-robin order.
-    fn server(&self, round: usize) -> String {
+    fn pick_server(&self, round: usize) -> String {
         let servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
         servers.get(round % servers.len().max(1)).cloned().unwrap_or_default()
     }
@@ -97,74 +100,78 @@ impl Certificate {
     ///
     /// # Errors
     /// Returns [`CertificateError`] if no usable certificate can be obtained.
-    pub async fn transport(&self, server: &str) -> Result<Transport, NoCertificate> {
+    pub async fn transport(&self, server: &str) -> Result<Transport, CertificateError> {
         let Security::Tls(token) = &self.security else {
             return Ok(Transport::plain());
         };
-        let doubted = self.doubted.swap(false, Ordering::Relaxed);
-        let held = match (self.held(), token) {
-            (Some(held), Some(token)) if is_over(&held) => self.join(server, token).await?,
-            (Some(held), Some(token)) if doubted => self.join(server, token).await.unwrap_or_else(|error| {
-                tracing::debug!(server, %error, "failed to rejoin; using the existing certificate");
-                held
-            }),
-            (Some(held), _) => held,
+        let rejoin_requested = self.rejoin_requested.swap(false, Ordering::Relaxed);
+        let credentials = match (self.credentials(), token) {
+            (Some(credentials), Some(token)) if is_expired(&credentials) => self.join(server, token).await?,
+            (Some(credentials), Some(token)) if rejoin_requested => {
+                self.join(server, token).await.unwrap_or_else(|error| {
+                    tracing::debug!(server, %error, "failed to rejoin; using the existing certificate");
+                    credentials
+                })
+            }
+            (Some(credentials), _) => credentials,
             (None, Some(token)) => self.join(server, token).await?,
-            (None, None) => return Err(NoCertificate::NoToken),
+            (None, None) => return Err(CertificateError::NoToken),
         };
-        Ok(Transport::tls(tls::client_config(&held)?))
+        Ok(Transport::tls(tls::client_config(&credentials)?))
     }
 
-    async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, NoCertificate> {
-        let fresh = enroll::node(server, token, &self.node).await?;
-        self.keep(&fresh)?;
+    async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, CertificateError> {
+        let issued = enroll::enroll_node(server, token, &self.node).await?;
+        self.save(&issued)?;
         tracing::info!(server, node = self.node, "joined the cluster with the join token");
-        Ok(fresh)
+        Ok(issued)
     }
 
     /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
         for round in 0_usize.. {
-            if let Some(held) = self.held().filter(|held| tls::is_due(&held.certificate, now_s())) {
-                let server = self.server(round);
-                let renewed = enroll::renew(&server, &held).await.map_err(NoCertificate::from);
-                match renewed.and_then(|fresh| Ok(self.keep(&fresh)?)) {
+            if let Some(credentials) =
+                self.credentials().filter(|credentials| tls::is_renewal_due(&credentials.certificate, now_seconds()))
+            {
+                let server = self.pick_server(round);
+                let renewed = enroll::renew(&server, &credentials).await.map_err(CertificateError::from);
+                match renewed.and_then(|issued| Ok(self.save(&issued)?)) {
                     Ok(()) => tracing::info!(server, "renewed the node certificate"),
                     Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(if round < 60 { SOON } else { LOOK }) => {}
+                () = tokio::time::sleep(if round < 60 { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }) => {}
             }
         }
     }
 
     /// Returns the expiry time in seconds since the Unix epoch, or 0 if there is no certificate.
     #[must_use]
-    pub fn ends_s(&self) -> u64 {
-        let end = self.held().and_then(|held| tls::not_after(&held.certificate));
-        end.and_then(|end| u64::try_from(end).ok()).unwrap_or(0)
+    pub fn expiry_seconds(&self) -> u64 {
+        let expiry = self.credentials().and_then(|credentials| tls::not_after(&credentials.certificate));
+        expiry.and_then(|expiry| u64::try_from(expiry).ok()).unwrap_or(0)
     }
 
-    fn held(&self) -> Option<Credentials> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn credentials(&self) -> Option<Credentials> {
+        self.credentials.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn keep(&self, fresh: &Credentials) -> io::Result<()> {
-        write_private(&self.dir.join(TRUSTED), &fresh.ca)?;
-        write_private(&self.dir.join(OWN), &format!("{}{}", fresh.certificate, fresh.key))?;
-        *self.held.lock().unwrap_or_else(PoisonError::into_inner) = Some(fresh.clone());
-        tell(fresh);
+    fn save(&self, issued: &Credentials) -> io::Result<()> {
+        write_private(&self.dir.join(CA_FILE), &issued.ca)?;
+        write_private(&self.dir.join(CERTIFICATE_FILE), &format!("{}{}", issued.certificate, issued.key))?;
+        *self.credentials.lock().unwrap_or_else(PoisonError::into_inner) = Some(issued.clone());
+        record_expiry_metric(issued);
         Ok(())
     }
 }
 
 /// Updates the certificate expiry metric.
 #[allow(clippy::cast_precision_loss, reason = "a metric")]
-fn tell(held: &Credentials) {
-    if let Some(end) = tls::not_after(&held.certificate) {
-        metrics::gauge!("fairlead_certificate_expiry_timestamp_seconds", "certificate" => "node").set(end as f64);
+fn record_expiry_metric(credentials: &Credentials) {
+    if let Some(expiry) = tls::not_after(&credentials.certificate) {
+        metrics::gauge!("fairlead_certificate_expiry_timestamp_seconds", "certificate" => "node").set(expiry as f64);
     }
 }
 
@@ -173,30 +180,30 @@ fn tell(held: &Credentials) {
 ///
 /// # Errors
 /// Returns [`CertificateError`] if there is no certificate, no server renews it, or it cannot be saved.
-pub async fn renew(config: &Config) -> Result<(), NoCertificate> {
-    let certificate = Certificate::open(config)?;
-    let held = certificate.held().ok_or(NoCertificate::NoToken)?;
-    let mut refused = NoCertificate::NoToken;
+pub async fn renew(config: &Config) -> Result<(), CertificateError> {
+    let certificate = NodeCertificate::open(config)?;
+    let credentials = certificate.credentials().ok_or(CertificateError::NoToken)?;
+    let mut last_error = CertificateError::NoToken;
     for server in &config.servers {
-        match enroll::renew(server, &held).await {
-            Ok(fresh) => return Ok(certificate.keep(&fresh)?),
-            Err(error) => refused = error.into(),
+        match enroll::renew(server, &credentials).await {
+            Ok(issued) => return Ok(certificate.save(&issued)?),
+            Err(error) => last_error = error.into(),
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
 /// Returns whether the certificate has expired or cannot be parsed. It can then only be replaced by joining again.
-fn is_over(held: &Credentials) -> bool {
-    tls::not_after(&held.certificate).is_none_or(|end| end <= now_s())
+fn is_expired(credentials: &Credentials) -> bool {
+    tls::not_after(&credentials.certificate).is_none_or(|expiry| expiry <= now_seconds())
 }
 
-fn now_s() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
+fn now_seconds() -> i64 {
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
 }
 
-fn read(path: &Path) -> io::Result<Option<String>> {
+fn read_optional(path: &Path) -> io::Result<Option<String>> {
     match std::fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -7,19 +7,19 @@
 //! and requested in full, while the kernel keeps its rules.
 
 pub mod certificate;
-mod line;
+mod sender;
 
-use crate::diagnostics::queries::Dataplane;
-use crate::probe::pending_reports::Book;
+use crate::diagnostics::queries::DataplaneQueries;
+use crate::probe::pending_reports::PendingReports;
+use crate::reconcile::status::AgentStatus;
 use crate::reconcile::status::Progress;
-use crate::reconcile::status::Standing;
-use crate::sync::certificate::{Certificate, NoCertificate};
-use crate::view::shared::{ClusterFacts, Shared};
-use crate::view::store::{Store, snapshot};
-use crate::workload::report::Report;
-use fairlead_proto::MAX_MESSAGE;
+use crate::sync::certificate::{CertificateError, NodeCertificate};
+use crate::view::shared::{ClusterFacts, SharedView};
+use crate::view::store::{ViewStore, encode_snapshot};
+use crate::workload::report::WorkloadReporter;
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::node_sync_client::NodeSyncClient;
 use fairlead_proto::v1::{
@@ -27,8 +27,8 @@ use fairlead_proto::v1::{
     agent_message, server_message,
 };
 use fairlead_proto::view::FoldError;
-use line::Line;
 use rand::Rng as _;
+use sender::StreamSender;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -37,18 +37,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
+#[doc(hidden)]
+pub use crate::compat::sync::*;
+
 /// Consecutive failed attempts after which the node tries to rejoin, in case its certificate is the cause.
-const IN_VAIN: u32 = 4;
+const FAILURES_BEFORE_REJOIN: u32 = 4;
 /// Initial and maximum delay before the next server is tried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 /// A stream that lasts longer than this resets the backoff.
-const SETTLED: Duration = Duration::from_secs(5);
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// Capacity of the outgoing message queue.
-const OUTBOUND: usize = 16;
+const OUTBOUND_CAPACITY: usize = 16;
 /// Maximum number of pods in one status report.
-const REPORT_PODS: usize = 256;
+const MAX_PODS_PER_REPORT: usize = 256;
 /// Maximum number of parts buffered for one update.
-const PARTS: usize = 100_000;
+const MAX_PARTS: usize = 100_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the response to a [`Hello`]. The server may have to find its leader first.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,11 +60,11 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum StreamEnd {
     /// The server is unreachable.
-    #[error("failed to connect: {}", innermost(.0))]
+    #[error("failed to connect: {}", root_cause(.0))]
     Connect(#[from] tonic::transport::Error),
     /// The node has no usable certificate.
     #[error(transparent)]
-    Certificate(#[from] NoCertificate),
+    Certificate(#[from] CertificateError),
     /// The server ended the stream with an error status.
     #[error("{}", .0.message())]
     Status(#[from] tonic::Status),
@@ -92,7 +95,7 @@ pub enum StreamEnd {
     #[error("the node's address changed")]
     AddressChanged,
     /// An update exceeded the limit on its number of parts.
-    #[error("received an update with more than {PARTS} parts")]
+    #[error("received an update with more than {MAX_PARTS} parts")]
     Endless,
 }
 
@@ -106,66 +109,66 @@ pub struct Greeting {
 }
 
 /// The task that maintains the sync stream.
-pub struct Sync {
+pub struct SyncClient {
     greeting: Greeting,
-    certificate: Arc<Certificate>,
-    shared: Arc<Shared>,
-    book: Arc<Book>,
-    dataplane: Arc<Dataplane>,
+    certificate: Arc<NodeCertificate>,
+    shared: Arc<SharedView>,
+    pod_reports: Arc<PendingReports>,
+    dataplane: Arc<DataplaneQueries>,
     progress: watch::Receiver<Progress>,
-    store: Arc<Mutex<Store>>,
+    store: Arc<Mutex<ViewStore>>,
     cluster: Welcome,
     /// The report on this host's workloads.
-    report: Arc<Report>,
+    workload_report: Arc<WorkloadReporter>,
     /// Shares the current connection with other tasks. `None` while disconnected.
     channel: watch::Sender<Option<Channel>>,
-    standing: Arc<Standing>,
+    status: Arc<AgentStatus>,
     /// The node's primary address, if it can change, and the host's conditions.
     node_ip: watch::Receiver<IpAddr>,
     host: watch::Receiver<HostReport>,
     /// Whether the last snapshot was saved, so that only changes of this state are logged.
-    saves: bool,
+    last_save_ok: bool,
 }
 
-impl Sync {
+impl SyncClient {
     /// Creates the task. `cluster` holds the cluster's settings as saved in `store`.
     #[must_use]
     pub fn new(
-        (greeting, certificate): (Greeting, Arc<Certificate>),
-        shared: Arc<Shared>,
-        dataplane: Arc<Dataplane>,
-        (store, cluster): (Store, Welcome),
+        (greeting, certificate): (Greeting, Arc<NodeCertificate>),
+        shared: Arc<SharedView>,
+        dataplane: Arc<DataplaneQueries>,
+        (store, cluster): (ViewStore, Welcome),
     ) -> Self {
         let progress = dataplane.progress.clone();
         Self {
             greeting,
             certificate,
             shared,
-            book: Arc::default(),
+            pod_reports: Arc::default(),
             dataplane,
             progress,
             store: Arc::new(Mutex::new(store)),
             cluster,
-            report: Arc::default(),
+            workload_report: Arc::default(),
             channel: watch::Sender::new(None),
-            standing: Arc::default(),
+            status: Arc::default(),
             node_ip: watch::channel(IpAddr::from([0; 4])).1,
             host: watch::channel(HostReport::default()).1,
-            saves: true,
+            last_save_ok: true,
         }
     }
 
     /// Sends the workload `report` to the servers, and publishes the current connection on `channel`.
     #[must_use]
-    pub fn sharing(mut self, report: Arc<Report>, channel: watch::Sender<Option<Channel>>) -> Self {
-        (self.report, self.channel) = (report, channel);
+    pub fn with_workloads(mut self, report: Arc<WorkloadReporter>, channel: watch::Sender<Option<Channel>>) -> Self {
+        (self.workload_report, self.channel) = (report, channel);
         self
     }
 
     /// Reports the connected server to `status`.
     #[must_use]
-    pub fn tells(mut self, standing: Arc<Standing>) -> Self {
-        self.standing = standing;
+    pub fn with_status(mut self, status: Arc<AgentStatus>) -> Self {
+        self.status = status;
         self
     }
 
@@ -177,10 +180,11 @@ impl Sync {
     }
 
     /// Updates the [`Hello`] with the node's current address.
-    fn take_node_ip(&mut self) {
+    fn refresh_node_ip(&mut self) {
         let (new, hello) = (*self.node_ip.borrow_and_update(), &mut self.greeting.hello);
         let Some(old) = hello.node_ips.first_mut().map(|ip| std::mem::replace(ip, new.to_string())) else { return };
-        if let Some(metrics) = hello.metrics_address.parse::<SocketAddr>().ok().filter(|at| at.ip().to_string() == old)
+        if let Some(metrics) =
+            hello.metrics_address.parse::<SocketAddr>().ok().filter(|address| address.ip().to_string() == old)
         {
             hello.metrics_address = SocketAddr::new(new, metrics.port()).to_string();
         }
@@ -188,60 +192,60 @@ impl Sync {
 
     /// Returns the queue of pod reports that this task sends.
     #[must_use]
-    pub fn book(&self) -> Arc<Book> {
-        self.book.clone()
+    pub fn pod_reports(&self) -> Arc<PendingReports> {
+        self.pod_reports.clone()
     }
 
     /// Maintains a stream to one of the servers until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         metrics::gauge!("fairlead_agent_connected").set(0.0);
-        let mut at = rand::rng().random_range(0..self.greeting.servers.len().max(1));
-        let mut wait = BACKOFF.0;
-        let mut last = String::new();
-        let mut in_vain = 0_u32;
-        self.certificate.learn(known(&self.greeting.servers, &self.cluster.servers));
+        let mut server_index = rand::rng().random_range(0..self.greeting.servers.len().max(1));
+        let mut backoff = BACKOFF.0;
+        let mut last_reason = String::new();
+        let mut failures = 0_u32;
+        self.certificate.set_servers(merge_servers(&self.greeting.servers, &self.cluster.servers));
         loop {
-            let servers = known(&self.greeting.servers, &self.cluster.servers);
-            let Some(server) = servers.get(at % servers.len().max(1)).cloned() else { return };
-            let begun = Instant::now();
+            let servers = merge_servers(&self.greeting.servers, &self.cluster.servers);
+            let Some(server) = servers.get(server_index % servers.len().max(1)).cloned() else { return };
+            let started = Instant::now();
             let end = tokio::select! {
                 () = cancel.cancelled() => return,
-                end = self.stream(&server) => end,
+                end = self.run_stream(&server) => end,
             };
             self.channel.send_replace(None);
-            self.standing.connected(None);
+            self.status.set_server(None);
             metrics::counter!("fairlead_agent_stream_ends_total").increment(1);
             metrics::gauge!("fairlead_agent_connected").set(0.0);
             if mutant::is_on(Mutant::FlushOnDisconnect) {
                 mutant::flush();
             }
-            let said = end.to_string();
+            let end_reason = end.to_string();
             // Log a repeated error only at debug level.
-            if said == last {
-                tracing::debug!(server, reason = said, "still not connected to a server");
-            } else if matches!(end, StreamEnd::OtherCluster { .. }) || is_refusal(&end) {
-                tracing::error!(server, reason = said, "the server rejected this node");
+            if end_reason == last_reason {
+                tracing::debug!(server, reason = end_reason, "still not connected to a server");
+            } else if matches!(end, StreamEnd::OtherCluster { .. }) || is_rejection(&end) {
+                tracing::error!(server, reason = end_reason, "the server rejected this node");
             } else {
-                tracing::warn!(server, reason = said, "not connected to a server; existing rules stay in place");
+                tracing::warn!(server, reason = end_reason, "not connected to a server; existing rules stay in place");
             }
-            in_vain = if begun.elapsed() > SETTLED || is_refusal(&end) { 0 } else { in_vain + 1 };
-            if in_vain.is_multiple_of(IN_VAIN) && in_vain > 0 {
-                self.certificate.doubt();
+            failures = if started.elapsed() > STABLE_AFTER || is_rejection(&end) { 0 } else { failures + 1 };
+            if failures.is_multiple_of(FAILURES_BEFORE_REJOIN) && failures > 0 {
+                self.certificate.request_rejoin();
             }
-            last = if begun.elapsed() > SETTLED { String::new() } else { said };
-            wait = if begun.elapsed() > SETTLED { BACKOFF.0 } else { wait };
-            let jittered = wait.mul_f64(rand::rng().random_range(0.5..1.0));
+            last_reason = if started.elapsed() > STABLE_AFTER { String::new() } else { end_reason };
+            backoff = if started.elapsed() > STABLE_AFTER { BACKOFF.0 } else { backoff };
+            let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(jittered) => {}
             }
-            wait = (wait * 2).min(BACKOFF.1);
-            at = at.wrapping_add(1);
+            backoff = (backoff * 2).min(BACKOFF.1);
+            server_index = server_index.wrapping_add(1);
         }
     }
 
     /// Runs one stream and returns why it ended.
-    async fn stream(&mut self, server: &str) -> StreamEnd {
+    async fn run_stream(&mut self, server: &str) -> StreamEnd {
         match self.try_stream(server).await {
             Ok(never) => match never {},
             Err(end) => end,
@@ -251,23 +255,23 @@ impl Sync {
     async fn try_stream(&mut self, server: &str) -> Result<std::convert::Infallible, StreamEnd> {
         let transport = self.certificate.transport(server).await?;
         let channel = connect(server, &transport, &self.greeting.hello).await?;
-        let (outbound, messages) = mpsc::channel(OUTBOUND);
+        let (outbound, messages) = mpsc::channel(OUTBOUND_CAPACITY);
         if self.node_ip.has_changed().unwrap_or(false) {
-            self.take_node_ip();
+            self.refresh_node_ip();
         }
-        let (have, digest) = self.shared.have();
+        let (have, digest) = self.shared.revision_and_digest();
         let hello = Hello { cluster_id: self.cluster.cluster_id.clone(), have, digest, ..self.greeting.hello.clone() };
-        let mut line = Line::new(outbound);
-        line.send(agent_message::Kind::Hello(hello)).await?;
-        let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
-        let answer = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))).await;
-        let mut inbound = answer.map_err(|_| StreamEnd::Mute)??.into_inner();
+        let mut sender = StreamSender::new(outbound);
+        sender.send(agent_message::Kind::Hello(hello)).await?;
+        let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let response = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))).await;
+        let mut inbound = response.map_err(|_| StreamEnd::Mute)??.into_inner();
         let mut heartbeat =
             tokio::time::interval(Duration::from_secs(u64::from(self.greeting.hello.renew_seconds.max(1))));
         let mut parts = Vec::new();
-        let (answers, mut answered) = mpsc::channel::<DataplaneAnswer>(2);
-        self.book.report_all();
-        self.report.again();
+        let (answers, mut answers_rx) = mpsc::channel::<DataplaneAnswer>(2);
+        self.pod_reports.resend_all();
+        self.workload_report.resend();
         self.channel.send_replace(Some(channel));
         self.progress.mark_changed();
         self.host.mark_changed();
@@ -275,78 +279,80 @@ impl Sync {
             tokio::select! {
                 message = inbound.message() => {
                     let Some(message) = message? else { return Err(StreamEnd::Closed) };
-                    self.take(message, (server, &mut parts), (&mut line, &answers)).await?;
+                    self.on_message(message, server, &mut parts, &mut sender, &answers).await?;
                 }
                 changed = self.progress.changed() => {
                     if changed.is_err() {
                         return Err(StreamEnd::Closed);
                     }
                     let progress = self.progress.borrow_and_update().clone();
-                    line.acknowledge(&progress).await?;
+                    sender.acknowledge(&progress).await?;
                 }
                 _ = heartbeat.tick() => {
                     let applied = self.progress.borrow().applied;
-                    let certificate_ends_s = self.certificate.ends_s();
-                    line.send(agent_message::Kind::Heartbeat(Heartbeat { applied, certificate_ends_s })).await?;
+                    let certificate_ends_s = self.certificate.expiry_seconds();
+                    sender.send(agent_message::Kind::Heartbeat(Heartbeat { applied, certificate_ends_s })).await?;
                 }
-                () = self.book.changed() => {
-                    let pods = self.book.take(REPORT_PODS);
+                () = self.pod_reports.changed() => {
+                    let pods = self.pod_reports.take_unsent(MAX_PODS_PER_REPORT);
                     if !pods.is_empty() {
-                        line.send(agent_message::Kind::PodStatus(PodStatusReport { pods })).await?;
+                        sender.send(agent_message::Kind::PodStatus(PodStatusReport { pods })).await?;
                     }
                 }
                 Ok(()) = self.node_ip.changed() => {
-                    self.take_node_ip();
+                    self.refresh_node_ip();
                     return Err(StreamEnd::AddressChanged);
                 }
                 Ok(()) = self.host.changed() => {
                     let report = self.host.borrow_and_update().clone();
                     // Empty until the host has been examined; the servers keep the last run's report until then.
                     if !report.conditions.is_empty() {
-                        line.send(agent_message::Kind::Host(report)).await?;
+                        sender.send(agent_message::Kind::Host(report)).await?;
                     }
                 }
-                Some(answer) = answered.recv() => line.send(agent_message::Kind::Dataplane(answer)).await?,
-                () = self.dataplane.drifts.changed() => self.report_drift(&mut line).await?,
-                () = self.report.changed() => if let Some(report) = self.report.take() {
-                    line.send(agent_message::Kind::Workloads(report)).await?;
+                Some(response) = answers_rx.recv() => sender.send(agent_message::Kind::Dataplane(response)).await?,
+                () = self.dataplane.drifts.changed() => self.report_drift(&mut sender).await?,
+                () = self.workload_report.changed() => if let Some(report) = self.workload_report.take_unsent() {
+                    sender.send(agent_message::Kind::Workloads(report)).await?;
                 },
             }
         }
     }
 
-    async fn report_drift(&self, line: &mut Line) -> Result<(), StreamEnd> {
+    async fn report_drift(&self, sender: &mut StreamSender) -> Result<(), StreamEnd> {
         let Some(report) = self.dataplane.drifts.take() else {
             return Ok(());
         };
-        let sent = line.send(agent_message::Kind::Drift(report.clone())).await;
+        let sent = sender.send(agent_message::Kind::Drift(report.clone())).await;
         if sent.is_err() {
-            self.dataplane.drifts.put_back(report);
+            self.dataplane.drifts.requeue(report);
         }
         sent
     }
 
-    async fn take(
+    async fn on_message(
         &mut self,
         message: ServerMessage,
-        (server, parts): (&str, &mut Vec<NodeDelta>),
-        (line, answers): (&mut Line, &mpsc::Sender<DataplaneAnswer>),
+        server: &str,
+        parts: &mut Vec<NodeDelta>,
+        sender: &mut StreamSender,
+        answers: &mpsc::Sender<DataplaneAnswer>,
     ) -> Result<(), StreamEnd> {
         match message.kind {
-            Some(server_message::Kind::Welcome(welcome)) => self.welcome(server, &welcome).await,
+            Some(server_message::Kind::Welcome(welcome)) => self.on_welcome(server, &welcome).await,
             Some(server_message::Kind::Delta(delta)) => {
-                let last = !delta.more;
+                let is_last = !delta.more;
                 parts.push(delta);
-                if last {
-                    self.fold(std::mem::take(parts), line).await
-                } else if parts.len() > PARTS {
+                if is_last {
+                    self.apply_update(std::mem::take(parts), sender).await
+                } else if parts.len() > MAX_PARTS {
                     Err(StreamEnd::Endless)
                 } else {
                     Ok(())
                 }
             }
             Some(server_message::Kind::DataplaneQuery(query)) => {
-                self.answer(query, answers.clone());
+                self.spawn_query(query, answers.clone());
                 Ok(())
             }
             Some(server_message::Kind::Goodbye(goodbye)) => Err(StreamEnd::Goodbye(goodbye.reason)),
@@ -355,7 +361,7 @@ impl Sync {
         }
     }
 
-    async fn welcome(&mut self, server: &str, welcome: &Welcome) -> Result<(), StreamEnd> {
+    async fn on_welcome(&mut self, server: &str, welcome: &Welcome) -> Result<(), StreamEnd> {
         let ours = &self.cluster.cluster_id;
         if !ours.is_empty() && *ours != welcome.cluster_id {
             return Err(StreamEnd::OtherCluster { ours: ours.clone(), theirs: welcome.cluster_id.clone() });
@@ -365,64 +371,67 @@ impl Sync {
         if self.cluster != cluster {
             self.cluster = cluster;
             self.shared.set_cluster(cluster_facts(&self.greeting.servers, &self.cluster));
-            self.save().await;
+            self.save_snapshot().await;
         }
-        self.certificate.learn(known(&self.greeting.servers, &self.cluster.servers));
+        self.certificate.set_servers(merge_servers(&self.greeting.servers, &self.cluster.servers));
         metrics::gauge!("fairlead_agent_connected").set(1.0);
-        self.standing.connected(Some(server.to_owned()));
+        self.status.set_server(Some(server.to_owned()));
         tracing::info!(server, name = welcome.server, cluster = welcome.cluster_id, "connected");
         Ok(())
     }
 
     /// Applies a complete update to the view, saves it, and only then publishes it.
-    async fn fold(&mut self, mut parts: Vec<NodeDelta>, line: &mut Line) -> Result<(), StreamEnd> {
-        line.trace(&mut parts, &self.greeting.hello.node_name);
-        let whole = parts.first().is_some_and(|part| part.from.is_none());
-        self.shared.fold(&parts)?;
-        let appended =
-            if whole { Ok(false) } else { self.store.lock().unwrap_or_else(PoisonError::into_inner).append(&parts) };
+    async fn apply_update(&mut self, mut parts: Vec<NodeDelta>, sender: &mut StreamSender) -> Result<(), StreamEnd> {
+        sender.start_spans(&mut parts, &self.greeting.hello.node_name);
+        let is_full_view = parts.first().is_some_and(|part| part.from.is_none());
+        self.shared.apply_update(&parts)?;
+        let appended = if is_full_view {
+            Ok(false)
+        } else {
+            self.store.lock().unwrap_or_else(PoisonError::into_inner).append(&parts)
+        };
         if !matches!(appended, Ok(true)) {
-            self.save().await;
+            self.save_snapshot().await;
         }
-        line.owed = Some(self.shared.announce());
-        line.failed = None;
+        sender.pending_ack = Some(self.shared.publish());
+        sender.reported_failure = None;
         let progress = self.progress.borrow().clone();
-        line.acknowledge(&progress).await
+        sender.acknowledge(&progress).await
     }
 
     /// Writes a snapshot of the view. Failures are only logged, so that a full disk does not prevent programming the
     /// kernel.
-    async fn save(&mut self) {
-        let bytes = self.shared.look(|view| snapshot(&self.cluster, view));
+    async fn save_snapshot(&mut self) {
+        let bytes = self.shared.with_view(|view| encode_snapshot(&self.cluster, view));
         let store = self.store.clone();
-        let write = move || store.lock().unwrap_or_else(PoisonError::into_inner).write(&bytes);
-        let written = aside(write).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
+        let write = move || store.lock().unwrap_or_else(PoisonError::into_inner).write_snapshot(&bytes);
+        let written = spawn_blocking(write).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         match &written {
-            Err(error) if self.saves => {
+            Err(error) if self.last_save_ok => {
                 tracing::error!(%error, "failed to save the view; after a restart, the rules will stay unchanged until a server is \
                      reachable");
             }
-            Ok(()) if !self.saves => tracing::info!("saved the view after earlier failures"),
+            Ok(()) if !self.last_save_ok => tracing::info!("saved the view after earlier failures"),
             _ => {}
         }
-        self.saves = written.is_ok();
+        self.last_save_ok = written.is_ok();
     }
 
-    fn answer(&self, query: DataplaneQuery, answers: mpsc::Sender<DataplaneAnswer>) {
+    fn spawn_query(&self, query: DataplaneQuery, answers: mpsc::Sender<DataplaneAnswer>) {
         // If too many queries are in flight, drop this one and let it time out.
         let Ok(permit) = answers.try_reserve_owned() else {
             return;
         };
         let dataplane = self.dataplane.clone();
-        aside(move || permit.send(dataplane.answer(&query)));
+        spawn_blocking(move || permit.send(dataplane.answer(&query)));
     }
 }
 
 /// Returns the `configured` servers followed by the `learned` ones, without duplicates. Servers advertise the current
 /// members because membership can change.
 #[must_use]
-pub fn known(told: &[String], learned: &[String]) -> Vec<String> {
-    let mut servers = told.to_vec();
+pub fn merge_servers(configured: &[String], learned: &[String]) -> Vec<String> {
+    let mut servers = configured.to_vec();
     let usable =
         |server: &&String| server.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && !port.is_empty());
     for server in learned.iter().filter(usable) {
@@ -435,8 +444,8 @@ pub fn known(told: &[String], learned: &[String]) -> Vec<String> {
 
 /// Returns the cluster-wide settings that the rules depend on. Servers known only by host name are omitted.
 #[must_use]
-pub fn cluster_facts(told: &[String], cluster: &Welcome) -> ClusterFacts {
-    let servers = known(told, &cluster.servers);
+pub fn cluster_facts(configured: &[String], cluster: &Welcome) -> ClusterFacts {
+    let servers = merge_servers(configured, &cluster.servers);
     ClusterFacts {
         service_cidrs: cluster.service_cidr.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
         servers: servers.iter().filter_map(|server| server.parse().ok()).collect(),
@@ -444,34 +453,34 @@ pub fn cluster_facts(told: &[String], cluster: &Welcome) -> ClusterFacts {
 }
 
 /// Returns the message of the innermost source of `error`, which is the actionable one.
-fn innermost(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut cause = error;
+    while let Some(source) = cause.source() {
+        cause = source;
     }
-    innermost.to_string()
+    cause.to_string()
 }
 
-fn is_refusal(end: &StreamEnd) -> bool {
+fn is_rejection(end: &StreamEnd) -> bool {
     use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
     matches!(end, StreamEnd::Status(status) if matches!(status.code(), FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated))
 }
 
 /// Returns the HTTP/2 keepalive interval, which is also the keepalive timeout. It is short because a node connected to
 /// a dead server receives no changes, and its lease soon expires.
-fn patience(hello: &Hello) -> Duration {
+fn keepalive_interval(hello: &Hello) -> Duration {
     Duration::from_secs(u64::from(hello.grace_seconds / 2).clamp(2, 3))
 }
 
 async fn connect(server: &str, transport: &Transport, hello: &Hello) -> Result<Channel, StreamEnd> {
-    let bare = server.split_once("://").map_or(server, |(_, bare)| bare);
-    let uri = format!("http://{bare}");
-    let patience = patience(hello);
+    let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
+    let uri = format!("http://{authority}");
+    let keepalive = keepalive_interval(hello);
     let endpoint = Endpoint::from_shared(uri)?
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
-        .http2_keep_alive_interval(patience)
-        .keep_alive_timeout(patience)
+        .http2_keep_alive_interval(keepalive)
+        .keep_alive_timeout(keepalive)
         .keep_alive_while_idle(true);
     Ok(transport.connect(endpoint, SERVER_NAME).await?)
 }

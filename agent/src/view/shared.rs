@@ -4,7 +4,7 @@
 
 use crate::plan::NodeFacts;
 use fairlead_proto::v1::{NodeDelta, Pod};
-use fairlead_proto::view::{FoldError, NamespacedName, NodeView, Touched};
+use fairlead_proto::view::{FoldError, NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// A [`NodeView`] behind a lock, with change tracking for each of its consumers.
-pub struct Shared {
+pub struct SharedView {
     inner: Mutex<Inner>,
     version: watch::Sender<u64>,
     /// Wakes subscribers that only need changes to nodes or to this node's pods.
-    own: watch::Sender<()>,
+    local_changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -26,15 +26,15 @@ struct Inner {
     /// The facts that the current rules were compiled with, or `None` if unchanged since startup.
     facts: Option<NodeFacts>,
     /// Changes that the reconciler has not consumed.
-    for_rules: Touched,
+    for_rules: ViewChanges,
     /// Changes that the probes have not consumed.
-    for_probes: Touched,
+    for_probes: ViewChanges,
     /// Changes that the health checks have not consumed.
-    for_checks: Touched,
+    for_checks: ViewChanges,
     /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
-    unannounced: bool,
+    unpublished: bool,
     /// Whether the unpublished update affects nodes or this node's pods.
-    own: bool,
+    local_changed: bool,
 }
 
 /// Cluster-wide settings, received from the servers, that the rules depend on.
@@ -55,11 +55,11 @@ impl From<&NodeFacts> for ClusterFacts {
 /// Changed pods of this node. `None` marks a deleted pod.
 pub type PodChanges = BTreeMap<NamespacedName, Option<Pod>>;
 
-impl Shared {
+impl SharedView {
     /// Creates a shared view from a saved one. Every consumer initially sees all of it as changed.
     #[must_use]
     pub fn new(view: NodeView, cluster: ClusterFacts) -> Self {
-        let all = Touched { all: true, ..Touched::default() };
+        let all = ViewChanges { all: true, ..ViewChanges::default() };
         let inner = Inner {
             view,
             cluster,
@@ -67,15 +67,15 @@ impl Shared {
             for_rules: all.clone(),
             for_probes: all.clone(),
             for_checks: all,
-            unannounced: false,
-            own: false,
+            unpublished: false,
+            local_changed: false,
         };
-        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), own: watch::Sender::new(()) }
+        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), local_changes: watch::Sender::new(()) }
     }
 
     /// Returns the revision and digest of the view. The digest is empty if there is no view.
     #[must_use]
-    pub fn have(&self) -> (u64, Vec<u8>) {
+    pub fn revision_and_digest(&self) -> (u64, Vec<u8>) {
         let inner = self.lock();
         (inner.view.revision, if inner.view.revision == 0 { Vec::new() } else { inner.view.digest() })
     }
@@ -84,13 +84,13 @@ impl Shared {
     ///
     /// # Errors
     /// Returns [`FoldError`] if a part does not apply. The view is then cleared, and a full one must be requested.
-    pub fn fold(&self, parts: &[NodeDelta]) -> Result<(), FoldError> {
+    pub fn apply_update(&self, parts: &[NodeDelta]) -> Result<(), FoldError> {
         let mut inner = self.lock();
-        inner.unannounced = true;
+        inner.unpublished = true;
         for part in parts {
             match inner.view.fold(part) {
                 Ok(touched) => {
-                    inner.own |= touched.all || touched.nodes || !touched.pods.is_empty();
+                    inner.local_changed |= touched.all || touched.nodes || !touched.pods.is_empty();
                     merge(&mut inner.for_rules, &touched);
                     merge(&mut inner.for_probes, &touched);
                     merge(&mut inner.for_checks, &touched);
@@ -133,13 +133,13 @@ impl Shared {
     }
 
     /// Publishes the applied updates and wakes subscribers. Returns the new version number.
-    pub fn announce(&self) -> u64 {
+    pub fn publish(&self) -> u64 {
         let mut inner = self.lock();
-        inner.unannounced = false;
-        let own = std::mem::take(&mut inner.own);
+        inner.unpublished = false;
+        let local_changed = std::mem::take(&mut inner.local_changed);
         drop(inner);
-        if own {
-            self.own.send_replace(());
+        if local_changed {
+            self.local_changes.send_replace(());
         }
         self.version.send_modify(|version| *version += 1);
         *self.version.borrow()
@@ -153,31 +153,31 @@ impl Shared {
 
     /// Returns a receiver that wakes only for changes to nodes or to this node's pods.
     #[must_use]
-    pub fn subscribe_own(&self) -> watch::Receiver<()> {
-        self.own.subscribe()
+    pub fn subscribe_local(&self) -> watch::Receiver<()> {
+        self.local_changes.subscribe()
     }
 
     /// Calls `read` with the view, holding the lock.
-    pub fn look<T>(&self, look: impl FnOnce(&NodeView) -> T) -> T {
-        look(&self.lock().view)
+    pub fn with_view<T>(&self, read: impl FnOnce(&NodeView) -> T) -> T {
+        read(&self.lock().view)
     }
 
     /// Calls `read` with the view and the changes since the last call. Returns `None` if there is no view or an update
     /// is still unpublished.
-    pub fn take_for_rules<T>(&self, look: impl FnOnce(&NodeView, Touched) -> T) -> Option<T> {
+    pub fn take_for_rules<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
         let mut inner = self.lock();
-        if inner.view.revision == 0 || inner.unannounced {
+        if inner.view.revision == 0 || inner.unpublished {
             return None;
         }
         let touched = std::mem::take(&mut inner.for_rules);
-        Some(look(&inner.view, touched))
+        Some(read(&inner.view, touched))
     }
 
     /// Like [`SharedView::take_for_rules`], but for the health checks, which also see unpublished updates.
-    pub fn take_for_checks<T>(&self, look: impl FnOnce(&NodeView, Touched) -> T) -> T {
+    pub fn take_for_checks<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
         let mut inner = self.lock();
         let touched = std::mem::take(&mut inner.for_checks);
-        look(&inner.view, touched)
+        read(&inner.view, touched)
     }
 
     /// Returns the pods that changed since the last call, and whether that is the complete set of pods. Returns `None`
@@ -202,7 +202,7 @@ impl Shared {
     }
 }
 
-fn merge(into: &mut Touched, from: &Touched) {
+fn merge(into: &mut ViewChanges, from: &ViewChanges) {
     into.all |= from.all;
     into.nodes |= from.nodes;
     if into.all {
@@ -222,28 +222,30 @@ mod tests {
 
     #[test]
     fn unpublished_update_is_hidden_from_reconciler() {
-        let shared = Shared::new(NodeView::default(), ClusterFacts::default());
-        shared.fold(&[NodeDelta { to: 1, ..NodeDelta::default() }]).unwrap();
+        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
+        shared.apply_update(&[NodeDelta { to: 1, ..NodeDelta::default() }]).unwrap();
         assert_eq!(shared.take_for_rules(|view, _| view.revision), None);
-        shared.announce();
+        shared.publish();
         assert_eq!(shared.take_for_rules(|view, _| view.revision), Some(1));
     }
 
     #[test]
     fn local_subscribers_ignore_service_changes() {
-        let shared = Shared::new(NodeView::default(), ClusterFacts::default());
-        let step = |from: Option<u64>, to, pods| {
-            let (all, own) = (shared.subscribe(), shared.subscribe_own());
+        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
+        let wakes_local = |from: Option<u64>, to, pods| {
+            let (all, local) = (shared.subscribe(), shared.subscribe_local());
             let removed = vec!["default/web".to_owned()];
             let (remove_pods, remove_services) = if pods { (removed, Vec::new()) } else { (Vec::new(), removed) };
-            shared.fold(&[NodeDelta { from, to, remove_pods, remove_services, ..NodeDelta::default() }]).unwrap();
-            assert!(!own.has_changed().unwrap(), "must not wake before the update is published");
-            shared.announce();
+            shared
+                .apply_update(&[NodeDelta { from, to, remove_pods, remove_services, ..NodeDelta::default() }])
+                .unwrap();
+            assert!(!local.has_changed().unwrap(), "must not wake before the update is published");
+            shared.publish();
             assert!(all.has_changed().unwrap());
-            own.has_changed().unwrap()
+            local.has_changed().unwrap()
         };
-        assert!(step(None, 1, false), "a full view");
-        assert!(!step(Some(1), 2, false), "services");
-        assert!(step(Some(2), 3, true), "pods");
+        assert!(wakes_local(None, 1, false), "a full view");
+        assert!(!wakes_local(Some(1), 2, false), "services");
+        assert!(wakes_local(Some(2), 3, true), "pods");
     }
 }

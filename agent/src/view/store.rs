@@ -17,16 +17,16 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8] = b"fairlead agent state 3\n";
-const SNAPSHOT: &str = "view";
-const LOG: &str = "deltas";
-const TEMPORARY: &str = "view.tmp";
-const CHECK_BYTES: usize = 8;
+const SNAPSHOT_FILE: &str = "view";
+const LOG_FILE: &str = "deltas";
+const TEMPORARY_FILE: &str = "view.tmp";
+const CHECKSUM_BYTES: usize = 8;
 /// Items per snapshot record. This many are held in memory twice while a record is written or read.
-const PART_ITEMS: usize = 2_000;
+const ITEMS_PER_RECORD: usize = 2_000;
 /// The log is compacted into a new snapshot once it exceeds both this size and the snapshot's.
-const LOG_BYTES: u64 = 1 << 20;
+const LOG_COMPACTION_BYTES: u64 = 1 << 20;
 /// Files larger than this cannot be valid state and are not read.
-const FILE_BYTES: u64 = 1 << 30;
+const MAX_FILE_BYTES: u64 = 1 << 30;
 
 /// Why the state directory is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ pub fn is_in_use(directory: &Path) -> bool {
 
 /// The state saved by the previous run.
 #[derive(Debug, Default)]
-pub struct Loaded {
+pub struct SavedState {
     /// The cluster's settings from the last [`Welcome`]. The cluster ID is empty if none was saved.
     pub cluster: Welcome,
     /// The saved view, at revision 0 if there is none.
@@ -66,7 +66,7 @@ pub struct Loaded {
 
 /// An open, exclusively locked state directory.
 #[derive(Debug)]
-pub struct Store {
+pub struct ViewStore {
     directory: PathBuf,
     log: Option<File>,
     log_bytes: u64,
@@ -74,28 +74,33 @@ pub struct Store {
     _lock: Flock<File>,
 }
 
-impl Store {
+impl ViewStore {
     /// Opens, locks and reads a state directory.
     ///
     /// # Errors
     /// Returns [`StateError`] if the directory cannot be created or locked. Corrupt content is not an error: it is
     /// logged, and the agent starts without a view.
-    pub fn open(directory: &Path) -> Result<(Self, Loaded), StateError> {
-        let shown = directory.display().to_string();
-        let failed = |source| StateError::Io { path: shown.clone(), source };
-        std::fs::create_dir_all(directory).map_err(failed)?;
+    pub fn open(directory: &Path) -> Result<(Self, SavedState), StateError> {
+        let display_path = directory.display().to_string();
+        let io_error = |source| StateError::Io { path: display_path.clone(), source };
+        std::fs::create_dir_all(directory).map_err(io_error)?;
+        let lock = OpenOptions::new()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(directory.join("lock"))
+            .map_err(io_error)?;
         let lock =
-            OpenOptions::new().create(true).truncate(false).write(true).open(directory.join("lock")).map_err(failed)?;
-        let lock = Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|_| StateError::InUse(shown.clone()))?;
+            Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|_| StateError::InUse(display_path.clone()))?;
         let mut store =
             Self { directory: directory.to_owned(), log: None, log_bytes: 0, snapshot_bytes: 0, _lock: lock };
         let loaded = store.load().unwrap_or_else(|error| {
-            tracing::error!(path = shown, %error, "failed to read the saved view; starting without one until a server sends it");
-            Loaded::default()
+            tracing::error!(path = display_path, %error, "failed to read the saved view; starting without one until a server sends it");
+            SavedState::default()
         });
-        if let Err(error) = store.replace(&snapshot(&loaded.cluster, &loaded.view)) {
+        if let Err(error) = store.replace_snapshot(&encode_snapshot(&loaded.cluster, &loaded.view)) {
             // A full disk must not prevent the node from being programmed.
-            tracing::error!(path = shown, %error, "failed to save the view; free disk space or choose another --state-dir");
+            tracing::error!(path = display_path, %error, "failed to save the view; free disk space or choose another --state-dir");
         }
         Ok((store, loaded))
     }
@@ -114,7 +119,7 @@ impl Store {
         log.write_all(&bytes)?;
         self.log = Some(log);
         self.log_bytes += bytes.len() as u64;
-        Ok(self.log_bytes <= LOG_BYTES.max(self.snapshot_bytes))
+        Ok(self.log_bytes <= LOG_COMPACTION_BYTES.max(self.snapshot_bytes))
     }
 
     /// Replaces the snapshot and the log with `bytes` from [`encode_snapshot`].
@@ -125,111 +130,111 @@ impl Store {
     ///
     /// # Errors
     /// Fails on an I/O error. No view is then saved, unless deleting the old one failed too.
-    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.replace(bytes).is_ok() {
+    pub fn write_snapshot(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.replace_snapshot(bytes).is_ok() {
             return Ok(());
         }
         self.log = None;
-        for file in [SNAPSHOT, LOG, TEMPORARY] {
+        for file in [SNAPSHOT_FILE, LOG_FILE, TEMPORARY_FILE] {
             match std::fs::remove_file(self.directory.join(file)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound && file == SNAPSHOT => return Err(error),
+                Err(error) if error.kind() != io::ErrorKind::NotFound && file == SNAPSHOT_FILE => return Err(error),
                 _ => {}
             }
         }
-        self.replace(bytes)
+        self.replace_snapshot(bytes)
     }
 
     /// Atomically replaces the snapshot and truncates the log. Both are left intact if the new snapshot cannot be
     /// written.
-    fn replace(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (path, temporary) = (self.directory.join(SNAPSHOT), self.directory.join(TEMPORARY));
+    fn replace_snapshot(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let (path, temporary) = (self.directory.join(SNAPSHOT_FILE), self.directory.join(TEMPORARY_FILE));
         let mut file = File::create(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         self.log = None;
         std::fs::rename(&temporary, &path)?;
         File::open(&self.directory)?.sync_all()?;
-        self.log = Some(File::create(self.directory.join(LOG))?);
+        self.log = Some(File::create(self.directory.join(LOG_FILE))?);
         self.log_bytes = 0;
         self.snapshot_bytes = bytes.len() as u64;
         Ok(())
     }
 
-    fn load(&self) -> io::Result<Loaded> {
-        let Some(bytes) = read(&self.directory.join(SNAPSHOT))? else {
-            return Ok(Loaded::default());
+    fn load(&self) -> io::Result<SavedState> {
+        let Some(bytes) = read_optional(&self.directory.join(SNAPSHOT_FILE))? else {
+            return Ok(SavedState::default());
         };
-        let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT}: {what}"));
-        let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| damaged("unsupported file format or version"))?;
-        let record = take_record(&mut rest).ok_or_else(|| damaged("truncated or corrupt"))?;
-        let cluster = Welcome::decode(record).map_err(|error| damaged(&error.to_string()))?;
+        let corrupt = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT_FILE}: {reason}"));
+        let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("unsupported file format or version"))?;
+        let record = take_record(&mut rest).ok_or_else(|| corrupt("truncated or corrupt"))?;
+        let cluster = Welcome::decode(record).map_err(|error| corrupt(&error.to_string()))?;
         let mut view = NodeView::default();
         let mut more = true;
         while more {
-            let record = take_record(&mut rest).ok_or_else(|| damaged("truncated or corrupt"))?;
-            let delta = NodeDelta::decode(record).map_err(|error| damaged(&error.to_string()))?;
-            view.fold(&delta).map_err(|error| damaged(&error.to_string()))?;
+            let record = take_record(&mut rest).ok_or_else(|| corrupt("truncated or corrupt"))?;
+            let delta = NodeDelta::decode(record).map_err(|error| corrupt(&error.to_string()))?;
+            view.fold(&delta).map_err(|error| corrupt(&error.to_string()))?;
             more = delta.more;
         }
-        let bytes = read(&self.directory.join(LOG)).unwrap_or_else(|error| {
+        let bytes = read_optional(&self.directory.join(LOG_FILE)).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to read the delta log");
             None
         });
         let bytes = bytes.unwrap_or_default();
-        let (steps, is_damaged) = steps(&bytes);
-        if is_damaged {
+        let (updates, is_corrupt) = decode_log(&bytes);
+        if is_corrupt {
             tracing::error!(
-                steps = steps.len(),
+                steps = updates.len(),
                 "the delta log is corrupt; using an older view until a server sends the latest"
             );
         }
-        Ok(Loaded { cluster, view: replay(view, &steps) })
+        Ok(SavedState { cluster, view: replay(view, &updates) })
     }
 }
 
 /// Decodes the complete updates in the log, and returns whether it is corrupt. A final record that was truncated by a
 /// crash does not count as corruption.
-fn steps(bytes: &[u8]) -> (Vec<Vec<NodeDelta>>, bool) {
+fn decode_log(bytes: &[u8]) -> (Vec<Vec<NodeDelta>>, bool) {
     let mut rest = bytes;
-    let (mut steps, mut parts) = (Vec::new(), Vec::new());
+    let (mut updates, mut parts) = (Vec::new(), Vec::new());
     while let Some(part) = take_record(&mut rest).and_then(|record| NodeDelta::decode(record).ok()) {
-        let last = !part.more;
+        let is_last = !part.more;
         parts.push(part);
-        if last {
-            steps.push(std::mem::take(&mut parts));
+        if is_last {
+            updates.push(std::mem::take(&mut parts));
         }
     }
     let length = rest.first_chunk::<4>().map(|length| u32::from_be_bytes(*length) as usize);
-    let is_whole = length.is_some_and(|length| rest.len() >= 4 + CHECK_BYTES + length);
-    (steps, is_whole)
+    let is_corrupt = length.is_some_and(|length| rest.len() >= 4 + CHECKSUM_BYTES + length);
+    (updates, is_corrupt)
 }
 
 /// Applies `updates` to `snapshot`, up to the first one that does not apply. The log may predate the snapshot.
-fn replay(snapshot: NodeView, steps: &[Vec<NodeDelta>]) -> NodeView {
+fn replay(snapshot: NodeView, updates: &[Vec<NodeDelta>]) -> NodeView {
     let mut view = snapshot.clone();
-    let misfit = steps.iter().position(|parts| parts.iter().any(|part| view.fold(part).is_err()));
-    match misfit {
+    let first_failure = updates.iter().position(|parts| parts.iter().any(|part| view.fold(part).is_err()));
+    match first_failure {
         None => view,
         // The failed update may be partly applied, so start over with only the updates before it, which are known to
         // apply.
-        Some(index) => replay(snapshot, &steps[..index]),
+        Some(index) => replay(snapshot, &updates[..index]),
     }
 }
 
 /// Encodes the cluster's settings and the view as a snapshot file.
 #[must_use]
-pub fn snapshot(cluster: &Welcome, view: &NodeView) -> Vec<u8> {
+pub fn encode_snapshot(cluster: &Welcome, view: &NodeView) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     push_record(&mut bytes, &cluster.encode_to_vec());
-    for part in view.parts(PART_ITEMS) {
+    for part in view.parts(ITEMS_PER_RECORD) {
         push_record(&mut bytes, &part.encode_to_vec());
     }
     bytes
 }
 
-fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
+fn read_optional(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::metadata(path) {
-        Ok(metadata) if metadata.len() > FILE_BYTES => {
+        Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
             Err(io::Error::other(format!("{} is too large", path.display())))
         }
         Ok(_) => std::fs::read(path).map(Some),
@@ -242,23 +247,23 @@ fn push_record(bytes: &mut Vec<u8>, payload: &[u8]) {
     // A payload is at most one view, far below 4 GiB. A larger one would fail to load and be fetched from a server.
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
     bytes.extend_from_slice(&length.to_be_bytes());
-    bytes.extend_from_slice(&check(payload));
+    bytes.extend_from_slice(&checksum(payload));
     bytes.extend_from_slice(payload);
 }
 
 fn take_record<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (length, behind) = rest.split_first_chunk::<4>()?;
-    let (sum, behind) = behind.split_first_chunk::<CHECK_BYTES>()?;
-    let (payload, behind) = behind.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-    (*sum == check(payload)).then(|| {
-        *rest = behind;
+    let (length, tail) = rest.split_first_chunk::<4>()?;
+    let (sum, tail) = tail.split_first_chunk::<CHECKSUM_BYTES>()?;
+    let (payload, tail) = tail.split_at_checked(u32::from_be_bytes(*length) as usize)?;
+    (*sum == checksum(payload)).then(|| {
+        *rest = tail;
         payload
     })
 }
 
-fn check(payload: &[u8]) -> [u8; CHECK_BYTES] {
-    let mut sum = [0; CHECK_BYTES];
-    sum.copy_from_slice(&Sha256::digest(payload)[..CHECK_BYTES]);
+fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {
+    let mut sum = [0; CHECKSUM_BYTES];
+    sum.copy_from_slice(&Sha256::digest(payload)[..CHECKSUM_BYTES]);
     sum
 }
 
@@ -272,20 +277,20 @@ mod tests {
         NodeDelta { from, to, upsert_services: vec![item], ..NodeDelta::default() }
     }
 
-    fn services(directory: &Path) -> (String, u64, usize) {
-        let (_, loaded) = Store::open(directory).unwrap();
+    fn load_summary(directory: &Path) -> (String, u64, usize) {
+        let (_, loaded) = ViewStore::open(directory).unwrap();
         (loaded.cluster.cluster_id, loaded.view.revision, loaded.view.services.len())
     }
 
-    fn c1() -> Welcome {
+    fn welcome() -> Welcome {
         Welcome { cluster_id: "c1".into(), ..Welcome::default() }
     }
 
-    fn filled(directory: &Path) {
-        let (mut store, loaded) = Store::open(directory).unwrap();
+    fn populate(directory: &Path) {
+        let (mut store, loaded) = ViewStore::open(directory).unwrap();
         let mut view = loaded.view;
         view.fold(&delta(None, 1, "a")).unwrap();
-        store.write(&snapshot(&c1(), &view)).unwrap();
+        store.write_snapshot(&encode_snapshot(&welcome(), &view)).unwrap();
         assert!(store.append(&[delta(Some(1), 2, "b")]).unwrap());
         let mut first = delta(Some(2), 3, "c");
         first.more = true;
@@ -295,115 +300,115 @@ mod tests {
     #[test]
     fn reloads_snapshot_and_deltas() {
         let directory = tempfile::tempdir().unwrap();
-        assert_eq!(services(directory.path()), (String::new(), 0, 0));
-        filled(directory.path());
-        assert_eq!(services(directory.path()), ("c1".into(), 3, 4));
-        assert_eq!(services(directory.path()), ("c1".into(), 3, 4));
+        assert_eq!(load_summary(directory.path()), (String::new(), 0, 0));
+        populate(directory.path());
+        assert_eq!(load_summary(directory.path()), ("c1".into(), 3, 4));
+        assert_eq!(load_summary(directory.path()), ("c1".into(), 3, 4));
     }
 
     #[test]
     fn drops_truncated_update_and_corrupt_snapshot() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let log = std::fs::read(directory.path().join(LOG)).unwrap();
+        populate(directory.path());
+        let log = std::fs::read(directory.path().join(LOG_FILE)).unwrap();
         for cut in 0..log.len() {
             let copy = tempfile::tempdir().unwrap();
-            std::fs::copy(directory.path().join(SNAPSHOT), copy.path().join(SNAPSHOT)).unwrap();
-            std::fs::write(copy.path().join(LOG), &log[..cut]).unwrap();
-            let (_, revision, count) = services(copy.path());
+            std::fs::copy(directory.path().join(SNAPSHOT_FILE), copy.path().join(SNAPSHOT_FILE)).unwrap();
+            std::fs::write(copy.path().join(LOG_FILE), &log[..cut]).unwrap();
+            let (_, revision, count) = load_summary(copy.path());
             assert!(matches!((revision, count), (1, 1) | (2, 2)), "{revision} {count}");
         }
-        let mut bytes = std::fs::read(directory.path().join(SNAPSHOT)).unwrap();
+        let mut bytes = std::fs::read(directory.path().join(SNAPSHOT_FILE)).unwrap();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
-        std::fs::write(directory.path().join(SNAPSHOT), bytes).unwrap();
-        assert_eq!(services(directory.path()).1, 0);
+        std::fs::write(directory.path().join(SNAPSHOT_FILE), bytes).unwrap();
+        assert_eq!(load_summary(directory.path()).1, 0);
     }
 
     #[test]
     fn ignores_log_older_than_snapshot() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let log = std::fs::read(directory.path().join(LOG)).unwrap();
-        assert_eq!(services(directory.path()).1, 3);
-        std::fs::write(directory.path().join(LOG), log).unwrap();
-        assert_eq!(services(directory.path()), ("c1".into(), 3, 4));
+        populate(directory.path());
+        let log = std::fs::read(directory.path().join(LOG_FILE)).unwrap();
+        assert_eq!(load_summary(directory.path()).1, 3);
+        std::fs::write(directory.path().join(LOG_FILE), log).unwrap();
+        assert_eq!(load_summary(directory.path()), ("c1".into(), 3, 4));
     }
 
     #[test]
     fn failed_append_leaves_no_gap_in_log() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let (mut store, loaded) = Store::open(directory.path()).unwrap();
+        populate(directory.path());
+        let (mut store, loaded) = ViewStore::open(directory.path()).unwrap();
         // Simulate a full disk with a read-only log file.
-        store.log = Some(File::open(directory.path().join(LOG)).unwrap());
+        store.log = Some(File::open(directory.path().join(LOG_FILE)).unwrap());
         assert!(store.append(&[delta(Some(3), 4, "e")]).is_err());
         assert!(store.append(&[delta(Some(4), 5, "f")]).is_err(), "appends must keep failing until the next snapshot");
         let mut view = loaded.view;
         view.fold(&delta(Some(3), 4, "e")).unwrap();
         view.fold(&delta(Some(4), 5, "f")).unwrap();
-        store.write(&snapshot(&c1(), &view)).unwrap();
+        store.write_snapshot(&encode_snapshot(&welcome(), &view)).unwrap();
         assert!(store.append(&[delta(Some(5), 6, "g")]).unwrap());
         drop(store);
-        assert_eq!(services(directory.path()), ("c1".into(), 6, 7));
+        assert_eq!(load_summary(directory.path()), ("c1".into(), 6, 7));
     }
 
     #[test]
     fn failed_snapshot_deletes_outdated_view() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let (mut store, loaded) = Store::open(directory.path()).unwrap();
+        populate(directory.path());
+        let (mut store, loaded) = ViewStore::open(directory.path()).unwrap();
         let mut view = loaded.view;
         view.fold(&delta(Some(3), 4, "e")).unwrap();
         // A directory at the temporary path makes the write fail, like a full disk.
-        std::fs::create_dir(directory.path().join(TEMPORARY)).unwrap();
-        assert!(store.write(&snapshot(&c1(), &view)).is_err());
+        std::fs::create_dir(directory.path().join(TEMPORARY_FILE)).unwrap();
+        assert!(store.write_snapshot(&encode_snapshot(&welcome(), &view)).is_err());
         drop(store);
-        assert_eq!(services(directory.path()).1, 0, "the outdated view must not be loaded");
+        assert_eq!(load_summary(directory.path()).1, 0, "the outdated view must not be loaded");
     }
 
     #[test]
     fn distinguishes_corruption_from_truncation() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let mut log = std::fs::read(directory.path().join(LOG)).unwrap();
-        let whole = log.len();
-        assert_eq!((steps(&log).0.len(), steps(&log).1, steps(&log[..whole - 1]).1), (2, false, false));
+        populate(directory.path());
+        let mut log = std::fs::read(directory.path().join(LOG_FILE)).unwrap();
+        let length = log.len();
+        assert_eq!((decode_log(&log).0.len(), decode_log(&log).1, decode_log(&log[..length - 1]).1), (2, false, false));
         log[20] ^= 1;
-        assert_eq!((steps(&log).0.len(), steps(&log).1), (0, true));
+        assert_eq!((decode_log(&log).0.len(), decode_log(&log).1), (0, true));
     }
 
     #[test]
     fn opens_when_snapshot_cannot_be_written() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
+        populate(directory.path());
         std::fs::create_dir(directory.path().join("view.tmp")).unwrap();
-        let (mut store, loaded) = Store::open(directory.path()).unwrap();
+        let (mut store, loaded) = ViewStore::open(directory.path()).unwrap();
         assert_eq!(loaded.view.revision, 3);
         assert!(store.append(&[delta(Some(3), 4, "e")]).is_err());
         std::fs::remove_dir(directory.path().join("view.tmp")).unwrap();
-        store.write(&snapshot(&c1(), &loaded.view)).unwrap();
+        store.write_snapshot(&encode_snapshot(&welcome(), &loaded.view)).unwrap();
         assert!(store.append(&[delta(Some(3), 4, "e")]).unwrap());
     }
 
     #[test]
     fn replay_stops_cleanly_at_invalid_update() {
         let directory = tempfile::tempdir().unwrap();
-        filled(directory.path());
-        let (mut store, _) = Store::open(directory.path()).unwrap();
+        populate(directory.path());
+        let (mut store, _) = ViewStore::open(directory.path()).unwrap();
         assert!(store.append(&[delta(Some(3), 4, "e")]).unwrap());
-        let mut wrong = delta(Some(4), 5, "f");
-        wrong.digest = vec![1; 32];
-        assert!(store.append(&[wrong]).unwrap());
+        let mut mismatched = delta(Some(4), 5, "f");
+        mismatched.digest = vec![1; 32];
+        assert!(store.append(&[mismatched]).unwrap());
         assert!(store.append(&[delta(Some(5), 6, "g")]).unwrap());
         drop(store);
-        assert_eq!(services(directory.path()), ("c1".into(), 4, 5));
+        assert_eq!(load_summary(directory.path()), ("c1".into(), 4, 5));
     }
 
     #[test]
     fn directory_lock_is_exclusive() {
         let directory = tempfile::tempdir().unwrap();
-        let _first = Store::open(directory.path()).unwrap();
-        assert!(matches!(Store::open(directory.path()), Err(StateError::InUse(_))));
+        let _first = ViewStore::open(directory.path()).unwrap();
+        assert!(matches!(ViewStore::open(directory.path()), Err(StateError::InUse(_))));
     }
 }

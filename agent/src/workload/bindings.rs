@@ -4,8 +4,8 @@
 use crate::plan::Family;
 use crate::plan::published::PublishedPort;
 use crate::plan::service::Protocol;
-use crate::workload::container::{Container, Published};
-use crate::workload::form::Port;
+use crate::workload::container::{Container, PortBinding};
+use crate::workload::spec::Port;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -23,22 +23,22 @@ pub enum Location {
 ///
 /// # Errors
 /// Returns an error if a port is not published, or if the ports have no address in common.
-pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Vec<Port>), String> {
-    let wanted = wanted(published, named);
-    if wanted.is_empty() {
+pub fn choose_location(published: &[PortBinding], declared: &[Port]) -> Result<(Location, Vec<Port>), String> {
+    let selected = selected_ports(published, declared);
+    if selected.is_empty() {
         let fix = "use -p 8080:80, or --network host and the label fairlead.io/port";
         return Err(format!("the container publishes no port on a non-loopback host address: {fix}"));
     }
-    if let Some(Port { port, .. }) = wanted.iter().find(|port| bindings(published, port).next().is_none()) {
+    if let Some(Port { port, .. }) = selected.iter().find(|port| bindings(published, port).next().is_none()) {
         let fix = format!("use -p 8080:{port}, or --network host");
         return Err(format!("label fairlead.io/port: {port} is not published on a non-loopback host address: {fix}"));
     }
-    let addresses = wanted.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.ip());
+    let addresses = selected.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.ip());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
     let at_node = [None, Some(Family::V4), Some(Family::V6)].map(Location::Node);
     let specific = addresses.iter().copied().filter(|address| !address.is_unspecified()).map(Location::Address);
     let mut locations = at_node.into_iter().chain(specific);
-    locations.find_map(|location| Some((location, ports_at(published, &wanted, location)?))).ok_or_else(|| {
+    locations.find_map(|location| Some((location, ports_at(published, &selected, location)?))).ok_or_else(|| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         format!(
             "the container's ports are published on different addresses ({}), but a pod has only one: publish \
@@ -49,14 +49,14 @@ pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Ve
 }
 
 /// Returns the pod's ports at an address from the container's labels, if the container publishes them on that address.
-pub fn register_at(published: &[Published], named: &[Port], address: IpAddr) -> Option<Vec<Port>> {
+pub fn ports_at_address(published: &[PortBinding], declared: &[Port], address: IpAddr) -> Option<Vec<Port>> {
     published.iter().find(|binding| binding.ip() == address)?;
-    ports_at(published, &wanted(published, named), Location::Address(address))
+    ports_at(published, &selected_ports(published, declared), Location::Address(address))
 }
 
-fn wanted(published: &[Published], named: &[Port]) -> Vec<Port> {
-    if !named.is_empty() {
-        return named.to_vec();
+fn selected_ports(published: &[PortBinding], declared: &[Port]) -> Vec<Port> {
+    if !declared.is_empty() {
+        return declared.to_vec();
     }
     let all: BTreeSet<_> =
         reachable(published).map(|binding| (binding.inside, binding.protocol.to_ascii_uppercase())).collect();
@@ -64,37 +64,37 @@ fn wanted(published: &[Published], named: &[Port]) -> Vec<Port> {
 }
 
 /// Returns the bindings that other hosts can reach.
-fn reachable(published: &[Published]) -> impl Iterator<Item = &Published> {
+fn reachable(published: &[PortBinding]) -> impl Iterator<Item = &PortBinding> {
     published.iter().filter(|binding| !binding.ip().is_loopback() && binding.outside != 0)
 }
 
-fn bindings<'a>(published: &'a [Published], port: &'a Port) -> impl Iterator<Item = &'a Published> {
+fn bindings<'a>(published: &'a [PortBinding], port: &'a Port) -> impl Iterator<Item = &'a PortBinding> {
     let protocol = if port.protocol.is_empty() { "TCP" } else { &port.protocol };
     reachable(published)
         .filter(move |binding| binding.inside == port.port && binding.protocol.eq_ignore_ascii_case(protocol))
 }
 
 /// Returns the ports with their host ports, if all are published at the location. Of several host ports, the lowest is used.
-fn ports_at(published: &[Published], wanted: &[Port], location: Location) -> Option<Vec<Port>> {
+fn ports_at(published: &[PortBinding], selected: &[Port], location: Location) -> Option<Vec<Port>> {
     let host_port = |port: &Port| {
-        let on = |family: Family, address: Option<IpAddr>| -> BTreeSet<u16> {
-            let covers = |ip: IpAddr| Some(ip) == address || (ip.is_unspecified() && Family::of(ip) == family);
+        let host_ports_on = |family: Family, address: Option<IpAddr>| -> BTreeSet<u16> {
+            let covers = |ip: IpAddr| Some(ip) == address || (ip.is_unspecified() && Family::from_ip(ip) == family);
             bindings(published, port).filter(|binding| covers(binding.ip())).map(|binding| binding.outside).collect()
         };
         let (host_ports, host_ip) = match location {
-            Location::Node(None) => (&on(Family::V4, None) & &on(Family::V6, None), None),
-            Location::Node(Some(family)) => (on(family, None), None),
-            Location::Address(ip) => (on(Family::of(ip), Some(ip)), Some(ip)),
+            Location::Node(None) => (&host_ports_on(Family::V4, None) & &host_ports_on(Family::V6, None), None),
+            Location::Node(Some(family)) => (host_ports_on(family, None), None),
+            Location::Address(ip) => (host_ports_on(Family::from_ip(ip), Some(ip)), Some(ip)),
         };
         Some(Port { published: *host_ports.first()?, host_ip, ..port.clone() })
     };
-    wanted.iter().map(host_port).collect()
+    selected.iter().map(host_port).collect()
 }
 
 /// Returns each binding with the container address, in the same family, that it is forwarded to.
-pub fn forwarded(container: &Container) -> impl Iterator<Item = PublishedPort> {
+pub fn forwarded_ports(container: &Container) -> impl Iterator<Item = PublishedPort> {
     reachable(&container.published).filter(|_| !container.host_network).filter_map(|binding| {
-        let ip = container.addresses.iter().find(|ip| Family::of(**ip) == Family::of(binding.ip()))?;
+        let ip = container.addresses.iter().find(|ip| Family::from_ip(**ip) == Family::from_ip(binding.ip()))?;
         Some(PublishedPort {
             protocol: Protocol::from_kubernetes(&binding.protocol.to_ascii_uppercase())?,
             host_address: Some(binding.ip()).filter(|address| !address.is_unspecified()),
@@ -109,12 +109,12 @@ mod tests {
     use super::*;
 
     /// Parses space-separated `ADDRESS:HOSTPORT=PORT` bindings.
-    fn published(text: &str) -> Vec<Published> {
-        let binding = |word: &str| {
-            let (host, inside) = word.split_once('=').unwrap();
+    fn published(text: &str) -> Vec<PortBinding> {
+        let binding = |entry: &str| {
+            let (host, container_port) = entry.split_once('=').unwrap();
             let host: SocketAddr = host.parse().unwrap();
-            Published {
-                inside: inside.parse().unwrap(),
+            PortBinding {
+                inside: container_port.parse().unwrap(),
                 protocol: "TCP".into(),
                 outside: host.port(),
                 address: host.ip().to_string(),
@@ -139,7 +139,7 @@ mod tests {
             ("0.0.0.0:8080=80 10.0.0.5:8081=81", at("10.0.0.5"), vec![8080, 8081]),
             ("10.0.0.5:1=80 10.0.0.6:2=80 10.0.0.6:3=81", at("10.0.0.6"), vec![2, 3]),
         ] {
-            let (found, ports) = register(&published(bindings), &[]).unwrap();
+            let (found, ports) = choose_location(&published(bindings), &[]).unwrap();
             assert_eq!(
                 (found, ports.iter().map(|port| port.published).collect()),
                 (location, host_ports),
@@ -149,15 +149,15 @@ mod tests {
             assert!(ports.iter().all(|port| port.host_ip == host_ip), "{bindings}");
         }
         for bindings in ["10.0.0.5:8080=80 10.0.0.6:8081=81", "0.0.0.0:8080=80 [fd00::5]:8081=81"] {
-            assert!(register(&published(bindings), &[]).unwrap_err().contains("different addresses"));
-            assert!(register(&published(bindings), &[Port { port: 81, ..Port::default() }]).is_ok());
+            assert!(choose_location(&published(bindings), &[]).unwrap_err().contains("different addresses"));
+            assert!(choose_location(&published(bindings), &[Port { port: 81, ..Port::default() }]).is_ok());
         }
     }
 
     #[test]
     fn address_label_selects_published_address() {
         let bindings = published("10.0.0.5:1=80 [fd00::5]:2=80 0.0.0.0:3=80");
-        assert_eq!(register_at(&bindings, &[], "fd00::5".parse().unwrap()).unwrap()[0].published, 2);
-        assert_eq!(register_at(&bindings, &[], "10.88.0.2".parse().unwrap()), None);
+        assert_eq!(ports_at_address(&bindings, &[], "fd00::5".parse().unwrap()).unwrap()[0].published, 2);
+        assert_eq!(ports_at_address(&bindings, &[], "10.88.0.2".parse().unwrap()), None);
     }
 }

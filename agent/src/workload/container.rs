@@ -1,19 +1,19 @@
 //! Converts a labelled Podman or Docker container to a [`Workload`]. Does no I/O.
 
-#[doc(hidden)]
-pub use crate::compat::workload;
-
 use crate::workload::bindings::{self, Location};
-use crate::workload::desired::{State, Workload};
-use crate::workload::form::{Form, Short};
+use crate::workload::desired::{Workload, WorkloadState};
 use crate::workload::local;
+use crate::workload::spec::{ShortForm, WorkloadSpec};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+#[doc(hidden)]
+pub use crate::compat::workload::container::*;
+
 /// The prefix of Fairlead's container labels.
-const PREFIX: &str = "fairlead.io/";
+const LABEL_PREFIX: &str = "fairlead.io/";
 /// The label that names a workload. It is required.
-const NAME: &str = "fairlead.io/name";
+const NAME_LABEL: &str = "fairlead.io/name";
 
 /// A container, as the engine's API describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,14 +41,14 @@ pub struct Container {
     /// The container's stop timeout, in seconds.
     pub stop_seconds: i64,
     /// The ports that are published on the host.
-    pub published: Vec<Published>,
+    pub published: Vec<PortBinding>,
     /// The container addresses that published ports are forwarded to, at most one per family.
     pub addresses: Vec<IpAddr>,
 }
 
 /// A container port that is published on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Published {
+pub struct PortBinding {
     /// The container port.
     pub inside: u16,
     /// `TCP`, `UDP` or `SCTP`, in upper or lower case.
@@ -59,7 +59,7 @@ pub struct Published {
     pub address: String,
 }
 
-impl Published {
+impl PortBinding {
     /// Returns the host address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
@@ -70,7 +70,7 @@ impl Published {
 /// Returns whether a container with these labels is a workload: any `fairlead.io/` label makes it one.
 #[must_use]
 pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
-    labels.keys().any(|label| label.starts_with(PREFIX))
+    labels.keys().any(|label| label.starts_with(LABEL_PREFIX))
 }
 
 /// Builds the workload that a container's labels declare.
@@ -78,46 +78,47 @@ pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
 /// # Errors
 /// Returns a one-line message if the labels are invalid or the ports are not published suitably.
 pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
-    let mut short = Short::named(String::new());
+    let mut short = ShortForm::with_name(String::new());
     for (label, value) in &container.labels {
-        let Some(key) = label.strip_prefix(PREFIX) else {
+        let Some(key) = label.strip_prefix(LABEL_PREFIX) else {
             continue;
         };
         match key.split_once('.') {
             Some(("labels", name)) => short.label(name, value),
             Some(("annotations", name)) => short.annotate(name, value),
-            _ => short.take(key, value).map_err(|what| format!("label {PREFIX}{what}"))?,
+            _ => short.set_option(key, value).map_err(|error| format!("label {LABEL_PREFIX}{error}"))?,
         }
     }
     if short.name.is_empty() {
-        return Err(format!("label {NAME} is missing"));
+        return Err(format!("label {NAME_LABEL} is missing"));
     }
     let mut family = None;
     match short.address {
         _ if container.host_network => {}
         Some(address) => {
-            short.ports = bindings::register_at(&container.published, &short.ports, address).unwrap_or(short.ports);
+            short.ports =
+                bindings::ports_at_address(&container.published, &short.ports, address).unwrap_or(short.ports);
         }
         None => {
-            let (location, ports) = bindings::register(&container.published, &short.ports)?;
+            let (location, ports) = bindings::choose_location(&container.published, &short.ports)?;
             short.ports = ports;
             match location {
-                Location::Node(only) => family = only,
+                Location::Node(only_family) => family = only_family,
                 Location::Address(address) => short.address = Some(address),
             }
         }
     }
     container.image.clone_into(&mut short.image);
     short.termination_grace_period_seconds.get_or_insert(container.stop_seconds);
-    let form = Form { family, ..short.form()? };
+    let spec = WorkloadSpec { family, ..short.into_spec()? };
     // Containers inherit labels from their image, and starting an image must not let it run commands on the host.
-    if !local::commands(&form.pod).is_empty() {
+    if !local::exec_commands(&spec.pod).is_empty() {
         return Err(format!(
-            "label {PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
+            "label {LABEL_PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
              instead"
         ));
     }
-    Ok(Workload { origin, form, state: state(container), run: run(container) })
+    Ok(Workload { origin, form: spec, state: state(container), run: run_id(container) })
 }
 
 /// Returns whether a container with this status has a process, and therefore its addresses and ports.
@@ -128,23 +129,23 @@ pub fn has_process(status: &str) -> bool {
 
 /// Maps a container's status and health to a [`WorkloadState`].
 #[must_use]
-pub fn state(container: &Container) -> State {
+pub fn state(container: &Container) -> WorkloadState {
     match container.status.as_str() {
-        "running" | "healthy" | "unhealthy" | "starting" if container.is_stopping => State::Stopping,
-        "running" | "healthy" | "unhealthy" | "starting" => State::Running(match container.health.as_str() {
+        "running" | "healthy" | "unhealthy" | "starting" if container.is_stopping => WorkloadState::Stopping,
+        "running" | "healthy" | "unhealthy" | "starting" => WorkloadState::Running(match container.health.as_str() {
             "unhealthy" => Some("the container's health check reports unhealthy".to_owned()),
             "starting" => Some("the container's health check has not succeeded yet".to_owned()),
             _ => None,
         }),
-        "paused" => State::Running(Some("the container is paused".to_owned())),
-        "restarting" => State::Running(Some("the container is waiting to restart".to_owned())),
-        "stopping" | "removing" => State::Stopping,
-        _ => State::Stopped,
+        "paused" => WorkloadState::Running(Some("the container is paused".to_owned())),
+        "restarting" => WorkloadState::Running(Some("the container is waiting to restart".to_owned())),
+        "stopping" | "removing" => WorkloadState::Stopping,
+        _ => WorkloadState::Stopped,
     }
 }
 
 /// Returns the container's run ID. It includes the start time, because a restarted container keeps its ID.
-fn run(container: &Container) -> String {
+fn run_id(container: &Container) -> String {
     let id: String = container.id.chars().take(12).collect();
     format!("{id}@{}", container.started)
 }
@@ -152,7 +153,7 @@ fn run(container: &Container) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::form::{Place, place};
+    use crate::workload::spec::{Placement, build_pod};
     use fairlead_proto::model::workload::Source;
     use fairlead_proto::v1::PodSpec;
 
@@ -160,8 +161,8 @@ mod tests {
         labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     }
 
-    fn published(inside: u16, outside: u16, address: &str) -> Published {
-        Published { inside, outside, address: address.parse().unwrap(), protocol: "TCP".into() }
+    fn published(inside: u16, outside: u16, address: &str) -> PortBinding {
+        PortBinding { inside, outside, address: address.parse().unwrap(), protocol: "TCP".into() }
     }
 
     fn web() -> Container {
@@ -169,7 +170,7 @@ mod tests {
             id: "0123456789abcdef".into(),
             name: "web-1".into(),
             image: "docker.io/nginx:1".into(),
-            labels: labels(&[(NAME, "web"), ("fairlead.io/labels.app", "shop"), ("maintainer", "x")]),
+            labels: labels(&[(NAME_LABEL, "web"), ("fairlead.io/labels.app", "shop"), ("maintainer", "x")]),
             status: "running".into(),
             started: "2026-01-01T00:00:00Z".into(),
             stop_seconds: 10,
@@ -184,39 +185,43 @@ mod tests {
 
     fn spec(container: &Container) -> Result<PodSpec, String> {
         let workload = to_workload(container, container.name.clone())?;
-        let at = Place { node: "n1", source: Source::Podman, origin: &workload.origin, run: &workload.run };
-        Ok(place(&workload.form, at)?.spec.unwrap())
+        let placement = Placement { node: "n1", source: Source::Podman, origin: &workload.origin, run: &workload.run };
+        Ok(build_pod(&workload.form, placement)?.spec.unwrap())
     }
 
     #[test]
     fn registers_published_ports_and_rejects_invalid_labels() {
         let ports = |container: &Container| {
             let spec = spec(container).unwrap();
-            let port = |one: &fairlead_proto::v1::ContainerPort| (one.name.clone(), one.container_port, one.host_port);
+            let port =
+                |entry: &fairlead_proto::v1::ContainerPort| (entry.name.clone(), entry.container_port, entry.host_port);
             (spec.host_network, spec.containers[0].ports.iter().map(port).collect::<Vec<_>>())
         };
         assert_eq!(ports(&web()), (false, vec![(String::new(), 80, 8080)]));
-        let mut named = web();
-        named.labels.insert("fairlead.io/port".into(), "http=80".into());
-        assert_eq!(ports(&named), (false, vec![("http".into(), 80, 8080)]));
-        named.host_network = true;
-        assert_eq!(ports(&named), (true, vec![("http".into(), 80, 80)]));
-        let said = |change: &dyn Fn(&mut Container)| {
+        let mut labelled = web();
+        labelled.labels.insert("fairlead.io/port".into(), "http=80".into());
+        assert_eq!(ports(&labelled), (false, vec![("http".into(), 80, 8080)]));
+        labelled.host_network = true;
+        assert_eq!(ports(&labelled), (true, vec![("http".into(), 80, 80)]));
+        let error_after = |change: &dyn Fn(&mut Container)| {
             let mut container = web();
             change(&mut container);
             spec(&container).unwrap_err()
         };
-        assert!(said(&|it| it.published.clear()).contains("publishes no port"));
+        assert!(error_after(&|subject| subject.published.clear()).contains("publishes no port"));
         assert!(
-            said(&|it| drop(it.labels.insert("fairlead.io/port".into(), "81".into()))).contains("81 is not published")
+            error_after(&|subject| drop(subject.labels.insert("fairlead.io/port".into(), "81".into())))
+                .contains("81 is not published")
         );
         assert!(
-            said(&|it| drop(it.labels.insert("fairlead.io/prot".into(), "81".into())))
+            error_after(&|subject| drop(subject.labels.insert("fairlead.io/prot".into(), "81".into())))
                 .contains("fairlead.io/prot is not a known key")
         );
-        assert!(said(&|it| drop(it.labels.remove(NAME))).contains("fairlead.io/name is missing"));
         assert!(
-            said(&|it| drop(it.labels.insert("fairlead.io/probe".into(), "exec:/bin/x".into())))
+            error_after(&|subject| drop(subject.labels.remove(NAME_LABEL))).contains("fairlead.io/name is missing")
+        );
+        assert!(
+            error_after(&|subject| drop(subject.labels.insert("fairlead.io/probe".into(), "exec:/bin/x".into())))
                 .contains("exec probes are only allowed in files and units")
         );
         assert!(is_workload(&web().labels) && !is_workload(&labels(&[("a", "b")])));
@@ -227,7 +232,8 @@ mod tests {
         for address in ["10.0.0.5", "fd00::5"] {
             let container = Container { published: vec![published(80, 8080, address)], ..web() };
             let form = to_workload(&container, "web-1".into()).unwrap().form;
-            let pod = place(&form, Place { node: "n1", source: Source::Docker, origin: "web-1", run: "" }).unwrap();
+            let pod =
+                build_pod(&form, Placement { node: "n1", source: Source::Docker, origin: "web-1", run: "" }).unwrap();
             let spec = pod.spec.unwrap();
             let port = &spec.containers[0].ports[0];
             assert_eq!((pod.status.unwrap().pod_ip.as_str(), spec.host_network), (address, false));
@@ -240,18 +246,18 @@ mod tests {
         let state = |status: &str, health: &str, is_stopping| {
             super::state(&Container { status: status.into(), health: health.into(), is_stopping, ..web() })
         };
-        assert_eq!(state("running", "", false), State::Running(None));
-        assert_eq!(state("running", "healthy", false), State::Running(None));
-        assert_eq!(state("running", "", true), State::Stopping);
-        assert_eq!(state("stopping", "", false), State::Stopping);
-        for dead in ["exited", "dead", "created", "configured", ""] {
-            assert_eq!(state(dead, "", true), State::Stopped, "{dead}");
+        assert_eq!(state("running", "", false), WorkloadState::Running(None));
+        assert_eq!(state("running", "healthy", false), WorkloadState::Running(None));
+        assert_eq!(state("running", "", true), WorkloadState::Stopping);
+        assert_eq!(state("stopping", "", false), WorkloadState::Stopping);
+        for stopped_status in ["exited", "dead", "created", "configured", ""] {
+            assert_eq!(state(stopped_status, "", true), WorkloadState::Stopped, "{stopped_status}");
         }
         for (status, health) in [("running", "starting"), ("running", "unhealthy"), ("paused", ""), ("restarting", "")]
         {
-            assert!(matches!(state(status, health, false), State::Running(Some(_))), "{status} {health}");
+            assert!(matches!(state(status, health, false), WorkloadState::Running(Some(_))), "{status} {health}");
         }
-        let again = Container { started: "2026-01-02T00:00:00Z".into(), ..web() };
-        assert_ne!(run(&again), run(&web()));
+        let restarted = Container { started: "2026-01-02T00:00:00Z".into(), ..web() };
+        assert_ne!(run_id(&restarted), run_id(&web()));
     }
 }

@@ -5,16 +5,19 @@
 //! it.
 
 use crate::plan::Family;
-use crate::workload::desired::{Desired, State, Wanted};
+use crate::workload::desired::{DesiredPod, DesiredPods, WorkloadState};
 use fairlead_proto::convert::probe::startup_probes;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{Container, Pod, Probe};
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[doc(hidden)]
+pub use crate::compat::workload::local::*;
+
 /// The host-local facts about one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Local {
+pub struct LocalWorkload {
     /// A reason that keeps the pod not ready regardless of its probes.
     pub held: Option<String>,
     /// The run ID, which changes when the workload restarts; empty if the source has none.
@@ -37,7 +40,7 @@ pub struct Local {
 
 /// Returns the commands of a pod's startup and readiness probes, each with its container's name.
 #[must_use]
-pub fn commands(pod: &Pod) -> BTreeSet<(String, Vec<String>)> {
+pub fn exec_commands(pod: &Pod) -> BTreeSet<(String, Vec<String>)> {
     readiness_commands(pod).chain(startup_commands(pod)).collect()
 }
 
@@ -47,42 +50,43 @@ fn readiness_commands(pod: &Pod) -> impl Iterator<Item = (String, Vec<String>)> 
 }
 
 fn startup_commands(pod: &Pod) -> Vec<(String, Vec<String>)> {
-    startup_probes(pod).iter().filter_map(|one| command(one.container, &one.probe)).collect()
+    startup_probes(pod).iter().filter_map(|startup| command(startup.container, &startup.probe)).collect()
 }
 
 fn command(container: &Container, probe: &Probe) -> Option<(String, Vec<String>)> {
     Some((container.name.clone(), probe.exec.clone()?.command))
 }
 
-impl Local {
+impl LocalWorkload {
     /// Returns whether the workload declares this command for a probe of this container.
     #[must_use]
-    pub fn declares(&self, (container, command): &(String, Vec<String>)) -> bool {
+    pub fn declares_command(&self, (container, command): &(String, Vec<String>)) -> bool {
         [&self.commands, &self.startup_commands].iter().any(|commands| commands.get(container) == Some(command))
     }
 
-    fn of(wanted: &Wanted) -> Self {
-        let held = match &wanted.state {
-            State::Running(held) => held.clone(),
-            State::Stopping => None,
-            State::Stopped => Some("the workload is not running".to_owned()),
+    fn from_desired(desired_pod: &DesiredPod) -> Self {
+        let reason = match &desired_pod.state {
+            WorkloadState::Running(reason) => reason.clone(),
+            WorkloadState::Stopping => None,
+            WorkloadState::Stopped => Some("the workload is not running".to_owned()),
         };
         Self {
-            held,
-            run: wanted.run.clone(),
-            unit: wanted.unit.clone(),
-            commands: readiness_commands(&wanted.pod).collect(),
-            startup_commands: startup_commands(&wanted.pod).into_iter().collect(),
-            user: wanted.user.clone(),
-            at_node: wanted.pod.status.as_ref().is_none_or(|status| status.pod_ip.is_empty()),
-            family: wanted.family,
-            dual_stack_host_ports: wanted.family.is_none() && matches!(wanted.source, Source::Podman | Source::Docker),
+            held: reason,
+            run: desired_pod.run.clone(),
+            unit: desired_pod.unit.clone(),
+            commands: readiness_commands(&desired_pod.pod).collect(),
+            startup_commands: startup_commands(&desired_pod.pod).into_iter().collect(),
+            user: desired_pod.user.clone(),
+            at_node: desired_pod.pod.status.as_ref().is_none_or(|status| status.pod_ip.is_empty()),
+            family: desired_pod.family,
+            dual_stack_host_ports: desired_pod.family.is_none()
+                && matches!(desired_pod.source, Source::Podman | Source::Docker),
         }
     }
 
     /// Returns the reason, if any, why the pod for run ID `run` is not ready regardless of its probes.
     #[must_use]
-    pub fn held(&self, run: &str) -> Option<&str> {
+    pub fn not_ready_reason(&self, run: &str) -> Option<&str> {
         // The previous run's pod is about to be replaced. Until then, keep traffic away from the new process, which is
         // still starting.
         if run == self.run { self.held.as_deref() } else { Some("the workload was restarted") }
@@ -90,12 +94,12 @@ impl Local {
 }
 
 /// The local workloads, by pod name.
-pub type Locals = BTreeMap<NamespacedName, Local>;
+pub type LocalWorkloads = BTreeMap<NamespacedName, LocalWorkload>;
 
 /// Extracts the host-local facts about each desired pod.
 #[must_use]
-pub fn locals(desired: &Desired) -> Locals {
-    desired.pods.iter().map(|(name, wanted)| (name.clone(), Local::of(wanted))).collect()
+pub fn local_workloads(desired: &DesiredPods) -> LocalWorkloads {
+    desired.pods.iter().map(|(name, desired_pod)| (name.clone(), LocalWorkload::from_desired(desired_pod))).collect()
 }
 
 #[cfg(test)]
@@ -105,15 +109,18 @@ mod tests {
     #[test]
     fn commands_come_from_startup_and_readiness_probes() {
         let text = "{name: db, startupProbe: {exec: {command: [/a]}}, readinessProbe: {exec: {command: [/b]}}}";
-        let found = commands(&crate::workload::form::read(text).unwrap()[0].pod);
+        let found = exec_commands(&crate::workload::spec::parse_file(text).unwrap()[0].pod);
         assert_eq!(found.into_iter().map(|(_, command)| command.concat()).collect::<Vec<_>>(), ["/a", "/b"]);
     }
 
     #[test]
     fn previous_run_is_not_ready() {
-        let local = Local { run: "r2".into(), ..Local::default() };
-        assert_eq!((local.held("r2"), local.held("r1")), (None, Some("the workload was restarted")));
-        let starting = Local { held: Some("its unit is starting".into()), ..local };
-        assert_eq!(starting.held("r2"), Some("its unit is starting"));
+        let local = LocalWorkload { run: "r2".into(), ..LocalWorkload::default() };
+        assert_eq!(
+            (local.not_ready_reason("r2"), local.not_ready_reason("r1")),
+            (None, Some("the workload was restarted"))
+        );
+        let starting = LocalWorkload { held: Some("its unit is starting".into()), ..local };
+        assert_eq!(starting.not_ready_reason("r2"), Some("its unit is starting"));
     }
 }

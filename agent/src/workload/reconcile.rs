@@ -7,18 +7,21 @@
 //! - A change of labels or annotations updates a pod in place. Only a change of an immutable field or of the run ID
 //!   replaces it.
 
-use crate::workload::desired::{Absent, Desired, Problem, State, Wanted};
-use fairlead_proto::model::workload::Mark;
+use crate::workload::desired::{AbsenceReason, DesiredPod, DesiredPods, Problem, WorkloadState};
+use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[doc(hidden)]
+pub use crate::compat::workload::reconcile::*;
+
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
-const GRACE_SECONDS: i64 = 30;
+const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 /// One write to a pod.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Op {
+pub enum PodOp {
     /// Creates a pod.
     Create(Pod),
     /// Updates a pod's labels and annotations.
@@ -53,7 +56,7 @@ pub enum Op {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     /// The writes, each with its pod's name. Deletions come first.
-    pub ops: Vec<(NamespacedName, Op)>,
+    pub ops: Vec<(NamespacedName, PodOp)>,
     /// The problems that an operator must fix.
     pub problems: Vec<Problem>,
 }
@@ -61,114 +64,125 @@ pub struct Plan {
 /// Plans the writes that turn `current_pods` into `desired`. `marked_uids` has the pods that this agent itself marked
 /// for deletion.
 #[must_use]
-pub fn reconcile(
-    desired: &Desired,
-    have: &BTreeMap<NamespacedName, Pod>,
-    (node, marked): (&str, &BTreeSet<String>),
+pub fn plan_writes(
+    desired: &DesiredPods,
+    current_pods: &BTreeMap<NamespacedName, Pod>,
+    node: &str,
+    marked_uids: &BTreeSet<String>,
 ) -> Plan {
     let mut plan = Plan::default();
-    let mut left: BTreeMap<_, usize> = BTreeMap::new();
-    for (name, pod) in have {
-        let wanted = desired.pods.get(name);
-        let Some(mark) = Mark::of(pod, node) else {
-            plan.problems.extend(wanted.filter(|wanted| is_running(wanted)).map(|wanted| occupied(name, wanted)));
+    let mut retained_counts: BTreeMap<_, usize> = BTreeMap::new();
+    for (name, pod) in current_pods {
+        let desired_pod = desired.pods.get(name);
+        let Some(mark) = WorkloadAnnotations::from_pod(pod, node) else {
+            plan.problems.extend(
+                desired_pod
+                    .filter(|desired_pod| is_running(desired_pod))
+                    .map(|desired_pod| name_conflict(name, desired_pod)),
+            );
             continue;
         };
-        let op = match wanted {
-            Some(wanted) => settle(pod, (mark, marked), wanted),
+        let op = match desired_pod {
+            Some(desired_pod) => op_for_existing(pod, mark, marked_uids, desired_pod),
             None => {
-                let absent = desired.absent(mark.source, mark.origin);
-                if absent == Absent::Unknown {
-                    *left.entry(mark.source).or_default() += 1;
+                let reason = desired.absence_reason(mark.source, mark.origin);
+                if reason == AbsenceReason::Unknown {
+                    *retained_counts.entry(mark.source).or_default() += 1;
                 }
-                vanish(pod, absent)
+                op_for_orphan(pod, reason)
             }
         };
         plan.ops.extend(op.map(|op| (name.clone(), op)));
     }
-    for (source, why) in &desired.unreadable {
-        if let Some(count) = left.get(source).filter(|_| !why.is_empty()) {
-            let what = format!("can't be read: {why}; keeping {count} of its pods unchanged for up to 10 minutes");
-            plan.problems.push(Problem { source: *source, origin: String::new(), what });
+    for (source, error) in &desired.unreadable {
+        if let Some(count) = retained_counts.get(source).filter(|_| !error.is_empty()) {
+            let message = format!("can't be read: {error}; keeping {count} of its pods unchanged for up to 10 minutes");
+            plan.problems.push(Problem { source: *source, origin: String::new(), what: message });
         }
     }
-    let missing = desired.pods.iter().filter(|(name, wanted)| is_running(wanted) && !have.contains_key(*name));
-    plan.ops.extend(missing.map(|(name, wanted)| (name.clone(), Op::Create(wanted.pod.clone()))));
-    plan.ops.sort_by_key(|(name, op)| (rank(op), name.clone()));
+    let missing =
+        desired.pods.iter().filter(|(name, desired_pod)| is_running(desired_pod) && !current_pods.contains_key(*name));
+    plan.ops.extend(missing.map(|(name, desired_pod)| (name.clone(), PodOp::Create(desired_pod.pod.clone()))));
+    plan.ops.sort_by_key(|(name, op)| (write_order(op), name.clone()));
     plan
 }
 
-fn rank(op: &Op) -> u8 {
+fn write_order(op: &PodOp) -> u8 {
     match op {
-        Op::Remove { .. } => 0,
-        Op::Mark { .. } => 1,
-        Op::Replace { .. } => 2,
-        Op::Update { .. } => 3,
-        Op::Create(_) => 4,
+        PodOp::Remove { .. } => 0,
+        PodOp::Mark { .. } => 1,
+        PodOp::Replace { .. } => 2,
+        PodOp::Update { .. } => 3,
+        PodOp::Create(_) => 4,
     }
 }
 
-fn is_running(wanted: &Wanted) -> bool {
-    matches!(wanted.state, State::Running(_))
+fn is_running(desired_pod: &DesiredPod) -> bool {
+    matches!(desired_pod.state, WorkloadState::Running(_))
 }
 
-fn occupied(name: &NamespacedName, wanted: &Wanted) -> Problem {
-    let what =
+fn name_conflict(name: &NamespacedName, desired_pod: &DesiredPod) -> Problem {
+    let message =
         format!("pod {name} already exists and is not a workload of this node: delete it, or rename the workload");
-    Problem { source: wanted.source, origin: wanted.origin.clone(), what }
+    Problem { source: desired_pod.source, origin: desired_pod.origin.clone(), what: message }
 }
 
 /// Returns the write, if any, that brings an existing workload pod to its desired state.
-fn settle(pod: &Pod, (mark, marked): (Mark<'_>, &BTreeSet<String>), wanted: &Wanted) -> Option<Op> {
+fn op_for_existing(
+    pod: &Pod,
+    mark: WorkloadAnnotations<'_>,
+    marked_uids: &BTreeSet<String>,
+    desired_pod: &DesiredPod,
+) -> Option<PodOp> {
     let uid = uid(pod);
-    let is_marked = is_marked(pod);
-    match wanted.state {
-        State::Stopped => Some(Op::Remove { uid }),
-        State::Stopping if is_marked => None,
-        State::Stopping => Some(mark_for_deletion(pod)),
+    let terminating = is_terminating(pod);
+    match desired_pod.state {
+        WorkloadState::Stopped => Some(PodOp::Remove { uid }),
+        WorkloadState::Stopping if terminating => None,
+        WorkloadState::Stopping => Some(mark_for_deletion(pod)),
         // Another client deleted this run's pod. Let the grace period end; the pod is recreated if the workload is
         // still running then.
-        State::Running(_) if is_marked && mark.run == wanted.run && !marked.contains(&uid) => None,
-        State::Running(_) if is_marked => Some(Op::Replace { uid, pod: wanted.pod.clone() }),
-        State::Running(_) => {
-            let hash = hash(&wanted.pod);
-            let part = |hash: &str| hash.split_once('-').map(|(lasting, _)| lasting.to_owned());
+        WorkloadState::Running(_) if terminating && mark.run == desired_pod.run && !marked_uids.contains(&uid) => None,
+        WorkloadState::Running(_) if terminating => Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() }),
+        WorkloadState::Running(_) => {
+            let hash = config_hash(&desired_pod.pod);
+            let immutable_part = |hash: &str| hash.split_once('-').map(|(immutable, _)| immutable.to_owned());
             if mark.hash == hash {
                 None
-            } else if part(mark.hash) == part(&hash) {
-                Some(Op::Update { uid, pod: wanted.pod.clone() })
+            } else if immutable_part(mark.hash) == immutable_part(&hash) {
+                Some(PodOp::Update { uid, pod: desired_pod.pod.clone() })
             } else {
-                Some(Op::Replace { uid, pod: wanted.pod.clone() })
+                Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() })
             }
         }
     }
 }
 
 /// Returns the write, if any, for a pod whose workload is no longer present.
-fn vanish(pod: &Pod, absent: Absent) -> Option<Op> {
-    match absent {
-        Absent::Unknown => None,
-        Absent::TakenOut => (!is_marked(pod)).then(|| mark_for_deletion(pod)),
-        Absent::Dead => Some(Op::Remove { uid: uid(pod) }),
+fn op_for_orphan(pod: &Pod, reason: AbsenceReason) -> Option<PodOp> {
+    match reason {
+        AbsenceReason::Unknown => None,
+        AbsenceReason::TakenOut => (!is_terminating(pod)).then(|| mark_for_deletion(pod)),
+        AbsenceReason::Dead => Some(PodOp::Remove { uid: uid(pod) }),
     }
 }
 
-fn mark_for_deletion(pod: &Pod) -> Op {
-    let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-    Op::Mark { uid: uid(pod), grace: own.unwrap_or(GRACE_SECONDS).max(0) }
+fn mark_for_deletion(pod: &Pod) -> PodOp {
+    let spec_seconds = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+    PodOp::Mark { uid: uid(pod), grace: spec_seconds.unwrap_or(DEFAULT_GRACE_SECONDS).max(0) }
 }
 
 fn uid(pod: &Pod) -> String {
     pod.metadata.as_ref().map(|metadata| metadata.uid.clone()).unwrap_or_default()
 }
 
-fn is_marked(pod: &Pod) -> bool {
+fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty())
 }
 
-fn hash(pod: &Pod) -> String {
+fn config_hash(pod: &Pod) -> String {
     let annotations = pod.metadata.as_ref().map(|metadata| &metadata.annotations);
-    annotations.and_then(|all| all.get(fairlead_proto::model::workload::HASH).cloned()).unwrap_or_default()
+    annotations.and_then(|entries| entries.get(fairlead_proto::model::workload::HASH).cloned()).unwrap_or_default()
 }
 
 #[cfg(test)]

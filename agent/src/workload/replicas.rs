@@ -5,11 +5,11 @@
 //! Invariant: a running container keeps its pod name, whatever other replicas do. The pods themselves record the
 //! assignment, so it survives an agent restart.
 
-use crate::workload::desired::{Absent, Desired, State, Workload};
-use crate::workload::form::digest;
+use crate::workload::desired::{AbsenceReason, DesiredPods, Workload, WorkloadState};
 use crate::workload::sockets::ENGINES;
+use crate::workload::spec::digest;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
-use fairlead_proto::model::workload::{Mark, Source};
+use fairlead_proto::model::workload::{Source, WorkloadAnnotations};
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,17 +24,18 @@ pub struct Owners(BTreeMap<NamespacedName, (Source, String)>);
 impl Owners {
     /// Reads the owners from the node's pods. `chosen` adds earlier choices whose pods are not in the view yet.
     #[must_use]
-    pub fn new(have: &BTreeMap<NamespacedName, Pod>, node: &str, chosen: &Desired) -> Self {
-        let mut owners: BTreeMap<_, _> = have
+    pub fn new(current_pods: &BTreeMap<NamespacedName, Pod>, node: &str, chosen: &DesiredPods) -> Self {
+        let mut owners: BTreeMap<_, _> = current_pods
             .iter()
             .filter_map(|(name, pod)| {
-                Mark::of(pod, node).map(|mark| (name.clone(), (mark.source, mark.origin.to_owned())))
+                WorkloadAnnotations::from_pod(pod, node)
+                    .map(|mark| (name.clone(), (mark.source, mark.origin.to_owned())))
             })
             .collect();
         let with_pod: BTreeSet<(Source, String)> = owners.values().cloned().collect();
-        for (name, wanted) in &chosen.pods {
-            let owner = (wanted.source, wanted.origin.clone());
-            if matches!(wanted.state, State::Running(_)) && !with_pod.contains(&owner) {
+        for (name, desired_pod) in &chosen.pods {
+            let owner = (desired_pod.source, desired_pod.origin.clone());
+            if matches!(desired_pod.state, WorkloadState::Running(_)) && !with_pod.contains(&owner) {
                 owners.entry(name.clone()).or_insert(owner);
             }
         }
@@ -50,44 +51,45 @@ impl Owners {
 /// Returns an engine's workloads, each with a unique name, in order of precedence. `workloads` is sorted by origin, and
 /// `earlier` has the pods of the sources that take precedence over this one.
 #[must_use]
-pub fn assign_names(
-    (source, workloads): (Source, &[&Workload]),
+pub fn assign_pod_names(
+    source: Source,
+    workloads: &[&Workload],
     node: &str,
     owners: &Owners,
-    earlier: &Desired,
+    earlier: &DesiredPods,
 ) -> Vec<Workload> {
     let mut groups: BTreeMap<NamespacedName, Vec<&Workload>> = BTreeMap::new();
     for workload in workloads {
         groups.entry(pod_name(workload, node)).or_default().push(workload);
     }
-    let mut named = Vec::new();
-    for (plain, mut group) in groups {
-        if earlier.pods.get(&plain).is_some_and(|other| other.state != State::Stopped) {
+    let mut assigned = Vec::new();
+    for (base_name, mut group) in groups {
+        if earlier.pods.get(&base_name).is_some_and(|other| other.state != WorkloadState::Stopped) {
             // Each of them is reported as a conflict.
-            named.extend(group.into_iter().cloned());
+            assigned.extend(group.into_iter().cloned());
             continue;
         }
-        let owner = owners.origin(source, &plain);
+        let owner = owners.origin(source, &base_name);
         group.sort_by_key(|workload| owner != Some(workload.origin.as_str()));
-        let mut is_taken = owner.is_some_and(|origin| earlier.absent(source, origin) == Absent::Unknown);
+        let mut is_taken = owner.is_some_and(|origin| earlier.absence_reason(source, origin) == AbsenceReason::Unknown);
         for workload in group {
             let replica = with_hash(workload);
-            let is_running = matches!(workload.state, State::Running(_));
+            let is_running = matches!(workload.state, WorkloadState::Running(_));
             if owners.origin(source, &pod_name(&replica, node)) == Some(workload.origin.as_str()) {
-                named.push(replica);
+                assigned.push(replica);
             } else if owner == Some(workload.origin.as_str()) {
-                is_taken = workload.state != State::Stopped;
-                named.push(workload.clone());
+                is_taken = workload.state != WorkloadState::Stopped;
+                assigned.push(workload.clone());
             } else if is_running {
-                named.push(if is_taken { replica } else { workload.clone() });
+                assigned.push(if is_taken { replica } else { workload.clone() });
                 is_taken = true;
-            } else if !is_taken && workload.state == State::Stopped {
+            } else if !is_taken && workload.state == WorkloadState::Stopped {
                 // It has no pod and gets none, but the node's report counts the workload as stopped.
-                named.push(workload.clone());
+                assigned.push(workload.clone());
             }
         }
     }
-    named
+    assigned
 }
 
 fn pod_name(workload: &Workload, node: &str) -> NamespacedName {

@@ -4,7 +4,7 @@
 //! therefore have the origin `NAME@SCOPE`, which keeps origins unique. An unreadable socket affects only its own pods.
 
 use crate::plan::published::PublishedPort;
-use crate::workload::desired::{Found, Word};
+use crate::workload::desired::{SourceSnapshot, SourceState};
 use fairlead_proto::model::workload::Source;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 /// The sources that are container engines.
 pub const ENGINES: [Source; 2] = [Source::Podman, Source::Docker];
 /// The default socket paths.
-const USUAL: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
+const DEFAULT_SOCKETS: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
 /// Limit on the number of sockets.
 const MAX_SOCKETS: usize = 32;
 
@@ -55,7 +55,7 @@ pub fn scope_of(origin: &str) -> &str {
 
 /// Every socket with its scan state.
 #[derive(Debug)]
-pub struct Engines(Vec<(Socket, Word)>);
+pub struct Engines(Vec<(Socket, SourceState)>);
 
 impl Engines {
     /// Resolves the configured sockets and removes duplicates. A socket whose file name contains `docker`, after
@@ -66,7 +66,7 @@ impl Engines {
     pub fn new(sockets: &Sockets) -> Result<Self, String> {
         let paths = match sockets {
             Sockets::Off => Vec::new(),
-            Sockets::Auto => USUAL.map(PathBuf::from).to_vec(),
+            Sockets::Auto => DEFAULT_SOCKETS.map(PathBuf::from).to_vec(),
             Sockets::At(paths) => paths.clone(),
         };
         if paths.len() > MAX_SOCKETS {
@@ -80,9 +80,9 @@ impl Engines {
             }
             let is_docker = path.file_name().is_some_and(|name| name.to_string_lossy().contains("docker"));
             let source = if is_docker { Source::Docker } else { Source::Podman };
-            let is_first = engines.of(source).next().is_none();
+            let is_first = engines.for_engine(source).next().is_none();
             let scope = if is_first { String::new() } else { configured.display().to_string() };
-            engines.0.push((Socket { source, path, scope }, Word::unread(0, *sockets != Sockets::Auto)));
+            engines.0.push((Socket { source, path, scope }, SourceState::pending(0, *sockets != Sockets::Auto)));
         }
         Ok(engines)
     }
@@ -93,44 +93,44 @@ impl Engines {
     }
 
     /// Returns the scan state of each socket.
-    pub fn words(&self) -> impl Iterator<Item = &Word> {
-        self.0.iter().map(|(_, word)| word)
+    pub fn states(&self) -> impl Iterator<Item = &SourceState> {
+        self.0.iter().map(|(_, state)| state)
     }
 
     /// Returns the scan state of one socket.
-    pub fn word_mut(&mut self, source: Source, scope: &str) -> Option<&mut Word> {
-        self.0.iter_mut().find(|(socket, _)| socket.source == source && socket.scope == scope).map(|(_, word)| word)
+    pub fn state_mut(&mut self, source: Source, scope: &str) -> Option<&mut SourceState> {
+        self.0.iter_mut().find(|(socket, _)| socket.source == source && socket.scope == scope).map(|(_, state)| state)
     }
 
-    fn of(&self, source: Source) -> impl Iterator<Item = &(Socket, Word)> {
+    fn for_engine(&self, source: Source) -> impl Iterator<Item = &(Socket, SourceState)> {
         self.0.iter().filter(move |(socket, _)| socket.source == source)
     }
 
     /// Merges the scan states of an engine's sockets.
     #[must_use]
-    pub fn merged(&self, source: Source, now_ms: u64) -> Word {
-        let sockets: Vec<_> = self.of(source).collect();
+    pub fn merged(&self, source: Source, now_ms: u64) -> SourceState {
+        let sockets: Vec<_> = self.for_engine(source).collect();
         match sockets[..] {
-            [] => return Word::off(),
+            [] => return SourceState::disabled(),
             [(_, only)] => return only.clone(),
             _ => {}
         }
-        let mut all = Found::default();
-        for (socket, word) in sockets {
-            if word.is_waited_for(now_ms) {
-                all.unreadable_scopes.insert(socket.scope.clone());
+        let mut merged = SourceSnapshot::default();
+        for (socket, state) in sockets {
+            if state.is_in_grace_period(now_ms) {
+                merged.unreadable_scopes.insert(socket.scope.clone());
             }
-            if let Some((_, why)) = word.unreadable.as_ref().filter(|(_, why)| word.asked && !why.is_empty()) {
-                all.problems.push((String::new(), format!("can't be read: {why}")));
+            if let Some((_, error)) = state.unreadable.as_ref().filter(|(_, error)| state.asked && !error.is_empty()) {
+                merged.problems.push((String::new(), format!("can't be read: {error}")));
             }
-            if let Some(found) = word.counts(now_ms).cloned() {
-                all.workloads.extend(found.workloads);
-                all.problems.extend(found.problems);
-                all.unknown.extend(found.unknown);
-                all.alive.get_or_insert_default().extend(found.alive.unwrap_or_default());
+            if let Some(snapshot) = state.valid_snapshot(now_ms).cloned() {
+                merged.workloads.extend(snapshot.workloads);
+                merged.problems.extend(snapshot.problems);
+                merged.unknown.extend(snapshot.unknown);
+                merged.alive.get_or_insert_default().extend(snapshot.alive.unwrap_or_default());
             }
         }
-        Word { found: Some(all), ..Word::default() }
+        SourceState { found: Some(merged), ..SourceState::default() }
     }
 
     /// Updates each engine's published ports, and returns whether any changed. An existing entry is kept while a socket
@@ -138,13 +138,14 @@ impl Engines {
     pub fn update_published(&self, published: &mut BTreeMap<Source, Vec<PublishedPort>>, now_ms: u64) -> bool {
         let mut changed = false;
         for source in ENGINES {
-            let words = || self.of(source).map(|(_, word)| word);
-            let rootful: Vec<_> = words().filter_map(|word| word.counts(now_ms)?.published.as_ref()).collect();
+            let states = || self.for_engine(source).map(|(_, state)| state);
+            let rootful: Vec<_> =
+                states().filter_map(|state| state.valid_snapshot(now_ms)?.published.as_ref()).collect();
             if !rootful.is_empty() {
                 let ports: Vec<PublishedPort> = rootful.into_iter().flatten().copied().collect();
                 changed |= published.get(&source) != Some(&ports);
                 published.insert(source, ports);
-            } else if !words().any(|word| word.found.is_none() && word.is_waited_for(now_ms)) {
+            } else if !states().any(|state| state.found.is_none() && state.is_in_grace_period(now_ms)) {
                 changed |= published.remove(&source).is_some();
             }
         }
@@ -156,12 +157,12 @@ impl Engines {
 mod tests {
     use super::*;
     use crate::plan::service::Protocol;
-    use crate::workload::desired::{Absent, PATIENCE_MS, desired};
+    use crate::workload::desired::{AbsenceReason, UNREADABLE_GRACE_MS, desired};
 
     const ROOTFUL: &str = "/nonexistent/podman.sock";
     const ROOTLESS: &str = "/nonexistent/1000/podman.sock";
 
-    fn at(paths: &[&str]) -> Engines {
+    fn engines_at(paths: &[&str]) -> Engines {
         Engines::new(&Sockets::At(paths.iter().map(PathBuf::from).collect())).unwrap()
     }
 
@@ -172,7 +173,7 @@ mod tests {
 
     #[test]
     fn deduplicates_sockets_and_scopes_later_ones() {
-        let engines = at(&[ROOTFUL, "/nonexistent/docker.sock", ROOTLESS, ROOTFUL]);
+        let engines = engines_at(&[ROOTFUL, "/nonexistent/docker.sock", ROOTLESS, ROOTFUL]);
         let origins: Vec<_> = engines.sockets().map(|socket| (socket.source, socket.origin("web"))).collect();
         let scoped = format!("web@{ROOTLESS}");
         assert_eq!(scope_of(&scoped), ROOTLESS);
@@ -188,37 +189,37 @@ mod tests {
 
     #[test]
     fn unreadable_socket_keeps_only_its_own_pods() {
-        let mut engines = at(&[ROOTFUL, ROOTLESS]);
-        let empty = Found { alive: Some([].into()), ..Found::default() };
-        engines.word_mut(Source::Podman, "").unwrap().take(Ok(empty), 0);
-        engines.word_mut(Source::Podman, ROOTLESS).unwrap().take(Err("no socket".into()), 0);
-        let at = |now| {
-            let words = [(Source::Podman, engines.merged(Source::Podman, now))].into();
-            let desired = desired(&words, "n1", now);
+        let mut engines = engines_at(&[ROOTFUL, ROOTLESS]);
+        let empty = SourceSnapshot { alive: Some([].into()), ..SourceSnapshot::default() };
+        engines.state_mut(Source::Podman, "").unwrap().record_scan(Ok(empty), 0);
+        engines.state_mut(Source::Podman, ROOTLESS).unwrap().record_scan(Err("no socket".into()), 0);
+        let reasons_at = |now| {
+            let states = [(Source::Podman, engines.merged(Source::Podman, now))].into();
+            let desired = desired(&states, "n1", now);
             assert_eq!(desired.problems[0].to_string(), "podman: can't be read: no socket");
-            ["web".to_owned(), format!("web@{ROOTLESS}")].map(|origin| desired.absent(Source::Podman, &origin))
+            ["web".to_owned(), format!("web@{ROOTLESS}")].map(|origin| desired.absence_reason(Source::Podman, &origin))
         };
-        assert_eq!(at(1), [Absent::Dead, Absent::Unknown]);
-        assert_eq!(at(PATIENCE_MS), [Absent::Dead, Absent::Dead]);
+        assert_eq!(reasons_at(1), [AbsenceReason::Dead, AbsenceReason::Unknown]);
+        assert_eq!(reasons_at(UNREADABLE_GRACE_MS), [AbsenceReason::Dead, AbsenceReason::Dead]);
     }
 
     #[test]
     fn saved_ports_stay_until_engine_is_scanned_disabled_or_expired() {
         let saved = BTreeMap::from([(Source::Podman, ports(1)), (Source::Docker, ports(2))]);
-        let (mut engines, mut published) = (at(&[ROOTFUL, ROOTLESS]), saved.clone());
-        engines.word_mut(Source::Podman, "").unwrap().take(Err("no socket".into()), 0);
-        engines.word_mut(Source::Podman, ROOTLESS).unwrap().take(Ok(Found::default()), 0);
+        let (mut engines, mut published) = (engines_at(&[ROOTFUL, ROOTLESS]), saved.clone());
+        engines.state_mut(Source::Podman, "").unwrap().record_scan(Err("no socket".into()), 0);
+        engines.state_mut(Source::Podman, ROOTLESS).unwrap().record_scan(Ok(SourceSnapshot::default()), 0);
         assert!(engines.update_published(&mut published, 1));
         assert_eq!(published, [(Source::Podman, ports(1))].into());
         let mut expired = saved;
-        assert!(engines.update_published(&mut expired, PATIENCE_MS) && expired.is_empty());
+        assert!(engines.update_published(&mut expired, UNREADABLE_GRACE_MS) && expired.is_empty());
 
-        let found = Found { published: Some(ports(3)), ..Found::default() };
-        engines.word_mut(Source::Podman, "").unwrap().take(Ok(found), 2);
+        let snapshot = SourceSnapshot { published: Some(ports(3)), ..SourceSnapshot::default() };
+        engines.state_mut(Source::Podman, "").unwrap().record_scan(Ok(snapshot), 2);
         assert!(engines.update_published(&mut published, 2));
-        engines.word_mut(Source::Podman, "").unwrap().take(Err("no socket".into()), 3);
-        assert!(!engines.update_published(&mut published, PATIENCE_MS + 2));
+        engines.state_mut(Source::Podman, "").unwrap().record_scan(Err("no socket".into()), 3);
+        assert!(!engines.update_published(&mut published, UNREADABLE_GRACE_MS + 2));
         assert_eq!(published, [(Source::Podman, ports(3))].into());
-        assert!(engines.update_published(&mut published, PATIENCE_MS + 3) && published.is_empty());
+        assert!(engines.update_published(&mut published, UNREADABLE_GRACE_MS + 3) && published.is_empty());
     }
 }

@@ -3,10 +3,10 @@
 //!
 //! Invariant: signal streams are always drained, and only the latest state of each unit is kept, so memory is bounded.
 
-use crate::workload::Reading;
-use crate::workload::desired::{Details, Found, State, Unit};
-use crate::workload::section::{self, Pairs, Told};
-use crate::workload::systemd::{Bus, SERVICE, Systemd, UNIT, Unread};
+use crate::workload::ScanResult;
+use crate::workload::desired::{SourceSnapshot, UnitDetails, UnitStatus, WorkloadState};
+use crate::workload::systemd::{Bus, SERVICE_INTERFACE, Systemd, SystemdError, UNIT_INTERFACE};
+use crate::workload::unit_section::{self, Pairs, UnitProperties};
 use data_encoding::HEXLOWER;
 use fairlead_proto::model::workload::Source;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,32 +20,35 @@ use tokio_stream::StreamExt as _;
 use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, OwnedValue};
 
+#[doc(hidden)]
+pub use crate::compat::workload::units::*;
+
 /// The name prefix of the transient units that run `exec` probes. Discovery ignores them.
-pub const PROBE: &str = "fairlead-probe-";
+pub const PROBE_UNIT_PREFIX: &str = "fairlead-probe-";
 /// [`PROBE_UNIT_PREFIX`] as it appears in D-Bus object paths, where `-` is escaped.
-const PROBE_PATH: &str = "/fairlead_2dprobe_2d";
+const PROBE_PATH_PREFIX: &str = "/fairlead_2dprobe_2d";
 /// Interval between full scans.
-const EVERY: Duration = Duration::from_secs(30);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before a full scan, because new units appear in bursts.
-const TOGETHER: Duration = Duration::from_millis(100);
+const DEBOUNCE: Duration = Duration::from_millis(100);
 /// Initial and maximum delay before reconnecting to the bus.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Maximum number of units with buffered changes. Any more trigger a full scan.
-const NEWS: usize = 1_024;
+const MAX_BUFFERED_CHANGES: usize = 1_024;
 /// Maximum number of bytes read from a unit file or drop-in.
-const FILE_BYTES: u64 = 256 * 1024;
+const MAX_FILE_BYTES: u64 = 256 * 1024;
 /// Maximum number of files read for one unit.
-const FILES: usize = 64;
+const MAX_FILES_PER_UNIT: usize = 64;
 
 /// Buffers the changes from signals until the scanner takes them.
 #[derive(Default)]
-struct News {
-    inner: Mutex<Fresh>,
-    came: Notify,
+struct ChangeBuffer {
+    inner: Mutex<PendingChanges>,
+    changed: Notify,
 }
 
 /// A unit's state from one `PropertiesChanged` signal.
-struct Change {
+struct UnitChange {
     active: String,
     sub: String,
     /// The invocation ID in hexadecimal; `None` if the signal did not include it.
@@ -53,70 +56,70 @@ struct Change {
 }
 
 #[derive(Default)]
-struct Fresh {
+struct PendingChanges {
     /// The latest change of each unit, by object path.
-    changes: BTreeMap<String, Change>,
+    changes: BTreeMap<String, UnitChange>,
     /// Whether a full scan is needed: units were added or removed, or the buffer overflowed.
-    all: bool,
+    needs_full_scan: bool,
     /// Whether systemd reloaded its unit files.
     reloaded: bool,
 }
 
-impl News {
-    fn lock(&self) -> MutexGuard<'_, Fresh> {
+impl ChangeBuffer {
+    fn lock(&self) -> MutexGuard<'_, PendingChanges> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take(&self) -> Fresh {
+    fn take(&self) -> PendingChanges {
         std::mem::take(&mut *self.lock())
     }
 
-    fn note(&self, change: impl FnOnce(&mut Fresh)) {
+    fn update(&self, change: impl FnOnce(&mut PendingChanges)) {
         change(&mut self.lock());
-        self.came.notify_one();
+        self.changed.notify_one();
     }
 
     /// Records a `PropertiesChanged` signal of the unit at `path`.
-    fn state(&self, path: &str, changed: &BTreeMap<String, OwnedValue>) {
+    fn record_properties(&self, path: &str, changed: &BTreeMap<String, OwnedValue>) {
         let text = |name: &str| changed.get(name).and_then(|value| String::try_from(value.clone()).ok());
-        let Some(active) = text("ActiveState").filter(|_| !path.contains(PROBE_PATH)) else { return };
+        let Some(active) = text("ActiveState").filter(|_| !path.contains(PROBE_PATH_PREFIX)) else { return };
         let invocation = changed.get("InvocationID").and_then(|value| Vec::try_from(value.clone()).ok());
         let invocation = invocation.map(|id: Vec<u8>| HEXLOWER.encode(&id));
-        self.note(|fresh| {
-            if fresh.changes.len() < NEWS || fresh.changes.contains_key(path) {
-                let change = Change { active, sub: text("SubState").unwrap_or_default(), invocation };
-                fresh.changes.insert(path.to_owned(), change);
+        self.update(|pending| {
+            if pending.changes.len() < MAX_BUFFERED_CHANGES || pending.changes.contains_key(path) {
+                let change = UnitChange { active, sub: text("SubState").unwrap_or_default(), invocation };
+                pending.changes.insert(path.to_owned(), change);
             } else {
-                fresh.all = true;
+                pending.needs_full_scan = true;
             }
         });
     }
 }
 
 /// Reads signals until the connection ends.
-async fn listen(mut stream: MessageStream, news: Arc<News>) {
+async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
     while let Some(Ok(message)) = stream.next().await {
         let header = message.header();
         let (Some(path), Some(member)) = (header.path(), header.member()) else { continue };
         let body = message.body();
         match member.as_str() {
             "PropertiesChanged" => {
-                let said = body.deserialize::<(String, BTreeMap<String, OwnedValue>, Vec<String>)>();
-                if let Ok((interface, changed, _)) = said
-                    && interface == UNIT
+                let signal = body.deserialize::<(String, BTreeMap<String, OwnedValue>, Vec<String>)>();
+                if let Ok((interface, changed, _)) = signal
+                    && interface == UNIT_INTERFACE
                 {
-                    news.state(path.as_str(), &changed);
+                    buffer.record_properties(path.as_str(), &changed);
                 }
             }
             "UnitNew" | "UnitRemoved" => {
-                let said = body.deserialize::<(String, OwnedObjectPath)>();
-                if said.is_ok_and(|(name, _)| name.ends_with(".service") && !name.starts_with(PROBE)) {
-                    news.note(|fresh| fresh.all = true);
+                let signal = body.deserialize::<(String, OwnedObjectPath)>();
+                if signal.is_ok_and(|(name, _)| name.ends_with(".service") && !name.starts_with(PROBE_UNIT_PREFIX)) {
+                    buffer.update(|pending| pending.needs_full_scan = true);
                 }
             }
             // The argument is true when a reload starts and false when it finishes.
-            "Reloading" if body.deserialize::<bool>().is_ok_and(|begins| !begins) => {
-                news.note(|fresh| (fresh.all, fresh.reloaded) = (true, true));
+            "Reloading" if body.deserialize::<bool>().is_ok_and(|is_starting| !is_starting) => {
+                buffer.update(|pending| (pending.needs_full_scan, pending.reloaded) = (true, true));
             }
             _ => {}
         }
@@ -124,51 +127,51 @@ async fn listen(mut stream: MessageStream, news: Arc<News>) {
 }
 
 /// The cached state of one unit.
-struct Known {
-    told: Told,
+struct CachedUnit {
+    properties: UnitProperties,
     path: String,
     /// The unit's `[X-Fairlead]` section, if it has one. It is reread only when systemd reloads its unit files.
     pairs: Option<Pairs>,
     /// Whether the unit's details are fetched, because it has a section or a workload file refers to it.
-    detailed: bool,
+    has_details: bool,
 }
 
 /// Scans and caches the host's service units.
-struct Units {
-    manager: Systemd,
-    named: watch::Receiver<BTreeSet<String>>,
-    units: BTreeMap<String, Known>,
+struct UnitScanner {
+    systemd: Systemd,
+    referenced: watch::Receiver<BTreeSet<String>>,
+    units: BTreeMap<String, CachedUnit>,
     /// Units that workload files refer to but that do not exist.
     missing: BTreeSet<String>,
     /// Whether systemd has reloaded since the last full scan, so that the cached sections are stale.
     reloaded: bool,
 }
 
-impl Units {
+impl UnitScanner {
     /// Runs a full scan.
-    async fn read(&mut self) -> Result<(), Unread> {
-        let named = self.named.borrow_and_update().clone();
+    async fn scan(&mut self) -> Result<(), SystemdError> {
+        let referenced = self.referenced.borrow_and_update().clone();
         let mut units = BTreeMap::new();
-        for (name, _, load, active, sub, _, path, ..) in self.manager.services().await? {
-            if name.starts_with(PROBE) || (load != "loaded" && active == "inactive") {
+        for (name, _, load, active, sub, _, path, ..) in self.systemd.services().await? {
+            if name.starts_with(PROBE_UNIT_PREFIX) || (load != "loaded" && active == "inactive") {
                 continue;
             }
             let path = path.as_str().to_owned();
             let pairs = match self.units.remove(&name) {
                 Some(old) if !self.reloaded => old.pairs,
-                _ => section_of(&self.manager, &path).await?,
+                _ => read_section(&self.systemd, &path).await?,
             };
-            let detailed = pairs.is_some() || named.contains(&name);
-            let told = Told { name: name.clone(), active, sub, ..Told::default() };
-            let mut unit = Known { told, path, pairs, detailed };
-            if detailed {
-                detail(&self.manager, &mut unit).await?;
+            let has_details = pairs.is_some() || referenced.contains(&name);
+            let properties = UnitProperties { name: name.clone(), active, sub, ..UnitProperties::default() };
+            let mut unit = CachedUnit { properties, path, pairs, has_details };
+            if has_details {
+                fetch_details(&self.systemd, &mut unit).await?;
             }
             units.insert(name, unit);
         }
         self.missing.clear();
-        for name in named.into_iter().filter(|name| !units.contains_key(name)) {
-            if !self.manager.has_file(&name).await? {
+        for name in referenced.into_iter().filter(|name| !units.contains_key(name)) {
+            if !self.systemd.has_file(&name).await? {
                 self.missing.insert(name);
             }
         }
@@ -177,153 +180,159 @@ impl Units {
     }
 
     /// Applies buffered changes. Returns whether a full scan is needed.
-    fn take(&mut self, fresh: Fresh) -> bool {
-        self.reloaded |= fresh.reloaded;
-        let mut whole = fresh.all;
-        for (path, change) in fresh.changes {
+    fn apply_changes(&mut self, pending: PendingChanges) -> bool {
+        self.reloaded |= pending.reloaded;
+        let mut full_scan = pending.needs_full_scan;
+        for (path, change) in pending.changes {
             let Some(unit) = self.units.values_mut().find(|unit| unit.path == path) else {
                 // An unknown unit needs a full scan only if it is a service, not a slice, socket or the like.
-                whole |= path.ends_with("_2eservice");
+                full_scan |= path.ends_with("_2eservice");
                 continue;
             };
-            (unit.told.active, unit.told.sub) = (change.active, change.sub);
+            (unit.properties.active, unit.properties.sub) = (change.active, change.sub);
             match change.invocation {
-                Some(invocation) => unit.told.invocation = invocation,
-                None => whole = true,
+                Some(invocation) => unit.properties.invocation = invocation,
+                None => full_scan = true,
             }
         }
-        whole
+        full_scan
     }
 
-    fn found(&self) -> Found {
-        let mut found = Found::default();
+    fn snapshot(&self) -> SourceSnapshot {
+        let mut snapshot = SourceSnapshot::default();
         let missing =
             |name: &String| (name.clone(), "a workload file refers to this unit, but it does not exist".to_owned());
-        found.problems.extend(self.missing.iter().map(missing));
+        snapshot.problems.extend(self.missing.iter().map(missing));
         let mut alive = BTreeSet::new();
         for (name, unit) in &self.units {
-            let told = &unit.told;
-            let state = section::state(&told.active, &told.sub);
-            if state != State::Stopped {
+            let properties = &unit.properties;
+            let state = unit_section::state(&properties.active, &properties.sub);
+            if state != WorkloadState::Stopped {
                 alive.insert(name.clone());
             }
-            let details = unit.detailed.then(|| Details { run: told.invocation.clone(), user: told.user.clone() });
-            found.units.insert(name.clone(), Unit { state, details });
-            match unit.pairs.as_ref().map(|pairs| section::workload(told, pairs)) {
+            let details = unit
+                .has_details
+                .then(|| UnitDetails { run: properties.invocation.clone(), user: properties.user.clone() });
+            snapshot.units.insert(name.clone(), UnitStatus { state, details });
+            match unit.pairs.as_ref().map(|pairs| unit_section::to_workload(properties, pairs)) {
                 None => {}
-                Some(Ok(workload)) => found.workloads.push(workload),
-                Some(Err(what)) => {
-                    found.problems.push((name.clone(), format!("[X-Fairlead]: {what} (its pods stay as they are)")));
-                    found.unknown.insert(name.clone());
+                Some(Ok(workload)) => snapshot.workloads.push(workload),
+                Some(Err(error)) => {
+                    snapshot
+                        .problems
+                        .push((name.clone(), format!("[X-Fairlead]: {error} (its pods stay as they are)")));
+                    snapshot.unknown.insert(name.clone());
                 }
             }
         }
-        found.alive = Some(alive);
-        found
+        snapshot.alive = Some(alive);
+        snapshot
     }
 }
 
 /// Reads a unit's `[X-Fairlead]` section. Returns `None` if it has none or the unit no longer exists.
-async fn section_of(manager: &Systemd, path: &str) -> Result<Option<Pairs>, Unread> {
-    let fragment = manager.property(path, (UNIT, "FragmentPath")).await?.map(String::try_from);
-    let dropins = manager.property(path, (UNIT, "DropInPaths")).await?.map(Vec::<String>::try_from);
+async fn read_section(systemd: &Systemd, path: &str) -> Result<Option<Pairs>, SystemdError> {
+    let fragment = systemd.property(path, (UNIT_INTERFACE, "FragmentPath")).await?.map(String::try_from);
+    let dropins = systemd.property(path, (UNIT_INTERFACE, "DropInPaths")).await?.map(Vec::<String>::try_from);
     let mut paths: Vec<String> = fragment.and_then(Result::ok).into_iter().collect();
     paths.extend(dropins.and_then(Result::ok).into_iter().flatten());
     paths.retain(|path| path.starts_with('/'));
     let texts = tokio::task::spawn_blocking(move || {
-        paths.iter().take(FILES).filter_map(|path| text(path)).collect::<Vec<String>>()
+        paths.iter().take(MAX_FILES_PER_UNIT).filter_map(|path| read_unit_file(path)).collect::<Vec<String>>()
     });
-    Ok(section::read(&texts.await.unwrap_or_default()))
+    Ok(unit_section::parse(&texts.await.unwrap_or_default()))
 }
 
 /// Fetches the properties that the unit list lacks. If the unit no longer exists, the next full scan removes it.
-async fn detail(manager: &Systemd, unit: &mut Known) -> Result<(), Unread> {
-    let at = unit.path.as_str();
-    let invocation = manager.property(at, (UNIT, "InvocationID")).await?.map(Vec::<u8>::try_from);
-    let user = manager.property(at, (SERVICE, "User")).await?.map(String::try_from);
-    let stop = manager.property(at, (SERVICE, "TimeoutStopUSec")).await?.map(u64::try_from);
-    unit.told.invocation = HEXLOWER.encode(&invocation.and_then(Result::ok).unwrap_or_default());
-    unit.told.user = user.and_then(Result::ok).unwrap_or_default();
-    let seconds = stop.and_then(Result::ok).unwrap_or_default().div_ceil(1_000_000);
+async fn fetch_details(systemd: &Systemd, unit: &mut CachedUnit) -> Result<(), SystemdError> {
+    let path = unit.path.as_str();
+    let invocation = systemd.property(path, (UNIT_INTERFACE, "InvocationID")).await?.map(Vec::<u8>::try_from);
+    let user = systemd.property(path, (SERVICE_INTERFACE, "User")).await?.map(String::try_from);
+    let stop_timeout = systemd.property(path, (SERVICE_INTERFACE, "TimeoutStopUSec")).await?.map(u64::try_from);
+    unit.properties.invocation = HEXLOWER.encode(&invocation.and_then(Result::ok).unwrap_or_default());
+    unit.properties.user = user.and_then(Result::ok).unwrap_or_default();
+    let seconds = stop_timeout.and_then(Result::ok).unwrap_or_default().div_ceil(1_000_000);
     // Cap the stop timeout, which may be infinite, at one hour.
-    unit.told.stop_seconds = i64::try_from(seconds).unwrap_or(i64::MAX).clamp(1, 3_600);
+    unit.properties.stop_seconds = i64::try_from(seconds).unwrap_or(i64::MAX).clamp(1, 3_600);
     Ok(())
 }
 
-fn text(path: &str) -> Option<String> {
+fn read_unit_file(path: &str) -> Option<String> {
     let mut text = String::new();
-    File::open(path).ok()?.take(FILE_BYTES).read_to_string(&mut text).ok()?;
+    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_string(&mut text).ok()?;
     Some(text)
 }
 
 /// Scans units and sends the results until the receiver is dropped. Reconnects after errors. `referenced` has the units
 /// that workload files refer to.
-pub async fn run(bus: Bus, named: watch::Receiver<BTreeSet<String>>, readings: mpsc::Sender<Reading>) {
-    let (mut wait, mut said) = (BACKOFF.0, String::new());
+pub async fn run(bus: Bus, referenced: watch::Receiver<BTreeSet<String>>, scan_sender: mpsc::Sender<ScanResult>) {
+    let (mut backoff, mut last_logged) = (BACKOFF.0, String::new());
     loop {
-        let mut lasted = false;
-        let ended = tokio::select! {
-            () = readings.closed() => return,
-            ended = session(&bus, named.clone(), (&readings, &mut lasted)) => ended,
+        let mut has_scanned = false;
+        let result = tokio::select! {
+            () = scan_sender.closed() => return,
+            result = run_session(&bus, referenced.clone(), &scan_sender, &mut has_scanned) => result,
         };
-        let Err(why) = ended.map_err(|why| why.to_string()) else { return };
-        if lasted || said != why {
-            tracing::info!(why = why, "cannot scan systemd units; retrying");
-            said.clone_from(&why);
+        let Err(error) = result.map_err(|error| error.to_string()) else { return };
+        if has_scanned || last_logged != error {
+            tracing::info!(why = error, "cannot scan systemd units; retrying");
+            last_logged.clone_from(&error);
         }
-        if readings.send(Reading::new(Source::Systemd, Err(why))).await.is_err() {
+        if scan_sender.send(ScanResult::new(Source::Systemd, Err(error))).await.is_err() {
             return;
         }
-        wait = if lasted { BACKOFF.0 } else { (wait * 2).min(BACKOFF.1) };
+        backoff = if has_scanned { BACKOFF.0 } else { (backoff * 2).min(BACKOFF.1) };
         tokio::select! {
-            () = readings.closed() => return,
-            () = tokio::time::sleep(wait) => {}
+            () = scan_sender.closed() => return,
+            () = tokio::time::sleep(backoff) => {}
         }
     }
 }
 
 /// Scans units for the lifetime of one connection, and sets `has_scanned` after the first scan. Returns `Ok` if the
 /// workload task has stopped.
-async fn session(
+async fn run_session(
     bus: &Bus,
-    named: watch::Receiver<BTreeSet<String>>,
-    (readings, lasted): (&mpsc::Sender<Reading>, &mut bool),
-) -> Result<(), Unread> {
-    let manager = Systemd::connect(bus).await?;
-    let news = Arc::new(News::default());
+    referenced: watch::Receiver<BTreeSet<String>>,
+    scan_sender: &mpsc::Sender<ScanResult>,
+    has_scanned: &mut bool,
+) -> Result<(), SystemdError> {
+    let systemd = Systemd::connect(bus).await?;
+    let buffer = Arc::new(ChangeBuffer::default());
     let mut listeners = JoinSet::new();
-    for stream in manager.changes().await? {
-        listeners.spawn(listen(stream, news.clone()));
+    for stream in systemd.changes().await? {
+        listeners.spawn(buffer_signals(stream, buffer.clone()));
     }
-    let mut units = Units { manager, named, units: BTreeMap::new(), missing: BTreeSet::new(), reloaded: false };
-    let mut every = tokio::time::interval_at(tokio::time::Instant::now() + EVERY, EVERY);
-    let mut whole = true;
+    let mut scanner =
+        UnitScanner { systemd, referenced, units: BTreeMap::new(), missing: BTreeSet::new(), reloaded: false };
+    let mut interval = tokio::time::interval_at(tokio::time::Instant::now() + FULL_SCAN_INTERVAL, FULL_SCAN_INTERVAL);
+    let mut full_scan = true;
     loop {
-        if whole {
-            units.read().await?;
+        if full_scan {
+            scanner.scan().await?;
         }
-        *lasted = true;
-        if readings.send(Reading::new(Source::Systemd, Ok(units.found()))).await.is_err() {
+        *has_scanned = true;
+        if scan_sender.send(ScanResult::new(Source::Systemd, Ok(scanner.snapshot()))).await.is_err() {
             return Ok(());
         }
-        whole = tokio::select! {
-            _ = every.tick() => true,
-            _ = listeners.join_next() => return Err(Unread::Ended),
-            () = news.came.notified() => units.take(news.take()),
-            changed = units.named.changed() => {
+        full_scan = tokio::select! {
+            _ = interval.tick() => true,
+            _ = listeners.join_next() => return Err(SystemdError::Ended),
+            () = buffer.changed.notified() => scanner.apply_changes(buffer.take()),
+            changed = scanner.referenced.changed() => {
                 if changed.is_err() {
                     return Ok(());
                 }
                 true
             }
         };
-        if whole {
+        if full_scan {
             // Send the changes known so far without waiting for the full scan.
-            if readings.send(Reading::new(Source::Systemd, Ok(units.found()))).await.is_err() {
+            if scan_sender.send(ScanResult::new(Source::Systemd, Ok(scanner.snapshot()))).await.is_err() {
                 return Ok(());
             }
-            tokio::time::sleep(TOGETHER).await;
-            units.take(news.take());
+            tokio::time::sleep(DEBOUNCE).await;
+            scanner.apply_changes(buffer.take());
         }
     }
 }

@@ -3,8 +3,8 @@
 //! A failed write is retried with exponential backoff. An unknown outcome is not reported as a problem: the next view
 //! shows whether the write happened, and a retry is safe because every write to an existing pod carries its UID.
 
-use crate::workload::reconcile::Op;
-use crate::workload::report::Report;
+use crate::workload::reconcile::PodOp;
+use crate::workload::report::WorkloadReporter;
 use fairlead_proto::v1::workloads_client::WorkloadsClient;
 use fairlead_proto::v1::{DeletePodRequest, Pod, TellRequest, WorkloadResponse, WritePodRequest};
 use fairlead_proto::view::NamespacedName;
@@ -17,32 +17,32 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 /// Maximum number of writes in flight.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_WRITES: usize = 16;
 /// Timeout of one write.
-const LIMIT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum delay before a failed write is retried.
-const WAIT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
 /// Maximum number of Events sent per minute.
-const EVENTS: u32 = 20;
+const MAX_EVENTS_PER_MINUTE: u32 = 20;
 
 /// Executes pod writes, tracks their retries and rate-limits Events.
 #[derive(Default)]
-pub struct Writes {
-    failed: BTreeMap<NamespacedName, Failed>,
+pub struct PodWriter {
+    failed: BTreeMap<NamespacedName, FailedWrite>,
     /// The start of the current rate-limit window and the number of Events sent in it.
-    told: Option<(Instant, u32)>,
+    event_window: Option<(Instant, u32)>,
 }
 
-struct Failed {
-    op: Op,
-    wait: Duration,
-    next: Instant,
+struct FailedWrite {
+    op: PodOp,
+    backoff: Duration,
+    retry_at: Instant,
     problem: Option<String>,
 }
 
 /// The outcome of a batch of writes.
 #[derive(Default)]
-pub struct Written {
+pub struct WriteOutcome {
     /// The highest revision written; 0 if nothing was written.
     pub revision: u64,
     /// The UIDs of the pods that were marked for deletion.
@@ -51,54 +51,54 @@ pub struct Written {
     pub again: Option<Duration>,
 }
 
-impl Writes {
+impl PodWriter {
     /// Executes `ops`, except those that are backing off after a failure.
-    pub async fn write(&mut self, channel: &Channel, node: &str, ops: Vec<(NamespacedName, Op)>) -> Written {
+    pub async fn write(&mut self, channel: &Channel, node: &str, ops: Vec<(NamespacedName, PodOp)>) -> WriteOutcome {
         let now = Instant::now();
         // Drop the failures of writes that are no longer planned.
         self.failed.retain(|name, failed| ops.iter().any(|(other, op)| other == name && *op == failed.op));
-        let due = ops.into_iter().filter(|(name, _)| self.failed.get(name).is_none_or(|failed| failed.next <= now));
-        let places = Arc::new(Semaphore::new(AT_ONCE));
-        let mut set = JoinSet::new();
+        let due = ops.into_iter().filter(|(name, _)| self.failed.get(name).is_none_or(|failed| failed.retry_at <= now));
+        let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES));
+        let mut tasks = JoinSet::new();
         for (name, op) in due {
-            let (places, node) = (places.clone(), node.to_owned());
+            let (semaphore, node) = (semaphore.clone(), node.to_owned());
             let client = WorkloadsClient::new(channel.clone());
-            set.spawn(async move {
-                let _permit = places.acquire().await;
-                let done = tokio::time::timeout(LIMIT, execute(client, &node, (&name, &op))).await;
-                (name, op, done.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))))
+            tasks.spawn(async move {
+                let _permit = semaphore.acquire().await;
+                let result = tokio::time::timeout(WRITE_TIMEOUT, execute(client, &node, &name, &op)).await;
+                (name, op, result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))))
             });
         }
-        let mut written = Written::default();
-        while let Some(done) = set.join_next().await {
-            match done {
+        let mut outcome = WriteOutcome::default();
+        while let Some(result) = tasks.join_next().await {
+            match result {
                 Ok((name, op, Ok(revision))) => {
-                    written.revision = written.revision.max(revision);
-                    if let Op::Mark { uid, .. } = op {
-                        written.marked.push(uid);
+                    outcome.revision = outcome.revision.max(revision);
+                    if let PodOp::Mark { uid, .. } = op {
+                        outcome.marked.push(uid);
                     }
                     self.failed.remove(&name);
                 }
-                Ok((name, op, Err(status))) => self.note(name, op, &status),
+                Ok((name, op, Err(status))) => self.record_failure(name, op, &status),
                 Err(error) => tracing::error!(%error, "pod write task failed"),
             }
         }
         let now = Instant::now();
-        written.again = self.failed.values().map(|failed| failed.next.saturating_duration_since(now)).min();
-        written
+        outcome.again = self.failed.values().map(|failed| failed.retry_at.saturating_duration_since(now)).min();
+        outcome
     }
 
     /// Returns a message for each write that the servers rejected for a non-transient reason.
-    pub fn refused(&self) -> impl Iterator<Item = String> {
+    pub fn rejections(&self) -> impl Iterator<Item = String> {
         self.failed.values().filter_map(|failed| failed.problem.clone())
     }
 
-    fn note(&mut self, name: NamespacedName, op: Op, status: &Status) {
-        let before = self.failed.get(&name).map_or(Duration::ZERO, |failed| failed.wait);
-        let wait = (before * 2).clamp(WAIT.0, WAIT.1);
+    fn record_failure(&mut self, name: NamespacedName, op: PodOp, status: &Status) {
+        let previous_backoff = self.failed.get(&name).map_or(Duration::ZERO, |failed| failed.backoff);
+        let backoff = (previous_backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
         let problem = match status.code() {
             // On the first failure, the view may just be behind.
-            Code::AlreadyExists | Code::NotFound if before.is_zero() => None,
+            Code::AlreadyExists | Code::NotFound if previous_backoff.is_zero() => None,
             Code::AlreadyExists => Some(format!("pod {name} already exists on another node: rename the workload")),
             Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
                 Some(format!("pod {name}: {}", status.message()))
@@ -107,17 +107,17 @@ impl Writes {
             _ => None,
         };
         tracing::debug!(%name, code = ?status.code(), message = status.message(), "failed to write a workload's pod; will retry");
-        self.failed.insert(name, Failed { op, wait, next: Instant::now() + wait, problem });
+        self.failed.insert(name, FailedWrite { op, backoff, retry_at: Instant::now() + backoff, problem });
     }
 
     /// Sends queued problems as Events, up to the per-minute limit.
-    pub async fn tell(&mut self, channel: &Channel, node: &str, report: &Report) {
+    pub async fn send_events(&mut self, channel: &Channel, node: &str, reporter: &WorkloadReporter) {
         let now = Instant::now();
-        if self.told.is_none_or(|(since, _)| now.saturating_duration_since(since) > Duration::from_secs(60)) {
-            self.told = Some((now, 0));
+        if self.event_window.is_none_or(|(since, _)| now.saturating_duration_since(since) > Duration::from_secs(60)) {
+            self.event_window = Some((now, 0));
         }
-        while let Some((_, count)) = self.told.as_mut().filter(|(_, count)| *count < EVENTS) {
-            let Some(message) = report.event() else { return };
+        while let Some((_, count)) = self.event_window.as_mut().filter(|(_, count)| *count < MAX_EVENTS_PER_MINUTE) {
+            let Some(message) = reporter.pop_event() else { return };
             *count += 1;
             let request = TellRequest {
                 node: node.to_owned(),
@@ -126,13 +126,13 @@ impl Writes {
                 warning: true,
             };
             let mut client = WorkloadsClient::new(channel.clone());
-            let told = tokio::time::timeout(LIMIT, client.tell(request)).await;
-            let told = told.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
-            if let Err(status) = told {
+            let result = tokio::time::timeout(WRITE_TIMEOUT, client.tell(request)).await;
+            let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
+            if let Err(status) = result {
                 tracing::debug!(message = status.message(), "failed to send a workload event");
                 // Retry only transient failures; a rejected Event would be rejected again.
                 if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
-                    report.put_back(message);
+                    reporter.requeue_event(message);
                 }
                 return;
             }
@@ -144,7 +144,8 @@ impl Writes {
 async fn execute(
     mut client: WorkloadsClient<Channel>,
     node: &str,
-    (name, op): (&NamespacedName, &Op),
+    name: &NamespacedName,
+    op: &PodOp,
 ) -> Result<u64, Status> {
     let write =
         |uid: &str, pod: &Pod| WritePodRequest { node: node.to_owned(), pod: Some(pod.clone()), uid: uid.to_owned() };
@@ -155,23 +156,23 @@ async fn execute(
         uid: uid.to_owned(),
         grace_period_seconds,
     };
-    let done = match op {
-        Op::Create(pod) => client.write_pod(write("", pod)).await?,
-        Op::Update { uid, pod } => client.write_pod(write(uid, pod)).await?,
-        Op::Replace { uid, pod } => {
-            gone(client.delete_pod(delete(uid, 0)).await)?;
+    let response = match op {
+        PodOp::Create(pod) => client.write_pod(write("", pod)).await?,
+        PodOp::Update { uid, pod } => client.write_pod(write(uid, pod)).await?,
+        PodOp::Replace { uid, pod } => {
+            ignore_not_found(client.delete_pod(delete(uid, 0)).await)?;
             client.write_pod(write("", pod)).await?
         }
-        Op::Mark { uid, grace } => return gone(client.delete_pod(delete(uid, *grace)).await),
-        Op::Remove { uid } => return gone(client.delete_pod(delete(uid, 0)).await),
+        PodOp::Mark { uid, grace } => return ignore_not_found(client.delete_pod(delete(uid, *grace)).await),
+        PodOp::Remove { uid } => return ignore_not_found(client.delete_pod(delete(uid, 0)).await),
     };
-    Ok(done.into_inner().revision)
+    Ok(response.into_inner().revision)
 }
 
 /// Returns the revision of a delete, treating `NotFound` as success with revision 0.
-fn gone(deleted: Result<Response<WorkloadResponse>, Status>) -> Result<u64, Status> {
+fn ignore_not_found(deleted: Result<Response<WorkloadResponse>, Status>) -> Result<u64, Status> {
     match deleted {
         Err(status) if status.code() == Code::NotFound => Ok(0),
-        done => done.map(|done| done.into_inner().revision),
+        response => response.map(|response| response.into_inner().revision),
     }
 }

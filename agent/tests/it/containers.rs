@@ -6,9 +6,9 @@ use axum::extract::{Path, RawQuery, State as Shared};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use fairlead_agent::workload::Reading;
-use fairlead_agent::workload::containers::follow as run;
-use fairlead_agent::workload::desired::{Found, State, Workload};
+use fairlead_agent::workload::ScanResult;
+use fairlead_agent::workload::containers::watch_containers as run;
+use fairlead_agent::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use fairlead_agent::workload::sockets::Socket;
 use fairlead_proto::model::workload::Source;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -25,56 +25,61 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::BroadcastStream;
 
 /// The state of the mock container engine.
-struct Inner {
+struct EngineState {
     /// Each container's list entry and inspect response.
     containers: Mutex<Vec<(Value, Value)>>,
     /// If set, listing containers fails with status 500.
-    broken: Mutex<bool>,
+    failing: Mutex<bool>,
     /// The response to `/info`.
     info: Value,
     events: broadcast::Sender<String>,
 }
 
-type Engine = Arc<Inner>;
+type Engine = Arc<EngineState>;
 
-async fn list(Shared(engine): Shared<Engine>, RawQuery(query): RawQuery) -> Response {
-    if *engine.broken.lock().unwrap() {
-        let said = json!({"message": "a container is in a state that nobody knows"}).to_string();
-        return (StatusCode::INTERNAL_SERVER_ERROR, said).into_response();
+async fn list_containers(Shared(engine): Shared<Engine>, RawQuery(query): RawQuery) -> Response {
+    if *engine.failing.lock().unwrap() {
+        let body = json!({"message": "a container is in a state that nobody knows"}).to_string();
+        return (StatusCode::INTERNAL_SERVER_ERROR, body).into_response();
     }
     assert!(query.unwrap().contains("all=1"));
-    let summaries: Vec<Value> = engine.containers.lock().unwrap().iter().map(|(listed, _)| listed.clone()).collect();
+    let summaries: Vec<Value> = engine.containers.lock().unwrap().iter().map(|(summary, _)| summary.clone()).collect();
     Value::from(summaries).to_string().into_response()
 }
 
-async fn inspect(Shared(engine): Shared<Engine>, Path(id): Path<String>) -> Response {
+async fn inspect_container(Shared(engine): Shared<Engine>, Path(id): Path<String>) -> Response {
     let containers = engine.containers.lock().unwrap();
-    match containers.iter().find(|(listed, _)| listed["Id"] == id) {
-        Some((_, said)) => said.to_string().into_response(),
+    match containers.iter().find(|(summary, _)| summary["Id"] == id) {
+        Some((_, inspected)) => inspected.to_string().into_response(),
         None => (StatusCode::NOT_FOUND, json!({"message": "no such container"}).to_string()).into_response(),
     }
 }
 
-async fn events(Shared(engine): Shared<Engine>) -> Response {
+async fn stream_events(Shared(engine): Shared<Engine>) -> Response {
     let lines = BroadcastStream::new(engine.events.subscribe()).filter_map(Result::ok);
     Body::from_stream(lines.map(|line| Ok::<_, std::convert::Infallible>(line + "\n"))).into_response()
 }
 
-fn engine(info: Value) -> Engine {
-    Arc::new(Inner { containers: Mutex::default(), broken: Mutex::default(), info, events: broadcast::channel(16).0 })
+fn mock_engine(info: Value) -> Engine {
+    Arc::new(EngineState {
+        containers: Mutex::default(),
+        failing: Mutex::default(),
+        info,
+        events: broadcast::channel(16).0,
+    })
 }
 
 /// Serves the engine's API on `socket` until the returned [`JoinSet`] is dropped.
 fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
     let router = Router::new()
-        .route("/containers/json", get(list))
-        .route("/containers/{id}/json", get(inspect))
+        .route("/containers/json", get(list_containers))
+        .route("/containers/{id}/json", get(inspect_container))
         .route("/info", get(|Shared(engine): Shared<Engine>| async move { engine.info.to_string() }))
-        .route("/events", get(events))
+        .route("/events", get(stream_events))
         .with_state(engine.clone());
     let listener = UnixListener::bind(socket).unwrap();
-    let mut served = JoinSet::new();
-    served.spawn(async move {
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move {
         let mut connections = JoinSet::new();
         loop {
             let (stream, _) = listener.accept().await.unwrap();
@@ -84,41 +89,45 @@ fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
             });
         }
     });
-    served
+    tasks
 }
 
 /// Returns a container's list entry and inspect response, in the format that Docker and Podman share.
-fn container(id: &str, labels: &Value, state: &str, started: &str) -> (Value, Value) {
-    let listed = json!({"Id": id, "Names": [format!("/{id}")], "Image": "web:1", "Labels": labels, "State": state, "Status": "Up"});
-    let said = json!({
-        "Id": id, "State": {"Status": state, "StartedAt": started, "Health": {"Status": ""}},
+fn container(id: &str, labels: &Value, state: &str, start_time: &str) -> (Value, Value) {
+    let summary = json!({"Id": id, "Names": [format!("/{id}")], "Image": "web:1", "Labels": labels, "State": state, "Status": "Up"});
+    let inspected = json!({
+        "Id": id, "State": {"Status": state, "StartedAt": start_time, "Health": {"Status": ""}},
         "HostConfig": {"NetworkMode": "bridge"},
         "Config": {"StopSignal": "SIGQUIT", "StopTimeout": 3},
         "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}, {"HostIp": "::", "HostPort": "8080"}]}},
     });
-    (listed, said)
+    (summary, inspected)
 }
 
 /// Receives the readings that the workload source produces.
-struct Readings(mpsc::Receiver<Reading>);
+struct ReadingStream(mpsc::Receiver<ScanResult>);
 
 /// Each method discards readings until one matches, and panics after 20 s.
-impl Readings {
-    async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(Result<Found, String>) -> Option<T>) -> T {
-        let waited = async {
+impl ReadingStream {
+    async fn wait_for<T>(
+        &mut self,
+        description: &str,
+        mut select: impl FnMut(Result<SourceSnapshot, String>) -> Option<T>,
+    ) -> T {
+        let result = async {
             loop {
-                if let Some(answer) = wanted(self.0.recv().await.unwrap().found) {
-                    return answer;
+                if let Some(value) = select(self.0.recv().await.unwrap().found) {
+                    return value;
                 }
             }
         };
-        let waited = tokio::time::timeout(Duration::from_secs(20), waited).await;
-        waited.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
+        let result = tokio::time::timeout(Duration::from_secs(20), result).await;
+        result.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
-    async fn state(&mut self, name: &str, state: State) -> Workload {
-        self.until(&format!("{name} {state:?}"), |found| {
-            found.ok()?.workloads.into_iter().find(|one| one.origin == name && one.state == state)
+    async fn wait_for_state(&mut self, name: &str, state: WorkloadState) -> Workload {
+        self.wait_for(&format!("{name} {state:?}"), |found| {
+            found.ok()?.workloads.into_iter().find(|workload| workload.origin == name && workload.state == state)
         })
         .await
     }
@@ -128,21 +137,21 @@ impl Readings {
 async fn follows_container_events_and_reports_engine_failures() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("docker.sock");
-    let engine = engine(json!({"ServerVersion": "20.10.24"}));
+    let engine = mock_engine(json!({"ServerVersion": "20.10.24"}));
     let labels = json!({"fairlead.io/name": "web", "fairlead.io/labels.app": "shop", "other": "x"});
-    let set = |all: &[(Value, Value)]| *engine.containers.lock().unwrap() = all.to_vec();
-    let tell = |action: &str, signal: &str| {
+    let set_containers = |containers: &[(Value, Value)]| *engine.containers.lock().unwrap() = containers.to_vec();
+    let send_event = |action: &str, signal: &str| {
         let attributes = if signal.is_empty() { json!({}) } else { json!({"signal": signal}) };
         let event = json!({"Type": "container", "Action": action, "Actor": {"ID": "c1", "Attributes": attributes}});
         let _ = engine.events.send(event.to_string());
     };
     let (sender, receiver) = mpsc::channel(16);
-    let running =
+    let follower =
         tokio::spawn(run(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
-    let mut readings = Readings(receiver);
-    assert!(readings.until("an error about the missing socket", Result::err).await.contains("docker.sock"));
-    let served = serve(&engine, &socket);
-    readings.until("an empty reading", |found| found.ok().filter(|found| found.workloads.is_empty())).await;
+    let mut readings = ReadingStream(receiver);
+    assert!(readings.wait_for("an error about the missing socket", Result::err).await.contains("docker.sock"));
+    let server = serve(&engine, &socket);
+    readings.wait_for("an empty reading", |found| found.ok().filter(|found| found.workloads.is_empty())).await;
     // The event stream is opened concurrently with the first reading.
     tokio::time::timeout(Duration::from_secs(10), async {
         while engine.events.receiver_count() == 0 {
@@ -152,94 +161,95 @@ async fn follows_container_events_and_reports_engine_failures() {
     .await
     .unwrap();
 
-    let begun = Instant::now();
-    set(&[
+    let started_at = Instant::now();
+    set_containers(&[
         container("c1", &labels, "running", "t1"),
         container("c2", &json!({"fairlead.io/name": "Bad_Name"}), "running", "t1"),
     ]);
-    tell("start", "");
-    let web = readings.state("c1", State::Running(None)).await;
+    send_event("start", "");
+    let web = readings.wait_for_state("c1", WorkloadState::Running(None)).await;
     assert!(
-        begun.elapsed() < Duration::from_secs(10),
+        started_at.elapsed() < Duration::from_secs(10),
         "took {:?}; the event should trigger a reading before the periodic one",
-        begun.elapsed()
+        started_at.elapsed()
     );
     assert_eq!(web.form.pod.metadata.clone().unwrap().labels["app"], "shop");
     let port = web.form.pod.spec.clone().unwrap().containers[0].ports[0].clone();
     assert_eq!((port.container_port, port.host_port), (80, 8080));
     // Docker sends a `kill` event and lists the container as running until it exits. Only the stop signal (SIGQUIT)
     // counts as stopping.
-    tell("kill", "1");
-    tell("kill", "3");
-    readings.state("c1", State::Stopping).await;
-    set(&[container("c1", &labels, "exited", "t1")]);
-    tell("die", "");
-    readings.state("c1", State::Stopped).await;
-    set(&[container("c1", &labels, "running", "t2")]);
-    tell("start", "");
-    let again = readings.state("c1", State::Running(None)).await;
-    assert_ne!(again.run, web.run, "a restart must change the run ID");
+    send_event("kill", "1");
+    send_event("kill", "3");
+    readings.wait_for_state("c1", WorkloadState::Stopping).await;
+    set_containers(&[container("c1", &labels, "exited", "t1")]);
+    send_event("die", "");
+    readings.wait_for_state("c1", WorkloadState::Stopped).await;
+    set_containers(&[container("c1", &labels, "running", "t2")]);
+    send_event("start", "");
+    let restarted = readings.wait_for_state("c1", WorkloadState::Running(None)).await;
+    assert_ne!(restarted.run, web.run, "a restart must change the run ID");
     // Podman sends no event, but has a `stopping` state that Docker lacks.
-    set(&[container("c1", &labels, "stopping", "t2")]);
-    readings.state("c1", State::Stopping).await;
-    set(&[container("c1", &labels, "running", "t3")]);
-    readings.state("c1", State::Running(None)).await;
+    set_containers(&[container("c1", &labels, "stopping", "t2")]);
+    readings.wait_for_state("c1", WorkloadState::Stopping).await;
+    set_containers(&[container("c1", &labels, "running", "t3")]);
+    readings.wait_for_state("c1", WorkloadState::Running(None)).await;
 
     // A failing or missing engine must produce an error, not an empty list of containers.
-    *engine.broken.lock().unwrap() = true;
-    assert!(readings.until("an engine error", Result::err).await.contains("500 a container is in a state"));
-    *engine.broken.lock().unwrap() = false;
-    readings.state("c1", State::Running(None)).await;
-    drop(served);
+    *engine.failing.lock().unwrap() = true;
+    assert!(readings.wait_for("an engine error", Result::err).await.contains("500 a container is in a state"));
+    *engine.failing.lock().unwrap() = false;
+    readings.wait_for_state("c1", WorkloadState::Running(None)).await;
+    drop(server);
     std::fs::remove_file(&socket).unwrap();
-    readings.until("an error after the socket is removed", Result::err).await;
-    set(&[]);
+    readings.wait_for("an error after the socket is removed", Result::err).await;
+    set_containers(&[]);
     let _served = serve(&engine, &socket);
-    let found = readings.until("a reading after the engine returns", Result::ok).await;
+    let found = readings.wait_for("a reading after the engine returns", Result::ok).await;
     assert_eq!(
         (found.workloads.len(), found.alive.map(|alive| alive.len())),
         (0, Some(0)),
         "unlisted containers must be treated as removed"
     );
     drop(readings);
-    tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap();
+    tokio::time::timeout(Duration::from_secs(10), follower).await.unwrap().unwrap();
 }
 
 /// Returns a container as Podman 4.3 reports it after `-p 9000-9001:7000-7001`. The list entry contains only the first
 /// port of the range.
 fn podman_container(number: u8, labels: &Value, state: &str, health: &str) -> (Value, Value) {
-    let (mut listed, mut inspected) = container(&format!("c{number}"), labels, state, "t1");
-    let first = 9000 + u16::from(number) * 10;
-    listed["Ports"] = json!([{"PrivatePort": 7000, "PublicPort": first, "Type": "tcp"}]);
-    listed["NetworkSettings"] =
+    let (mut summary, mut inspected) = container(&format!("c{number}"), labels, state, "t1");
+    let first_port = 9000 + u16::from(number) * 10;
+    summary["Ports"] = json!([{"PrivatePort": 7000, "PublicPort": first_port, "Type": "tcp"}]);
+    summary["NetworkSettings"] =
         json!({"Networks": {"podman": {"IPAddress": format!("10.88.0.{number}"), "Gateway": "10.88.0.1"}}});
     let binding = |port: u16| json!([{"HostIp": "", "HostPort": port.to_string()}]);
-    inspected["NetworkSettings"]["Ports"] = json!({"7000/tcp": binding(first), "7001/tcp": binding(first + 1)});
+    inspected["NetworkSettings"]["Ports"] =
+        json!({"7000/tcp": binding(first_port), "7001/tcp": binding(first_port + 1)});
     inspected["State"]["Health"]["Status"] = health.into();
-    (listed, inspected)
+    (summary, inspected)
 }
 
 /// Serves `engine` and follows it as a workload source until the returned [`JoinSet`] is dropped.
-fn read(engine: &Engine, dir: &tempfile::TempDir) -> (Readings, JoinSet<()>) {
+fn follow_engine(engine: &Engine, dir: &tempfile::TempDir) -> (ReadingStream, JoinSet<()>) {
     let path = dir.path().join("api");
     let (mut tasks, (sender, receiver)) = (serve(engine, &path), mpsc::channel(16));
     tasks.spawn(run(Socket { source: Source::Podman, path, scope: String::new() }, sender));
-    (Readings(receiver), tasks)
+    (ReadingStream(receiver), tasks)
 }
 
 #[tokio::test]
 async fn reports_published_ports_of_live_containers_unless_rootless() {
     for is_rootless in [false, true] {
         let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
-        let engine = engine(json!({"BuildahVersion": "1.28.2", "Rootless": is_rootless}));
+        let engine = mock_engine(json!({"BuildahVersion": "1.28.2", "Rootless": is_rootless}));
         *engine.containers.lock().unwrap() = vec![
             podman_container(2, &Value::Null, "running", ""),
             podman_container(3, &labels, "stopping", ""),
             podman_container(4, &labels, "exited", ""),
             podman_container(5, &Value::Null, "exited", ""),
         ];
-        let (mut readings, _tasks) = read(&engine, &dir);
-        let found = readings.until("a reading", Result::ok).await;
+        let (mut readings, _tasks) = follow_engine(&engine, &dir);
+        let found = readings.wait_for("a reading", Result::ok).await;
         assert_eq!((found.workloads.len(), found.problems.len()), (2, 0));
         let published = found.published.map(|ports| {
             ports.iter().map(|port| format!("{}={}", port.host_port, port.container)).collect::<Vec<_>>().join(" ")
@@ -252,26 +262,32 @@ async fn reports_published_ports_of_live_containers_unless_rootless() {
 #[tokio::test]
 async fn detects_podman_health_change_without_event() {
     let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
-    let engine = engine(json!({"BuildahVersion": "1.28.2"}));
-    let set = |health| *engine.containers.lock().unwrap() = vec![podman_container(2, &labels, "running", health)];
-    set("healthy");
-    let (mut readings, _tasks) = read(&engine, &dir);
-    readings.state("c2", State::Running(None)).await;
-    set("unhealthy");
-    readings.state("c2", State::Running(Some("the container's own check says that it is unhealthy".into()))).await;
+    let engine = mock_engine(json!({"BuildahVersion": "1.28.2"}));
+    let set_health =
+        |health| *engine.containers.lock().unwrap() = vec![podman_container(2, &labels, "running", health)];
+    set_health("healthy");
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    readings.wait_for_state("c2", WorkloadState::Running(None)).await;
+    set_health("unhealthy");
+    readings
+        .wait_for_state(
+            "c2",
+            WorkloadState::Running(Some("the container's own check says that it is unhealthy".into())),
+        )
+        .await;
 }
 
 #[tokio::test]
 async fn missing_ports_are_a_problem_only_for_running_containers() {
-    let (dir, engine) = (tempfile::tempdir().unwrap(), engine(json!({})));
+    let (dir, engine) = (tempfile::tempdir().unwrap(), mock_engine(json!({})));
     let without_ports = |state: &str| {
-        let (listed, mut inspected) = container(state, &json!({"fairlead.io/name": "web"}), state, "t1");
+        let (summary, mut inspected) = container(state, &json!({"fairlead.io/name": "web"}), state, "t1");
         inspected["NetworkSettings"]["Ports"] = json!({});
-        (listed, inspected)
+        (summary, inspected)
     };
     *engine.containers.lock().unwrap() = ["exited", "created", "restarting", "running"].map(without_ports).to_vec();
-    let (mut readings, _tasks) = read(&engine, &dir);
-    let found = readings.until("a reading", Result::ok).await;
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    let found = readings.wait_for("a reading", Result::ok).await;
     assert_eq!(found.problems.iter().map(|(origin, _)| origin.as_str()).collect::<Vec<_>>(), ["running"]);
     assert_eq!(found.alive, Some(["running".to_owned()].into()));
 }

@@ -1,12 +1,12 @@
 //! Checks that [`HostFacts`] have the same effect in all three data planes, by tracing packets through their planned
 //! rules.
 
-use crate::common::traced::held;
+use crate::common::traced_contract::simulate_programming;
 use crate::common::{endpoint, facts, service, view};
 use fairlead_agent::plan::host::TransitGuard;
 use fairlead_agent::plan::published::PublishedPort;
 use fairlead_agent::plan::service::Protocol;
-use fairlead_agent::plan::trace::{End, Packet};
+use fairlead_agent::plan::trace::{Packet, TraceOutcome};
 use fairlead_agent::plan::{Family, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts, Plane, compile};
 use fairlead_proto::v1::ServiceItem;
 
@@ -22,19 +22,19 @@ fn trace<P: Plane>(facts: &NodeFacts, source: &str, destination: &str) -> String
         (service("clash", "10.100.0.1", &["80/TCP"]), backend("10.0.0.12")),
         (external, backend("10.0.0.13")),
     ];
-    let observed = held(&compile::<P>(&view(&services), facts));
+    let observed = simulate_programming(&compile::<P>(&view(&services), facts));
     let (source, destination) = (source.parse().unwrap(), destination.parse().unwrap());
     let packet = Packet { source, destination, protocol: Protocol::Tcp, remembered: None };
     let ends = P::trace(&observed, facts, &[packet]).remove(0).ends;
     match ends.into_keys().collect::<Vec<_>>()[..] {
-        [End::Reaches { destination, masqueraded: true }] => format!("{destination} masqueraded"),
-        [End::Reaches { destination, masqueraded: false }] => destination.to_string(),
+        [TraceOutcome::Reaches { destination, masqueraded: true }] => format!("{destination} masqueraded"),
+        [TraceOutcome::Reaches { destination, masqueraded: false }] => destination.to_string(),
         ref other => format!("{other:?}"),
     }
 }
 
 #[track_caller]
-fn expect(host: &HostFacts, source: &str, destination: &str, outcome: &str) {
+fn assert_outcome(host: &HostFacts, source: &str, destination: &str, outcome: &str) {
     let facts = NodeFacts { local_cidrs: Vec::new(), host: host.clone(), ..facts("node1") };
     let planes = [trace::<NftablesPlane>, trace::<IptablesPlane>, trace::<IpvsPlane>];
     assert_eq!(planes.map(|trace| trace(&facts, source, destination)), [outcome; 3], "{source} to {destination}");
@@ -48,19 +48,19 @@ fn leaves_host_network_inside_service_range_untouched() {
         ..HostFacts::default()
     };
     for source in [NODE, CLIENT] {
-        expect(&HostFacts::default(), source, "10.100.0.2:22", "[Dropped]");
+        assert_outcome(&HostFacts::default(), source, "10.100.0.2:22", "[Dropped]");
         for untouched in ["10.100.0.2:22", "10.100.0.1:80", "10.100.0.1:22", "10.101.0.1:22"] {
-            expect(&host, source, untouched, untouched);
+            assert_outcome(&host, source, untouched, untouched);
         }
-        expect(&host, source, "10.96.0.80:80", "10.0.0.12:8080");
-        expect(&host, source, "10.96.0.80:22", "[Rejected]");
+        assert_outcome(&host, source, "10.96.0.80:80", "10.0.0.12:8080");
+        assert_outcome(&host, source, "10.96.0.80:22", "[Rejected]");
     }
 }
 
 #[test]
 fn external_ip_of_another_host_captures_only_service_port() {
     let host = HostFacts { other_hosts: ["10.0.0.12".parse().unwrap()].into(), ..HostFacts::default() };
-    expect(&host, NODE, "10.0.0.12:22", "10.0.0.12:22");
+    assert_outcome(&host, NODE, "10.0.0.12:22", "10.0.0.12:22");
 }
 
 #[test]
@@ -69,19 +69,19 @@ fn published_port_routes_to_its_container() {
     let port = PublishedPort { protocol: Protocol::Tcp, host_address: None, host_port: 8080, container };
     let container_networks = vec!["172.17.0.0/16".parse().unwrap()];
     let host = HostFacts { published: [port].into_iter().collect(), container_networks, ..HostFacts::default() };
-    expect(&host, NODE, "10.96.0.81:80", "172.17.0.2:80");
-    expect(&host, "172.17.0.3", "10.96.0.81:80", "172.17.0.2:80 masqueraded");
-    expect(&host, "172.17.0.3", "172.17.0.2:80", "172.17.0.2:80");
-    expect(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080");
+    assert_outcome(&host, NODE, "10.96.0.81:80", "172.17.0.2:80");
+    assert_outcome(&host, "172.17.0.3", "10.96.0.81:80", "172.17.0.2:80 masqueraded");
+    assert_outcome(&host, "172.17.0.3", "172.17.0.2:80", "172.17.0.2:80");
+    assert_outcome(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080");
 }
 
 #[test]
 fn multihomed_node_masquerades_only_its_own_service_traffic() {
     let host = HostFacts { multihomed: vec![Family::V4], ..HostFacts::default() };
-    expect(&HostFacts::default(), NODE, "10.96.0.80:80", "10.0.0.12:8080");
-    expect(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
-    expect(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
-    expect(&host, NODE, "10.0.0.13:8080", "10.0.0.13:8080");
+    assert_outcome(&HostFacts::default(), NODE, "10.96.0.80:80", "10.0.0.12:8080");
+    assert_outcome(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
+    assert_outcome(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
+    assert_outcome(&host, NODE, "10.0.0.13:8080", "10.0.0.13:8080");
 }
 
 #[test]
@@ -89,8 +89,8 @@ fn transit_guard_forwards_only_service_traffic() {
     for interfaces in [Some(vec!["eth0".to_owned()]), None] {
         let guard = TransitGuard { family: Family::V4, interfaces, bridges: vec!["br0".to_owned()] };
         let host = HostFacts { transit_guards: vec![guard], ..HostFacts::default() };
-        expect(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
-        expect(&host, CLIENT, "10.0.0.13:8080", "[Dropped]");
-        expect(&host, CLIENT, "10.0.0.11:22", "10.0.0.11:22");
+        assert_outcome(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
+        assert_outcome(&host, CLIENT, "10.0.0.13:8080", "[Dropped]");
+        assert_outcome(&host, CLIENT, "10.0.0.11:22", "10.0.0.11:22");
     }
 }

@@ -1,16 +1,16 @@
 //! Tests data plane queries that run concurrently with the reconcile loop: diffs, packet traces and drift reports.
 
-use crate::common::moody::Moody;
-use crate::common::{changed, endpoint, facts, full, service};
+use crate::common::fake_kernel::FakeKernel;
+use crate::common::{endpoint, endpoint_changes, facts, full_delta, service};
 use fairlead_agent::diagnostics::inspect::Inspector;
-use fairlead_agent::diagnostics::queries::Dataplane;
-use fairlead_agent::plan::iptables::{Space, Table};
+use fairlead_agent::diagnostics::queries::DataplaneQueries;
+use fairlead_agent::plan::iptables::{FamilyTable, Table};
 use fairlead_agent::plan::{Family, IptablesPlane};
-use fairlead_agent::reconcile::Reconcile;
-use fairlead_agent::reconcile::consistent_read::Reader;
-use fairlead_agent::reconcile::drift_reports::Drifts;
+use fairlead_agent::reconcile::Reconciler;
+use fairlead_agent::reconcile::consistent_read::KernelReader;
+use fairlead_agent::reconcile::drift_reports::DriftReports;
 use fairlead_agent::reconcile::status::Progress;
-use fairlead_agent::view::shared::Shared;
+use fairlead_agent::view::shared::SharedView;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, NodeDelta, TraceQuery};
 use fairlead_proto::view::NodeView;
 use std::sync::Arc;
@@ -20,29 +20,34 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 const NEVER: Duration = Duration::from_secs(3600);
-const NAT: Space = Space::new(Family::V4, Table::Nat);
+const NAT: FamilyTable = FamilyTable::new(Family::V4, Table::Nat);
 
 /// A reconcile loop and its query handler, without a connection to a server.
-struct Rig {
-    shared: Arc<Shared>,
-    kernel: Arc<Moody>,
-    dataplane: Arc<Dataplane>,
+struct Fixture {
+    shared: Arc<SharedView>,
+    kernel: Arc<FakeKernel>,
+    dataplane: Arc<DataplaneQueries>,
     progress: watch::Receiver<Progress>,
     cancel: CancellationToken,
 }
 
-impl Rig {
-    async fn start(audit: Duration) -> Self {
-        let shared = Arc::new(Shared::new(NodeView::default(), (&facts("node1")).into()));
-        let kernel = Arc::new(Moody::default());
+impl Fixture {
+    async fn start(audit_interval: Duration) -> Self {
+        let shared = Arc::new(SharedView::new(NodeView::default(), (&facts("node1")).into()));
+        let kernel = Arc::new(FakeKernel::default());
         let (sender, progress) = watch::channel(Progress::default());
         let cancel = CancellationToken::new();
-        let (asks, asked) = mpsc::channel(4);
-        let drifts: Arc<Drifts> = Arc::default();
-        let reconcile = Reconcile::new(shared.clone(), kernel.clone(), facts("node1"), sender);
-        tokio::spawn(reconcile.audit_every(audit).watched(asked, drifts.clone()).run(cancel.clone()));
-        let reader = Reader::<IptablesPlane> { kernel: kernel.clone(), asks };
-        let dataplane = Arc::new(Dataplane {
+        let (request_sender, request_receiver) = mpsc::channel(4);
+        let drifts: Arc<DriftReports> = Arc::default();
+        let reconcile = Reconciler::new(shared.clone(), kernel.clone(), facts("node1"), sender);
+        tokio::spawn(
+            reconcile
+                .with_check_interval(audit_interval)
+                .with_diagnostics(request_receiver, drifts.clone())
+                .run(cancel.clone()),
+        );
+        let reader = KernelReader::<IptablesPlane> { kernel: kernel.clone(), asks: request_sender };
+        let dataplane = Arc::new(DataplaneQueries {
             mode: "fake",
             inspect: Box::new(Inspector { reader, facts: facts("node1") }),
             drifts,
@@ -51,33 +56,36 @@ impl Rig {
             namespace: None,
             progress: progress.clone(),
         });
-        let mut rig = Self { shared, kernel, dataplane, progress, cancel };
-        let on = |number: u8| endpoint(&format!("10.244.{number}.2"), "node1", &["80/TCP"]);
-        rig.give(&full(1, &[(service("web", "10.96.0.10", &["80/TCP"]), vec![on(1), on(2)])]));
-        rig.until(1).await;
-        rig
+        let mut fixture = Self { shared, kernel, dataplane, progress, cancel };
+        let pod_endpoint = |number: u8| endpoint(&format!("10.244.{number}.2"), "node1", &["80/TCP"]);
+        fixture.apply_delta(&full_delta(
+            1,
+            &[(service("web", "10.96.0.10", &["80/TCP"]), vec![pod_endpoint(1), pod_endpoint(2)])],
+        ));
+        fixture.wait_for_revision(1).await;
+        fixture
     }
 
-    fn give(&self, delta: &NodeDelta) {
-        self.shared.fold(std::slice::from_ref(delta)).unwrap();
-        self.shared.announce();
+    fn apply_delta(&self, delta: &NodeDelta) {
+        self.shared.apply_update(std::slice::from_ref(delta)).unwrap();
+        self.shared.publish();
     }
 
-    async fn until(&mut self, revision: u64) {
-        let served = self.progress.wait_for(|progress| progress.applied >= revision);
-        tokio::time::timeout(Duration::from_secs(10), served)
+    async fn wait_for_revision(&mut self, revision: u64) {
+        let applied = self.progress.wait_for(|progress| progress.applied >= revision);
+        tokio::time::timeout(Duration::from_secs(10), applied)
             .await
             .expect("timed out waiting for the revision")
             .unwrap();
     }
 
-    async fn ask(&self, query: DataplaneQuery) -> DataplaneAnswer {
+    async fn query(&self, query: DataplaneQuery) -> DataplaneAnswer {
         let dataplane = self.dataplane.clone();
         tokio::task::spawn_blocking(move || dataplane.answer(&query)).await.unwrap()
     }
 
     /// Simulates another program deleting the rule that leads to the first of the two endpoints.
-    fn harm(&self) {
+    fn remove_endpoint_rule(&self) {
         self.kernel.model.tamper(|tables| {
             let chains = tables.observed.chains.get_mut(&NAT).unwrap();
             let lines = chains.iter_mut().find(|(chain, _)| chain.starts_with("KUBE-SVC-")).unwrap().1;
@@ -86,39 +94,39 @@ impl Rig {
     }
 }
 
-impl Drop for Rig {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.cancel.cancel();
     }
 }
 
-fn diff() -> DataplaneQuery {
+fn diff_query() -> DataplaneQuery {
     DataplaneQuery { query_id: 1, diff: true, ..DataplaneQuery::default() }
 }
 
-fn trace(source: &str, destination: &str, (port, protocol): (u32, &str)) -> DataplaneQuery {
-    let asked = TraceQuery { source: source.into(), destination: destination.into(), port, protocol: protocol.into() };
-    DataplaneQuery { query_id: 2, trace: Some(asked), ..DataplaneQuery::default() }
+fn trace_query(source: &str, destination: &str, port: u32, protocol: &str) -> DataplaneQuery {
+    let query = TraceQuery { source: source.into(), destination: destination.into(), port, protocol: protocol.into() };
+    DataplaneQuery { query_id: 2, trace: Some(query), ..DataplaneQuery::default() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn diff_and_trace_reveal_drift() {
-    let rig = Rig::start(NEVER).await;
-    let answer = rig.ask(diff()).await;
-    let found = answer.diff.unwrap();
-    assert_eq!((found.count, found.revision, answer.error.as_str()), (0, 1, ""));
+    let fixture = Fixture::start(NEVER).await;
+    let response = fixture.query(diff_query()).await;
+    let diff_result = response.diff.unwrap();
+    assert_eq!((diff_result.count, diff_result.revision, response.error.as_str()), (0, 1, ""));
     let observed = DataplaneQuery { query_id: 3, observed: true, ..DataplaneQuery::default() };
-    let frontend = rig.ask(observed.clone()).await.frontends.remove(0);
+    let frontend = fixture.query(observed.clone()).await.frontends.remove(0);
     assert_eq!((frontend.observed, frontend.drifted), (frontend.backends, false));
 
-    rig.harm();
-    let found = rig.ask(diff()).await.diff.unwrap();
-    assert_eq!(found.count, 1, "{:?}", found.names);
-    assert!(found.names[0].contains("KUBE-SVC-"), "{:?}", found.names);
-    let frontend = rig.ask(observed).await.frontends.remove(0);
+    fixture.remove_endpoint_rule();
+    let diff_result = fixture.query(diff_query()).await.diff.unwrap();
+    assert_eq!(diff_result.count, 1, "{:?}", diff_result.names);
+    assert!(diff_result.names[0].contains("KUBE-SVC-"), "{:?}", diff_result.names);
+    let frontend = fixture.query(observed).await.frontends.remove(0);
     assert_eq!(frontend.backends, ["10.244.1.2:80", "10.244.2.2:80"]);
     assert_eq!((frontend.observed, frontend.drifted), (vec!["10.244.2.2:80".to_owned()], true));
-    let trace = rig.ask(trace("10.244.3.9", "10.96.0.10", (80, ""))).await.trace.unwrap();
+    let trace = fixture.query(trace_query("10.244.3.9", "10.96.0.10", 80, "")).await.trace.unwrap();
     assert_eq!((trace.service.as_str(), trace.revision), ("default/web", 1));
     let ends = |traced: fairlead_proto::v1::Traced| {
         traced.ends.into_iter().map(|end| (end.destination, end.share)).collect::<Vec<_>>()
@@ -131,74 +139,74 @@ async fn diff_and_trace_reveal_drift() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_trace_query_returns_one_line_error() {
-    let rig = Rig::start(NEVER).await;
-    for (query, says) in [
-        (trace("here", "10.96.0.10", (80, "")), "\"here\" is not an address"),
-        (trace("10.0.0.1", "web", (80, "")), "\"web\" is not an address"),
-        (trace("10.0.0.1", "fd00::1", (80, "")), "of different families"),
-        (trace("10.0.0.1", "10.96.0.10", (70_000, "")), "70000 is not a port"),
-        (trace("10.0.0.1", "10.96.0.10", (80, "ICMP")), "\"ICMP\" is not a protocol"),
+    let fixture = Fixture::start(NEVER).await;
+    for (query, expected_error) in [
+        (trace_query("here", "10.96.0.10", 80, ""), "\"here\" is not an address"),
+        (trace_query("10.0.0.1", "web", 80, ""), "\"web\" is not an address"),
+        (trace_query("10.0.0.1", "fd00::1", 80, ""), "of different families"),
+        (trace_query("10.0.0.1", "10.96.0.10", 70_000, ""), "70000 is not a port"),
+        (trace_query("10.0.0.1", "10.96.0.10", 80, "ICMP"), "\"ICMP\" is not a protocol"),
     ] {
-        let answer = rig.ask(query).await;
-        assert!(answer.error.contains(says) && answer.error.lines().count() == 1, "{}", answer.error);
-        assert!(answer.trace.is_none());
+        let response = fixture.query(query).await;
+        assert!(response.error.contains(expected_error) && response.error.lines().count() == 1, "{}", response.error);
+        assert!(response.trace.is_none());
     }
-    let nobody = rig.ask(trace("10.0.0.1", "10.1.2.3", (80, "UDP"))).await.trace.unwrap();
-    assert_eq!(nobody.service, "");
-    assert_eq!(nobody.kernel.unwrap().ends[0].destination, "10.1.2.3:80");
+    let non_service_trace = fixture.query(trace_query("10.0.0.1", "10.1.2.3", 80, "UDP")).await.trace.unwrap();
+    assert_eq!(non_service_trace.service, "");
+    assert_eq!(non_service_trace.kernel.unwrap().ends[0].destination, "10.1.2.3:80");
 }
 
 /// Updates that the agent applies while the kernel is being read must not be reported as drift.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_updates_are_not_reported_as_drift() {
-    let mut rig = Rig::start(NEVER).await;
-    rig.kernel.observe_ms.store(300, Ordering::Relaxed);
-    let asking = {
-        let dataplane = rig.dataplane.clone();
-        tokio::task::spawn_blocking(move || dataplane.answer(&diff()))
+    let mut fixture = Fixture::start(NEVER).await;
+    fixture.kernel.observe_ms.store(300, Ordering::Relaxed);
+    let pending_query = {
+        let dataplane = fixture.dataplane.clone();
+        tokio::task::spawn_blocking(move || dataplane.answer(&diff_query()))
     };
     for from in 1..=20 {
-        let endpoints = changed("web", &[], &[endpoint(&format!("10.244.9.{from}"), "node1", &["80/TCP"])]);
-        rig.give(&NodeDelta { from: Some(from), to: from + 1, endpoints, ..NodeDelta::default() });
+        let endpoints = endpoint_changes("web", &[], &[endpoint(&format!("10.244.9.{from}"), "node1", &["80/TCP"])]);
+        fixture.apply_delta(&NodeDelta { from: Some(from), to: from + 1, endpoints, ..NodeDelta::default() });
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let answer = asking.await.unwrap();
-    assert_eq!(answer.diff.as_ref().map(|diff| diff.count), Some(0), "{answer:?}");
-    rig.until(21).await;
+    let response = pending_query.await.unwrap();
+    assert_eq!(response.diff.as_ref().map(|diff| diff.count), Some(0), "{response:?}");
+    fixture.wait_for_revision(21).await;
 
     // A rejected batch may be partly applied, so a concurrent read is inconclusive and the query must fail.
-    rig.kernel.refuse.store(1, Ordering::Relaxed);
-    rig.kernel.observe_ms.store(2_000, Ordering::Relaxed);
-    let before = rig.kernel.readings.load(Ordering::Relaxed);
-    let asking = {
-        let dataplane = rig.dataplane.clone();
-        tokio::task::spawn_blocking(move || dataplane.answer(&diff()))
+    fixture.kernel.batches_to_reject.store(1, Ordering::Relaxed);
+    fixture.kernel.observe_ms.store(2_000, Ordering::Relaxed);
+    let reads_before = fixture.kernel.read_count.load(Ordering::Relaxed);
+    let pending_query = {
+        let dataplane = fixture.dataplane.clone();
+        tokio::task::spawn_blocking(move || dataplane.answer(&diff_query()))
     };
-    while rig.kernel.readings.load(Ordering::Relaxed) == before {
+    while fixture.kernel.read_count.load(Ordering::Relaxed) == reads_before {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    rig.give(&NodeDelta {
+    fixture.apply_delta(&NodeDelta {
         from: Some(21),
         to: 22,
         remove_services: vec!["default/web".into()],
         ..NodeDelta::default()
     });
-    let answer = asking.await.unwrap();
-    assert!(answer.diff.is_none() && answer.error.contains("ask again"), "{answer:?}");
-    rig.until(22).await;
-    rig.kernel.observe_ms.store(0, Ordering::Relaxed);
-    assert_eq!(rig.ask(diff()).await.diff.unwrap().count, 0);
+    let response = pending_query.await.unwrap();
+    assert!(response.diff.is_none() && response.error.contains("ask again"), "{response:?}");
+    fixture.wait_for_revision(22).await;
+    fixture.kernel.observe_ms.store(0, Ordering::Relaxed);
+    assert_eq!(fixture.query(diff_query()).await.diff.unwrap().count, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reports_repaired_drift_by_name() {
-    let rig = Rig::start(Duration::from_millis(50)).await;
-    rig.harm();
-    tokio::time::timeout(Duration::from_secs(10), rig.dataplane.drifts.changed())
+    let fixture = Fixture::start(Duration::from_millis(50)).await;
+    fixture.remove_endpoint_rule();
+    tokio::time::timeout(Duration::from_secs(10), fixture.dataplane.drifts.changed())
         .await
         .expect("timed out waiting for a drift report");
-    let report = rig.dataplane.drifts.take().unwrap();
+    let report = fixture.dataplane.drifts.take().unwrap();
     assert_eq!(report.count, 1);
     assert!(report.names[0].contains("KUBE-SVC-"), "{:?}", report.names);
-    assert_eq!(rig.ask(diff()).await.diff.unwrap().count, 0, "the drift must be repaired");
+    assert_eq!(fixture.query(diff_query()).await.diff.unwrap().count, 0, "the drift must be repaired");
 }

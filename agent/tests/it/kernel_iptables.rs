@@ -3,16 +3,16 @@
 //! Each test creates its own network namespaces: a node, two pods and an external client. Requires root and the
 //! iptables, nftables, iproute2 and conntrack packages. The tests fail rather than skip without them.
 
-use crate::common::agent::{Agent, within};
-use crate::common::net::{Net, PATIENCE, sh, soon};
-use crate::common::programmed::{Programmed, Services};
-use crate::common::{endpoint, iptables as compile, service, view};
+use crate::common::agent::{Agent, assert_within};
+use crate::common::net::{Net, RESPONSE_TIMEOUT, poll_until, sh};
+use crate::common::programmed_kernel::{ProgrammedKernel, Services};
+use crate::common::{compile_iptables as compile, endpoint, service, view};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::Kernel;
 use fairlead_agent::kernel::linux::{Flavor, Iptables};
 use fairlead_agent::plan::iptables::diff::diff;
-use fairlead_agent::plan::iptables::{Op, Rule, Space, Table};
-use fairlead_agent::plan::{Family, IptablesPlane, Names, NodeFacts, Plane as _, Style};
+use fairlead_agent::plan::iptables::{FamilyTable, Op, Rule, Table};
+use fairlead_agent::plan::{ChainNames, DiffStyle, Family, IptablesPlane, NodeFacts, Plane as _};
 use fairlead_proto::v1::{
     Container, Endpoint, IntOrString, ObjectMeta, Pod, PodSpec, PodStatus, Probe, ServiceItem, TcpSocketAction,
     int_or_string,
@@ -22,7 +22,7 @@ use std::net::UdpSocket;
 use std::time::{Duration, Instant};
 
 fn iptables(net: &Net, flavor: Flavor) -> Iptables {
-    Iptables::new(Names::new("KUBE").unwrap()).in_namespace(Some(net.path("node"))).flavor(flavor)
+    Iptables::new(ChainNames::new("KUBE").unwrap()).in_namespace(Some(net.path("node"))).flavor(flavor)
 }
 
 /// Returns the `nat` and `filter` tables of both IP families as text, without counters or timestamps.
@@ -44,10 +44,10 @@ fn facts() -> NodeFacts {
 }
 
 /// An iptables kernel and its desired state.
-type Plane = Programmed<IptablesPlane>;
+type Plane = ProgrammedKernel<IptablesPlane>;
 
 fn start(kernel: Iptables, services: &Services) -> Plane {
-    Programmed::start(kernel, facts(), services)
+    ProgrammedKernel::start(kernel, facts(), services)
 }
 
 const PODS: [&str; 2] = ["10.244.1.2", "10.244.2.2"];
@@ -64,101 +64,112 @@ fn dns(pods: &[&str]) -> (ServiceItem, Vec<Endpoint>) {
     )
 }
 
-fn six(pods: &[&str]) -> (ServiceItem, Vec<Endpoint>) {
+fn ipv6_service(pods: &[&str]) -> (ServiceItem, Vec<Endpoint>) {
     (service("six", "fd00:96::10", &["80/TCP"]), pods.iter().map(|pod| endpoint(pod, "node1", &["8080/TCP"])).collect())
 }
 
-fn closed() -> (ServiceItem, Vec<Endpoint>) {
+fn service_without_endpoints() -> (ServiceItem, Vec<Endpoint>) {
     (service("closed", "10.96.0.99", &["80/TCP"]), vec![])
 }
 
-fn who(answers: &BTreeMap<String, usize>) -> Vec<&str> {
-    answers.keys().map(String::as_str).collect()
+fn responders(responses: &BTreeMap<String, usize>) -> Vec<&str> {
+    responses.keys().map(String::as_str).collect()
 }
 
-fn packets_go_where_the_services_say(net: &Net, flavor: Flavor) {
-    let mut plane = start(iptables(net, flavor), &[web(&PODS), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
+fn check_packet_routing(net: &Net, flavor: Flavor) {
+    let mut plane = start(
+        iptables(net, flavor),
+        &[web(&PODS), dns(&PODS), service_without_endpoints(), ipv6_service(&["fd00:244:2::2"])],
+    );
 
-    let answers = net.ask("pod1", "10.96.0.10:80", 40);
+    let responses = net.count_responses("pod1", "10.96.0.10:80", 40);
     // A pod that reaches itself sees the node's address; the other pod sees the client's.
-    assert_eq!(who(&answers), ["pod1 10.244.1.1", "pod2 10.244.1.2"], "{answers:?}");
-    assert!(answers.values().all(|count| (5..=35).contains(count)), "unevenly balanced: {answers:?}");
+    assert_eq!(responders(&responses), ["pod1 10.244.1.1", "pod2 10.244.1.2"], "{responses:?}");
+    assert!(responses.values().all(|count| (5..=35).contains(count)), "unevenly balanced: {responses:?}");
     assert_eq!(
-        who(&net.ask("out", "10.96.0.10:80", 20)),
+        responders(&net.count_responses("out", "10.96.0.10:80", 20)),
         ["pod1 10.244.1.1", "pod2 10.244.2.1"],
         "external clients must be masqueraded"
     );
-    assert_eq!(net.ask("node", "10.96.0.10:80", 20).len(), 2, "from the node itself");
+    assert_eq!(net.count_responses("node", "10.96.0.10:80", 20).len(), 2, "from the node itself");
     assert_eq!(
-        who(&net.ask("out", "192.0.2.1:30080", 20)),
+        responders(&net.count_responses("out", "192.0.2.1:30080", 20)),
         ["pod1 10.244.1.1", "pod2 10.244.2.1"],
         "through the NodePort"
     );
-    assert_eq!(who(&net.ask("pod1", "[fd00:96::10]:80", 5)), ["pod2 fd00:244:1::2"], "IPv6");
+    assert_eq!(responders(&net.count_responses("pod1", "[fd00:96::10]:80", 5)), ["pod2 fd00:244:1::2"], "IPv6");
 
     for from in ["pod1", "node", "out"] {
-        let begun = Instant::now();
-        assert_eq!(who(&net.ask(from, "10.96.0.99:80", 1)), ["refused"], "no endpoints, from {from}");
-        assert!(begun.elapsed() < Duration::from_secs(1));
+        let started = Instant::now();
+        assert_eq!(
+            responders(&net.count_responses(from, "10.96.0.99:80", 1)),
+            ["refused"],
+            "no endpoints, from {from}"
+        );
+        assert!(started.elapsed() < Duration::from_secs(1));
     }
 
     // A removed endpoint immediately gets no new connections, and none fails.
-    plane.step(&[web(&PODS[1..]), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
-    assert_eq!(who(&net.ask("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"]);
-    plane.step(&[web(&[]), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
-    assert_eq!(who(&net.ask("pod1", "10.96.0.10:80", 2)), ["refused"]);
-    assert_eq!(who(&net.ask("out", "192.0.2.1:30080", 2)), ["refused"]);
+    plane.update(&[web(&PODS[1..]), dns(&PODS), service_without_endpoints(), ipv6_service(&["fd00:244:2::2"])]);
+    assert_eq!(responders(&net.count_responses("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"]);
+    plane.update(&[web(&[]), dns(&PODS), service_without_endpoints(), ipv6_service(&["fd00:244:2::2"])]);
+    assert_eq!(responders(&net.count_responses("pod1", "10.96.0.10:80", 2)), ["refused"]);
+    assert_eq!(responders(&net.count_responses("out", "192.0.2.1:30080", 2)), ["refused"]);
 
     // Session affinity keeps a client on one endpoint.
     let (sticky, endpoints) = web(&PODS);
-    plane.step(&[
+    plane.update(&[
         (ServiceItem { affinity_seconds: 60, ..sticky }, endpoints),
         dns(&PODS),
-        closed(),
-        six(&["fd00:244:2::2"]),
+        service_without_endpoints(),
+        ipv6_service(&["fd00:244:2::2"]),
     ]);
-    assert_eq!(net.ask("out", "10.96.0.10:80", 15).len(), 1, "a client with affinity must reach only one endpoint");
-    plane.step(&[web(&PODS), dns(&PODS), six(&["fd00:244:2::2"])]);
-    assert_eq!(net.ask("out", "10.96.0.10:80", 40).len(), 2);
+    assert_eq!(
+        net.count_responses("out", "10.96.0.10:80", 15).len(),
+        1,
+        "a client with affinity must reach only one endpoint"
+    );
+    plane.update(&[web(&PODS), dns(&PODS), ipv6_service(&["fd00:244:2::2"])]);
+    assert_eq!(net.count_responses("out", "10.96.0.10:80", 40).len(), 2);
 
-    udp_follows(net, &mut plane);
+    check_udp_failover(net, &mut plane);
 }
 
 /// Checks that a UDP flow moves to another endpoint when its endpoint is removed.
-fn udp_follows(net: &Net, plane: &mut Plane) {
+fn check_udp_failover(net: &Net, plane: &mut Plane) {
     let socket = net.inside("pod1", || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
         socket.connect("10.96.0.53:53").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         socket
     });
-    let ask = || {
+    let request = || {
         let mut buffer = [0; 64];
         socket.send(b"?")?;
         socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
-    let first = ask().unwrap();
+    let first = request().unwrap();
     for _ in 0..5 {
-        assert_eq!(ask().unwrap(), first, "a flow must stay on its endpoint");
+        assert_eq!(request().unwrap(), first, "a flow must stay on its endpoint");
     }
-    let (gone, left) = if first == "pod1" { (PODS[0], PODS[1]) } else { (PODS[1], PODS[0]) };
-    plane.step(&[web(&PODS), dns(&[left]), six(&["fd00:244:2::2"])]);
+    let (removed, remaining) = if first == "pod1" { (PODS[0], PODS[1]) } else { (PODS[1], PODS[0]) };
+    plane.update(&[web(&PODS), dns(&[remaining]), ipv6_service(&["fd00:244:2::2"])]);
     net.wait_for_conntrack_cleanup(&socket);
-    assert_ne!(ask().unwrap(), first, "the flow must leave the removed endpoint {gone}");
-    plane.step(&[web(&PODS), dns(&[]), six(&["fd00:244:2::2"])]);
-    soon("requests fail without endpoints", &ask, Result::is_err).unwrap_err();
-    plane.step(&[web(&PODS), dns(&[gone]), six(&["fd00:244:2::2"])]);
+    assert_ne!(request().unwrap(), first, "the flow must leave the removed endpoint {removed}");
+    plane.update(&[web(&PODS), dns(&[]), ipv6_service(&["fd00:244:2::2"])]);
+    poll_until("requests fail without endpoints", &request, Result::is_err).unwrap_err();
+    plane.update(&[web(&PODS), dns(&[removed]), ipv6_service(&["fd00:244:2::2"])]);
     // The ICMP error from above may still be pending on the socket.
-    let again = ask().or_else(|_| ask()).unwrap();
-    assert_eq!(again, first);
+    let restored = request().or_else(|_| request()).unwrap();
+    assert_eq!(restored, first);
 }
 
-fn drift_is_repaired_and_a_restart_is_a_diff(net: &Net, (flavor, name): (Flavor, &str)) {
-    let services = [web(&PODS), dns(&PODS), six(&["fd00:244:2::2"])];
+fn check_drift_repair_and_restart(net: &Net, flavor: Flavor, flavor_name: &str) {
+    let services = [web(&PODS), dns(&PODS), ipv6_service(&["fd00:244:2::2"])];
     let plane = start(iptables(net, flavor), &services);
-    let before = dump(net, name);
+    let before = dump(net, flavor_name);
     let node = net.name("node");
-    for harm in [
+    for tampering in [
         "-t nat -F KUBE-SERVICES",
         "-t nat -D PREROUTING 1",
         "-t nat -I KUBE-SERVICES -d 10.96.0.10 -j ACCEPT",
@@ -166,39 +177,39 @@ fn drift_is_repaired_and_a_restart_is_a_diff(net: &Net, (flavor, name): (Flavor,
         "-t nat -N KUBE-SEP-AAAAAAAAAAAAAAAA",
         "-t nat -F KUBE-MARK-MASQ",
     ] {
-        sh(&format!("ip netns exec {node} iptables-{name} {harm}"));
+        sh(&format!("ip netns exec {node} iptables-{flavor_name} {tampering}"));
         let observed = plane.kernel.observe().unwrap();
-        let ops = diff(&observed, &plane.desired, Style::Edit);
-        assert!(!ops.is_empty(), "drift not detected: {harm}");
+        let ops = diff(&observed, &plane.desired, DiffStyle::Edit);
+        assert!(!ops.is_empty(), "drift not detected: {tampering}");
         plane.kernel.execute(&ops).unwrap();
-        plane.holds();
+        plane.assert_in_sync();
     }
     let sorted = |text: &str| {
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         lines.sort();
         lines
     };
-    assert_eq!(sorted(&dump(net, name)), sorted(&before));
+    assert_eq!(sorted(&dump(net, flavor_name)), sorted(&before));
     // A batch with an invalid operation is rejected, and the error names the operation.
-    let wrong = Op::Delete {
-        space: Space::new(Family::V4, Table::Nat),
+    let invalid_op = Op::Delete {
+        space: FamilyTable::new(Family::V4, Table::Nat),
         chain: "KUBE-SERVICES".into(),
         line: Rule::commented("not there").into(),
     };
-    let said = plane.kernel.execute(&[wrong]).unwrap_err().to_string();
-    assert!(said.contains("-D KUBE-SERVICES"), "{said}");
+    let message = plane.kernel.execute(&[invalid_op]).unwrap_err().to_string();
+    assert!(message.contains("-D KUBE-SERVICES"), "{message}");
     // After a restart, a changed view rewrites only the rules that differ.
-    let again = start(iptables(net, flavor), &services);
+    let restarted = start(iptables(net, flavor), &services);
     let ops = diff(
-        &again.kernel.observe().unwrap(),
-        &compile(&view(&[web(&PODS[1..]), dns(&PODS), six(&["fd00:244:2::2"])]), &facts()),
-        Style::Edit,
+        &restarted.kernel.observe().unwrap(),
+        &compile(&view(&[web(&PODS[1..]), dns(&PODS), ipv6_service(&["fd00:244:2::2"])]), &facts()),
+        DiffStyle::Edit,
     );
-    let (written, forgotten): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| IptablesPlane::is_repair(op));
-    assert_eq!((written.len(), forgotten.len()), (2, 2), "{ops:#?}");
+    let (rule_ops, conntrack_ops): (Vec<&Op>, Vec<&Op>) = ops.iter().partition(|op| IptablesPlane::is_repair(op));
+    assert_eq!((rule_ops.len(), conntrack_ops.len()), (2, 2), "{ops:#?}");
 }
 
-fn cleanup_removes_ours_alone(net: &Net, (flavor, name): (Flavor, &str)) {
+fn check_cleanup(net: &Net, flavor: Flavor, flavor_name: &str) {
     let node = net.name("node");
     for foreign in [
         "iptables -t nat -N FOREIGN",
@@ -212,24 +223,27 @@ fn cleanup_removes_ours_alone(net: &Net, (flavor, name): (Flavor, &str)) {
         "ip6tables -A FORWARD -s 2001:db8:1::/48 -j DROP",
     ] {
         let (program, rest) = foreign.split_once(' ').unwrap();
-        sh(&format!("ip netns exec {node} {program}-{name} {rest}"));
+        sh(&format!("ip netns exec {node} {program}-{flavor_name} {rest}"));
     }
-    let before = dump(net, name);
+    let before = dump(net, flavor_name);
     let kernel = iptables(net, flavor);
-    let names = Names::new("KUBE").unwrap();
+    let names = ChainNames::new("KUBE").unwrap();
     for _ in 0..2 {
-        start(iptables(net, flavor), &[web(&PODS), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
-        assert_ne!(dump(net, name), before);
+        start(
+            iptables(net, flavor),
+            &[web(&PODS), dns(&PODS), service_without_endpoints(), ipv6_service(&["fd00:244:2::2"])],
+        );
+        assert_ne!(dump(net, flavor_name), before);
         fairlead_agent::clean(&kernel, &names).unwrap();
-        assert_eq!(dump(net, name), before);
+        assert_eq!(dump(net, flavor_name), before);
     }
     fairlead_agent::clean(&kernel, &names).unwrap();
     // IPv6 rules exist only while a Service needs them.
-    start(iptables(net, flavor), &[web(&PODS), six(&["fd00:244:2::2"])]);
+    start(iptables(net, flavor), &[web(&PODS), ipv6_service(&["fd00:244:2::2"])]);
     start(iptables(net, flavor), &[web(&PODS)]);
-    assert!(!dump(net, name).contains("ip6tables nat"));
+    assert!(!dump(net, flavor_name).contains("ip6tables nat"));
     fairlead_agent::clean(&kernel, &names).unwrap();
-    assert_eq!(dump(net, name), before);
+    assert_eq!(dump(net, flavor_name), before);
 }
 
 /// If one table is updated and a later one is rejected, no later diff would identify the stale flows, so they must be
@@ -239,83 +253,84 @@ fn deletes_stale_flows_when_another_table_is_rejected() {
     let net = Net::build("i");
     let mut plane = start(iptables(&net, Flavor::Nft), &[dns(&PODS[..1])]);
     let socket = net.inside("out", || UdpSocket::bind("0.0.0.0:0").unwrap());
-    socket.set_read_timeout(Some(PATIENCE)).unwrap();
-    let ask = || {
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    let request = || {
         let mut buffer = [0; 64];
         socket.send_to(b"?", "10.96.0.53:53").unwrap();
         socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
-    assert_eq!(ask().unwrap(), "pod1");
+    assert_eq!(request().unwrap(), "pod1");
     let mut ops = plane.desired.update_all(&view(&[dns(&PODS[1..])])).ops;
     ops.insert(
         0,
         Op::Delete {
-            space: Space::new(Family::V6, Table::Filter),
+            space: FamilyTable::new(Family::V6, Table::Filter),
             chain: "INPUT".into(),
             line: Rule::commented("not there").into(),
         },
     );
     plane.kernel.execute(&ops).unwrap_err();
     net.wait_for_conntrack_cleanup(&socket);
-    assert_eq!(ask().unwrap(), "pod2", "the flow must leave the removed endpoint");
+    assert_eq!(request().unwrap(), "pod2", "the flow must leave the removed endpoint");
 }
 
-fn the_contract(net: &Net, flavor: Flavor) {
-    let rows = crate::common::cases::table();
+fn check_contract(net: &Net, flavor: Flavor) {
+    let rows = crate::common::contract::table();
     let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
-    let _plane: Plane = Programmed::start(iptables(net, flavor), crate::common::cases::node(), &services);
-    let (wrong, count) = crate::common::cases::hold(net);
-    assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
+    let _plane: Plane =
+        ProgrammedKernel::start(iptables(net, flavor), crate::common::contract::node_facts(), &services);
+    let (failures, count) = crate::common::contract::run_cases(net);
+    assert!(failures.is_empty(), "{} of {count} cases:\n{}", failures.len(), failures.join("\n"));
     assert!(count >= 150, "{count}");
 }
 
 #[test]
 fn satisfies_contract_nft() {
-    the_contract(&Net::build("k"), Flavor::Nft);
+    check_contract(&Net::build("k"), Flavor::Nft);
 }
 
 #[test]
 fn satisfies_contract_legacy() {
-    the_contract(&Net::build("l"), Flavor::Legacy);
+    check_contract(&Net::build("l"), Flavor::Legacy);
 }
 
 #[test]
 fn routes_packets_nft() {
-    packets_go_where_the_services_say(&Net::build("a"), Flavor::Nft);
+    check_packet_routing(&Net::build("a"), Flavor::Nft);
 }
 
 #[test]
 fn routes_packets_legacy() {
-    packets_go_where_the_services_say(&Net::build("b"), Flavor::Legacy);
+    check_packet_routing(&Net::build("b"), Flavor::Legacy);
 }
 
 #[test]
 fn repairs_drift_nft() {
-    drift_is_repaired_and_a_restart_is_a_diff(&Net::build("c"), (Flavor::Nft, "nft"));
+    check_drift_repair_and_restart(&Net::build("c"), Flavor::Nft, "nft");
 }
 
 #[test]
 fn repairs_drift_legacy() {
-    drift_is_repaired_and_a_restart_is_a_diff(&Net::build("d"), (Flavor::Legacy, "legacy"));
+    check_drift_repair_and_restart(&Net::build("d"), Flavor::Legacy, "legacy");
 }
 
 /// iptables has no change notifications, so the agent polls it every 1.5 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_repairs_drift_by_polling() {
     let net = Net::build("m");
-    let (address, mut streams) = crate::common::server::server().await;
+    let (address, mut streams) = crate::common::mock_server::start_server().await;
     let state = tempfile::tempdir().unwrap();
-    let agent = Agent::start(&net, (&address, state.path()), Mode::Iptables);
-    let mut stream = crate::common::server::stream(&mut streams).await;
-    stream.welcome().await;
-    stream.delta(crate::common::full(3, &[web(&PODS)])).await;
-    assert_eq!(stream.applied().await, 3);
-    let whole = dump(&net, "nft");
-    for harm in ["-t nat -F KUBE-SERVICES", "-t nat -D PREROUTING 1", "-t nat -N KUBE-SEP-AAAAAAAAAAAAAAAA"] {
-        sh(&format!("ip netns exec {} iptables {harm}", net.name("node")));
-        assert_ne!(dump(&net, "nft"), whole, "{harm}");
+    let agent = Agent::start(&net, &address, state.path(), Mode::Iptables);
+    let mut stream = crate::common::mock_server::accept_stream(&mut streams).await;
+    stream.send_welcome().await;
+    stream.send_delta(crate::common::full_delta(3, &[web(&PODS)])).await;
+    assert_eq!(stream.next_applied().await, 3);
+    let intact = dump(&net, "nft");
+    for tampering in ["-t nat -F KUBE-SERVICES", "-t nat -D PREROUTING 1", "-t nat -N KUBE-SEP-AAAAAAAAAAAAAAAA"] {
+        sh(&format!("ip netns exec {} iptables {tampering}", net.name("node")));
+        assert_ne!(dump(&net, "nft"), intact, "{tampering}");
         // On an idle machine, this takes one polling interval plus one read.
-        within(harm, Duration::from_secs(8), || dump(&net, "nft") == whole).await;
+        assert_within(tampering, Duration::from_secs(8), || dump(&net, "nft") == intact).await;
     }
     agent.stop().await;
 }
@@ -328,18 +343,18 @@ fn nft_only_table_is_not_treated_as_empty() {
     let nft = |line: &str| sh(&format!("ip netns exec {} nft {line}", net.name("node")));
     let mut plane = start(iptables(&net, Flavor::Nft), &[web(&PODS)]);
     nft("add rule ip nat PREROUTING ct mark 7 accept");
-    let said = plane.kernel.observe().unwrap_err().to_string();
-    assert!(said.contains("table nat") && said.contains("--mode nftables"), "{said}");
-    plane.change(&[web(&PODS[1..])]);
+    let message = plane.kernel.observe().unwrap_err().to_string();
+    assert!(message.contains("table nat") && message.contains("--mode nftables"), "{message}");
+    plane.update_unchecked(&[web(&PODS[1..])]);
     assert_eq!(
-        who(&net.ask("out", "10.96.0.10:80", 20)),
+        responders(&net.count_responses("out", "10.96.0.10:80", 20)),
         ["pod2 10.244.2.1"],
         "an incremental update must not need to read the table"
     );
     nft("flush chain ip nat PREROUTING");
-    plane.whole();
+    plane.resync();
     // An unreadable table without the agent's chains counts as empty.
-    fairlead_agent::clean(&iptables(&net, Flavor::Nft), &Names::new("KUBE").unwrap()).unwrap();
+    fairlead_agent::clean(&iptables(&net, Flavor::Nft), &ChainNames::new("KUBE").unwrap()).unwrap();
     nft("add rule ip nat PREROUTING ct mark 7 accept");
     assert!(plane.kernel.observe().unwrap().chains.values().all(|chains| !chains.contains_key("KUBE-SERVICES")));
 }
@@ -347,27 +362,27 @@ fn nft_only_table_is_not_treated_as_empty() {
 #[test]
 fn installs_and_removes_thousands_of_services() {
     let net = Net::build("o");
-    let of = |index: u16| {
+    let numbered_service = |index: u16| {
         let [high, low] = index.to_be_bytes();
         let item = service(&format!("s{index}"), &format!("10.97.{high}.{low}"), &["80/TCP"]);
         (item, PODS.iter().map(|pod| endpoint(pod, "node1", &["8080/TCP"])).collect())
     };
-    let services: Vec<_> = (0..2_000).map(of).collect();
+    let services: Vec<_> = (0..2_000).map(numbered_service).collect();
     for flavor in [Flavor::Nft, Flavor::Legacy] {
         start(iptables(&net, flavor), &services);
-        assert_eq!(net.ask("out", "10.97.7.200:80", 30).len(), 2);
-        fairlead_agent::clean(&iptables(&net, flavor), &Names::new("KUBE").unwrap()).unwrap();
+        assert_eq!(net.count_responses("out", "10.97.7.200:80", 30).len(), 2);
+        fairlead_agent::clean(&iptables(&net, flavor), &ChainNames::new("KUBE").unwrap()).unwrap();
     }
 }
 
 #[test]
 fn cleanup_keeps_foreign_rules_nft() {
-    cleanup_removes_ours_alone(&Net::build("e"), (Flavor::Nft, "nft"));
+    check_cleanup(&Net::build("e"), Flavor::Nft, "nft");
 }
 
 #[test]
 fn cleanup_keeps_foreign_rules_legacy() {
-    cleanup_removes_ours_alone(&Net::build("f"), (Flavor::Legacy, "legacy"));
+    check_cleanup(&Net::build("f"), Flavor::Legacy, "legacy");
 }
 
 #[test]
@@ -380,16 +395,16 @@ fn leaves_kube_proxy_rules_untouched() {
         sh(&format!("ip netns exec {node} iptables-nft {rule}"));
     }
     let before = dump(&net, "nft");
-    let said =
-        fairlead_agent::clean(&iptables(&net, Flavor::Nft), &Names::new("KUBE").unwrap()).unwrap_err().to_string();
-    assert!(said.contains("kube-proxy") && said.contains("--chain-prefix"), "{said}");
+    let message =
+        fairlead_agent::clean(&iptables(&net, Flavor::Nft), &ChainNames::new("KUBE").unwrap()).unwrap_err().to_string();
+    assert!(message.contains("kube-proxy") && message.contains("--chain-prefix"), "{message}");
     assert_eq!(dump(&net, "nft"), before);
     // With another chain prefix, the agent can coexist with kube-proxy.
-    let names = Names::new("FLEAD").unwrap();
+    let names = ChainNames::new("FLEAD").unwrap();
     let kernel = Iptables::new(names.clone()).in_namespace(Some(net.path("node"))).flavor(Flavor::Nft);
     let desired = compile(&view(&[web(&PODS)]), &NodeFacts { names: names.clone(), ..facts() });
-    kernel.execute(&diff(&kernel.observe().unwrap(), &desired, Style::Edit)).unwrap();
-    assert_eq!(net.ask("out", "10.96.0.10:80", 20).len(), 2);
+    kernel.execute(&diff(&kernel.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap();
+    assert_eq!(net.count_responses("out", "10.96.0.10:80", 20).len(), 2);
     fairlead_agent::clean(&kernel, &names).unwrap();
     assert_eq!(dump(&net, "nft"), before);
 }
@@ -397,7 +412,7 @@ fn leaves_kube_proxy_rules_untouched() {
 #[tokio::test]
 async fn agent_programs_and_probes_inside_namespace() {
     let net = Net::build("h");
-    let (address, mut streams) = crate::common::server::server().await;
+    let (address, mut streams) = crate::common::mock_server::start_server().await;
     let state = tempfile::tempdir().unwrap();
     let config = fairlead_agent::Config {
         node_name: "node1".into(),
@@ -412,20 +427,20 @@ async fn agent_programs_and_probes_inside_namespace() {
     // Stop the agent if an assertion fails; otherwise its probe thread would keep the runtime alive.
     let _guard = cancel.clone().drop_guard();
     let agent = tokio::spawn(fairlead_agent::run(config, cancel.clone()));
-    let mut stream = crate::common::server::stream(&mut streams).await;
+    let mut stream = crate::common::mock_server::accept_stream(&mut streams).await;
     assert_eq!(stream.hello.mode, "iptables");
-    stream.welcome().await;
-    let mut delta = crate::common::full(3, &[web(&PODS)]);
+    stream.send_welcome().await;
+    let mut delta = crate::common::full_delta(3, &[web(&PODS)]);
     // The pod is reachable only from inside the namespace.
-    let check = probed_pod(8080);
-    delta.upsert_pods = vec![check];
-    stream.delta(delta).await;
-    assert_eq!(stream.applied().await, 3);
-    assert_eq!(net.ask("out", "10.96.0.10:80", 30).len(), 2);
-    stream.report("pod1", |pod| pod.ready).await;
+    let probed = probed_pod(8080);
+    delta.upsert_pods = vec![probed];
+    stream.send_delta(delta).await;
+    assert_eq!(stream.next_applied().await, 3);
+    assert_eq!(net.count_responses("out", "10.96.0.10:80", 30).len(), 2);
+    stream.next_report("pod1", |pod| pod.ready).await;
     cancel.cancel();
     agent.await.unwrap().unwrap();
-    assert_eq!(net.ask("out", "10.96.0.10:80", 30).len(), 2, "the rules must outlive the agent");
+    assert_eq!(net.count_responses("out", "10.96.0.10:80", 30).len(), 2, "the rules must outlive the agent");
 }
 
 fn probed_pod(port: i32) -> Pod {

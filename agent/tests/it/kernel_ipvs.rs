@@ -4,16 +4,16 @@
 //! Requires the user-mode-linux, kmod, ipset, ipvsadm, iptables, iproute2 and conntrack packages. The tests fail rather
 //! than skip without them. A guest is slow and takes seconds to boot, so each test runs several scenarios in sequence.
 
-use crate::common::agent::{Agent, Traffic, within};
-use crate::common::net::{Net, PATIENCE, sh};
-use crate::common::programmed::{Programmed, Services};
-use crate::common::{cases, endpoint, guest, service};
+use crate::common::agent::{Agent, Traffic, assert_within};
+use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
+use crate::common::programmed_kernel::{ProgrammedKernel, Services};
+use crate::common::{contract, endpoint, guest_kernel, service};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::{Ipvs, preflight};
 use fairlead_agent::kernel::{Kernel, KernelError};
-use fairlead_agent::plan::ipvs::{Balance, Op, Virtual};
+use fairlead_agent::plan::ipvs::{Op, SchedulerConfig, VirtualServerId};
 use fairlead_agent::plan::service::Protocol;
-use fairlead_agent::plan::{IpvsPlane, NodeFacts, Plane as _, Style};
+use fairlead_agent::plan::{DiffStyle, IpvsPlane, NodeFacts, Plane as _};
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 use socket2::{Domain, Socket, Type};
 use std::collections::BTreeMap;
@@ -22,22 +22,22 @@ use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-type Plane = Programmed<IpvsPlane>;
+type Plane = ProgrammedKernel<IpvsPlane>;
 
 fn kernel(net: &Net) -> Ipvs {
     Ipvs::new(Some(net.path("node")))
 }
 
 fn start(net: &Net, services: &Services) -> Plane {
-    start_as(net, cases::node(), services)
+    start_with_facts(net, contract::node_facts(), services)
 }
 
-fn start_as(net: &Net, facts: NodeFacts, services: &Services) -> Plane {
+fn start_with_facts(net: &Net, facts: NodeFacts, services: &Services) -> Plane {
     kernel(net).prepare().unwrap();
-    Programmed::start(kernel(net), facts, services)
+    ProgrammedKernel::start(kernel(net), facts, services)
 }
 
-fn node(net: &Net, line: &str) -> String {
+fn run_on_node(net: &Net, line: &str) -> String {
     sh(&format!("ip netns exec {} {line}", net.name("node")))
 }
 
@@ -45,8 +45,8 @@ fn node(net: &Net, line: &str) -> String {
 fn dump(net: &Net) -> Vec<String> {
     let programs =
         ["ipvsadm -Sn", "iptables-save", "ip6tables-save", "ip route show table local", "ipset list -o save"];
-    let all: String = programs.iter().map(|program| node(net, program)).collect();
-    let lines = all.lines().filter(|line| !line.starts_with('#') && !line.starts_with("broadcast"));
+    let output: String = programs.iter().map(|program| run_on_node(net, program)).collect();
+    let lines = output.lines().filter(|line| !line.starts_with('#') && !line.starts_with("broadcast"));
     let mut lines: Vec<String> = lines
         // Strip the random ipset seeds and the packet counters.
         .map(|line| line.split(" initval").next().unwrap().split(" [").next().unwrap().to_owned())
@@ -56,66 +56,70 @@ fn dump(net: &Net) -> Vec<String> {
     lines
 }
 
-fn step(text: &str) {
+fn log_step(text: &str) {
     let uptime = std::fs::read_to_string("/proc/uptime").unwrap();
     println!("{} s: {text}", uptime.split(' ').next().unwrap());
 }
 
 #[test]
 fn satisfies_contract_and_repairs_drift() {
-    guest::inside(900, || {
+    guest_kernel::run_in_guest(900, || {
         let net = Net::build("n");
-        step("sysctls");
-        the_settings_are_made_and_reported(&net);
-        step("contract");
-        let rows = cases::table();
+        log_step("sysctls");
+        check_sysctls(&net);
+        log_step("contract");
+        let rows = contract::table();
         let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
         let plane = start(&net, &services);
-        let (wrong, count) = cases::hold(&net);
-        assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
+        let (failures, count) = contract::run_cases(&net);
+        assert!(failures.is_empty(), "{} of {count} cases:\n{}", failures.len(), failures.join("\n"));
         assert!(count >= 150, "{count}");
-        step("contract, traced through the observed state");
-        let (wrong, count) = crate::common::traced::hold::<IpvsPlane>(&plane.kernel.observe().unwrap());
-        assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
-        step("another network namespace uses IPVS");
-        let alone = plane.kernel.observe().unwrap();
-        let facts = NodeFacts { node_ips: Vec::new(), ..cases::node() };
+        log_step("contract, traced through the observed state");
+        let (failures, count) =
+            crate::common::traced_contract::trace_observed_rules::<IpvsPlane>(&plane.kernel.observe().unwrap());
+        assert!(failures.is_empty(), "{} of {count} cases:\n{}", failures.len(), failures.join("\n"));
+        log_step("another network namespace uses IPVS");
+        let without_neighbour = plane.kernel.observe().unwrap();
+        let facts = NodeFacts { node_ips: Vec::new(), ..contract::node_facts() };
         let _neighbour = Plane::start(Ipvs::new(Some(net.path("pod2"))), facts, &services);
         assert!(
-            alone == plane.kernel.observe().unwrap(),
+            without_neighbour == plane.kernel.observe().unwrap(),
             "another namespace must not affect the observed state (netlink, unlike /proc/net/ip_vs, lists every \
              entry)"
         );
-        step("restart");
+        log_step("restart");
         let before = (plane.kernel.observe().unwrap(), dump(&net));
         drop(plane);
         let plane = start(&net, &services);
         assert!(before == (plane.kernel.observe().unwrap(), dump(&net)), "a restart must not change the kernel");
-        step("drift");
-        drift_is_named_and_repaired(&net, &plane);
+        log_step("drift");
+        check_drift_repair(&net, &plane);
         assert_eq!(dump(&net), before.1);
     });
 }
 
-fn the_settings_are_made_and_reported(net: &Net) {
+fn check_sysctls(net: &Net) {
     let path = net.path("node");
-    let bad = |text: &str| {
+    let has_failed_finding = |prefix: &str| {
         let findings = preflight(Some(&path)).unwrap();
-        findings.iter().any(|finding| !finding.is_good() && finding.to_string().starts_with(text))
+        findings.iter().any(|finding| !finding.is_good() && finding.to_string().starts_with(prefix))
     };
-    assert!(bad("net.ipv4.vs.conntrack = 0, not 1"), "{:?}", preflight(Some(&path)));
+    assert!(has_failed_finding("net.ipv4.vs.conntrack = 0, not 1"), "{:?}", preflight(Some(&path)));
     kernel(net).prepare().unwrap();
     let findings = preflight(Some(&path)).unwrap();
     assert!(findings.len() == 4 && findings.iter().all(|finding| finding.is_good()), "{findings:?}");
     assert_eq!(kernel(net).settings().unwrap(), [""; 0]);
-    node(net, "sysctl -qw net.ipv4.vs.expire_nodest_conn=0");
-    let said = kernel(net).settings().unwrap();
-    assert!(said.len() == 1 && said[0].starts_with("net.ipv4.vs.expire_nodest_conn = 0, not 1"), "{said:?}");
+    run_on_node(net, "sysctl -qw net.ipv4.vs.expire_nodest_conn=0");
+    let problems = kernel(net).settings().unwrap();
+    assert!(
+        problems.len() == 1 && problems[0].starts_with("net.ipv4.vs.expire_nodest_conn = 0, not 1"),
+        "{problems:?}"
+    );
     kernel(net).prepare().unwrap();
 }
 
-fn drift_is_named_and_repaired(net: &Net, plane: &Plane) {
-    for (harm, named) in [
+fn check_drift_repair(net: &Net, plane: &Plane) {
+    for (tampering, expected) in [
         ("ipvsadm -D -t 10.96.1.1:80", "virtual server tcp 10.96.1.1:80 missing"),
         ("ipvsadm -d -t 10.96.1.1:80 -r 10.244.1.2:8080", "real server 10.244.1.2:8080 of tcp 10.96.1.1:80 missing"),
         ("ipvsadm -e -t 10.96.1.1:80 -r 10.244.1.2:8080 -m -w 9", "weight of real server 10.244.1.2:8080"),
@@ -138,18 +142,18 @@ fn drift_is_named_and_repaired(net: &Net, plane: &Plane) {
         ("ip link set fairlead-ipvs down", "device fairlead-ipvs missing or down"),
         ("ip link del fairlead-ipvs", "device fairlead-ipvs missing or down"),
     ] {
-        node(net, harm);
-        let ops = IpvsPlane::diff(&plane.kernel.observe().unwrap(), &plane.desired, Style::Edit);
-        let said: Vec<String> = ops.iter().map(ToString::to_string).collect();
-        assert!(said.iter().any(|text| text.contains(named)), "{harm}: {said:?}");
+        run_on_node(net, tampering);
+        let ops = IpvsPlane::diff(&plane.kernel.observe().unwrap(), &plane.desired, DiffStyle::Edit);
+        let descriptions: Vec<String> = ops.iter().map(ToString::to_string).collect();
+        assert!(descriptions.iter().any(|text| text.contains(expected)), "{tampering}: {descriptions:?}");
         plane.kernel.execute(&ops).unwrap();
-        plane.holds();
+        plane.assert_in_sync();
     }
 }
 
 #[test]
 fn leaves_foreign_state_untouched() {
-    guest::inside(900, || {
+    guest_kernel::run_in_guest(900, || {
         let net = Net::build("o");
         for line in [
             "ipvsadm -A -t 192.0.2.1:777 -s rr",
@@ -164,30 +168,30 @@ fn leaves_foreign_state_untouched() {
             "iptables -t nat -A POSTROUTING -s 203.0.113.0/24 -j MASQUERADE",
             "ip route add local 203.0.113.3/32 dev lo table local",
         ] {
-            node(&net, line);
+            run_on_node(&net, line);
         }
         // Listing a table creates it, so do that before taking the baseline.
-        node(&net, "iptables -t mangle -S");
-        node(&net, "ip6tables -t mangle -S");
-        node(&net, "ip6tables -t nat -S");
+        run_on_node(&net, "iptables -t mangle -S");
+        run_on_node(&net, "ip6tables -t mangle -S");
+        run_on_node(&net, "ip6tables -t nat -S");
         let before = dump(&net);
-        let rows = cases::table();
+        let rows = contract::table();
         let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
         for _ in 0..2 {
-            step("program and clean up");
+            log_step("program and clean up");
             let plane = start(&net, &services);
-            let now = dump(&net);
-            let gone: Vec<_> = before.iter().filter(|line| !now.contains(line)).collect();
-            assert!(gone.is_empty() && now.len() > before.len(), "{gone:?}");
+            let current = dump(&net);
+            let missing: Vec<_> = before.iter().filter(|line| !current.contains(line)).collect();
+            assert!(missing.is_empty() && current.len() > before.len(), "{missing:?}");
             assert_eq!(plane.kernel.observe().unwrap().foreign.len(), 3);
             drop(plane);
             kernel(&net).clean().unwrap();
             assert_eq!(dump(&net), before);
-            assert!(!kernel(&net).is_here());
+            assert!(!kernel(&net).is_installed());
         }
         kernel(&net).clean().unwrap();
-        step("foreign virtual server at a ClusterIP");
-        node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
+        log_step("foreign virtual server at a ClusterIP");
+        run_on_node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
         let services = [
             web(&[1, 2]),
             (service("other", "10.96.0.20", &["80/TCP"]), vec![endpoint("10.244.1.2", "node1", &["8080/TCP"])]),
@@ -195,34 +199,38 @@ fn leaves_foreign_state_untouched() {
         let plane = kernel(&net);
         let desired = crate::common::compile_ipvs(&services);
         for _ in 0..2 {
-            let ops = IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit);
-            let said = plane.execute(&ops).unwrap_err().to_string();
-            assert!(said.contains("tcp 10.96.0.10:80 was made by somebody else"), "{said}");
-            assert!(node(&net, "ipvsadm -Sn").contains("-A -t 10.96.0.10:80 -s sed\n"));
-            assert_eq!(net.ask("pod1", "10.96.0.20:80", 2).len(), 1, "the other Service must still be served");
+            let ops = IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit);
+            let error = plane.execute(&ops).unwrap_err().to_string();
+            assert!(error.contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
+            assert!(run_on_node(&net, "ipvsadm -Sn").contains("-A -t 10.96.0.10:80 -s sed\n"));
+            assert_eq!(
+                net.count_responses("pod1", "10.96.0.20:80", 2).len(),
+                1,
+                "the other Service must still be served"
+            );
         }
-        node(&net, "ipvsadm -D -t 10.96.0.10:80");
-        plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit)).unwrap();
-        assert_eq!(net.ask("pod1", "10.96.0.10:80", 4).len(), 2);
-        step("foreign virtual server created after the last read");
+        run_on_node(&net, "ipvsadm -D -t 10.96.0.10:80");
+        plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap();
+        assert_eq!(net.count_responses("pod1", "10.96.0.10:80", 4).len(), 2);
+        log_step("foreign virtual server created after the last read");
         plane.clean().unwrap();
-        let seen = plane.observe().unwrap();
-        node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
-        assert!(plane.execute(&IpvsPlane::diff(&seen, &desired, Style::Edit)).is_err());
-        let said = plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit)).unwrap_err();
-        assert!(said.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{said}");
+        let outdated = plane.observe().unwrap();
+        run_on_node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
+        assert!(plane.execute(&IpvsPlane::diff(&outdated, &desired, DiffStyle::Edit)).is_err());
+        let error = plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap_err();
+        assert!(error.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
         plane.clean().unwrap();
         assert_eq!(
-            node(&net, "ipvsadm -Sn").matches("-A -t").count(),
+            run_on_node(&net, "ipvsadm -Sn").matches("-A -t").count(),
             2,
             "only the two foreign TCP virtual servers must remain"
         );
-        node(&net, "ipvsadm -D -t 10.96.0.10:80");
-        step("unavailable scheduler");
-        let at = Virtual::Address(Protocol::Tcp, "10.96.0.30:80".parse().unwrap());
-        let balance = Balance { scheduler: "nosuch".into(), flags: 0, persistence: 0 };
-        let said = plane.execute(&[Op::Add { at, balance }]).unwrap_err().to_string();
-        assert!(said.contains("no scheduler nosuch") && said.contains("10.96.0.30:80"), "{said}");
+        run_on_node(&net, "ipvsadm -D -t 10.96.0.10:80");
+        log_step("unavailable scheduler");
+        let virtual_server = VirtualServerId::Address(Protocol::Tcp, "10.96.0.30:80".parse().unwrap());
+        let balance = SchedulerConfig { scheduler: "nosuch".into(), flags: 0, persistence: 0 };
+        let error = plane.execute(&[Op::Add { at: virtual_server, balance }]).unwrap_err().to_string();
+        assert!(error.contains("no scheduler nosuch") && error.contains("10.96.0.30:80"), "{error}");
         plane.clean().unwrap();
     });
 }
@@ -236,38 +244,38 @@ fn web(pods: &[u8]) -> (ServiceItem, Vec<Endpoint>) {
 
 #[test]
 fn balances_and_drains_connections() {
-    guest::inside(900, || {
+    guest_kernel::run_in_guest(900, || {
         let net = Net::build("c");
-        step("source address of the node's own traffic");
-        the_node_goes_out_as_itself(&net);
-        step("weights");
-        shares_are_weights(&net);
-        step("draining endpoint");
-        a_draining_endpoint_keeps_what_it_has(&net);
-        step("UDP");
-        udp_follows(&net);
-        step("SCTP");
-        sctp_associates(&net);
+        log_step("source address of the node's own traffic");
+        check_node_source_address(&net);
+        log_step("weights");
+        check_weights_and_schedulers(&net);
+        log_step("draining endpoint");
+        check_draining(&net);
+        log_step("UDP");
+        check_udp_failover(&net);
+        log_step("SCTP");
+        check_sctp(&net);
         kernel(&net).clean().unwrap();
     });
 }
 
 /// Without `local_cidrs`, no client is masqueraded because of its source, so the route alone selects the source
 /// address.
-fn the_node_goes_out_as_itself(net: &Net) {
-    let facts = NodeFacts { local_cidrs: Vec::new(), ..cases::node() };
-    let mut both = web(&[2]);
-    both.0.cluster_ips.push("fd00:96::10".into());
-    both.1.push(endpoint("fd00:244:2::2", "node1", &["http:8080/TCP"]));
-    let _plane = start_as(net, facts, &[both]);
-    for (to, seen) in [("10.96.0.10:80", "pod2 192.0.2.1"), ("[fd00:96::10]:80", "pod2 2001:db8::1")] {
-        assert_eq!(net.ask("node", to, 3), BTreeMap::from([(seen.to_owned(), 3)]));
+fn check_node_source_address(net: &Net) {
+    let facts = NodeFacts { local_cidrs: Vec::new(), ..contract::node_facts() };
+    let mut dual_stack = web(&[2]);
+    dual_stack.0.cluster_ips.push("fd00:96::10".into());
+    dual_stack.1.push(endpoint("fd00:244:2::2", "node1", &["http:8080/TCP"]));
+    let _plane = start_with_facts(net, facts, &[dual_stack]);
+    for (destination, expected) in [("10.96.0.10:80", "pod2 192.0.2.1"), ("[fd00:96::10]:80", "pod2 2001:db8::1")] {
+        assert_eq!(net.count_responses("node", destination, 3), BTreeMap::from([(expected.to_owned(), 3)]));
     }
 }
 
 /// Checks that 100,000 connections are distributed by weight, and that each of the kernel's schedulers serves traffic.
-fn shares_are_weights(net: &Net) {
-    crate::common::shares::weights_hold(net, kernel(net));
+fn check_weights_and_schedulers(net: &Net) {
+    crate::common::distribution::assert_weighted_distribution(net, kernel(net));
     let weighted = |scheduler: Option<&str>| {
         let (mut item, mut endpoints) = web(&[1, 2]);
         endpoints[1].weight = Some(3);
@@ -277,86 +285,86 @@ fn shares_are_weights(net: &Net) {
         (item, endpoints)
     };
     let plane = start(net, &[weighted(None)]);
-    assert!(node(net, "ipvsadm -Sn").contains("10.96.0.10:80 -s wrr"));
-    let answers = net.ask("pod1", "10.96.0.10:80", 4);
-    assert!(answers.iter().any(|(text, count)| text.starts_with("pod2") && *count == 3), "{answers:?}");
+    assert!(run_on_node(net, "ipvsadm -Sn").contains("10.96.0.10:80 -s wrr"));
+    let responses = net.count_responses("pod1", "10.96.0.10:80", 4);
+    assert!(responses.iter().any(|(text, count)| text.starts_with("pod2") && *count == 3), "{responses:?}");
     drop(plane);
     for name in ["lc", "wlc", "sh", "mh", "sed", "nq", "dh", "lblc", "lblcr", "fo", "ovf", "rr"] {
         let plane = start(net, &[weighted(Some(name))]);
-        let answers = net.ask("pod1", "10.96.0.10:80", 4);
-        assert!(answers.keys().all(|text| text.starts_with("pod")), "{name}: {answers:?}");
+        let responses = net.count_responses("pod1", "10.96.0.10:80", 4);
+        assert!(responses.keys().all(|text| text.starts_with("pod")), "{name}: {responses:?}");
         drop(plane);
     }
 }
 
-fn a_draining_endpoint_keeps_what_it_has(net: &Net) {
+fn check_draining(net: &Net) {
     let draining = |pods: &[u8]| {
         let (item, mut endpoints) = web(pods);
-        let one = endpoints.iter_mut().find(|endpoint| endpoint.address == "10.244.1.2").unwrap();
-        (one.ready, one.terminating) = (false, true);
+        let first_endpoint = endpoints.iter_mut().find(|endpoint| endpoint.address == "10.244.1.2").unwrap();
+        (first_endpoint.ready, first_endpoint.terminating) = (false, true);
         (item, endpoints)
     };
     let mut plane = start(net, &[web(&[1])]);
-    let mut kept = net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap());
-    kept.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut connection = net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap());
+    connection.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     let mut echo = || {
-        let mut said = [0; 5];
-        kept.write_all(b"still")?;
-        kept.read_exact(&mut said).map(|()| said)
+        let mut buffer = [0; 5];
+        connection.write_all(b"still")?;
+        connection.read_exact(&mut buffer).map(|()| buffer)
     };
     assert_eq!(&echo().unwrap(), b"still");
-    plane.step(&[web(&[1, 2])]);
-    plane.step(&[draining(&[1, 2])]);
-    assert!(node(net, "ipvsadm -Sn").contains("-a -t 10.96.0.10:81 -r 10.244.1.2:8081 -m -w 0\n"));
-    let answers = net.ask("out", "10.96.0.10:80", 20);
+    plane.update(&[web(&[1, 2])]);
+    plane.update(&[draining(&[1, 2])]);
+    assert!(run_on_node(net, "ipvsadm -Sn").contains("-a -t 10.96.0.10:81 -r 10.244.1.2:8081 -m -w 0\n"));
+    let responses = net.count_responses("out", "10.96.0.10:80", 20);
     assert!(
-        answers.keys().all(|text| text.starts_with("pod2")),
-        "a draining endpoint must get no new connections: {answers:?}"
+        responses.keys().all(|text| text.starts_with("pod2")),
+        "a draining endpoint must get no new connections: {responses:?}"
     );
     assert_eq!(&echo().unwrap(), b"still", "existing connections must survive draining");
     // Once the endpoint is removed, the connection must be reset rather than left hanging.
-    plane.step(&[web(&[2])]);
-    let begun = Instant::now();
+    plane.update(&[web(&[2])]);
+    let started = Instant::now();
     echo().unwrap_err();
-    assert!(begun.elapsed() < PATIENCE, "the connection must be reset, not time out");
+    assert!(started.elapsed() < RESPONSE_TIMEOUT, "the connection must be reset, not time out");
     // When the last endpoint stops serving, new connections are refused and existing ones continue.
-    let mut last = net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap());
+    let mut last_connection = net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap());
     let (item, mut endpoints) = web(&[2]);
     (endpoints[0].ready, endpoints[0].serving) = (false, false);
-    plane.step(&[(item, endpoints)]);
-    assert_eq!(net.ask("out", "10.96.0.10:81", 1), BTreeMap::from([("refused".to_owned(), 1)]));
-    last.write_all(b"still").unwrap();
-    last.set_read_timeout(Some(PATIENCE)).unwrap();
-    last.read_exact(&mut [0; 5]).unwrap();
+    plane.update(&[(item, endpoints)]);
+    assert_eq!(net.count_responses("out", "10.96.0.10:81", 1), BTreeMap::from([("refused".to_owned(), 1)]));
+    last_connection.write_all(b"still").unwrap();
+    last_connection.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    last_connection.read_exact(&mut [0; 5]).unwrap();
 }
 
 /// Checks that a UDP flow moves to another endpoint when its endpoint is removed.
-fn udp_follows(net: &Net) {
+fn check_udp_failover(net: &Net) {
     let mut plane = start(net, &[web(&[1, 2])]);
     let socket = net.inside("pod1", || UdpSocket::bind("0.0.0.0:0").unwrap());
     socket.connect("10.96.0.10:53").unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
-    let ask = || {
+    let request = || {
         let mut buffer = [0; 64];
         socket.send(b"?")?;
         socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
-    let first = ask().unwrap();
-    assert_eq!(ask().unwrap(), first, "a flow must stay on its endpoint");
-    let (gone, left) = if first == "pod1" { (1, 2) } else { (2, 1) };
-    plane.step(&[web(&[left])]);
-    assert_ne!(ask().unwrap(), first, "the flow must leave the removed endpoint {gone}");
-    plane.step(&[web(&[])]);
-    ask().unwrap_err();
-    plane.step(&[web(&[gone])]);
+    let first = request().unwrap();
+    assert_eq!(request().unwrap(), first, "a flow must stay on its endpoint");
+    let (removed, remaining) = if first == "pod1" { (1, 2) } else { (2, 1) };
+    plane.update(&[web(&[remaining])]);
+    assert_ne!(request().unwrap(), first, "the flow must leave the removed endpoint {removed}");
+    plane.update(&[web(&[])]);
+    request().unwrap_err();
+    plane.update(&[web(&[removed])]);
     // The ICMP error from above may still be pending on the socket.
-    assert_eq!(ask().or_else(|_| ask()).unwrap(), first);
-    plane.step(&[]);
-    ask().unwrap_err();
+    assert_eq!(request().or_else(|_| request()).unwrap(), first);
+    plane.update(&[]);
+    request().unwrap_err();
 }
 
 /// Checks load balancing of real associations, using the guest kernel's SCTP stack.
-fn sctp_associates(net: &Net) {
+fn check_sctp(net: &Net) {
     let socket = || {
         Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::from(132)))
             .expect("the sctp kernel module must be available")
@@ -377,20 +385,20 @@ fn sctp_associates(net: &Net) {
     let item = service("sig", "10.96.0.40", &["90/SCTP"]);
     let endpoints = [1, 2].map(|pod| endpoint(&format!("10.244.{pod}.2"), "node1", &["9899/SCTP"])).to_vec();
     let mut plane = start(net, &[(item.clone(), endpoints.clone())]);
-    let ask = || {
+    let request = || {
         net.inside("out", || {
             let mut client = socket();
-            client.set_read_timeout(Some(PATIENCE)).unwrap();
+            client.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
             client.connect(&address("10.96.0.40:90"))?;
-            let mut said = [0; 4];
-            client.read_exact(&mut said).map(|()| String::from_utf8_lossy(&said).into_owned())
+            let mut buffer = [0; 4];
+            client.read_exact(&mut buffer).map(|()| String::from_utf8_lossy(&buffer).into_owned())
         })
     };
-    let mut answers: Vec<String> = (0..6).map(|_| ask().unwrap()).collect();
-    answers.sort();
-    assert_eq!(answers, ["pod1", "pod1", "pod1", "pod2", "pod2", "pod2"]);
-    plane.step(&[(item, endpoints[1..].to_vec())]);
-    assert_eq!((0..3).map(|_| ask().unwrap()).collect::<Vec<_>>(), ["pod2"; 3]);
+    let mut responses: Vec<String> = (0..6).map(|_| request().unwrap()).collect();
+    responses.sort();
+    assert_eq!(responses, ["pod1", "pod1", "pod1", "pod2", "pod2", "pod2"]);
+    plane.update(&[(item, endpoints[1..].to_vec())]);
+    assert_eq!((0..3).map(|_| request().unwrap()).collect::<Vec<_>>(), ["pod2"; 3]);
 }
 
 fn with_runtime(work: impl Future<Output = ()>) {
@@ -399,130 +407,133 @@ fn with_runtime(work: impl Future<Output = ()>) {
 
 #[test]
 fn agent_repairs_drift_and_switches_mode() {
-    guest::inside(900, || {
+    guest_kernel::run_in_guest(900, || {
         with_runtime(async {
-            step("drift");
-            drift_is_repaired_within_two_seconds().await;
-            step("mode switch");
-            a_switch_loses_no_connection().await;
+            log_step("drift");
+            check_agent_repairs_drift().await;
+            log_step("mode switch");
+            check_mode_switch().await;
         });
     });
 }
 
-async fn drift_is_repaired_within_two_seconds() {
+async fn check_agent_repairs_drift() {
     let net = Net::build("u");
-    let (address, mut streams) = crate::common::server::server().await;
+    let (address, mut streams) = crate::common::mock_server::start_server().await;
     let state = tempfile::tempdir().unwrap();
     // The guest kernel has no nftables, so automatic mode selects IPVS.
-    let agent = Agent::start(&net, (&address, state.path()), Mode::Auto);
+    let agent = Agent::start(&net, &address, state.path(), Mode::Auto);
     let _guard = agent.cancel.clone().drop_guard();
-    let mut stream = crate::common::server::stream(&mut streams).await;
+    let mut stream = crate::common::mock_server::accept_stream(&mut streams).await;
     assert_eq!(stream.hello.mode, "ipvs");
-    stream.welcome().await;
-    stream.delta(crate::common::full(3, &[web(&[1, 2])])).await;
-    assert_eq!(stream.applied().await, 3);
-    let whole = dump(&net);
-    for harm in [
+    stream.send_welcome().await;
+    stream.send_delta(crate::common::full_delta(3, &[web(&[1, 2])])).await;
+    assert_eq!(stream.next_applied().await, 3);
+    let intact = dump(&net);
+    for tampering in [
         "ipvsadm -D -t 10.96.0.10:80",
         "ipvsadm -d -t 10.96.0.10:80 -r 10.244.1.2:8080",
         "ipvsadm -C",
         "ipset del FAIRLEAD-SERVED 10.96.0.10,tcp:80",
         "ip link del fairlead-ipvs",
     ] {
-        node(&net, harm);
-        let begun = Instant::now();
-        let took = loop {
-            let now = dump(&net);
-            if now == whole {
-                break begun.elapsed();
+        run_on_node(&net, tampering);
+        let started = Instant::now();
+        let elapsed = loop {
+            let current = dump(&net);
+            if current == intact {
+                break started.elapsed();
             }
-            let gone: Vec<_> = whole.iter().filter(|line| !now.contains(line)).collect();
-            assert!(begun.elapsed() < Duration::from_secs(60), "{harm}: not repaired: {gone:?}");
+            let missing: Vec<_> = intact.iter().filter(|line| !current.contains(line)).collect();
+            assert!(started.elapsed() < Duration::from_secs(60), "{tampering}: not repaired: {missing:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
-        println!("repaired after {took:?}: {harm}");
+        println!("repaired after {elapsed:?}: {tampering}");
     }
     // Starting iptables is slow in the guest, so the agent reads its rules less often.
-    node(&net, "iptables -t nat -F FAIRLEAD-POSTROUTING");
-    within("the iptables rule is repaired", Duration::from_secs(60), || dump(&net) == whole).await;
+    run_on_node(&net, "iptables -t nat -F FAIRLEAD-POSTROUTING");
+    assert_within("the iptables rule is repaired", Duration::from_secs(60), || dump(&net) == intact).await;
     agent.stop().await;
-    assert_eq!(dump(&net), whole, "the rules must outlive the agent");
-    assert_eq!(net.ask("out", "10.96.0.10:80", 4).len(), 2);
+    assert_eq!(dump(&net), intact, "the rules must outlive the agent");
+    assert_eq!(net.count_responses("out", "10.96.0.10:80", 4).len(), 2);
 }
 
-async fn a_switch_loses_no_connection() {
+async fn check_mode_switch() {
     let net = Arc::new(Net::build("v"));
     let state = tempfile::tempdir().unwrap();
     let mut traffic: Option<Traffic> = None;
-    let mut kept: Vec<TcpStream> = Vec::new();
+    let mut connections: Vec<TcpStream> = Vec::new();
     for (round, mode) in [Mode::Iptables, Mode::Ipvs, Mode::Iptables, Mode::Ipvs].into_iter().enumerate() {
-        let (address, mut streams) = crate::common::server::server().await;
-        let agent = Agent::start(&net, (&address, state.path()), mode);
+        let (address, mut streams) = crate::common::mock_server::start_server().await;
+        let agent = Agent::start(&net, &address, state.path(), mode);
         // Stop the agent if an assertion fails; otherwise its threads would keep the runtime alive.
         let _guard = agent.cancel.clone().drop_guard();
-        let mut stream = crate::common::server::stream(&mut streams).await;
+        let mut stream = crate::common::mock_server::accept_stream(&mut streams).await;
         assert_eq!(stream.hello.mode, mode.name());
-        stream.welcome().await;
-        stream.delta(crate::common::full(3 + round as u64, &[web(&[1, 2])])).await;
-        stream.applied().await;
-        let through = net.clone();
-        let traffic = traffic.get_or_insert_with(|| Traffic::start(through, "10.96.0.10:80"));
-        traffic.phase(format!("round {round}, switching to {mode}"));
-        let chains = || node(&net, "iptables-save").contains("KUBE-SVC");
+        stream.send_welcome().await;
+        stream.send_delta(crate::common::full_delta(3 + round as u64, &[web(&[1, 2])])).await;
+        stream.next_applied().await;
+        let traffic_net = net.clone();
+        let traffic = traffic.get_or_insert_with(|| Traffic::start(traffic_net, "10.96.0.10:80"));
+        traffic.set_phase(format!("round {round}, switching to {mode}"));
+        let has_iptables_chains = || run_on_node(&net, "iptables-save").contains("KUBE-SVC");
         if mode == Mode::Ipvs {
-            within("the iptables chains are removed", Duration::from_secs(60), || !chains()).await;
-            kept.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
+            assert_within("the iptables chains are removed", Duration::from_secs(60), || !has_iptables_chains()).await;
+            connections.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
         } else {
-            assert!(chains());
+            assert!(has_iptables_chains());
             // Only the virtual server that carries an existing connection remains.
-            let left = if round == 0 { 0 } else { 1 };
-            let begun = Instant::now();
-            while node(&net, "ipvsadm -Sn").matches("-A ").count() != left {
-                let waited = begun.elapsed();
+            let expected_servers = if round == 0 { 0 } else { 1 };
+            let started = Instant::now();
+            while run_on_node(&net, "ipvsadm -Sn").matches("-A ").count() != expected_servers {
+                let waited = started.elapsed();
                 assert!(
                     waited < Duration::from_secs(60),
                     "unexpected virtual servers in round {round}:\n{}",
-                    node(&net, "ipvsadm -Ln")
+                    run_on_node(&net, "ipvsadm -Ln")
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            let takes_new = || node(&net, "ipvsadm -Sn").contains("-w 1\n");
-            within("the remaining virtual server stops accepting new connections", Duration::from_secs(10), || {
-                !takes_new()
-            })
+            let accepts_new_connections = || run_on_node(&net, "ipvsadm -Sn").contains("-w 1\n");
+            assert_within(
+                "the remaining virtual server stops accepting new connections",
+                Duration::from_secs(10),
+                || !accepts_new_connections(),
+            )
             .await;
             if round == 0 {
-                kept.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
+                connections.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
             }
         }
-        traffic.phase(format!("round {round}, {mode} only"));
+        traffic.set_phase(format!("round {round}, {mode} only"));
         tokio::time::sleep(Duration::from_millis(300)).await;
-        for one in &mut kept {
-            let mut said = [0; 5];
-            one.set_read_timeout(Some(PATIENCE)).unwrap();
-            one.write_all(b"still").unwrap();
-            one.read_exact(&mut said)
+        for connection in &mut connections {
+            let mut buffer = [0; 5];
+            connection.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+            connection.write_all(b"still").unwrap();
+            connection
+                .read_exact(&mut buffer)
                 .unwrap_or_else(|error| panic!("a connection broke after switching to {mode}: {error}"));
-            assert_eq!(&said, b"still");
+            assert_eq!(&buffer, b"still");
         }
         agent.stop().await;
     }
-    traffic.unwrap().end(100);
-    step("final switch to iptables");
-    drop(kept);
-    let (address, mut streams) = crate::common::server::server().await;
-    let agent = Agent::start(&net, (&address, state.path()), Mode::Iptables);
+    traffic.unwrap().stop_and_verify(100);
+    log_step("final switch to iptables");
+    drop(connections);
+    let (address, mut streams) = crate::common::mock_server::start_server().await;
+    let agent = Agent::start(&net, &address, state.path(), Mode::Iptables);
     let _guard = agent.cancel.clone().drop_guard();
-    let mut stream = crate::common::server::stream(&mut streams).await;
-    stream.welcome().await;
-    stream.delta(crate::common::full(9, &[web(&[1, 2])])).await;
-    stream.applied().await;
-    within("all IPVS state is removed", Duration::from_secs(60), || {
+    let mut stream = crate::common::mock_server::accept_stream(&mut streams).await;
+    stream.send_welcome().await;
+    stream.send_delta(crate::common::full_delta(9, &[web(&[1, 2])])).await;
+    stream.next_applied().await;
+    assert_within("all IPVS state is removed", Duration::from_secs(60), || {
         !dump(&net).iter().any(|line| line.contains("FAIRLEAD-"))
     })
     .await;
-    assert_eq!(node(&net, "ipvsadm -Sn"), "");
-    assert!(!kernel(&net).is_here());
+    assert_eq!(run_on_node(&net, "ipvsadm -Sn"), "");
+    assert!(!kernel(&net).is_installed());
     agent.stop().await;
 }
 

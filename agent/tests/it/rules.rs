@@ -1,27 +1,27 @@
 //! Tests iptables rule planning, with snapshots of the rendered rules and packet traces through the kernel model.
 
-use crate::common::{endpoint, facts, iptables as compile, service, view};
+use crate::common::{compile_iptables as compile, endpoint, facts, service, view};
 use fairlead_agent::kernel::model::Tables;
 use fairlead_agent::plan::iptables::diff::diff;
 use fairlead_agent::plan::iptables::{restore, trace};
 use fairlead_agent::plan::service::Protocol;
-use fairlead_agent::plan::trace::{End, Ends, Packet};
-use fairlead_agent::plan::{Family, NodeFacts, Style};
+use fairlead_agent::plan::trace::{Packet, TraceOutcome, TraceOutcomes};
+use fairlead_agent::plan::{DiffStyle, Family, NodeFacts};
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 
 const NODE: &str = "10.0.0.11";
 const POD: &str = "10.244.1.2";
-const STRANGER: &str = "192.0.2.7";
+const EXTERNAL_CLIENT: &str = "192.0.2.7";
 
-fn programmed(services: &[(ServiceItem, Vec<Endpoint>)], facts: &NodeFacts) -> Tables {
+fn programmed_tables(services: &[(ServiceItem, Vec<Endpoint>)], facts: &NodeFacts) -> Tables {
     let desired = compile(&view(services), facts);
     let mut tables = Tables::default();
-    tables.execute(&diff(&tables.observed, &desired, Style::Edit)).unwrap();
-    assert_eq!(diff(&tables.observed, &desired, Style::Edit), [], "a second diff must be empty");
+    tables.execute(&diff(&tables.observed, &desired, DiffStyle::Edit)).unwrap();
+    assert_eq!(diff(&tables.observed, &desired, DiffStyle::Edit), [], "a second diff must be empty");
     tables
 }
 
-fn send(tables: &Tables, source: &str, destination: &str, protocol: Protocol) -> Ends {
+fn trace_packet(tables: &Tables, source: &str, destination: &str, protocol: Protocol) -> TraceOutcomes {
     let packet = Packet {
         source: source.parse().unwrap(),
         destination: destination.parse().unwrap(),
@@ -32,21 +32,21 @@ fn send(tables: &Tables, source: &str, destination: &str, protocol: Protocol) ->
 }
 
 /// Traces a TCP packet. Returns each outcome, such as "10.244.2.2:8080 masqueraded", with its probability in percent.
-fn reached(tables: &Tables, source: &str, destination: &str) -> Vec<(String, u32)> {
-    shown(&send(tables, source, destination, Protocol::Tcp))
+fn tcp_outcomes(tables: &Tables, source: &str, destination: &str) -> Vec<(String, u32)> {
+    format_outcomes(&trace_packet(tables, source, destination, Protocol::Tcp))
 }
 
-fn shown(ends: &Ends) -> Vec<(String, u32)> {
+fn format_outcomes(ends: &TraceOutcomes) -> Vec<(String, u32)> {
     ends.iter()
-        .map(|(end, likely)| {
+        .map(|(end, probability)| {
             let text = match end {
-                End::Reaches { destination, masqueraded: false } => destination.to_string(),
-                End::Reaches { destination, masqueraded: true } => format!("{destination} masqueraded"),
-                End::Rejected => "rejected".into(),
-                End::Dropped => "dropped".into(),
-                End::Unknown => "unknown".into(),
+                TraceOutcome::Reaches { destination, masqueraded: false } => destination.to_string(),
+                TraceOutcome::Reaches { destination, masqueraded: true } => format!("{destination} masqueraded"),
+                TraceOutcome::Rejected => "rejected".into(),
+                TraceOutcome::Dropped => "dropped".into(),
+                TraceOutcome::Unknown => "unknown".into(),
             };
-            (text, (likely * 100.0).round() as u32)
+            (text, (probability * 100.0).round() as u32)
         })
         .collect()
 }
@@ -60,15 +60,22 @@ fn shares(list: &[(&str, u32)]) -> Vec<(String, u32)> {
 }
 
 fn nginx() -> (ServiceItem, Vec<Endpoint>) {
-    let on = |address: &str, node: &str| endpoint(address, node, &["80/TCP"]);
+    let http_endpoint = |address: &str, node: &str| endpoint(address, node, &["80/TCP"]);
     let item = service("nginx-service", "10.96.0.10", &["80/TCP"]);
-    (item, vec![on("10.244.1.2", "node1"), on("10.244.2.2", "node2"), on("10.244.3.2", "node3")])
+    (
+        item,
+        vec![
+            http_endpoint("10.244.1.2", "node1"),
+            http_endpoint("10.244.2.2", "node2"),
+            http_endpoint("10.244.3.2", "node3"),
+        ],
+    )
 }
 
 #[test]
 fn the_tutorials_service_renders_as_kube_proxys() {
     let desired = compile(&view(&[nginx()]), &facts("node1"));
-    let ops = diff(&Tables::default().observed, &desired, Style::Edit);
+    let ops = diff(&Tables::default().observed, &desired, DiffStyle::Edit);
     insta::assert_snapshot!(restore::render(&ops, Family::V4));
     assert_eq!(restore::render(&ops, Family::V6), "");
 }
@@ -90,36 +97,40 @@ fn all_service_types_render_like_kube_proxy() {
         external_ips: vec!["198.51.100.9".into()],
         ..service("edge", "10.96.0.21", &["http:80:30081/TCP"])
     };
-    let six = service("six", "fd00:96::1", &["80/TCP"]);
+    let ipv6 = service("six", "fd00:96::1", &["80/TCP"]);
     let services = [
         (node_port, vec![backends("node1", "10.244.1.2"), backends("node2", "10.244.2.2")]),
         (local, vec![endpoint("10.244.2.2", "node2", &["http:8080/TCP"])]),
         (service("empty", "10.96.0.22", &["80/TCP"]), vec![]),
-        (six, vec![endpoint("fd00:244:1::2", "node1", &["8080/TCP"])]),
+        (ipv6, vec![endpoint("fd00:244:1::2", "node1", &["8080/TCP"])]),
     ];
     let desired = compile(&view(&services), &facts("node1"));
-    let ops = diff(&Tables::default().observed, &desired, Style::Edit);
+    let ops = diff(&Tables::default().observed, &desired, DiffStyle::Edit);
     insta::assert_snapshot!("all_v4", restore::render(&ops, Family::V4));
     insta::assert_snapshot!("all_v6", restore::render(&ops, Family::V6));
 }
 
 #[test]
 fn cluster_ip_balances_evenly_over_its_endpoints() {
-    let tables = programmed(&[nginx()], &facts("node2"));
+    let tables = programmed_tables(&[nginx()], &facts("node2"));
     let even = shares(&[("10.244.1.2:80", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
-    assert_eq!(reached(&tables, "10.244.2.9", "10.96.0.10:80"), even, "from a pod that is not an endpoint");
+    assert_eq!(tcp_outcomes(&tables, "10.244.2.9", "10.96.0.10:80"), even, "from a pod that is not an endpoint");
     let masqueraded = shares(&[
         ("10.244.1.2:80 masqueraded", 33),
         ("10.244.2.2:80 masqueraded", 33),
         ("10.244.3.2:80 masqueraded", 33),
     ]);
-    assert_eq!(reached(&tables, STRANGER, "10.96.0.10:80"), masqueraded, "from outside the cluster");
-    assert_eq!(reached(&tables, NODE, "10.96.0.10:80"), masqueraded, "from the node, which is outside the pod network");
-    let hairpin = shares(&[("10.244.1.2:80 masqueraded", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
-    assert_eq!(reached(&tables, POD, "10.96.0.10:80"), hairpin, "hairpin traffic must be masqueraded");
-    assert_eq!(reached(&tables, POD, "10.96.0.10:81"), only("rejected"), "other ports must be rejected");
+    assert_eq!(tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.96.0.10:80"), masqueraded, "from outside the cluster");
     assert_eq!(
-        shown(&send(&tables, POD, "10.96.0.10:80", Protocol::Udp)),
+        tcp_outcomes(&tables, NODE, "10.96.0.10:80"),
+        masqueraded,
+        "from the node, which is outside the pod network"
+    );
+    let hairpin = shares(&[("10.244.1.2:80 masqueraded", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
+    assert_eq!(tcp_outcomes(&tables, POD, "10.96.0.10:80"), hairpin, "hairpin traffic must be masqueraded");
+    assert_eq!(tcp_outcomes(&tables, POD, "10.96.0.10:81"), only("rejected"), "other ports must be rejected");
+    assert_eq!(
+        format_outcomes(&trace_packet(&tables, POD, "10.96.0.10:80", Protocol::Udp)),
         only("rejected"),
         "other protocols must be rejected"
     );
@@ -128,30 +139,36 @@ fn cluster_ip_balances_evenly_over_its_endpoints() {
 #[test]
 fn masquerades_only_hairpins_without_pod_cidr() {
     let facts = NodeFacts { local_cidrs: vec![], ..facts("node1") };
-    let tables = programmed(&[nginx()], &facts);
-    assert!(reached(&tables, STRANGER, "10.96.0.10:80").iter().all(|(text, _)| !text.contains("masqueraded")));
-    let all = programmed(&[nginx()], &NodeFacts { masquerade_all: true, ..facts });
-    assert!(reached(&all, "10.244.2.9", "10.96.0.10:80").iter().all(|(text, _)| text.contains("masqueraded")));
+    let tables = programmed_tables(&[nginx()], &facts);
+    assert!(
+        tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.96.0.10:80").iter().all(|(text, _)| !text.contains("masqueraded"))
+    );
+    let masquerade_all_tables = programmed_tables(&[nginx()], &NodeFacts { masquerade_all: true, ..facts });
+    assert!(
+        tcp_outcomes(&masquerade_all_tables, "10.244.2.9", "10.96.0.10:80")
+            .iter()
+            .all(|(text, _)| text.contains("masqueraded"))
+    );
 }
 
 #[test]
 fn forward_chain_is_empty_on_forwarding_host() {
     let desired = compile(&view(&[]), &facts("node1"));
-    let text = restore::render(&diff(&Tables::default().observed, &desired, Style::Edit), Family::V4);
+    let text = restore::render(&diff(&Tables::default().observed, &desired, DiffStyle::Edit), Family::V4);
     assert!(text.contains(":KUBE-FORWARD") && !text.contains("-A KUBE-FORWARD"), "{text}");
 }
 
 #[test]
 fn distinguishes_ports_and_protocols() {
     let item = service("dns", "10.96.0.53", &["dns:53/UDP", "dns-tcp:53/TCP", "sig:9/SCTP"]);
-    let tables = programmed(
+    let tables = programmed_tables(
         &[(item, vec![endpoint("10.244.2.2", "node2", &["dns:8053/UDP", "dns-tcp:8054/TCP"])])],
         &facts("node1"),
     );
-    assert_eq!(shown(&send(&tables, POD, "10.96.0.53:53", Protocol::Udp)), only("10.244.2.2:8053"));
-    assert_eq!(shown(&send(&tables, POD, "10.96.0.53:53", Protocol::Tcp)), only("10.244.2.2:8054"));
+    assert_eq!(format_outcomes(&trace_packet(&tables, POD, "10.96.0.53:53", Protocol::Udp)), only("10.244.2.2:8053"));
+    assert_eq!(format_outcomes(&trace_packet(&tables, POD, "10.96.0.53:53", Protocol::Tcp)), only("10.244.2.2:8054"));
     assert_eq!(
-        shown(&send(&tables, POD, "10.96.0.53:9", Protocol::Sctp)),
+        format_outcomes(&trace_packet(&tables, POD, "10.96.0.53:9", Protocol::Sctp)),
         only("rejected"),
         "no endpoint serves this port"
     );
@@ -164,9 +181,9 @@ fn rejects_when_no_endpoint_is_ready() {
         endpoint.ready = false;
         endpoint.serving = false;
     }
-    let tables = programmed(&[(item, endpoints)], &facts("node1"));
-    for source in [POD, NODE, STRANGER] {
-        assert_eq!(reached(&tables, source, "10.96.0.10:80"), only("rejected"), "{source}");
+    let tables = programmed_tables(&[(item, endpoints)], &facts("node1"));
+    for source in [POD, NODE, EXTERNAL_CLIENT] {
+        assert_eq!(tcp_outcomes(&tables, source, "10.96.0.10:80"), only("rejected"), "{source}");
     }
 }
 
@@ -178,22 +195,22 @@ fn falls_back_to_terminating_endpoints() {
         endpoint.terminating = true;
     }
     endpoints[1].serving = false;
-    let tables = programmed(&[(item.clone(), endpoints.clone())], &facts("node1"));
-    assert_eq!(reached(&tables, "10.244.1.9", "10.96.0.10:80"), only("10.244.3.2:80"));
+    let tables = programmed_tables(&[(item.clone(), endpoints.clone())], &facts("node1"));
+    assert_eq!(tcp_outcomes(&tables, "10.244.1.9", "10.96.0.10:80"), only("10.244.3.2:80"));
     endpoints[2].ready = false;
     endpoints[2].serving = false;
-    let tables = programmed(&[(item, endpoints)], &facts("node1"));
-    assert_eq!(reached(&tables, "10.244.1.9", "10.96.0.10:80"), only("10.244.1.2:80"));
+    let tables = programmed_tables(&[(item, endpoints)], &facts("node1"));
+    assert_eq!(tcp_outcomes(&tables, "10.244.1.9", "10.96.0.10:80"), only("10.244.1.2:80"));
 }
 
 #[test]
 fn internal_policy_local_uses_local_endpoints_or_drops() {
     let (item, endpoints) = nginx();
     let item = ServiceItem { internal_local: true, ..item };
-    let tables = programmed(&[(item.clone(), endpoints.clone())], &facts("node2"));
-    assert_eq!(reached(&tables, POD, "10.96.0.10:80"), only("10.244.2.2:80"));
-    let elsewhere = programmed(&[(item, endpoints)], &facts("node9"));
-    assert_eq!(reached(&elsewhere, POD, "10.96.0.10:80"), only("dropped"));
+    let tables = programmed_tables(&[(item.clone(), endpoints.clone())], &facts("node2"));
+    assert_eq!(tcp_outcomes(&tables, POD, "10.96.0.10:80"), only("10.244.2.2:80"));
+    let other_node = programmed_tables(&[(item, endpoints)], &facts("node9"));
+    assert_eq!(tcp_outcomes(&other_node, POD, "10.96.0.10:80"), only("dropped"));
 }
 
 #[test]
@@ -201,19 +218,24 @@ fn node_port_reaches_all_endpoints_and_masquerades() {
     let item = ServiceItem { r#type: "NodePort".into(), ..service("np", "10.96.0.30", &["http:80:30080/TCP"]) };
     let endpoints =
         vec![endpoint("10.244.1.2", "node1", &["http:8080/TCP"]), endpoint("10.244.2.2", "node2", &["http:8080/TCP"])];
-    let tables = programmed(&[(item, endpoints)], &facts("node1"));
+    let tables = programmed_tables(&[(item, endpoints)], &facts("node1"));
     let both = shares(&[("10.244.1.2:8080 masqueraded", 50), ("10.244.2.2:8080 masqueraded", 50)]);
-    assert_eq!(reached(&tables, STRANGER, "10.0.0.11:30080"), both);
-    assert_eq!(reached(&tables, NODE, "10.0.0.11:30080"), both);
+    assert_eq!(tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.0.0.11:30080"), both);
+    assert_eq!(tcp_outcomes(&tables, NODE, "10.0.0.11:30080"), both);
     assert_eq!(
-        reached(&tables, STRANGER, "10.0.0.12:30080"),
+        tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.0.0.12:30080"),
         only("10.0.0.12:30080"),
         "another node's address must not be captured"
     );
-    assert_eq!(reached(&tables, NODE, "127.0.0.1:30080"), only("127.0.0.1:30080"), "loopback must not be captured");
-    let closed = ServiceItem { r#type: "NodePort".into(), ..service("np", "10.96.0.30", &["http:80:30080/TCP"]) };
-    let tables = programmed(&[(closed, vec![])], &facts("node1"));
-    assert_eq!(reached(&tables, STRANGER, "10.0.0.11:30080"), only("rejected"));
+    assert_eq!(
+        tcp_outcomes(&tables, NODE, "127.0.0.1:30080"),
+        only("127.0.0.1:30080"),
+        "loopback must not be captured"
+    );
+    let without_endpoints =
+        ServiceItem { r#type: "NodePort".into(), ..service("np", "10.96.0.30", &["http:80:30080/TCP"]) };
+    let tables = programmed_tables(&[(without_endpoints, vec![])], &facts("node1"));
+    assert_eq!(tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.0.0.11:30080"), only("rejected"));
 }
 
 #[test]
@@ -225,13 +247,21 @@ fn external_policy_local_preserves_source_and_uses_local_endpoints() {
     };
     let endpoints =
         vec![endpoint("10.244.1.2", "node1", &["http:8080/TCP"]), endpoint("10.244.2.2", "node2", &["http:8080/TCP"])];
-    let tables = programmed(&[(item.clone(), endpoints.clone())], &facts("node1"));
-    assert_eq!(reached(&tables, STRANGER, "10.0.0.11:30080"), only("10.244.1.2:8080"));
-    let inside = shares(&[("10.244.1.2:8080", 50), ("10.244.2.2:8080", 50)]);
-    assert_eq!(reached(&tables, "10.244.1.9", "10.0.0.11:30080"), inside, "the policy does not apply to pods");
-    let elsewhere = programmed(&[(item, endpoints)], &facts("node9"));
-    assert_eq!(reached(&elsewhere, STRANGER, "10.0.0.11:30080"), only("dropped"));
-    assert_eq!(reached(&elsewhere, NODE, "10.0.0.11:30080").len(), 2, "the policy does not apply to the node itself");
+    let tables = programmed_tables(&[(item.clone(), endpoints.clone())], &facts("node1"));
+    assert_eq!(tcp_outcomes(&tables, EXTERNAL_CLIENT, "10.0.0.11:30080"), only("10.244.1.2:8080"));
+    let all_endpoints = shares(&[("10.244.1.2:8080", 50), ("10.244.2.2:8080", 50)]);
+    assert_eq!(
+        tcp_outcomes(&tables, "10.244.1.9", "10.0.0.11:30080"),
+        all_endpoints,
+        "the policy does not apply to pods"
+    );
+    let other_node = programmed_tables(&[(item, endpoints)], &facts("node9"));
+    assert_eq!(tcp_outcomes(&other_node, EXTERNAL_CLIENT, "10.0.0.11:30080"), only("dropped"));
+    assert_eq!(
+        tcp_outcomes(&other_node, NODE, "10.0.0.11:30080").len(),
+        2,
+        "the policy does not apply to the node itself"
+    );
 }
 
 #[test]
@@ -242,11 +272,12 @@ fn source_ranges_restrict_load_balancer_access() {
         load_balancer_source_ranges: vec!["192.0.2.0/25".into()],
         ..service("lb", "10.96.0.40", &["http:80:30090/TCP"])
     };
-    let tables = programmed(&[(item, vec![endpoint("10.244.2.2", "node2", &["http:8080/TCP"])])], &facts("node1"));
-    assert_eq!(reached(&tables, STRANGER, "198.51.100.1:80"), only("10.244.2.2:8080 masqueraded"));
-    assert_eq!(reached(&tables, "192.0.2.200", "198.51.100.1:80"), only("dropped"));
+    let tables =
+        programmed_tables(&[(item, vec![endpoint("10.244.2.2", "node2", &["http:8080/TCP"])])], &facts("node1"));
+    assert_eq!(tcp_outcomes(&tables, EXTERNAL_CLIENT, "198.51.100.1:80"), only("10.244.2.2:8080 masqueraded"));
+    assert_eq!(tcp_outcomes(&tables, "192.0.2.200", "198.51.100.1:80"), only("dropped"));
     assert_eq!(
-        reached(&tables, "192.0.2.200", "10.0.0.11:30090"),
+        tcp_outcomes(&tables, "192.0.2.200", "10.0.0.11:30090"),
         only("dropped"),
         "source ranges also apply to the NodePort"
     );
@@ -255,15 +286,15 @@ fn source_ranges_restrict_load_balancer_access() {
 #[test]
 fn session_affinity_returns_client_to_its_endpoint() {
     let (item, endpoints) = nginx();
-    let tables = programmed(&[(ServiceItem { affinity_seconds: 60, ..item }, endpoints)], &facts("node1"));
+    let tables = programmed_tables(&[(ServiceItem { affinity_seconds: 60, ..item }, endpoints)], &facts("node1"));
     let packet = Packet {
-        source: STRANGER.parse().unwrap(),
+        source: EXTERNAL_CLIENT.parse().unwrap(),
         destination: "10.96.0.10:80".parse().unwrap(),
         protocol: Protocol::Tcp,
         remembered: Some("10.244.3.2:80".parse().unwrap()),
     };
     let ends = trace::trace(&tables.observed, &facts("node1"), &[packet]).remove(0).ends;
-    assert_eq!(shown(&ends), only("10.244.3.2:80 masqueraded"));
+    assert_eq!(format_outcomes(&ends), only("10.244.3.2:80 masqueraded"));
 }
 
 #[test]
@@ -271,32 +302,35 @@ fn traffic_distribution_prefers_nearby_ready_endpoints() {
     let (item, mut endpoints) = nginx();
     endpoints[1].zone = "a".into();
     endpoints[2].zone = "b".into();
-    let with = |distribution: &str, endpoints: &[Endpoint]| {
+    let destinations = |distribution: &str, endpoints: &[Endpoint]| {
         let item = ServiceItem { traffic_distribution: distribution.into(), ..item.clone() };
-        let tables = programmed(&[(item, endpoints.to_vec())], &facts("node1"));
-        reached(&tables, "10.244.1.9", "10.96.0.10:80").into_iter().map(|(text, _)| text).collect::<Vec<_>>()
+        let tables = programmed_tables(&[(item, endpoints.to_vec())], &facts("node1"));
+        tcp_outcomes(&tables, "10.244.1.9", "10.96.0.10:80").into_iter().map(|(text, _)| text).collect::<Vec<_>>()
     };
     // node1 is in zone a.
-    assert_eq!(with("PreferSameZone", &endpoints), ["10.244.2.2:80"]);
-    assert_eq!(with("PreferClose", &endpoints), ["10.244.2.2:80"]);
-    assert_eq!(with("PreferSameNode", &endpoints), ["10.244.1.2:80"]);
-    assert_eq!(with("PreferSameNode", &endpoints[1..]), ["10.244.2.2:80"]);
-    assert_eq!(with("PreferSameZone", &endpoints[2..]), ["10.244.3.2:80"]);
-    assert_eq!(with("", &endpoints).len(), 3);
+    assert_eq!(destinations("PreferSameZone", &endpoints), ["10.244.2.2:80"]);
+    assert_eq!(destinations("PreferClose", &endpoints), ["10.244.2.2:80"]);
+    assert_eq!(destinations("PreferSameNode", &endpoints), ["10.244.1.2:80"]);
+    assert_eq!(destinations("PreferSameNode", &endpoints[1..]), ["10.244.2.2:80"]);
+    assert_eq!(destinations("PreferSameZone", &endpoints[2..]), ["10.244.3.2:80"]);
+    assert_eq!(destinations("", &endpoints).len(), 3);
 }
 
 #[test]
 fn ip_families_do_not_mix() {
-    let both = ServiceItem {
+    let dual_stack = ServiceItem {
         cluster_ips: vec!["10.96.0.50".into(), "fd00:96::50".into()],
         ..service("dual", "x", &["80/TCP"])
     };
-    let tables = programmed(
-        &[(both, vec![endpoint("10.244.2.2", "node2", &["80/TCP"]), endpoint("fd00:244:2::2", "node2", &["80/TCP"])])],
+    let tables = programmed_tables(
+        &[(
+            dual_stack,
+            vec![endpoint("10.244.2.2", "node2", &["80/TCP"]), endpoint("fd00:244:2::2", "node2", &["80/TCP"])],
+        )],
         &facts("node1"),
     );
-    assert_eq!(reached(&tables, POD, "10.96.0.50:80"), only("10.244.2.2:80"));
-    assert_eq!(reached(&tables, "fd00:244:1::9", "[fd00:96::50]:80"), only("[fd00:244:2::2]:80"));
+    assert_eq!(tcp_outcomes(&tables, POD, "10.96.0.50:80"), only("10.244.2.2:80"));
+    assert_eq!(tcp_outcomes(&tables, "fd00:244:1::9", "[fd00:96::50]:80"), only("[fd00:244:2::2]:80"));
     for (space, chains) in &tables.observed.chains {
         for line in chains.values().flatten() {
             assert_eq!(

@@ -15,13 +15,13 @@ pub struct Request {
 
 /// Any response, with all fields ignored.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct Answer {}
+pub struct Response {}
 
 /// Makes a unary call to `path`, such as `/etcdserverpb.KV/Put`.
 ///
 /// # Errors
 /// Fails if etcd returns an error or the connection breaks.
-pub async fn ask<T, A>(grpc: &mut Grpc<Channel>, path: &'static str, request: T) -> anyhow::Result<A>
+pub async fn unary<T, A>(grpc: &mut Grpc<Channel>, path: &'static str, request: T) -> anyhow::Result<A>
 where
     T: prost::Message + 'static,
     A: prost::Message + Default + 'static,

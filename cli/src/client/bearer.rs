@@ -13,7 +13,7 @@ use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
 /// Maximum number of bytes read from a token file. A token is 48 bytes long.
-const MAX_FILE: u64 = 4 * 1024;
+const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1024;
 
 /// Reads a bearer token from a file.
 ///
@@ -21,18 +21,18 @@ const MAX_FILE: u64 = 4 * 1024;
 /// Fails if the file cannot be read or does not contain a token. The error names the path but never the contents.
 pub fn read(path: &Path) -> Result<UserToken, Failure> {
     let mut text = String::new();
-    let opened = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE).read_to_string(&mut text));
-    opened.map_err(|error| Failure::local(format!("failed to read token file {}: {error}", path.display())))?;
+    let result = std::fs::File::open(path).and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
+    result.map_err(|error| Failure::local(format!("failed to read token file {}: {error}", path.display())))?;
     text.parse().map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 
 /// An [`Interceptor`] that adds the bearer token and the trace context to every call.
 #[derive(Clone, Default)]
-pub struct Along {
+pub struct MetadataInterceptor {
     authorization: Option<MetadataValue<Ascii>>,
 }
 
-impl Along {
+impl MetadataInterceptor {
     /// Creates an interceptor for `transport`. The token is omitted unless the transport uses TLS.
     pub fn new(transport: &Transport, token: Option<&UserToken>) -> Self {
         let value = token.filter(|_| transport.is_tls()).and_then(|token| format!("Bearer {token}").parse().ok());
@@ -44,9 +44,9 @@ impl Along {
     }
 }
 
-impl Interceptor for Along {
+impl Interceptor for MetadataInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        trace::carry(request.metadata_mut());
+        trace::inject(request.metadata_mut());
         if let Some(value) = &self.authorization {
             request.metadata_mut().insert("authorization", value.clone());
         }
@@ -66,16 +66,16 @@ mod tests {
         let ca =
             fairlead_server::pki::authority::new_authority(fairlead_server::pki::Purpose::Client, None, 0).unwrap();
         let credentials = tls::Credentials { ca: ca.certificate_pem, key, ..tls::Credentials::default() };
-        let secure = Transport::tls(tls::client_config(&credentials).unwrap());
-        let sent = |transport: &Transport, token| {
-            let request = Along::new(transport, token).call(Request::new(())).unwrap();
+        let tls_transport = Transport::tls(tls::client_config(&credentials).unwrap());
+        let authorization_header = |transport: &Transport, token| {
+            let request = MetadataInterceptor::new(transport, token).call(Request::new(())).unwrap();
             request.metadata().get("authorization").cloned()
         };
-        let value = sent(&secure, Some(&token)).unwrap();
+        let value = authorization_header(&tls_transport, Some(&token)).unwrap();
         assert_eq!(value.to_str().unwrap(), format!("Bearer {token}"));
         assert!(!format!("{value:?}").contains("0f0f"));
-        assert_eq!(sent(&secure, None), None);
-        assert_eq!(sent(&Transport::plain(), Some(&token)), None);
+        assert_eq!(authorization_header(&tls_transport, None), None);
+        assert_eq!(authorization_header(&Transport::plain(), Some(&token)), None);
     }
 
     #[test]
@@ -84,8 +84,8 @@ mod tests {
         let path = dir.path().join("token");
         assert!(read(&path).unwrap_err().text().contains("failed to read token file"));
         std::fs::write(&path, "hunter2\n").unwrap();
-        let refused = read(&path).unwrap_err().text();
-        assert!(refused.contains("no user's token") && refused.contains("token:") && !refused.contains("hunter2"));
+        let message = read(&path).unwrap_err().text();
+        assert!(message.contains("invalid user token") && message.contains("token:") && !message.contains("hunter2"));
         std::fs::write(&path, "flu1.0123456789.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f\n").unwrap();
         assert_eq!(read(&path).unwrap().id, "0123456789");
     }

@@ -3,60 +3,61 @@
 use serde_json::{Map, Value};
 
 /// Server-managed fields that are left out of the comparison.
-const UNSAID: [&str; 4] = ["metadata.resourceVersion", "metadata.generation", "metadata.managedFields", "metadata.uid"];
+const IGNORED_PATHS: [&str; 4] =
+    ["metadata.resourceVersion", "metadata.generation", "metadata.managedFields", "metadata.uid"];
 /// Maximum length of a printed value, in characters.
-const LONGEST: usize = 80;
+const MAX_VALUE_CHARS: usize = 80;
 
 /// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path.
-pub fn changes(old: &Value, new: &Value) -> Vec<String> {
-    let mut found = Vec::new();
-    walk(String::new(), (Some(old), Some(new)), &mut found);
-    found
+pub fn diff_manifests(old: &Value, new: &Value) -> Vec<String> {
+    let mut differences = Vec::new();
+    diff_values(String::new(), (Some(old), Some(new)), &mut differences);
+    differences
 }
 
-fn walk(path: String, pair: (Option<&Value>, Option<&Value>), found: &mut Vec<String>) {
-    if pair.0 == pair.1 || UNSAID.contains(&path.as_str()) {
+fn diff_values(path: String, pair: (Option<&Value>, Option<&Value>), differences: &mut Vec<String>) {
+    if pair.0 == pair.1 || IGNORED_PATHS.contains(&path.as_str()) {
         return;
     }
     match pair {
-        (Some(Value::Object(old)), Some(Value::Object(new))) => fields(&path, (old, new), found),
+        (Some(Value::Object(old)), Some(Value::Object(new))) => diff_fields(&path, old, new, differences),
         // Report an added or removed map key by key, so that the first label looks like any other. Report a list item
         // as a whole.
-        (Some(Value::Object(old)), None) if !path.ends_with(']') => fields(&path, (old, &Map::new()), found),
-        (None, Some(Value::Object(new))) if !path.ends_with(']') => fields(&path, (&Map::new(), new), found),
+        (Some(Value::Object(old)), None) if !path.ends_with(']') => diff_fields(&path, old, &Map::new(), differences),
+        (None, Some(Value::Object(new))) if !path.ends_with(']') => diff_fields(&path, &Map::new(), new, differences),
         (Some(Value::Array(old)), Some(Value::Array(new))) => {
             for index in 0..old.len().max(new.len()) {
-                walk(format!("{path}[{index}]"), (old.get(index), new.get(index)), found);
+                diff_values(format!("{path}[{index}]"), (old.get(index), new.get(index)), differences);
             }
         }
-        (old, new) => found.push(format!("{path}: {} → {}", shown(old), shown(new))),
+        (old, new) => differences.push(format!("{path}: {} → {}", abbreviate(old), abbreviate(new))),
     }
 }
 
-fn fields(path: &str, (old, new): (&Map<String, Value>, &Map<String, Value>), found: &mut Vec<String>) {
+fn diff_fields(path: &str, old: &Map<String, Value>, new: &Map<String, Value>, differences: &mut Vec<String>) {
     let mut names: Vec<&String> = old.keys().chain(new.keys()).collect();
     names.sort();
     names.dedup();
     for name in names {
         // Label and annotation keys may contain dots, so quote them.
-        let below = match (path.is_empty(), name.contains('.')) {
+        let child_path = match (path.is_empty(), name.contains('.')) {
             (true, _) => name.clone(),
             (false, true) => format!("{path}[{name:?}]"),
             (false, false) => format!("{path}.{name}"),
         };
-        walk(below, (old.get(name), new.get(name)), found);
+        diff_values(child_path, (old.get(name), new.get(name)), differences);
     }
 }
 
-fn shown(value: Option<&Value>) -> String {
+fn abbreviate(value: Option<&Value>) -> String {
     let Some(value) = value else {
         return "none".to_owned();
     };
     let text = value.to_string();
-    if text.chars().count() <= LONGEST {
+    if text.chars().count() <= MAX_VALUE_CHARS {
         return text;
     }
-    text.chars().take(LONGEST - 1).chain(['…']).collect()
+    text.chars().take(MAX_VALUE_CHARS - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]
@@ -71,7 +72,7 @@ mod tests {
         let new = json!({"metadata": {"name": "web", "resourceVersion": "2", "labels": {"a": "1", "x.io/b": "3"}},
             "spec": {"ports": [{"port": 81, "name": "http"}], "type": "ClusterIP"}});
         assert_eq!(
-            changes(&old, &new),
+            diff_manifests(&old, &new),
             [
                 "metadata.labels[\"x.io/b\"]: \"2\" → \"3\"",
                 "spec.ports[0].name: none → \"http\"",
@@ -79,11 +80,11 @@ mod tests {
                 "spec.ports[1]: {\"port\":90} → none",
             ]
         );
-        assert_eq!(changes(&old, &old), [""; 0]);
-        let first = json!({"metadata": {"labels": {"tier": "front"}}});
-        let said = "metadata.labels.tier: none → \"front\"";
-        assert_eq!(changes(&json!({"metadata": {}}), &first), [said]);
+        assert_eq!(diff_manifests(&old, &old), [""; 0]);
+        let with_label = json!({"metadata": {"labels": {"tier": "front"}}});
+        let expected = "metadata.labels.tier: none → \"front\"";
+        assert_eq!(diff_manifests(&json!({"metadata": {}}), &with_label), [expected]);
         let long = json!({"a": "y".repeat(500)});
-        assert!(changes(&json!({}), &long)[0].chars().count() < 100);
+        assert!(diff_manifests(&json!({}), &long)[0].chars().count() < 100);
     }
 }

@@ -1,7 +1,7 @@
 //! The `-o custom-columns` output format: a table defined by `HEADER:path` pairs.
 
-use crate::client::jsonpath::{Template, as_text};
-use crate::client::output::Shown;
+use crate::client::jsonpath::{Template, format_result};
+use crate::client::output::DisplayObject;
 use crate::client::table::Aligner;
 
 /// User-defined columns, each with a header and a JSONPath [`Template`].
@@ -15,7 +15,7 @@ impl Columns {
     /// Returns kubectl's message for a malformed specification or path.
     pub fn parse(spec: &str) -> Result<Self, String> {
         let mut columns = Vec::new();
-        for part in split(spec) {
+        for part in split_columns(spec) {
             let Some((header, path)) = part.split_once(':') else {
                 return Err(format!("unexpected custom-columns spec: {part}, expected <header>:<json-path-expr>"));
             };
@@ -50,15 +50,15 @@ impl Columns {
     ///
     /// # Errors
     /// Fails if a path cannot be evaluated on an object.
-    pub fn render(&self, objects: &[Shown], headers: bool) -> Result<String, String> {
+    pub fn render(&self, objects: &[DisplayObject], with_headers: bool) -> Result<String, String> {
         let mut rows = Vec::new();
-        if headers {
+        if with_headers {
             rows.push(self.0.iter().map(|(header, _)| header.clone()).collect());
         }
         for object in objects {
             let cell = |(_, template): &(String, Template)| {
-                let found = template.find(&object.value)?;
-                let texts: Vec<String> = found.iter().map(as_text).collect();
+                let values = template.find(&object.value)?;
+                let texts: Vec<String> = values.iter().map(format_result).collect();
                 Ok(if texts.is_empty() { "<none>".to_owned() } else { texts.join(",") })
             };
             rows.push(self.0.iter().map(cell).collect::<Result<Vec<_>, String>>()?);
@@ -68,15 +68,15 @@ impl Columns {
 }
 
 /// Splits `spec` at the commas outside brackets and parentheses.
-fn split(spec: &str) -> Vec<&str> {
+fn split_columns(spec: &str) -> Vec<&str> {
     let (mut parts, mut start, mut depth) = (Vec::new(), 0, 0_usize);
-    for (at, c) in spec.char_indices() {
+    for (offset, c) in spec.char_indices() {
         match c {
             '[' | '(' => depth += 1,
             ']' | ')' => depth = depth.saturating_sub(1),
             ',' if depth == 0 => {
-                parts.push(&spec[start..at]);
-                start = at + 1;
+                parts.push(&spec[start..offset]);
+                start = offset + 1;
             }
             _ => {}
         }
@@ -93,10 +93,10 @@ mod tests {
 
     #[test]
     fn custom_columns_match_kubectl() {
-        let shown = |value| Shown { resource: &SERVICES, value };
+        let display_object = |value| DisplayObject { resource: &SERVICES, value };
         let objects = [
-            shown(json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}, {"port": 53}]}})),
-            shown(json!({"metadata": {"name": "plain"}, "spec": {"ports": [{"port": 80}]}})),
+            display_object(json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}, {"port": 53}]}})),
+            display_object(json!({"metadata": {"name": "plain"}, "spec": {"ports": [{"port": 80}]}})),
         ];
         let columns = Columns::parse("A:.metadata.name,B:.spec.ports[*].port,C:.foo").unwrap();
         assert_eq!(

@@ -7,7 +7,7 @@
 
 use crate::client::bearer;
 use crate::client::failure::Failure;
-use crate::client::output::yaml;
+use crate::client::output::to_yaml_string;
 use data_encoding::BASE64;
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::token::UserToken;
@@ -19,7 +19,7 @@ use std::path::Path;
 /// Server address used when none is configured.
 const DEFAULT_SERVER: &str = "127.0.0.1:7400";
 /// Maximum size of a client configuration file, in bytes.
-const MAX_CONFIG: u64 = 1024 * 1024;
+const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
 
 /// The client configuration: the subset of kubeconfig that the CLI reads.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -146,7 +146,7 @@ pub struct Target {
 
 /// Values from flags and environment variables, which override the client configuration.
 #[derive(Clone, Debug, Default)]
-pub struct Given<'a> {
+pub struct Overrides<'a> {
     /// The value of `--server`.
     pub servers: &'a [String],
     /// The value of `--insecure`.
@@ -160,46 +160,50 @@ pub struct Given<'a> {
 }
 
 /// TLS credentials and an optional bearer token.
-type Held = (Credentials, Option<UserToken>);
+type ClientAuth = (Credentials, Option<UserToken>);
 
 /// Combines the overrides with the client configuration into a [`Target`].
 ///
 /// # Errors
 /// Fails if the context, cluster or user does not exist, an address is malformed, a token would be sent in plaintext,
 /// or there is no CA and plaintext was not requested.
-pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target, Failure> {
+pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result<Target, Failure> {
     let empty = ClientConfig::default();
     let file = file.unwrap_or(&empty);
-    let context = file.context(given.context)?;
-    let namespace = given.namespace.map(str::to_owned).or_else(|| context.map(|context| context.namespace.clone()));
+    let context = file.context(overrides.context)?;
+    let namespace = overrides.namespace.map(str::to_owned).or_else(|| context.map(|context| context.namespace.clone()));
     let namespace = namespace
         .filter(|name| !name.is_empty())
         .unwrap_or_else(|| fairlead_proto::model::DEFAULT_NAMESPACE.to_owned());
     let cluster = context.map(|context| file.cluster(&context.cluster)).transpose()?;
-    let (listed, insecure) = match cluster {
-        _ if !given.servers.is_empty() => (given.servers.join(","), given.insecure),
-        Some(cluster) => (cluster.server.clone(), given.insecure || cluster.insecure_plaintext),
-        None => (DEFAULT_SERVER.to_owned(), given.insecure),
+    let (server_list, insecure) = match cluster {
+        _ if !overrides.servers.is_empty() => (overrides.servers.join(","), overrides.insecure),
+        Some(cluster) => (cluster.server.clone(), overrides.insecure || cluster.insecure_plaintext),
+        None => (DEFAULT_SERVER.to_owned(), overrides.insecure),
     };
-    let servers =
-        listed.split(',').map(str::trim).filter(|one| !one.is_empty()).map(address).collect::<Result<Vec<_>, _>>()?;
+    let servers = server_list
+        .split(',')
+        .map(str::trim)
+        .filter(|server| !server.is_empty())
+        .map(parse_address)
+        .collect::<Result<Vec<_>, _>>()?;
     if servers.is_empty() {
         return Err(Failure::local(
             "no server address is configured; pass --server HOST:PORT or set `server` in the client configuration",
         ));
     }
-    if insecure && given.token_file.is_some() {
+    if insecure && overrides.token_file.is_some() {
         return Err(Failure::local(
             "a token is never sent in plaintext; --token-file cannot be combined with --insecure or \
                  insecure-plaintext",
         ));
     }
-    let held = match cluster.zip(context) {
+    let auth = match cluster.zip(context) {
         _ if insecure => None,
-        Some((cluster, context)) => file.credentials(cluster, &context.user, given.token_file)?,
+        Some((cluster, context)) => file.credentials(cluster, &context.user, overrides.token_file)?,
         None => None,
     };
-    if !insecure && held.is_none() {
+    if !insecure && auth.is_none() {
         return Err(Failure::local(format!(
             "no client configuration with a CA certificate found for {}; pass --config FILE or set \
                  FAIRLEAD_CONFIG (the first server writes admin.yaml to its data directory), or pass --insecure \
@@ -207,44 +211,51 @@ pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target,
             servers.join(",")
         )));
     }
-    let (credentials, token) = held.unzip();
+    let (credentials, token) = auth.unzip();
     let token = token.flatten();
-    Ok(Target { servers, namespace, namespace_given: given.namespace.is_some(), credentials, token })
+    Ok(Target { servers, namespace, namespace_given: overrides.namespace.is_some(), credentials, token })
 }
 
 impl ClientConfig {
-    fn context(&self, named: Option<&str>) -> Result<Option<&Context>, Failure> {
-        let name = named.unwrap_or(&self.current_context);
+    fn context(&self, requested: Option<&str>) -> Result<Option<&Context>, Failure> {
+        let name = requested.unwrap_or(&self.current_context);
         if name.is_empty() {
             return Ok(None);
         }
-        let found = self.contexts.iter().find(|one| one.name == name);
-        found.map(|one| Some(&one.context)).ok_or_else(|| Failure::local(format!("context {name:?} does not exist")))
+        let found = self.contexts.iter().find(|entry| entry.name == name);
+        found
+            .map(|entry| Some(&entry.context))
+            .ok_or_else(|| Failure::local(format!("context {name:?} does not exist")))
     }
 
     /// Loads the cluster's CA and the user's credentials. `token_file`, if given, replaces the user. Returns `None` if
     /// the cluster has no CA.
-    fn credentials(&self, cluster: &Cluster, user: &str, token_file: Option<&Path>) -> Result<Option<Held>, Failure> {
-        let ca = pem(&cluster.certificate_authority_data, &cluster.certificate_authority)?;
+    fn credentials(
+        &self,
+        cluster: &Cluster,
+        user: &str,
+        token_file: Option<&Path>,
+    ) -> Result<Option<ClientAuth>, Failure> {
+        let ca = load_pem(&cluster.certificate_authority_data, &cluster.certificate_authority)?;
         if ca.is_empty() {
             return Ok(None);
         }
         if let Some(token_file) = token_file {
             return Ok(Some((Credentials { ca, ..Credentials::default() }, Some(bearer::read(token_file)?))));
         }
-        let found = self.users.iter().find(|one| one.name == user).map(|one| &one.user);
+        let found = self.users.iter().find(|entry| entry.name == user).map(|entry| &entry.user);
         let Some(user) = found else {
             return Err(Failure::local(format!("user {user:?} does not exist in the client configuration")));
         };
-        let certificate = pem(&user.client_certificate_data, &user.client_certificate)?;
-        let key = pem(&user.client_key_data, &user.client_key)?;
+        let certificate = load_pem(&user.client_certificate_data, &user.client_certificate)?;
+        let key = load_pem(&user.client_key_data, &user.client_key)?;
         Ok(Some((Credentials { ca, certificate, key }, user.token()?)))
     }
 
     fn cluster(&self, name: &str) -> Result<&Cluster, Failure> {
-        let found = self.clusters.iter().find(|one| one.name == name);
+        let found = self.clusters.iter().find(|entry| entry.name == name);
         found
-            .map(|one| &one.cluster)
+            .map(|entry| &entry.cluster)
             .ok_or_else(|| Failure::local(format!("cluster {name:?} does not exist in the client configuration")))
     }
 }
@@ -253,11 +264,11 @@ impl ClientConfig {
 #[must_use]
 pub fn kubeconfig(url: &str, target: &Target) -> Value {
     let (mut cluster, mut user) = (json!({"server": url}), json!({}));
-    if let Some(held) = &target.credentials {
-        let data = |pem: &str| Value::from(BASE64.encode(pem.as_bytes()));
-        cluster["certificate-authority-data"] = data(&held.ca);
-        if !held.certificate.is_empty() {
-            user = json!({"client-certificate-data": data(&held.certificate), "client-key-data": data(&held.key)});
+    if let Some(credentials) = &target.credentials {
+        let encode = |pem: &str| Value::from(BASE64.encode(pem.as_bytes()));
+        cluster["certificate-authority-data"] = encode(&credentials.ca);
+        if !credentials.certificate.is_empty() {
+            user = json!({"client-certificate-data": encode(&credentials.certificate), "client-key-data": encode(&credentials.key)});
         }
     }
     if let Some(token) = &target.token {
@@ -274,16 +285,16 @@ pub fn kubeconfig(url: &str, target: &Target) -> Value {
 }
 
 /// Extracts `host:port` from `host:port`, `https://host:port` or `http://host:port`.
-fn address(text: &str) -> Result<String, Failure> {
-    let bare = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://")).unwrap_or(text);
-    let bare = bare.trim_end_matches('/');
-    let bad = || Failure::local(format!("invalid server address {text:?}: expected HOST:PORT"));
-    let (host, port) = bare.rsplit_once(':').ok_or_else(bad)?;
-    let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
-    if host.is_empty() || bare_v6 || host.contains(['/', '@', ' ']) || port.parse::<u16>().is_err() {
-        return Err(bad());
+fn parse_address(text: &str) -> Result<String, Failure> {
+    let host_port = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://")).unwrap_or(text);
+    let host_port = host_port.trim_end_matches('/');
+    let invalid = || Failure::local(format!("invalid server address {text:?}: expected HOST:PORT"));
+    let (host, port) = host_port.rsplit_once(':').ok_or_else(invalid)?;
+    let unbracketed_ipv6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
+    if host.is_empty() || unbracketed_ipv6 || host.contains(['/', '@', ' ']) || port.parse::<u16>().is_err() {
+        return Err(invalid());
     }
-    Ok(bare.to_owned())
+    Ok(host_port.to_owned())
 }
 
 /// Reads a client configuration. Relative paths in it are resolved against the file's directory.
@@ -292,25 +303,25 @@ fn address(text: &str) -> Result<String, Failure> {
 /// Fails if the file cannot be read or is not a client configuration. The error names the path.
 pub fn read(path: &Path) -> Result<ClientConfig, Failure> {
     let mut config: ClientConfig =
-        serde_json::from_value(read_value(path)?).map_err(|error| not_one(path, &error.to_string()))?;
-    let folder = path.parent().unwrap_or(Path::new("."));
-    let from_folder = |name: &mut String| {
+        serde_json::from_value(read_value(path)?).map_err(|error| invalid_config_error(path, &error.to_string()))?;
+    let directory = path.parent().unwrap_or(Path::new("."));
+    let resolve_path = |name: &mut String| {
         if !name.is_empty() {
-            *name = folder.join(&*name).display().to_string();
+            *name = directory.join(&*name).display().to_string();
         }
     };
-    config.clusters.iter_mut().for_each(|one| from_folder(&mut one.cluster.certificate_authority));
-    for one in &mut config.users {
-        from_folder(&mut one.user.client_certificate);
-        from_folder(&mut one.user.client_key);
-        from_folder(&mut one.user.token_file);
+    config.clusters.iter_mut().for_each(|entry| resolve_path(&mut entry.cluster.certificate_authority));
+    for entry in &mut config.users {
+        resolve_path(&mut entry.user.client_certificate);
+        resolve_path(&mut entry.user.client_key);
+        resolve_path(&mut entry.user.token_file);
     }
     Ok(config)
 }
 
 /// Returns the PEM text from base64 `data` or, if that is empty, from `file`. Returns an empty string if both are
 /// empty.
-fn pem(data: &str, file: &str) -> Result<String, Failure> {
+fn load_pem(data: &str, file: &str) -> Result<String, Failure> {
     if !data.is_empty() {
         let decoded = BASE64.decode(data.trim().as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         return decoded.ok_or_else(|| {
@@ -328,27 +339,27 @@ fn pem(data: &str, file: &str) -> Result<String, Failure> {
 /// # Errors
 /// Fails if the file cannot be read, is too large or is not a YAML mapping. The error names the path.
 pub fn read_value(path: &Path) -> Result<Value, Failure> {
-    let unreadable = |error: std::io::Error| {
+    let read_error = |error: std::io::Error| {
         Failure::local(format!("failed to read the client configuration {}: {error}", path.display()))
     };
     let mut text = String::new();
     std::fs::File::open(path)
-        .map_err(unreadable)?
-        .take(MAX_CONFIG + 1)
+        .map_err(read_error)?
+        .take(MAX_CONFIG_BYTES + 1)
         .read_to_string(&mut text)
-        .map_err(unreadable)?;
-    if text.len() as u64 > MAX_CONFIG {
-        return Err(not_one(path, "the file is larger than 1 MiB"));
+        .map_err(read_error)?;
+    if text.len() as u64 > MAX_CONFIG_BYTES {
+        return Err(invalid_config_error(path, "the file is larger than 1 MiB"));
     }
-    let value: Value = serde_saphyr::from_str(&text).map_err(|error| not_one(path, &error.to_string()))?;
+    let value: Value = serde_saphyr::from_str(&text).map_err(|error| invalid_config_error(path, &error.to_string()))?;
     match value {
         Value::Null => Ok(json!({})),
         Value::Object(_) => Ok(value),
-        _ => Err(not_one(path, "the top level is not a mapping")),
+        _ => Err(invalid_config_error(path, "the top level is not a mapping")),
     }
 }
 
-fn not_one(path: &Path, problem: &str) -> Failure {
+fn invalid_config_error(path: &Path, problem: &str) -> Failure {
     Failure::local(format!("{} is not a valid client configuration: {problem}", path.display()))
 }
 
@@ -358,26 +369,26 @@ fn not_one(path: &Path, problem: &str) -> Failure {
 /// Fails if the file cannot be written. The error names the path.
 pub fn write_value(path: &Path, value: &Value) -> Result<(), Failure> {
     use std::os::unix::fs::OpenOptionsExt as _;
-    let unwritable = |error: std::io::Error| {
+    let write_error = |error: std::io::Error| {
         Failure::local(format!("failed to write the client configuration {}: {error}", path.display()))
     };
-    let mut staged = path.as_os_str().to_owned();
-    staged.push(format!(".{}.new", std::process::id()));
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(format!(".{}.new", std::process::id()));
     let mut file = std::fs::OpenOptions::new()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(&staged)
-        .map_err(unwritable)?;
-    let written = file
-        .write_all(yaml(value)?.as_bytes())
+        .open(&temp_path)
+        .map_err(write_error)?;
+    let result = file
+        .write_all(to_yaml_string(value)?.as_bytes())
         .and_then(|()| file.sync_all())
-        .and_then(|()| std::fs::rename(&staged, path));
-    if written.is_err() {
-        let _ = std::fs::remove_file(&staged);
+        .and_then(|()| std::fs::rename(&temp_path, path));
+    if result.is_err() {
+        let _ = std::fs::remove_file(&temp_path);
     }
-    written.map_err(unwritable)
+    result.map_err(write_error)
 }
 
 /// Builds a client configuration with one context, `dev`, that connects to `servers` in plaintext.
@@ -394,7 +405,7 @@ pub fn dev_config(servers: &[String]) -> Value {
 }
 
 /// Returns the configuration of a running `fairlead dev`, if there is one.
-pub fn of_running_dev() -> Option<ClientConfig> {
+pub fn running_dev_config() -> Option<ClientConfig> {
     let instance = crate::dev_discovery::find()?;
     serde_json::from_value(dev_config(&[instance.server.to_string()])).ok()
 }
@@ -407,7 +418,7 @@ pub fn is_client_config(path: &Path) -> bool {
     if !path.is_file() || std::fs::File::open(path).is_err() {
         return path
             .extension()
-            .is_some_and(|found| ["yaml", "yml", "json", "kubeconfig"].iter().any(|one| found == *one));
+            .is_some_and(|extension| ["yaml", "yml", "json", "kubeconfig"].iter().any(|known| extension == *known));
     }
     read_value(path).is_ok_and(|value| value["kind"] == "Config" || value.get("clusters").is_some())
 }
@@ -424,20 +435,20 @@ mod tests {
 
     #[test]
     fn flags_override_context_and_context_overrides_default() {
-        let nothing = Given { insecure: true, ..Given::default() };
-        let target = resolve(&nothing, None).unwrap();
+        let insecure_only = Overrides { insecure: true, ..Overrides::default() };
+        let target = resolve(&insecure_only, None).unwrap();
         assert_eq!(
             (target.servers.as_slice(), target.namespace.as_str()),
             (["127.0.0.1:7400".to_owned()].as_slice(), "default")
         );
-        let target = resolve(&Given::default(), Some(&file())).unwrap();
+        let target = resolve(&Overrides::default(), Some(&file())).unwrap();
         assert_eq!(
             (target.servers.join(","), target.namespace.as_str(), target.namespace_given),
             ("h1:7400,h2:7400".into(), "team", false)
         );
         let servers = ["h9:1".to_owned(), "http://[::1]:2/".to_owned()];
-        let given = Given { servers: &servers, insecure: true, namespace: Some("x"), ..Given::default() };
-        let target = resolve(&given, Some(&file())).unwrap();
+        let overrides = Overrides { servers: &servers, insecure: true, namespace: Some("x"), ..Overrides::default() };
+        let target = resolve(&overrides, Some(&file())).unwrap();
         assert_eq!(
             (target.servers.join(","), target.namespace.as_str(), target.namespace_given),
             ("h9:1,[::1]:2".into(), "x", true)
@@ -446,13 +457,13 @@ mod tests {
 
     #[test]
     fn plaintext_requires_opt_in() {
-        let two = Given { context: Some("two"), ..Given::default() };
-        let refused = resolve(&two, Some(&file())).unwrap_err().text();
-        assert!(refused.contains("--insecure") && refused.contains("h3:7400"), "{refused}");
-        assert!(resolve(&Given { insecure: true, ..two }, Some(&file())).is_ok());
+        let second_context = Overrides { context: Some("two"), ..Overrides::default() };
+        let message = resolve(&second_context, Some(&file())).unwrap_err().text();
+        assert!(message.contains("--insecure") && message.contains("h3:7400"), "{message}");
+        assert!(resolve(&Overrides { insecure: true, ..second_context }, Some(&file())).is_ok());
         // `insecure-plaintext` applies only to the servers that the file lists.
         let servers = ["h9:1".to_owned()];
-        assert!(resolve(&Given { servers: &servers, ..Given::default() }, Some(&file())).is_err());
+        assert!(resolve(&Overrides { servers: &servers, ..Overrides::default() }, Some(&file())).is_err());
     }
 
     const SECURE: &str = "clusters:\n- name: a\n  cluster: {server: 'https://h1:7400', certificate-authority: ca.pem}\n- name: p\n  cluster: {server: 'http://h2:7400', insecure-plaintext: true}\ncontexts:\n- {name: cert, context: {cluster: a, user: cert}}\n- {name: token, context: {cluster: a, user: token}}\n- {name: file, context: {cluster: a, user: file}}\n- {name: bad, context: {cluster: a, user: bad}}\n- {name: lost, context: {cluster: a, user: none}}\n- {name: plain, context: {cluster: p, user: token}}\nusers:\n- {name: cert, user: {client-certificate: own.pem, client-key: own.pem}}\n- {name: token, user: {token: flu1.0000000001.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f}}\n- {name: file, user: {tokenFile: own.token, token: ignored}}\n- {name: bad, user: {token: hunter2}}\n";
@@ -469,45 +480,53 @@ mod tests {
         write("flag.token", "flu1.0000000003.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f\n");
         let (file, flag) = (read(&path).unwrap(), dir.path().join("flag.token"));
         let target = |context: &str, flag: Option<&Path>, insecure: bool| {
-            let given = Given { context: Some(context), token_file: flag, insecure, ..Given::default() };
-            let target = resolve(&given, Some(&file)).map_err(|refused| refused.text())?;
-            let held = target.credentials.unwrap_or_default();
-            Ok::<_, String>((held.ca, held.certificate, target.token.map(|token| token.id)))
+            let overrides = Overrides { context: Some(context), token_file: flag, insecure, ..Overrides::default() };
+            let target = resolve(&overrides, Some(&file)).map_err(|message| message.text())?;
+            let credentials = target.credentials.unwrap_or_default();
+            Ok::<_, String>((credentials.ca, credentials.certificate, target.token.map(|token| token.id)))
         };
-        let said = |ca: &str, own: &str, id: Option<&str>| Ok((ca.to_owned(), own.to_owned(), id.map(str::to_owned)));
-        assert_eq!(target("cert", None, false), said("CA", "OWN", None));
-        assert_eq!(target("token", None, false), said("CA", "", Some("0000000001")));
-        assert_eq!(target("file", None, false), said("CA", "", Some("0000000002")));
+        let expected = |ca: &str, certificate: &str, id: Option<&str>| {
+            Ok((ca.to_owned(), certificate.to_owned(), id.map(str::to_owned)))
+        };
+        assert_eq!(target("cert", None, false), expected("CA", "OWN", None));
+        assert_eq!(target("token", None, false), expected("CA", "", Some("0000000001")));
+        assert_eq!(target("file", None, false), expected("CA", "", Some("0000000002")));
         // `--token-file` overrides the context's user, including its certificate.
         for context in ["cert", "token", "file", "bad", "lost"] {
-            assert_eq!(target(context, Some(&flag), false), said("CA", "", Some("0000000003")), "{context}");
+            assert_eq!(target(context, Some(&flag), false), expected("CA", "", Some("0000000003")), "{context}");
         }
-        assert_eq!(target("plain", None, false), said("", "", None));
-        assert_eq!(target("token", None, true), said("", "", None));
+        assert_eq!(target("plain", None, false), expected("", "", None));
+        assert_eq!(target("token", None, true), expected("", "", None));
         for (context, insecure) in [("plain", false), ("token", true)] {
-            let refused = target(context, Some(&flag), insecure).unwrap_err();
-            assert!(refused.contains("never sent in plaintext"), "{refused}");
+            let message = target(context, Some(&flag), insecure).unwrap_err();
+            assert!(message.contains("never sent in plaintext"), "{message}");
         }
-        let refused = target("bad", None, false).unwrap_err();
-        assert!(refused.contains("no user's token") && !refused.contains("hunter2"), "{refused}");
+        let message = target("bad", None, false).unwrap_err();
+        assert!(message.contains("invalid user token") && !message.contains("hunter2"), "{message}");
         // A token alone provides no CA with which to verify the server.
         let servers = ["h9:1".to_owned()];
-        let given = Given { servers: &servers, token_file: Some(&flag), ..Given::default() };
-        assert!(resolve(&given, None).unwrap_err().text().contains("no client configuration with a CA"));
+        let overrides = Overrides { servers: &servers, token_file: Some(&flag), ..Overrides::default() };
+        assert!(resolve(&overrides, None).unwrap_err().text().contains("no client configuration with a CA"));
     }
 
     #[test]
     fn rejects_unknown_names_and_malformed_addresses() {
-        for (given, says) in [
-            (Given { context: Some("none"), insecure: true, ..Given::default() }, "context \"none\" does not exist"),
-            (Given { context: Some("lost"), insecure: true, ..Given::default() }, "cluster \"none\" does not exist"),
+        for (overrides, expected) in [
+            (
+                Overrides { context: Some("none"), insecure: true, ..Overrides::default() },
+                "context \"none\" does not exist",
+            ),
+            (
+                Overrides { context: Some("lost"), insecure: true, ..Overrides::default() },
+                "cluster \"none\" does not exist",
+            ),
         ] {
-            assert!(resolve(&given, Some(&file())).unwrap_err().text().contains(says));
+            assert!(resolve(&overrides, Some(&file())).unwrap_err().text().contains(expected));
         }
         for server in ["ftp://h:1", "h", "h:x", "h:70000", ":1", "::1:7400", "a b:1", "http://h/x:1"] {
             let servers = [server.to_owned()];
             assert!(
-                resolve(&Given { servers: &servers, insecure: true, ..Given::default() }, None).is_err(),
+                resolve(&Overrides { servers: &servers, insecure: true, ..Overrides::default() }, None).is_err(),
                 "{server}"
             );
         }
@@ -541,7 +560,7 @@ mod tests {
         let path = dir.path().join("client.yaml");
         assert!(read(&path).unwrap_err().text().contains("client.yaml"));
         write_value(&path, &dev_config(&["127.0.0.1:7400".to_owned(), "127.0.0.1:7500".to_owned()])).unwrap();
-        let target = resolve(&Given::default(), Some(&read(&path).unwrap())).unwrap();
+        let target = resolve(&Overrides::default(), Some(&read(&path).unwrap())).unwrap();
         assert_eq!(target.servers, ["127.0.0.1:7400", "127.0.0.1:7500"]);
         std::fs::write(&path, "- 1\n").unwrap();
         assert!(read(&path).unwrap_err().text().contains("not a mapping"));

@@ -2,10 +2,10 @@
 //!
 //! Object reads never return state older than a revision that this process has already seen.
 
-use crate::client::bearer::Along;
+use crate::client::bearer::MetadataInterceptor;
 use crate::client::failure::Failure;
-use crate::client::retry::{ATTEMPT, Attempt, What};
-use fairlead_proto::MAX_MESSAGE;
+use crate::client::retry::{ATTEMPT_TIMEOUT, Attempt, RequestKind};
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::tls::Transport;
 use fairlead_proto::token::UserToken;
 use fairlead_proto::v1::access_client::AccessClient;
@@ -30,73 +30,73 @@ use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 /// Timeout for establishing one connection.
-pub(super) const CONNECT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A timeout long enough to stand for "no timeout".
-pub(super) const FOREVER: Duration = Duration::from_secs(7 * 86_400);
+pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 
 /// A client for a cluster's servers that connects lazily, retries and fails over between them.
-pub struct Servers {
+pub struct ServerPool {
     pub(super) addresses: Vec<String>,
     pub(super) transport: Transport,
-    pub(super) along: Along,
+    pub(super) interceptor: MetadataInterceptor,
     /// The cached connection to each server, in the order of `addresses`.
     pub(super) channels: Vec<Mutex<Option<Channel>>>,
     /// Index of the server to try next.
-    pub(super) current: AtomicUsize,
-    pub(super) limit: Duration,
+    pub(super) current_index: AtomicUsize,
+    pub(super) request_timeout: Duration,
     /// When the client certificate expired, if it has according to the local clock.
-    pub(super) expired: Option<Timestamp>,
+    pub(super) certificate_expired_at: Option<Timestamp>,
     consistency: Consistency,
     /// The random client part of this process's request IDs.
-    client: String,
+    client_id: String,
     /// The sequence number of the latest request ID.
     sequence: AtomicU64,
     /// The value of `latest_revision` at the first write. Every request ID carries it, so that a server that has
     /// evicted this client's record can still distinguish a retry from a first attempt.
-    since: OnceLock<u64>,
+    revision_before_first_write: OnceLock<u64>,
     /// The highest revision seen in an object response.
-    seen: AtomicU64,
+    latest_revision: AtomicU64,
 }
 
-impl Servers {
+impl ServerPool {
     /// Creates a pool that tries `addresses` in order. `timeout` limits each request, including retries; zero means no
     /// limit.
-    pub fn new(addresses: &[String], (transport, token): (Transport, Option<UserToken>), limit: Duration) -> Self {
+    pub fn new(addresses: &[String], (transport, token): (Transport, Option<UserToken>), timeout: Duration) -> Self {
         Self {
             addresses: addresses.to_vec(),
-            along: Along::new(&transport, token.as_ref()),
+            interceptor: MetadataInterceptor::new(&transport, token.as_ref()),
             transport,
             channels: addresses.iter().map(|_| Mutex::new(None)).collect(),
-            current: AtomicUsize::new(0),
-            limit: if limit.is_zero() { FOREVER } else { limit },
-            expired: None,
+            current_index: AtomicUsize::new(0),
+            request_timeout: if timeout.is_zero() { NO_TIMEOUT } else { timeout },
+            certificate_expired_at: None,
             consistency: Consistency::Linearizable,
-            client: uuid::Uuid::new_v4().to_string(),
+            client_id: uuid::Uuid::new_v4().to_string(),
             sequence: AtomicU64::new(0),
-            since: OnceLock::new(),
-            seen: AtomicU64::new(0),
+            revision_before_first_write: OnceLock::new(),
+            latest_revision: AtomicU64::new(0),
         }
     }
 
     /// Makes reads use the contacted server's local state, which may be stale but needs no quorum.
     #[must_use]
-    pub fn stale(self) -> Self {
+    pub fn with_stale_reads(self) -> Self {
         Self { consistency: Consistency::Local, ..self }
     }
 
     /// Records when the client certificate expired. If set, each new connection first tests whether the server accepts
     /// it.
     #[must_use]
-    pub fn expired(self, at: Option<Timestamp>) -> Self {
-        Self { expired: at, ..self }
+    pub fn with_expired_certificate(self, expired_at: Option<Timestamp>) -> Self {
+        Self { certificate_expired_at: expired_at, ..self }
     }
 
     /// Returns a pool with the same credentials that contains only `address` and uses `timeout` for requests.
-    pub fn only(&self, address: &str, limit: Duration) -> Self {
+    pub fn for_server(&self, address: &str, timeout: Duration) -> Self {
         Self {
-            along: self.along.clone(),
-            expired: self.expired,
-            ..Self::new(&[address.to_owned()], (self.transport.clone(), None), limit)
+            interceptor: self.interceptor.clone(),
+            certificate_expired_at: self.certificate_expired_at,
+            ..Self::new(&[address.to_owned()], (self.transport.clone(), None), timeout)
         }
     }
 
@@ -105,12 +105,13 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn get(&self, mut request: GetRequest) -> Result<ObjectResponse, Failure> {
-        request.min_revision = self.seen.load(Ordering::Relaxed);
+        request.min_revision = self.latest_revision.load(Ordering::Relaxed);
         request.consistency = self.consistency.into();
-        let answer: ObjectResponse =
-            self.ask((request, What::Read), async |channel, request| objects(channel).get(request).await).await?;
-        self.saw(answer.revision);
-        Ok(answer)
+        let response: ObjectResponse = self
+            .send(request, RequestKind::Read, async |channel, request| objects_client(channel).get(request).await)
+            .await?;
+        self.observe_revision(response.revision);
+        Ok(response)
     }
 
     /// Lists one page of objects.
@@ -118,12 +119,13 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn list(&self, mut request: ListRequest) -> Result<ListResponse, Failure> {
-        request.min_revision = self.seen.load(Ordering::Relaxed);
+        request.min_revision = self.latest_revision.load(Ordering::Relaxed);
         request.consistency = self.consistency.into();
-        let answer: ListResponse =
-            self.ask((request, What::Read), async |channel, request| objects(channel).list(request).await).await?;
-        self.saw(answer.revision);
-        Ok(answer)
+        let response: ListResponse = self
+            .send(request, RequestKind::Read, async |channel, request| objects_client(channel).list(request).await)
+            .await?;
+        self.observe_revision(response.revision);
+        Ok(response)
     }
 
     /// Creates an object.
@@ -131,9 +133,12 @@ impl Servers {
     /// # Errors
     /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn create(&self, mut request: CreateRequest) -> Result<ObjectResponse, Failure> {
-        let id = self.name_write(&mut request.options);
-        self.written(
-            self.ask((request, What::write(id)), async |channel, request| objects(channel).create(request).await).await,
+        let id = self.assign_request_id(&mut request.options);
+        self.observe_write(
+            self.send(request, RequestKind::for_write(id), async |channel, request| {
+                objects_client(channel).create(request).await
+            })
+            .await,
         )
     }
 
@@ -142,9 +147,12 @@ impl Servers {
     /// # Errors
     /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn apply(&self, mut request: ApplyRequest) -> Result<ObjectResponse, Failure> {
-        let id = self.name_write(&mut request.options);
-        self.written(
-            self.ask((request, What::write(id)), async |channel, request| objects(channel).apply(request).await).await,
+        let id = self.assign_request_id(&mut request.options);
+        self.observe_write(
+            self.send(request, RequestKind::for_write(id), async |channel, request| {
+                objects_client(channel).apply(request).await
+            })
+            .await,
         )
     }
 
@@ -153,9 +161,12 @@ impl Servers {
     /// # Errors
     /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn update(&self, mut request: UpdateRequest) -> Result<ObjectResponse, Failure> {
-        let id = self.name_write(&mut request.options);
-        self.written(
-            self.ask((request, What::write(id)), async |channel, request| objects(channel).update(request).await).await,
+        let id = self.assign_request_id(&mut request.options);
+        self.observe_write(
+            self.send(request, RequestKind::for_write(id), async |channel, request| {
+                objects_client(channel).update(request).await
+            })
+            .await,
         )
     }
 
@@ -164,9 +175,12 @@ impl Servers {
     /// # Errors
     /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn delete(&self, mut request: DeleteRequest) -> Result<ObjectResponse, Failure> {
-        let id = self.name_write(&mut request.options);
-        self.written(
-            self.ask((request, What::write(id)), async |channel, request| objects(channel).delete(request).await).await,
+        let id = self.assign_request_id(&mut request.options);
+        self.observe_write(
+            self.send(request, RequestKind::for_write(id), async |channel, request| {
+                objects_client(channel).delete(request).await
+            })
+            .await,
         )
     }
 
@@ -175,25 +189,33 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn status(&self) -> Result<StatusResponse, Failure> {
-        self.ask((StatusRequest {}, What::Read), async |channel, request| cluster(channel).status(request).await).await
+        self.send(StatusRequest {}, RequestKind::Read, async |channel, request| {
+            cluster_client(channel).status(request).await
+        })
+        .await
     }
 
     /// Waits up to `timeout` for every live node to acknowledge `revision`, and returns the last response.
     ///
     /// # Errors
     /// Fails if the request is rejected or no server responds in time. Nodes that are still behind are not an error.
-    pub async fn wait_programmed(&self, revision: u64, limit: Duration) -> Result<WaitProgrammedResponse, Failure> {
-        let deadline = Instant::now() + limit;
+    pub async fn wait_programmed(&self, revision: u64, timeout: Duration) -> Result<WaitProgrammedResponse, Failure> {
+        let deadline = Instant::now() + timeout;
         loop {
             // Both the server's wait and a single attempt have time limits, so wait in shorter steps.
-            let step = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT / 2).min(self.limit / 2);
+            let step = deadline
+                .saturating_duration_since(Instant::now())
+                .min(ATTEMPT_TIMEOUT / 2)
+                .min(self.request_timeout / 2);
             let request =
                 WaitProgrammedRequest { revision, timeout_ms: u64::try_from(step.as_millis()).unwrap_or(u64::MAX) };
-            let answer: WaitProgrammedResponse = self
-                .ask((request, What::Once), async |channel, request| cluster(channel).wait_programmed(request).await)
+            let response: WaitProgrammedResponse = self
+                .send(request, RequestKind::Sequential, async |channel, request| {
+                    cluster_client(channel).wait_programmed(request).await
+                })
                 .await?;
-            if answer.programmed || Instant::now() >= deadline {
-                return Ok(answer);
+            if response.programmed || Instant::now() >= deadline {
+                return Ok(response);
             }
         }
     }
@@ -204,10 +226,10 @@ impl Servers {
     /// Fails if the request is rejected or no server responds in time.
     pub async fn dataplane(&self, request: DataplaneRequest) -> Result<DataplaneResponse, Failure> {
         let call = async |channel, request: DataplaneRequest| match request.reach {
-            None => cluster(channel).dataplane(request).await,
-            Some(_) => cluster(channel).reach(request).await,
+            None => cluster_client(channel).dataplane(request).await,
+            Some(_) => cluster_client(channel).reach(request).await,
         };
-        self.ask((request, What::Once), call).await
+        self.send(request, RequestKind::Sequential, call).await
     }
 
     /// Returns the past revisions of an object.
@@ -215,7 +237,8 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn revisions(&self, request: RevisionsRequest) -> Result<RevisionsResponse, Failure> {
-        self.ask((request, What::Read), async |channel, request| objects(channel).revisions(request).await).await
+        self.send(request, RequestKind::Read, async |channel, request| objects_client(channel).revisions(request).await)
+            .await
     }
 
     /// Makes a call to the `Access` service, which manages tokens, certificates and role bindings.
@@ -225,9 +248,12 @@ impl Servers {
     pub async fn access<Q: Clone, A>(
         &self,
         request: Q,
-        call: impl AsyncFn(AccessClient<Link>, Q) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(AccessClient<InterceptedChannel>, Q) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
-        self.ask((request, What::Once), async |channel, request| call(AccessClient::new(channel), request).await).await
+        self.send(request, RequestKind::Sequential, async |channel, request| {
+            call(AccessClient::new(channel), request).await
+        })
+        .await
     }
 
     /// Makes a call to the `Members` service, which changes the cluster's membership.
@@ -237,9 +263,12 @@ impl Servers {
     pub async fn members<Q: Clone, A>(
         &self,
         request: Q,
-        call: impl AsyncFn(MembersClient<Link>, Q) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(MembersClient<InterceptedChannel>, Q) -> Result<Response<A>, Status>,
     ) -> Result<A, Failure> {
-        self.ask((request, What::Once), async |channel, request| call(MembersClient::new(channel), request).await).await
+        self.send(request, RequestKind::Sequential, async |channel, request| {
+            call(MembersClient::new(channel), request).await
+        })
+        .await
     }
 
     /// Returns recent events.
@@ -247,7 +276,8 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, Failure> {
-        self.ask((request, What::Read), async |channel, request| cluster(channel).history(request).await).await
+        self.send(request, RequestKind::Read, async |channel, request| cluster_client(channel).history(request).await)
+            .await
     }
 
     /// Starts a server-streaming call. Only opening the stream is retried.
@@ -257,9 +287,9 @@ impl Servers {
     pub async fn stream<Q: Clone, A>(
         &self,
         request: Q,
-        call: impl AsyncFn(Link, Q) -> Result<Response<Streaming<A>>, Status>,
+        call: impl AsyncFn(InterceptedChannel, Q) -> Result<Response<Streaming<A>>, Status>,
     ) -> Result<Streaming<A>, Failure> {
-        self.ask((request, What::Once), call).await
+        self.send(request, RequestKind::Sequential, call).await
     }
 
     /// Opens a watch.
@@ -267,63 +297,72 @@ impl Servers {
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchResponse>, Failure> {
-        self.ask((request, What::Once), async |channel, request| objects(channel).watch(request).await).await
+        self.send(request, RequestKind::Sequential, async |channel, request| {
+            objects_client(channel).watch(request).await
+        })
+        .await
     }
 
     /// Makes the next server the current one, after a failed attempt or an interrupted stream.
-    pub fn turn(&self) {
-        let next = (self.current.load(Ordering::Relaxed) + 1) % self.addresses.len().max(1);
-        self.current.store(next, Ordering::Relaxed);
+    pub fn switch_to_next_server(&self) {
+        let next = (self.current_index.load(Ordering::Relaxed) + 1) % self.addresses.len().max(1);
+        self.current_index.store(next, Ordering::Relaxed);
     }
 
     /// Queries all servers concurrently and returns each address with its diagnostics or an error message.
     pub async fn diagnose(&self) -> Vec<(String, Result<DiagnoseResponse, String>)> {
-        let deadline = Instant::now() + self.limit.min(ATTEMPT);
-        let asked = self.addresses.iter().enumerate().map(|(index, address)| async move {
+        let deadline = Instant::now() + self.request_timeout.min(ATTEMPT_TIMEOUT);
+        let calls = self.addresses.iter().enumerate().map(|(index, address)| async move {
             let call = async |channel| MaintenanceClient::new(channel).diagnose(DiagnoseRequest {}).await;
-            let answer = match self.attempt(index, deadline, call).await {
-                Attempt::Answer(answer) => Ok(answer),
-                Attempt::Refused(status) => Err(status.message().to_owned()),
-                Attempt::Again(said) | Attempt::Unreachable(said) | Attempt::InDoubt(said) => Err(said),
+            let result = match self.try_server(index, deadline, call).await {
+                Attempt::Success(result) => Ok(result),
+                Attempt::Rejected(status) => Err(status.message().to_owned()),
+                Attempt::Retryable(message) | Attempt::Unreachable(message) | Attempt::OutcomeUnknown(message) => {
+                    Err(message)
+                }
             };
-            (address.clone(), answer)
+            (address.clone(), result)
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(calls).await
     }
 
-    fn saw(&self, revision: u64) {
-        self.seen.fetch_max(revision, Ordering::Relaxed);
+    fn observe_revision(&self, revision: u64) {
+        self.latest_revision.fetch_max(revision, Ordering::Relaxed);
     }
 
     /// Records the revision of a successful write and passes the result through.
-    fn written(&self, answer: Result<ObjectResponse, Failure>) -> Result<ObjectResponse, Failure> {
-        if let Ok(answer) = &answer {
-            self.saw(answer.revision);
+    fn observe_write(&self, response: Result<ObjectResponse, Failure>) -> Result<ObjectResponse, Failure> {
+        if let Ok(response) = &response {
+            self.observe_revision(response.revision);
         }
-        answer
+        response
     }
 
     /// Assigns a new request ID to a write and returns it. Returns `None` for a dry run, which needs none.
-    fn name_write(&self, options: &mut Option<WriteOptions>) -> Option<RequestId> {
+    fn assign_request_id(&self, options: &mut Option<WriteOptions>) -> Option<RequestId> {
         let options = options.get_or_insert_default();
         if options.dry_run {
             return None;
         }
-        let since = *self.since.get_or_init(|| self.seen.load(Ordering::Relaxed));
+        let since = *self.revision_before_first_write.get_or_init(|| self.latest_revision.load(Ordering::Relaxed));
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
-        let id = RequestId { client: self.client.clone(), sequence, since };
+        let id = RequestId { client: self.client_id.clone(), sequence, since };
         options.request_id = Some(id.clone());
         Some(id)
     }
 }
 
 /// A connection that adds the bearer token and the trace context to every call.
-pub type Link = InterceptedService<Channel, Along>;
+pub type InterceptedChannel = InterceptedService<Channel, MetadataInterceptor>;
 
-fn objects(link: Link) -> ObjectsClient<Link> {
-    ObjectsClient::new(link).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+fn objects_client(channel: InterceptedChannel) -> ObjectsClient<InterceptedChannel> {
+    ObjectsClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-fn cluster(link: Link) -> ClusterClient<Link> {
-    ClusterClient::new(link).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE)
+fn cluster_client(channel: InterceptedChannel) -> ClusterClient<InterceptedChannel> {
+    ClusterClient::new(channel)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }

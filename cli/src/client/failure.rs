@@ -4,17 +4,17 @@
 //!
 //! Invariant: an unknown outcome is always reported as unknown, with exit code 3.
 
-pub use fairlead_proto::enroll::causes;
+pub use fairlead_proto::enroll::root_cause;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
 use std::collections::BTreeSet;
 use tonic::{Code, Status};
 
 /// Exit code for a write whose outcome is unknown.
-pub const UNKNOWN_OUTCOME: u8 = 3;
+pub const EXIT_UNKNOWN_OUTCOME: u8 = 3;
 
 /// Exit code for a check or comparison that could not run.
-pub const NOT_RUN: u8 = 2;
+pub const EXIT_NOT_RUN: u8 = 2;
 
 /// The reason a command failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -22,9 +22,9 @@ pub enum Failure {
     /// A server rejected the request.
     Server(Box<Problem>),
     /// A server rejected a retry, but an earlier attempt of the same write may still be executed.
-    Doubtful(Box<Problem>, String),
+    RejectedAfterUnknown(Box<Problem>, String),
     /// The write may or may not have been executed. The message includes its request ID.
-    Unknown(String),
+    UnknownOutcome(String),
     /// No server was available. The message is printed without a prefix.
     Connection(String),
     /// An error detected by the CLI itself, such as bad usage, an unreadable file or a timeout. Printed after `error:
@@ -33,7 +33,7 @@ pub enum Failure {
     /// A message that is printed verbatim.
     Plain(String),
     /// Several failures, printed one per line.
-    Many(Vec<Failure>),
+    Multiple(Vec<Failure>),
     /// The inner failure prevented a check or comparison from running, so there is no result.
     NotRun(Box<Failure>),
     /// The error has already been printed, or needs no message.
@@ -48,18 +48,18 @@ impl Failure {
 
     /// Creates a [`Failure::Server`] from a gRPC status.
     pub fn from_status(status: &Status) -> Self {
-        Self::Server(Box::new(problem(status)))
+        Self::Server(Box::new(problem_from_status(status)))
     }
 
     /// Combines `failures` into one result.
     ///
     /// # Errors
     /// Fails unless `failures` is empty.
-    pub fn all(mut failures: Vec<Self>) -> Result<(), Self> {
+    pub fn combine(mut failures: Vec<Self>) -> Result<(), Self> {
         match failures.len() {
             0 => Ok(()),
             1 => failures.pop().map_or(Ok(()), Err),
-            _ => Err(Self::Many(failures)),
+            _ => Err(Self::Multiple(failures)),
         }
     }
 
@@ -80,20 +80,20 @@ impl Failure {
 
     /// Prefixes the message with the manifest's source, as in `error when creating "STDIN": …`.
     #[must_use]
-    pub fn at_source(self, verb: &str, source: &str) -> Self {
+    pub fn with_source(self, verb: &str, source: &str) -> Self {
         if source.is_empty() {
             return self;
         }
-        let tell = |message: String| format!("error when {verb} {source:?}: {message}");
-        let told = |mut problem: Box<Problem>| {
-            problem.message = tell(std::mem::take(&mut problem.message));
+        let add_prefix = |message: String| format!("error when {verb} {source:?}: {message}");
+        let prefix_problem = |mut problem: Box<Problem>| {
+            problem.message = add_prefix(std::mem::take(&mut problem.message));
             problem
         };
         match self {
-            Self::Server(problem) => Self::Server(told(problem)),
-            Self::Doubtful(problem, doubt) => Self::Doubtful(told(problem), doubt),
-            Self::Local(message) => Self::Local(tell(message)),
-            Self::Unknown(message) => Self::Unknown(tell(message)),
+            Self::Server(problem) => Self::Server(prefix_problem(problem)),
+            Self::RejectedAfterUnknown(problem, detail) => Self::RejectedAfterUnknown(prefix_problem(problem), detail),
+            Self::Local(message) => Self::Local(add_prefix(message)),
+            Self::UnknownOutcome(message) => Self::UnknownOutcome(add_prefix(message)),
             other => other,
         }
     }
@@ -101,9 +101,9 @@ impl Failure {
     /// Returns the process exit code for this failure.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Unknown(_) | Self::Doubtful(..) => UNKNOWN_OUTCOME,
-            Self::Many(failures) => failures.iter().map(Self::exit_code).max().unwrap_or(1),
-            Self::NotRun(_) => NOT_RUN,
+            Self::UnknownOutcome(_) | Self::RejectedAfterUnknown(..) => EXIT_UNKNOWN_OUTCOME,
+            Self::Multiple(failures) => failures.iter().map(Self::exit_code).max().unwrap_or(1),
+            Self::NotRun(_) => EXIT_NOT_RUN,
             _ => 1,
         }
     }
@@ -111,38 +111,44 @@ impl Failure {
     /// Returns the text for standard error, without a trailing newline.
     pub fn text(&self) -> String {
         match self {
-            Self::Server(problem) if problem.reason == "Invalid" => invalid(problem),
-            Self::Many(failures) => failures.iter().map(Self::line).collect::<Vec<_>>().join("\n"),
-            one => one.line(),
+            Self::Server(problem) if problem.reason == "Invalid" => format_invalid(problem),
+            Self::Multiple(failures) => failures.iter().map(Self::list_entry).collect::<Vec<_>>().join("\n"),
+            other => other.list_entry(),
         }
     }
 
     /// Formats the failure as kubectl does in a list of several errors.
-    fn line(&self) -> String {
+    fn list_entry(&self) -> String {
         match self {
-            Self::Server(problem) => server(problem),
-            Self::Doubtful(problem, doubt) => format!("{}\nerror: the outcome is unknown: {doubt}", server(problem)),
-            Self::Unknown(message) => format!("error: the outcome is unknown: {message}"),
+            Self::Server(problem) => format_server_error(problem),
+            Self::RejectedAfterUnknown(problem, detail) => {
+                format!("{}\nerror: the outcome is unknown: {detail}", format_server_error(problem))
+            }
+            Self::UnknownOutcome(message) => format!("error: the outcome is unknown: {message}"),
             Self::Local(message) => format!("error: {message}"),
-            Self::Connection(sentence) | Self::Plain(sentence) => sentence.clone(),
-            Self::Many(failures) => failures.iter().map(Self::line).collect::<Vec<_>>().join("\n"),
-            Self::NotRun(why) => why.line(),
+            Self::Connection(text) | Self::Plain(text) => text.clone(),
+            Self::Multiple(failures) => failures.iter().map(Self::list_entry).collect::<Vec<_>>().join("\n"),
+            Self::NotRun(cause) => cause.list_entry(),
             Self::Silent => String::new(),
         }
     }
 }
 
 /// Returns the [`Problem`] in the status details, or builds one from the code and message if there is none.
-pub fn problem(status: &Status) -> Problem {
+pub fn problem_from_status(status: &Status) -> Problem {
     if let Ok(problem) = Problem::decode(status.details())
         && !problem.reason.is_empty()
     {
         return problem;
     }
-    Problem { reason: reason(status.code()).to_owned(), message: status.message().to_owned(), ..Problem::default() }
+    Problem {
+        reason: reason_for_code(status.code()).to_owned(),
+        message: status.message().to_owned(),
+        ..Problem::default()
+    }
 }
 
-fn reason(code: Code) -> &'static str {
+fn reason_for_code(code: Code) -> &'static str {
     match code {
         Code::NotFound => "NotFound",
         Code::AlreadyExists => "AlreadyExists",
@@ -159,16 +165,16 @@ fn reason(code: Code) -> &'static str {
     }
 }
 
-fn server(problem: &Problem) -> String {
+fn format_server_error(problem: &Problem) -> String {
     format!("Error from server ({}): {}", problem.reason, problem.message)
 }
 
 /// Formats a validation error as `The Service "web" is invalid: …`, with one line per cause if there are several.
-fn invalid(problem: &Problem) -> String {
+fn format_invalid(problem: &Problem) -> String {
     let Some(key) = &problem.key else {
         return format!("The request is invalid: {}", problem.message);
     };
-    let head = format!("The {} {:?} is invalid", key.kind().title(), key.name);
+    let prefix = format!("The {} {:?} is invalid", key.kind().title(), key.name);
     let mut seen = BTreeSet::new();
     let causes: Vec<String> = problem
         .causes
@@ -177,17 +183,19 @@ fn invalid(problem: &Problem) -> String {
         .filter(|cause| seen.insert(cause.clone()))
         .collect();
     match causes.as_slice() {
-        [] => format!("{head}: {}", problem.message),
-        [one] => format!("{head}: {one}"),
-        many => format!("{head}: \n{}", many.iter().map(|cause| format!("* {cause}")).collect::<Vec<_>>().join("\n")),
+        [] => format!("{prefix}: {}", problem.message),
+        [single] => format!("{prefix}: {single}"),
+        multiple => {
+            format!("{prefix}: \n{}", multiple.iter().map(|cause| format!("* {cause}")).collect::<Vec<_>>().join("\n"))
+        }
     }
 }
 
 /// Returns the status message followed by its root cause, if it has one.
 #[must_use]
-pub fn words(status: &Status) -> String {
+pub fn describe_status(status: &Status) -> String {
     match std::error::Error::source(status) {
-        Some(source) => format!("{}: {}", status.message(), causes(source)),
+        Some(source) => format!("{}: {}", status.message(), root_cause(source)),
         None if status.message().is_empty() => status.code().to_string(),
         None => status.message().to_owned(),
     }
@@ -199,7 +207,7 @@ mod tests {
     use fairlead_proto::model::{Invalid, Key};
     use fairlead_proto::v1::Kind;
 
-    fn refused(causes: &[Invalid]) -> Failure {
+    fn invalid_failure(causes: &[Invalid]) -> Failure {
         let key = Key::new(Kind::Service, "default", "web");
         let list = causes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         let message = if causes.len() == 1 { list } else { format!("[{list}]") };
@@ -216,23 +224,23 @@ mod tests {
 
     #[test]
     fn validation_errors_match_kubectl() {
-        let one = refused(&[Invalid::required("spec.ports", "")]);
-        assert_eq!(one.text(), "The Service \"web\" is invalid: spec.ports: Required value");
-        let two = refused(&[
+        let single_cause = invalid_failure(&[Invalid::required("spec.ports", "")]);
+        assert_eq!(single_cause.text(), "The Service \"web\" is invalid: spec.ports: Required value");
+        let two_causes = invalid_failure(&[
             Invalid::required("spec.ports", ""),
             Invalid::invalid("spec.type", "x", "bad"),
             Invalid::required("spec.ports", ""),
         ]);
         assert_eq!(
-            two.text(),
+            two_causes.text(),
             "The Service \"web\" is invalid: \n* spec.ports: Required value\n* spec.type: Invalid value: \"x\": bad"
         );
-        let listed = Failure::Many(vec![one.at_source("creating", "m.yaml"), Failure::local("more")]);
+        let combined = Failure::Multiple(vec![single_cause.with_source("creating", "m.yaml"), Failure::local("more")]);
         assert_eq!(
-            listed.text(),
+            combined.text(),
             "Error from server (Invalid): error when creating \"m.yaml\": Service \"web\" is invalid: spec.ports: Required value\nerror: more"
         );
-        assert_eq!(listed.exit_code(), 1);
+        assert_eq!(combined.exit_code(), 1);
     }
 
     #[test]
@@ -242,19 +250,19 @@ mod tests {
         assert!(failure.is_not_found());
         assert_eq!(failure.text(), "Error from server (NotFound): services \"none\" not found");
         assert_eq!(
-            failure.at_source("deleting", "STDIN").text(),
+            failure.with_source("deleting", "STDIN").text(),
             "Error from server (NotFound): error when deleting \"STDIN\": services \"none\" not found"
         );
     }
 
     #[test]
     fn unknown_outcome_exit_code_takes_precedence() {
-        let unknown = Failure::Unknown("no answer".into());
+        let unknown = Failure::UnknownOutcome("no answer".into());
         assert_eq!(unknown.text(), "error: the outcome is unknown: no answer");
-        assert_eq!(Failure::Many(vec![Failure::local("x"), unknown]).exit_code(), UNKNOWN_OUTCOME);
+        assert_eq!(Failure::Multiple(vec![Failure::local("x"), unknown]).exit_code(), EXIT_UNKNOWN_OUTCOME);
         assert_eq!(Failure::Connection("gone".into()).exit_code(), 1);
         let not_run = Failure::NotRun(Box::new(Failure::Connection("gone".into())));
-        assert_eq!((not_run.exit_code(), not_run.text().as_str()), (NOT_RUN, "gone"));
-        assert!(Failure::all(Vec::new()).is_ok());
+        assert_eq!((not_run.exit_code(), not_run.text().as_str()), (EXIT_NOT_RUN, "gone"));
+        assert!(Failure::combine(Vec::new()).is_ok());
     }
 }

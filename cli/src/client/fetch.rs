@@ -6,7 +6,7 @@ use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::files::Files;
 use crate::client::kinds::Resource;
-use crate::client::output::{Shown, pairs, text};
+use crate::client::output::{DisplayObject, sorted_pairs, str_at};
 use crate::client::table::rows::{EndpointCount, TableContext};
 use crate::client::targets::Targets;
 use fairlead_proto::manifest;
@@ -16,7 +16,7 @@ use fairlead_proto::v1::{GetRequest, HistoryEvent, HistoryRequest, Kind, ListReq
 use serde_json::{Value, json};
 
 /// Objects per page unless `--chunk-size` is given.
-pub const CHUNK: u32 = 500;
+pub const DEFAULT_CHUNK_SIZE: u32 = 500;
 
 /// Selects which objects of a resource type to fetch.
 #[derive(Clone, Debug, Default)]
@@ -28,15 +28,15 @@ pub struct Filter {
     /// The field selector (`--field-selector`).
     pub fields: String,
     /// Objects per page. Zero disables paging.
-    pub chunk: u32,
+    pub chunk_size: u32,
     /// The revision at which to read named objects. Zero means the latest.
     pub revision: u64,
 }
 
 /// The objects that a command line selects, and the errors for those that could not be fetched.
-pub struct Selected {
+pub struct Selection {
     /// The objects, in command-line order.
-    pub objects: Vec<Shown>,
+    pub objects: Vec<DisplayObject>,
     /// One error for each name or manifest that failed.
     pub failures: Vec<Failure>,
 }
@@ -46,79 +46,84 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the request fails, with `NotFound` if the object does not exist.
-    pub async fn object(&self, key: &Key) -> Result<Object, Failure> {
-        let answer = self.servers.get(GetRequest { key: Some(key.to_wire()), ..GetRequest::default() }).await?;
-        answer.object.ok_or_else(|| Failure::local("the server's response contains no object"))
+    pub async fn get_object(&self, key: &Key) -> Result<Object, Failure> {
+        let response = self.servers.get(GetRequest { key: Some(key.to_wire()), ..GetRequest::default() }).await?;
+        response.object.ok_or_else(|| Failure::local("the server's response contains no object"))
     }
 
     /// Gets the named object in the session's namespace, for display.
     ///
     /// # Errors
     /// Fails if a request fails, with `NotFound` if the object does not exist.
-    pub async fn named(&self, resource: &'static Resource, name: &str) -> Result<Shown, Failure> {
+    pub async fn get_by_name(&self, resource: &'static Resource, name: &str) -> Result<DisplayObject, Failure> {
         if !resource.is_stored() {
             let filter = Filter { namespace: self.namespace.clone(), ..Filter::default() };
-            let all = self.list(resource, &filter).await?;
-            return named(all, name).ok_or_else(|| missing(resource, name));
+            let objects = self.list(resource, &filter).await?;
+            return find_by_name(objects, name).ok_or_else(|| not_found_failure(resource, name));
         }
-        if let (Some(from), Some(record)) = (resource.rendered_from(), manifest::record_of_slice(name)) {
-            let record = self.object(&Key::new(from.kind, self.namespace.as_str(), record)).await;
+        if let (Some(source), Some(record)) = (resource.rendered_from(), manifest::record_of_slice(name)) {
+            let record = self.get_object(&Key::new(source.kind, self.namespace.as_str(), record)).await;
             let slices = match record {
                 Err(failure) if failure.is_not_found() => Vec::new(),
-                found => render(resource, &found?, &Filter::default())?,
+                result => to_display_objects(resource, &result?, &Filter::default())?,
             };
-            return named(slices, name).ok_or_else(|| missing(resource, name));
+            return find_by_name(slices, name).ok_or_else(|| not_found_failure(resource, name));
         }
-        let object = self.object(&Key::new(resource.kind, self.namespace.as_str(), name)).await?;
-        Ok(Shown { resource, value: manifest::render(&object) })
+        let object = self.get_object(&Key::new(resource.kind, self.namespace.as_str(), name)).await?;
+        Ok(DisplayObject { resource, value: manifest::render(&object) })
     }
 
     /// Gets the named object as it was at `revision`, for display.
     ///
     /// # Errors
     /// Fails if the request fails, with `NotFound` if the object did not exist at that revision.
-    pub async fn past(&self, resource: &'static Resource, name: &str, revision: u64) -> Result<Shown, Failure> {
+    pub async fn get_by_name_at(
+        &self,
+        resource: &'static Resource,
+        name: &str,
+        revision: u64,
+    ) -> Result<DisplayObject, Failure> {
         let key = Key::new(resource.must_be_stored()?.kind, self.namespace.as_str(), name);
-        Ok(Shown { resource, value: manifest::render(&self.at(&key, revision).await?) })
+        Ok(DisplayObject { resource, value: manifest::render(&self.object_at(&key, revision).await?) })
     }
 
     /// Lists the objects of a resource type that match `filter`, for display.
     ///
     /// # Errors
     /// Fails if a request fails or a selector is invalid.
-    pub async fn list(&self, resource: &'static Resource, filter: &Filter) -> Result<Vec<Shown>, Failure> {
+    pub async fn list(&self, resource: &'static Resource, filter: &Filter) -> Result<Vec<DisplayObject>, Failure> {
         if resource.kind == Kind::Event {
             let events = self.events(&filter.namespace, None).await?;
-            return Ok(events.iter().map(|event| Shown { resource, value: event_manifest(event) }).collect());
+            return Ok(events.iter().map(|event| DisplayObject { resource, value: event_manifest(event) }).collect());
         }
-        let mut objects = self.stored(resource, filter).await?;
-        if let Some(from) = resource.rendered_from() {
+        let mut objects = self.list_stored(resource, filter).await?;
+        if let Some(source) = resource.rendered_from() {
             // Rendered slices have their own labels and names, so the selectors are applied after rendering.
-            let all = Filter { labels: String::new(), fields: String::new(), ..filter.clone() };
-            objects.extend(self.stored(from, &all).await?);
+            let unfiltered = Filter { labels: String::new(), fields: String::new(), ..filter.clone() };
+            objects.extend(self.list_stored(source, &unfiltered).await?);
         }
-        let mut shown = Vec::new();
+        let mut rendered = Vec::new();
         for object in objects {
-            shown.extend(render(resource, &object, filter)?);
+            rendered.extend(to_display_objects(resource, &object, filter)?);
         }
         if resource.rendered_from().is_some() {
-            let place = |one: &Shown| {
-                [text(&one.value, "/metadata/namespace"), text(&one.value, "/metadata/name")].map(str::to_owned)
+            let sort_key = |item: &DisplayObject| {
+                [str_at(&item.value, "/metadata/namespace"), str_at(&item.value, "/metadata/name")].map(str::to_owned)
             };
-            shown.sort_by_cached_key(place);
+            rendered.sort_by_cached_key(sort_key);
         }
-        Ok(shown)
+        Ok(rendered)
     }
 
     /// Lists the stored objects that match `filter`, fetching every page.
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub async fn stored(&self, resource: &Resource, filter: &Filter) -> Result<Vec<Object>, Failure> {
+    pub async fn list_stored(&self, resource: &Resource, filter: &Filter) -> Result<Vec<Object>, Failure> {
         let mut request = ListRequest {
             kind: resource.kind as i32,
             namespace: if resource.is_namespaced() { filter.namespace.clone() } else { String::new() },
-            limit: filter.chunk,
+            limit: filter.chunk_size,
             ..ListRequest::default()
         };
         (request.label_selector, request.field_selector) = (filter.labels.clone(), filter.fields.clone());
@@ -146,23 +151,23 @@ impl Session {
     ///
     /// # Errors
     /// Fails if a list fails or no server is available. Server errors for single names go into [`Selection::failures`].
-    pub async fn select(&self, targets: &Targets, filter: &Filter) -> Result<Selected, Failure> {
-        let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
+    pub async fn select(&self, targets: &Targets, filter: &Filter) -> Result<Selection, Failure> {
+        let mut selection = Selection { objects: Vec::new(), failures: Vec::new() };
         for (resource, name) in &targets.named {
-            let found = match filter.revision {
-                0 => self.named(resource, name).await,
-                past => self.past(resource, name, past).await,
+            let result = match filter.revision {
+                0 => self.get_by_name(resource, name).await,
+                revision => self.get_by_name_at(resource, name, revision).await,
             };
-            match found {
-                Ok(shown) => selected.objects.push(shown),
-                Err(failure @ Failure::Server(_)) => selected.failures.push(failure),
+            match result {
+                Ok(object) => selection.objects.push(object),
+                Err(failure @ Failure::Server(_)) => selection.failures.push(failure),
                 Err(failure) => return Err(failure),
             }
         }
-        for resource in &targets.whole {
-            selected.objects.extend(self.list(resource, filter).await?);
+        for resource in &targets.types {
+            selection.objects.extend(self.list(resource, filter).await?);
         }
-        Ok(selected)
+        Ok(selection)
     }
 
     /// Fetches the objects that the manifests in `files` identify.
@@ -170,22 +175,23 @@ impl Session {
     /// # Errors
     /// Fails if a file cannot be read or no server is available. Errors for single objects go into
     /// [`Selection::failures`].
-    pub async fn select_files(&self, files: &Files, verb: &str) -> Result<Selected, Failure> {
-        let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
+    pub async fn select_files(&self, files: &Files, verb: &str) -> Result<Selection, Failure> {
+        let mut selection = Selection { objects: Vec::new(), failures: Vec::new() };
         for document in files.documents(verb)? {
-            let found = match document.identify(self) {
-                Ok((resource, key)) => {
-                    self.object(&key).await.map(|object| Shown { resource, value: manifest::render(&object) })
-                }
+            let result = match document.identify(self) {
+                Ok((resource, key)) => self
+                    .get_object(&key)
+                    .await
+                    .map(|object| DisplayObject { resource, value: manifest::render(&object) }),
                 Err(failure) => Err(failure),
             };
-            match found {
-                Ok(shown) => selected.objects.push(shown),
-                Err(failure @ (Failure::Connection(_) | Failure::Unknown(_))) => return Err(failure),
-                Err(failure) => selected.failures.push(failure),
+            match result {
+                Ok(fetched) => selection.objects.push(fetched),
+                Err(failure @ (Failure::Connection(_) | Failure::UnknownOutcome(_))) => return Err(failure),
+                Err(failure) => selection.failures.push(failure),
             }
         }
-        Ok(selected)
+        Ok(selection)
     }
 
     /// Fetches the endpoint counts and node status that table rows need in addition to their objects.
@@ -194,38 +200,38 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the Endpoints cannot be listed.
-    pub async fn beside(&self, objects: &[Shown], wide: bool) -> Result<TableContext, Failure> {
-        let mut beside = TableContext::default();
-        let services = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
-        let nodes = objects.iter().any(|object| {
+    pub async fn fetch_table_context(&self, objects: &[DisplayObject], wide: bool) -> Result<TableContext, Failure> {
+        let mut context = TableContext::default();
+        let needs_endpoints = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
+        let needs_nodes = objects.iter().any(|object| {
             object.resource.kind == Kind::Node
-                && (wide || text(&object.value, "/status/nodeInfo/kubeletVersion").is_empty())
+                && (wide || str_at(&object.value, "/status/nodeInfo/kubeletVersion").is_empty())
         });
-        if services {
-            let mut spaces: Vec<&str> =
-                objects.iter().map(|object| text(&object.value, "/metadata/namespace")).collect();
-            spaces.sort_unstable();
-            spaces.dedup();
-            let namespace = if let [one] = spaces.as_slice() { (*one).to_owned() } else { String::new() };
-            let filter = Filter { namespace, chunk: CHUNK, ..Filter::default() };
-            for object in self.stored(Resource::of(Kind::Endpoints), &filter).await? {
+        if needs_endpoints {
+            let mut namespaces: Vec<&str> =
+                objects.iter().map(|object| str_at(&object.value, "/metadata/namespace")).collect();
+            namespaces.sort_unstable();
+            namespaces.dedup();
+            let namespace = if let [only] = namespaces.as_slice() { (*only).to_owned() } else { String::new() };
+            let filter = Filter { namespace, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+            for object in self.list_stored(Resource::of(Kind::Endpoints), &filter).await? {
                 let Some(record) = object.as_endpoints() else { continue };
                 let metadata = object.metadata();
                 let ready = record.endpoints.iter().filter(|endpoint| endpoint.ready).count();
                 let count = EndpointCount { ready, total: record.endpoints.len(), revision: metadata.revision };
-                beside.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
+                context.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
             }
         }
-        if services || nodes {
-            beside.nodes = self.servers.status().await.ok().map(|status| status.nodes);
+        if needs_endpoints || needs_nodes {
+            context.nodes = self.servers.status().await.ok().map(|status| status.nodes);
         }
-        Ok(beside)
+        Ok(context)
     }
 }
 
-fn named(mut all: Vec<Shown>, name: &str) -> Option<Shown> {
-    let at = all.iter().position(|one| text(&one.value, "/metadata/name") == name)?;
-    Some(all.swap_remove(at))
+fn find_by_name(mut objects: Vec<DisplayObject>, name: &str) -> Option<DisplayObject> {
+    let index = objects.iter().position(|object| str_at(&object.value, "/metadata/name") == name)?;
+    Some(objects.swap_remove(index))
 }
 
 /// Converts a stored object for display as `resource`: either the object itself, or the EndpointSlices rendered from it
@@ -233,35 +239,39 @@ fn named(mut all: Vec<Shown>, name: &str) -> Option<Shown> {
 ///
 /// # Errors
 /// Fails if a selector is invalid.
-pub fn render(resource: &'static Resource, object: &Object, filter: &Filter) -> Result<Vec<Shown>, Failure> {
+pub fn to_display_objects(
+    resource: &'static Resource,
+    object: &Object,
+    filter: &Filter,
+) -> Result<Vec<DisplayObject>, Failure> {
     if object.object_kind() == resource.kind {
-        return Ok(vec![Shown { resource, value: manifest::render(object) }]);
+        return Ok(vec![DisplayObject { resource, value: manifest::render(object) }]);
     }
-    let bad = |problem: String| {
+    let bad_request = |problem: String| {
         Failure::Server(Box::new(Problem { reason: "BadRequest".into(), message: problem, ..Problem::default() }))
     };
     let labels = LabelSelector::parse(&filter.labels)
-        .map_err(|problem| bad(format!("unable to parse requirement: {problem}")))?;
-    let mut shown = Vec::new();
+        .map_err(|problem| bad_request(format!("unable to parse requirement: {problem}")))?;
+    let mut slices = Vec::new();
     for value in object.as_endpoints().map(manifest::render_slices).unwrap_or_default() {
-        let own = pairs(value.pointer("/metadata/labels"))
+        let slice_labels = sorted_pairs(value.pointer("/metadata/labels"))
             .into_iter()
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect();
-        if labels.matches(&own) && fields_match(&filter.fields, &value).map_err(bad)? {
-            shown.push(Shown { resource, value });
+        if labels.matches(&slice_labels) && fields_match(&filter.fields, &value).map_err(bad_request)? {
+            slices.push(DisplayObject { resource, value });
         }
     }
-    Ok(shown)
+    Ok(slices)
 }
 
 /// Evaluates a field selector. Only `metadata.name` and `metadata.namespace` are supported.
 fn fields_match(selector: &str, value: &Value) -> Result<bool, String> {
     for term in selector.split(',').filter(|term| !term.is_empty()) {
-        let (field, wanted, equal) =
+        let (field, expected, equal) =
             match (term.split_once("!="), term.split_once("==").or_else(|| term.split_once('='))) {
-                (Some((field, wanted)), _) => (field, wanted, false),
-                (None, Some((field, wanted))) => (field, wanted, true),
+                (Some((field, expected)), _) => (field, expected, false),
+                (None, Some((field, expected))) => (field, expected, true),
                 (None, None) => return Err(format!("invalid selector: {selector:?}; can't understand {term:?}")),
             };
         let pointer = match field {
@@ -269,7 +279,7 @@ fn fields_match(selector: &str, value: &Value) -> Result<bool, String> {
             "metadata.namespace" => "/metadata/namespace",
             _ => return Err(format!("field label not supported: {field}")),
         };
-        if (text(value, pointer) == wanted) != equal {
+        if (str_at(value, pointer) == expected) != equal {
             return Ok(false);
         }
     }
@@ -277,7 +287,7 @@ fn fields_match(selector: &str, value: &Value) -> Result<bool, String> {
 }
 
 /// Builds a `NotFound` error with the server's wording.
-pub fn missing(resource: &Resource, name: &str) -> Failure {
+pub fn not_found_failure(resource: &Resource, name: &str) -> Failure {
     let group = if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };
     let message = format!("{}{group} {name:?} not found", resource.plural);
     Failure::Server(Box::new(Problem { reason: "NotFound".into(), message, ..Problem::default() }))
@@ -320,21 +330,21 @@ mod tests {
         let object = Object::from(Endpoints { metadata: Some(metadata), derived: true, ..Endpoints::default() });
         let count = |labels: &str, fields: &str| {
             let filter = Filter { labels: labels.into(), fields: fields.into(), ..Filter::default() };
-            render(&SLICES, &object, &filter).map(|shown| shown.len())
+            to_display_objects(&SLICES, &object, &filter).map(|slices| slices.len())
         };
         assert_eq!(count("kubernetes.io/service-name=web", ""), Ok(1));
         assert_eq!(count("kubernetes.io/service-name=other", ""), Ok(0));
         assert_eq!(count("", "metadata.namespace=default,metadata.name!=web"), Ok(1));
         assert_eq!(count("", "metadata.namespace==other"), Ok(0));
-        for (labels, fields, says) in [
+        for (labels, fields, expected) in [
             ("a in", "", "unable to parse requirement"),
             ("", "spec.x=1", "field label not supported: spec.x"),
             ("", "x", "invalid selector"),
         ] {
-            assert!(count(labels, fields).unwrap_err().text().contains(says), "{labels} {fields}");
+            assert!(count(labels, fields).unwrap_err().text().contains(expected), "{labels} {fields}");
         }
         assert_eq!(
-            missing(&SLICES, "x").text(),
+            not_found_failure(&SLICES, "x").text(),
             "Error from server (NotFound): endpointslices.discovery.k8s.io \"x\" not found"
         );
     }

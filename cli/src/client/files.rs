@@ -6,16 +6,16 @@
 use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::kinds::Resource;
-use crate::client::output::text;
+use crate::client::output::str_at;
 use clap::Args;
-use fairlead_proto::manifest::{self, MAX_DOCUMENT};
+use fairlead_proto::manifest::{self, MAX_MANIFEST_BYTES};
 use fairlead_proto::model::Key;
 use serde_json::Value;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 /// Maximum directory depth that `-R` descends to.
-const DEEPEST: usize = 32;
+const MAX_DIRECTORY_DEPTH: usize = 32;
 
 /// Flags that select manifest files.
 #[derive(Args, Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl Files {
         let mut documents = Vec::new();
         for name in &self.filename {
             if name == "-" {
-                parse(&read(std::io::stdin().lock(), "STDIN")?, "STDIN", &mut documents)?;
+                parse_documents(&read_limited(std::io::stdin().lock(), "STDIN")?, "STDIN", &mut documents)?;
                 continue;
             }
             let path = Path::new(name);
@@ -57,15 +57,15 @@ impl Files {
                 return Err(Failure::local(format!("the path {name:?} does not exist")));
             }
             if path.is_dir() {
-                let before = documents.len();
-                let found = self.folder(path, 0, &mut documents)?;
-                if found == 0 && documents.len() == before {
+                let previous_len = documents.len();
+                let file_count = self.read_directory(path, 0, &mut documents)?;
+                if file_count == 0 && documents.len() == previous_len {
                     return Err(Failure::local(format!(
                         "error reading [{name}]: recognized file extensions are [.json .yaml .yml]"
                     )));
                 }
             } else {
-                file(path, &mut documents)?;
+                read_file(path, &mut documents)?;
             }
         }
         if documents.is_empty() {
@@ -75,56 +75,57 @@ impl Files {
     }
 
     /// Reads the manifests in a directory in name order, and returns the number of files read.
-    fn folder(&self, path: &Path, depth: usize, documents: &mut Vec<Document>) -> Result<usize, Failure> {
-        let unreadable = |error: std::io::Error| Failure::local(format!("error reading {}: {error}", path.display()));
-        if depth > DEEPEST {
+    fn read_directory(&self, path: &Path, depth: usize, documents: &mut Vec<Document>) -> Result<usize, Failure> {
+        let read_error = |error: std::io::Error| Failure::local(format!("error reading {}: {error}", path.display()));
+        if depth > MAX_DIRECTORY_DEPTH {
             return Err(Failure::local(format!(
-                "error reading {}: directories are nested more than {DEEPEST} levels deep",
+                "error reading {}: directories are nested more than {MAX_DIRECTORY_DEPTH} levels deep",
                 path.display()
             )));
         }
-        let entries = std::fs::read_dir(path).map_err(unreadable)?;
+        let entries = std::fs::read_dir(path).map_err(read_error)?;
         let mut paths: Vec<PathBuf> =
-            entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>().map_err(unreadable)?;
+            entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>().map_err(read_error)?;
         paths.sort();
-        let mut found = 0;
+        let mut file_count = 0;
         for path in paths {
             let extension = path.extension().and_then(|extension| extension.to_str()).unwrap_or_default();
             if path.is_dir() {
                 if self.recursive {
-                    found += self.folder(&path, depth + 1, documents)?;
+                    file_count += self.read_directory(&path, depth + 1, documents)?;
                 }
             } else if matches!(extension, "json" | "yaml" | "yml") {
-                file(&path, documents)?;
-                found += 1;
+                read_file(&path, documents)?;
+                file_count += 1;
             }
         }
-        Ok(found)
+        Ok(file_count)
     }
 }
 
-fn file(path: &Path, documents: &mut Vec<Document>) -> Result<(), Failure> {
+fn read_file(path: &Path, documents: &mut Vec<Document>) -> Result<(), Failure> {
     let source = path.display().to_string();
-    let opened =
+    let reader =
         std::fs::File::open(path).map_err(|error| Failure::local(format!("error reading {source}: {error}")))?;
-    parse(&read(opened, &source)?, &source, documents)
+    parse_documents(&read_limited(reader, &source)?, &source, documents)
 }
 
-fn read(from: impl Read, source: &str) -> Result<String, Failure> {
+fn read_limited(reader: impl Read, source: &str) -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    let most = MAX_DOCUMENT as u64 + 1;
-    from.take(most)
+    let limit = MAX_MANIFEST_BYTES as u64 + 1;
+    reader
+        .take(limit)
         .read_to_end(&mut bytes)
         .map_err(|error| Failure::local(format!("error reading {source}: {error}")))?;
-    if bytes.len() > MAX_DOCUMENT {
+    if bytes.len() > MAX_MANIFEST_BYTES {
         return Err(Failure::local(format!(
-            "error reading {source}: the input is larger than {MAX_DOCUMENT} bytes; split it into several files"
+            "error reading {source}: the input is larger than {MAX_MANIFEST_BYTES} bytes; split it into several files"
         )));
     }
     String::from_utf8(bytes).map_err(|_| Failure::local(format!("error parsing {source}: the input is not UTF-8 text")))
 }
 
-fn parse(text: &str, source: &str, documents: &mut Vec<Document>) -> Result<(), Failure> {
+fn parse_documents(text: &str, source: &str, documents: &mut Vec<Document>) -> Result<(), Failure> {
     let parsed =
         manifest::documents(text).map_err(|error| Failure::local(format!("error parsing {source}: {error}")))?;
     documents.extend(parsed.into_iter().map(|value| Document { value, source: source.to_owned() }));
@@ -137,17 +138,17 @@ impl Document {
     /// # Errors
     /// Returns kubectl's message if the kind is missing or unknown, or if the namespace conflicts with `--namespace`.
     pub fn identify(&self, session: &Session) -> Result<(&'static Resource, Key), Failure> {
-        let (version, title) = (text(&self.value, "/apiVersion"), text(&self.value, "/kind"));
-        let (name, namespace) = (text(&self.value, "/metadata/name"), text(&self.value, "/metadata/namespace"));
-        for (field, given) in [("kind", title), ("apiVersion", version)] {
-            if given.is_empty() {
+        let (version, kind) = (str_at(&self.value, "/apiVersion"), str_at(&self.value, "/kind"));
+        let (name, namespace) = (str_at(&self.value, "/metadata/name"), str_at(&self.value, "/metadata/namespace"));
+        for (field, value) in [("kind", kind), ("apiVersion", version)] {
+            if value.is_empty() {
                 return Err(Failure::local(format!("unable to decode {:?}: Object '{field}' is missing", self.source)));
             }
         }
-        let resource = manifest::kind_by_name(title).map(Resource::of);
+        let resource = manifest::kind_by_name(kind).map(Resource::of);
         let Some(resource) = resource.filter(|resource| resource.api_version() == version) else {
             return Err(Failure::Plain(format!(
-                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {title:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, and EndpointSlice in discovery.k8s.io/v1",
+                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {kind:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, and EndpointSlice in discovery.k8s.io/v1",
                 self.source
             )));
         };
@@ -169,7 +170,7 @@ impl Document {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::connect::Servers;
+    use crate::client::connect::ServerPool;
 
     fn files(names: &[&Path]) -> Files {
         Files { filename: names.iter().map(|name| name.display().to_string()).collect(), recursive: false }
@@ -190,7 +191,12 @@ mod tests {
         }
         let kinds = |recursive: bool| {
             let files = Files { recursive, ..files(&[root]) };
-            files.documents("apply").unwrap().iter().map(|one| text(&one.value, "/kind").to_owned()).collect::<String>()
+            files
+                .documents("apply")
+                .unwrap()
+                .iter()
+                .map(|document| str_at(&document.value, "/kind").to_owned())
+                .collect::<String>()
         };
         assert_eq!(kinds(false), "ABC");
         assert_eq!(kinds(true), "ABCD");
@@ -205,16 +211,16 @@ mod tests {
             path
         };
         std::fs::create_dir(dir.path().join("none")).unwrap();
-        for (path, says) in [
+        for (path, expected) in [
             (dir.path().join("lost.yaml"), "does not exist"),
             (dir.path().join("none"), "recognized file extensions are [.json .yaml .yml]"),
             (write("empty.yaml", b""), "no objects passed to apply"),
             (write("bad.yaml", b"a: [b\n"), "error parsing"),
             (write("bytes.yaml", b"\xff\xfe\x00"), "not UTF-8"),
-            (write("big.yaml", &vec![b'#'; MAX_DOCUMENT + 1]), "larger than"),
+            (write("big.yaml", &vec![b'#'; MAX_MANIFEST_BYTES + 1]), "larger than"),
         ] {
             let failure = files(&[&path]).documents("apply").unwrap_err().text();
-            assert!(failure.contains(says), "{}: {failure}", path.display());
+            assert!(failure.contains(expected), "{}: {failure}", path.display());
         }
         assert!(Files::default().documents("apply").is_err());
     }
@@ -222,19 +228,20 @@ mod tests {
     #[test]
     fn identifies_valid_documents_and_rejects_others() {
         let session = Session {
-            servers: Servers::new(&[], Default::default(), Default::default()),
+            servers: ServerPool::new(&[], Default::default(), Default::default()),
             namespace: "team".into(),
             namespace_given: true,
         };
-        let of = |value: Value| Document { value, source: "m.yaml".into() }.identify(&session);
+        let identify = |value: Value| Document { value, source: "m.yaml".into() }.identify(&session);
         let (resource, key) =
-            of(serde_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}})).unwrap();
+            identify(serde_json::json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"}})).unwrap();
         assert_eq!((resource.plural, key.path().as_str()), ("services", "team/web"));
-        let (_, node) =
-            of(serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n", "namespace": "odd"}}))
-                .unwrap();
+        let (_, node) = identify(
+            serde_json::json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n", "namespace": "odd"}}),
+        )
+        .unwrap();
         assert_eq!(node.path(), "n");
-        for (value, says) in [
+        for (value, expected) in [
             (
                 serde_json::json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "w"}}),
                 "no matches for kind \"Deployment\" in version \"apps/v1\"",
@@ -250,8 +257,8 @@ mod tests {
                 "does not match the namespace \"team\"",
             ),
         ] {
-            let failure = of(value).unwrap_err().text();
-            assert!(failure.contains(says), "{failure}");
+            let failure = identify(value).unwrap_err().text();
+            assert!(failure.contains(expected), "{failure}");
         }
     }
 }

@@ -1,14 +1,14 @@
 //! The findings that `check` and `why` print: a severity, a message and a hint on what to do.
 
 use crate::client::failure::Failure;
-use crate::client::output::json_text;
+use crate::client::output::to_json_string;
 use serde_json::{Value, json};
 
 /// The severity of a [`Finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// The check passed.
-    Fine,
+    Ok,
     /// Information only.
     Note,
     /// It works, but needs attention.
@@ -19,9 +19,9 @@ pub enum Level {
 
 impl Level {
     /// Returns the label used in text and JSON output.
-    pub fn word(self) -> &'static str {
+    pub fn label(self) -> &'static str {
         match self {
-            Self::Fine => "ok",
+            Self::Ok => "ok",
             Self::Note => "note",
             Self::Warn => "warn",
             Self::Wrong => "wrong",
@@ -41,32 +41,32 @@ pub struct Finding {
     /// What the user should do. Empty if there is no advice.
     pub hint: String,
     /// The anchor of the CHECKS.md section that explains the finding. Empty if there is none.
-    pub see: &'static str,
+    pub topic: &'static str,
     /// True if the check could not be completed, so the summary must not be "All is well".
     pub incomplete: bool,
 }
 
 impl Finding {
     /// Creates a finding for a check that passed.
-    pub fn fine(text: impl Into<String>) -> Self {
+    pub fn ok(text: impl Into<String>) -> Self {
         Self {
-            level: Level::Fine,
+            level: Level::Ok,
             text: text.into(),
             details: Vec::new(),
             hint: String::new(),
-            see: "",
+            topic: "",
             incomplete: false,
         }
     }
 
     /// Creates an informational finding.
     pub fn note(text: impl Into<String>) -> Self {
-        Self { level: Level::Note, ..Self::fine(text) }
+        Self { level: Level::Note, ..Self::ok(text) }
     }
 
     /// Creates a warning.
     pub fn warn(text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { level: Level::Warn, hint: hint.into(), ..Self::fine(text) }
+        Self { level: Level::Warn, hint: hint.into(), ..Self::ok(text) }
     }
 
     /// Creates a warning that something could not be examined.
@@ -76,32 +76,32 @@ impl Finding {
 
     /// Creates a finding for a check that failed.
     pub fn wrong(text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { level: Level::Wrong, hint: hint.into(), ..Self::fine(text) }
+        Self { level: Level::Wrong, hint: hint.into(), ..Self::ok(text) }
     }
 
     /// Sets the detail lines.
     #[must_use]
-    pub fn with(mut self, details: Vec<String>) -> Self {
+    pub fn with_details(mut self, details: Vec<String>) -> Self {
         self.details = details;
         self
     }
 
     /// Sets the CHECKS.md section that explains the finding.
     #[must_use]
-    pub fn see(mut self, anchor: &'static str) -> Self {
-        self.see = anchor;
+    pub fn with_topic(mut self, anchor: &'static str) -> Self {
+        self.topic = anchor;
         self
     }
 
     /// Renders the finding as indented lines, including the hint if `with_hint` is true.
     pub fn render(&self, with_hint: bool) -> String {
-        let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.word()), self.text);
+        let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.label()), self.text);
         for detail in &self.details {
             text.push_str(&format!("            {detail}\n"));
         }
         if with_hint && !self.hint.is_empty() {
-            let see = if self.see.is_empty() { String::new() } else { format!(" (CHECKS.md#{})", self.see) };
-            text.push_str(&format!("          hint: {}{see}\n", self.hint));
+            let reference = if self.topic.is_empty() { String::new() } else { format!(" (CHECKS.md#{})", self.topic) };
+            text.push_str(&format!("          hint: {}{reference}\n", self.hint));
         }
         text
     }
@@ -109,9 +109,9 @@ impl Finding {
     /// Returns the finding as `-o json` prints it.
     pub fn to_json(&self) -> Value {
         let mut value =
-            json!({"level": self.level.word(), "text": self.text, "details": self.details, "hint": self.hint});
-        if !self.see.is_empty() {
-            value["see"] = format!("CHECKS.md#{}", self.see).into();
+            json!({"level": self.level.label(), "text": self.text, "details": self.details, "hint": self.hint});
+        if !self.topic.is_empty() {
+            value["see"] = format!("CHECKS.md#{}", self.topic).into();
         }
         value
     }
@@ -136,10 +136,10 @@ impl TextOrJson {
     ///
     /// # Errors
     /// Fails if the JSON cannot be serialized.
-    pub fn choose(self, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<String, Failure> {
+    pub fn render_with(self, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<String, Failure> {
         match self {
             Self::Text => Ok(text()),
-            Self::Json => json_text(&value()),
+            Self::Json => to_json_string(&value()),
         }
     }
 }
@@ -150,16 +150,16 @@ mod tests {
 
     #[test]
     fn renders_message_details_and_hint() {
-        let finding = Finding::wrong("no pod is ready", "look").with(vec!["pod a: refused".into()]);
+        let finding = Finding::wrong("no pod is ready", "look").with_details(vec!["pod a: refused".into()]);
         assert_eq!(
             finding.render(true),
             "  [wrong] no pod is ready\n            pod a: refused\n          hint: look\n"
         );
-        let seen = Finding::warn("slow", "look").see("disk");
-        assert_eq!(seen.render(true), "  [warn]  slow\n          hint: look (CHECKS.md#disk)\n");
-        assert_eq!(seen.to_json()["see"], "CHECKS.md#disk");
-        assert_eq!(Finding::fine("served").render(true), "  [ok]    served\n");
+        let warning = Finding::warn("slow", "look").with_topic("disk");
+        assert_eq!(warning.render(true), "  [warn]  slow\n          hint: look (CHECKS.md#disk)\n");
+        assert_eq!(warning.to_json()["see"], "CHECKS.md#disk");
+        assert_eq!(Finding::ok("served").render(true), "  [ok]    served\n");
         assert!(any_wrong([Finding::note("x"), finding].iter()));
-        assert!(!any_wrong([Finding::note("x"), seen].iter()));
+        assert!(!any_wrong([Finding::note("x"), warning].iter()));
     }
 }

@@ -9,6 +9,7 @@ mod check;
 mod columns;
 mod config;
 mod connect;
+mod connectivity_matrix;
 mod failure;
 mod fetch;
 mod files;
@@ -17,7 +18,6 @@ mod findings;
 mod fuzz;
 mod jsonpath;
 mod kinds;
-mod matrix;
 mod output;
 mod programmed;
 mod retry;
@@ -26,11 +26,11 @@ mod targets;
 mod verbs;
 mod why;
 
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::telemetry;
 use clap::{Command, Subcommand};
-use config::{Given, Target};
-use connect::Servers;
+use config::{Overrides, Target};
+use connect::ServerPool;
 use failure::Failure;
 use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::trace;
@@ -46,7 +46,7 @@ use verbs::{
 };
 
 /// Request timeout used when `--request-timeout` is not given.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The client commands.
 #[derive(Subcommand)]
@@ -133,12 +133,12 @@ pub enum Verb {
 
 /// The servers and the namespace that a command operates on.
 pub struct Session {
-    servers: Servers,
+    servers: ServerPool,
     namespace: String,
     namespace_given: bool,
 }
 
-impl Global {
+impl GlobalOptions {
     /// Returns the TOML settings file of a server or agent, if one is named.
     ///
     /// `FAIRLEAD_CONFIG` also names client configurations, and a shell that exports one must still be able to start them.
@@ -149,35 +149,37 @@ impl Global {
     /// Resolves the servers, namespace and credentials from the flags and the client configuration.
     fn target(&self) -> Result<Target, Failure> {
         let servers: Vec<String> = self.server.iter().filter(|server| !server.is_empty()).cloned().collect();
-        let configured = !servers.is_empty() || self.insecure || self.context.is_some() || self.token_file.is_some();
-        let file = match &self.config {
+        let has_connection_flags =
+            !servers.is_empty() || self.insecure || self.context.is_some() || self.token_file.is_some();
+        let client_config = match &self.config {
             Some(path) => Some(config::read(path)?),
-            None if configured => None,
-            None => config::of_running_dev(),
+            None if has_connection_flags => None,
+            None => config::running_dev_config(),
         };
         let namespace = self.namespace.as_deref().filter(|name| !name.is_empty());
-        let given = Given {
+        let overrides = Overrides {
             servers: &servers,
             insecure: self.insecure,
             context: self.context.as_deref(),
             namespace,
             token_file: self.token_file.as_deref(),
         };
-        config::resolve(&given, file.as_ref())
+        config::resolve(&overrides, client_config.as_ref())
     }
 
     /// Creates a [`Session`]. Connections are opened on first use.
     fn session(&self) -> Result<Session, Failure> {
         let target = self.target()?;
-        let mut expired = None;
+        let mut expired_at = None;
         let transport = match &target.credentials {
             None => Transport::plain(),
             Some(credentials) => {
-                let ends = tls::not_after(&credentials.certificate).and_then(|ends| Timestamp::from_second(ends).ok());
-                expired = ends.filter(|ends| *ends < Timestamp::now());
-                if let Some(ends) = expired {
+                let expiry =
+                    tls::not_after(&credentials.certificate).and_then(|expiry| Timestamp::from_second(expiry).ok());
+                expired_at = expiry.filter(|expiry| *expiry < Timestamp::now());
+                if let Some(expiry) = expired_at {
                     eprintln!(
-                        "warning: the client certificate expired at {ends}; ask an administrator to issue a \
+                        "warning: the client certificate expired at {expiry}; ask an administrator to issue a \
                              new one with `fairlead user create`"
                     );
                 }
@@ -187,25 +189,26 @@ impl Global {
                 })?)
             }
         };
-        let limit = self.request_timeout.unwrap_or(REQUEST_TIMEOUT);
-        let servers = Servers::new(&target.servers, (transport, target.token), limit).expired(expired);
+        let request_timeout = self.request_timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
+        let servers = ServerPool::new(&target.servers, (transport, target.token), request_timeout)
+            .with_expired_certificate(expired_at);
         Ok(Session { servers, namespace: target.namespace, namespace_given: target.namespace_given })
     }
 }
 
 /// Runs a command and returns its exit code: 0 on success, 1 on failure, 2 if a check or comparison could not run, and
 /// 3 if the outcome of a write is unknown.
-pub async fn run(global: Global, name: &str, verb: Verb, command_tree: fn() -> Command) -> ExitCode {
-    let telemetry = telemetry::client(&global);
-    let span = match trace::is_on() {
+pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn() -> Command) -> ExitCode {
+    let telemetry = telemetry::start_for_client(&global);
+    let span = match trace::is_enabled() {
         true => {
             tracing::info_span!(target: trace::TARGET, "cli", otel.name = format!("fairlead {name}"), otel.kind = "client")
         }
         false => Span::none(),
     };
-    let done = dispatch(&global, verb, command_tree).instrument(span).await;
-    telemetry.end().await;
-    match done {
+    let result = dispatch(&global, verb, command_tree).instrument(span).await;
+    telemetry.shutdown().await;
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let text = failure.text();
@@ -217,7 +220,7 @@ pub async fn run(global: Global, name: &str, verb: Verb, command_tree: fn() -> C
     }
 }
 
-async fn dispatch(global: &Global, verb: Verb, command_tree: fn() -> Command) -> Result<(), Failure> {
+async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Command) -> Result<(), Failure> {
     match verb {
         Verb::Apply(args) => apply::run(global, &args).await,
         Verb::Create(args) => create::run(global, *args).await,

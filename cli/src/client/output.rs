@@ -12,17 +12,17 @@ use std::io::Write as _;
 
 /// An object's manifest and the resource type that it is displayed as.
 #[derive(Clone, Debug)]
-pub struct Shown {
+pub struct DisplayObject {
     /// The resource type.
     pub resource: &'static Resource,
     /// The manifest.
     pub value: Value,
 }
 
-impl Shown {
+impl DisplayObject {
     /// Returns the type and name, such as `service/web`.
     pub fn path(&self) -> String {
-        format!("{}/{}", self.resource.prefix(), text(&self.value, "/metadata/name"))
+        format!("{}/{}", self.resource.prefix(), str_at(&self.value, "/metadata/name"))
     }
 }
 
@@ -46,7 +46,7 @@ pub enum Format {
     Columns(Columns),
 }
 
-const ALLOWED: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-file,name,wide,yaml";
+const ALLOWED_FORMATS: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-file,name,wide,yaml";
 
 impl Format {
     /// Parses the value of `-o`. The default is a table.
@@ -64,7 +64,7 @@ impl Format {
             Some(text) if !text.is_empty() => Ok(text.to_owned()),
             _ => Err(Failure::local("custom-columns format specified but no custom columns given")),
         };
-        let file = |path: String| {
+        let read_file = |path: String| {
             std::fs::read_to_string(&path)
                 .map_err(|error| Failure::local(format!("error reading --template {path}, {error}")))
         };
@@ -75,11 +75,13 @@ impl Format {
             "yaml" => Ok(Self::Yaml),
             "name" => Ok(Self::Name),
             "jsonpath" => Template::parse(&template()?).map(Self::JsonPath).map_err(Failure::Local),
-            "jsonpath-file" => Template::parse(&file(template()?)?).map(Self::JsonPath).map_err(Failure::Local),
+            "jsonpath-file" => Template::parse(&read_file(template()?)?).map(Self::JsonPath).map_err(Failure::Local),
             "custom-columns" => Columns::parse(&columns()?).map(Self::Columns).map_err(Failure::Local),
-            "custom-columns-file" => Columns::parse_file(&file(columns()?)?).map(Self::Columns).map_err(Failure::Local),
+            "custom-columns-file" => {
+                Columns::parse_file(&read_file(columns()?)?).map(Self::Columns).map_err(Failure::Local)
+            }
             _ => Err(Failure::local(format!(
-                "unable to match a printer suitable for the output format {option:?}, allowed formats are: {ALLOWED}"
+                "unable to match a printer suitable for the output format {option:?}, allowed formats are: {ALLOWED_FORMATS}"
             ))),
         }
     }
@@ -90,16 +92,16 @@ impl Format {
     ///
     /// # Errors
     /// Fails if the template cannot be evaluated on the objects.
-    pub fn render(&self, objects: &[Shown], one: bool) -> Result<String, Failure> {
-        let whole = || match objects {
-            [only] if one => only.value.clone(),
-            many => list(many),
+    pub fn render(&self, objects: &[DisplayObject], single: bool) -> Result<String, Failure> {
+        let document = || match objects {
+            [only] if single => only.value.clone(),
+            many => to_list_manifest(many),
         };
         match self {
-            Self::Json => json_text(&whole()),
-            Self::Yaml => yaml(&whole()),
+            Self::Json => to_json_string(&document()),
+            Self::Yaml => to_yaml_string(&document()),
             Self::Name => Ok(objects.iter().map(|object| object.path() + "\n").collect()),
-            Self::JsonPath(template) => template.render(&whole()).map_err(Failure::Local),
+            Self::JsonPath(template) => template.render(&document()).map_err(Failure::Local),
             Self::Columns(columns) => columns.render(objects, true).map_err(Failure::Local),
             Self::Table { .. } => Ok(String::new()),
         }
@@ -107,22 +109,24 @@ impl Format {
 }
 
 /// Wraps `objects` in a Kubernetes `List`.
-fn list(objects: &[Shown]) -> Value {
+fn to_list_manifest(objects: &[DisplayObject]) -> Value {
     let items: Vec<&Value> = objects.iter().map(|object| &object.value).collect();
     json!({"apiVersion": "v1", "items": items, "kind": "List", "metadata": {"resourceVersion": ""}})
 }
 
 /// Returns a copy of `value` with the keys of every map sorted.
-pub fn sorted(value: &Value) -> Value {
+pub fn with_sorted_keys(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
             let mut keys: Vec<&String> = map.keys().collect();
             keys.sort();
             Value::Object(
-                keys.into_iter().filter_map(|key| Some((key.clone(), sorted(map.get(key)?)))).collect::<Map<_, _>>(),
+                keys.into_iter()
+                    .filter_map(|key| Some((key.clone(), with_sorted_keys(map.get(key)?))))
+                    .collect::<Map<_, _>>(),
             )
         }
-        Value::Array(list) => Value::Array(list.iter().map(sorted).collect()),
+        Value::Array(list) => Value::Array(list.iter().map(with_sorted_keys).collect()),
         other => other.clone(),
     }
 }
@@ -131,11 +135,11 @@ pub fn sorted(value: &Value) -> Value {
 ///
 /// # Errors
 /// Passes on serializer errors, which a [`Value`] does not cause.
-pub fn json_text(value: &Value) -> Result<String, Failure> {
+pub fn to_json_string(value: &Value) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     let indent = serde_json::ser::PrettyFormatter::with_indent(b"    ");
     let mut serializer = serde_json::Serializer::with_formatter(&mut bytes, indent);
-    sorted(value).serialize(&mut serializer).map_err(|error| Failure::local(error.to_string()))?;
+    with_sorted_keys(value).serialize(&mut serializer).map_err(|error| Failure::local(error.to_string()))?;
     bytes.push(b'\n');
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
@@ -144,9 +148,9 @@ pub fn json_text(value: &Value) -> Result<String, Failure> {
 ///
 /// # Errors
 /// Passes on serializer errors, which a [`Value`] does not cause.
-pub fn yaml(value: &Value) -> Result<String, Failure> {
+pub fn to_yaml_string(value: &Value) -> Result<String, Failure> {
     let options = serde_saphyr::ser_options! { compact_list_indent: true, folded_wrap_chars: usize::MAX };
-    let mut text = serde_saphyr::to_string_with_options(&sorted(value), options)
+    let mut text = serde_saphyr::to_string_with_options(&with_sorted_keys(value), options)
         .map_err(|error| Failure::local(error.to_string()))?;
     if !text.ends_with('\n') {
         text.push('\n');
@@ -155,23 +159,23 @@ pub fn yaml(value: &Value) -> Result<String, Failure> {
 }
 
 /// Returns the string at a JSON pointer, or `""` if there is none.
-pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
+pub fn str_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the array at a JSON pointer, or an empty slice if there is none.
-pub fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
+pub fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// Returns the integer at a JSON pointer, or 0 if there is none.
-pub fn number(value: &Value, pointer: &str) -> i64 {
+pub fn i64_at(value: &Value, pointer: &str) -> i64 {
     value.pointer(pointer).and_then(Value::as_i64).unwrap_or_default()
 }
 
 /// Formats a string map as `k=v,k=v`, or as `<none>` if it is empty.
-pub fn labels(map: Option<&Value>) -> String {
-    let pairs = pairs(map);
+pub fn join_labels(map: Option<&Value>) -> String {
+    let pairs = sorted_pairs(map);
     if pairs.is_empty() {
         "<none>".to_owned()
     } else {
@@ -180,7 +184,7 @@ pub fn labels(map: Option<&Value>) -> String {
 }
 
 /// Returns the entries of a string map, sorted by key.
-pub fn pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
+pub fn sorted_pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
     let map = map.and_then(Value::as_object);
     let mut pairs: Vec<_> =
         map.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default())).collect();
@@ -207,8 +211,8 @@ mod tests {
     use super::*;
     use crate::client::kinds::{SERVICES, SLICES};
 
-    fn shown(name: &str) -> Shown {
-        Shown {
+    fn service_object(name: &str) -> DisplayObject {
+        DisplayObject {
             resource: &SERVICES,
             value: json!({"kind": "Service", "apiVersion": "v1", "spec": {"ports": [{"port": 80, "name": "80"}], "selector": {}}, "metadata": {"name": name}}),
         }
@@ -216,19 +220,19 @@ mod tests {
 
     #[test]
     fn renders_single_object_or_list() {
-        let one = Format::Json.render(&[shown("web")], true).unwrap();
+        let single = Format::Json.render(&[service_object("web")], true).unwrap();
         assert_eq!(
-            one,
+            single,
             "{\n    \"apiVersion\": \"v1\",\n    \"kind\": \"Service\",\n    \"metadata\": {\n        \"name\": \"web\"\n    },\n    \"spec\": {\n        \"ports\": [\n            {\n                \"name\": \"80\",\n                \"port\": 80\n            }\n        ],\n        \"selector\": {}\n    }\n}\n"
         );
-        let list = Format::Yaml.render(&[shown("web")], false).unwrap();
+        let list = Format::Yaml.render(&[service_object("web")], false).unwrap();
         assert_eq!(
             list,
             "apiVersion: v1\nitems:\n- apiVersion: v1\n  kind: Service\n  metadata:\n    name: web\n  spec:\n    ports:\n    - name: \"80\"\n      port: 80\n    selector: {}\nkind: List\nmetadata:\n  resourceVersion: \"\"\n"
         );
-        let slice = Shown { resource: &SLICES, value: shown("web-x").value };
+        let slice = DisplayObject { resource: &SLICES, value: service_object("web-x").value };
         assert_eq!(
-            Format::Name.render(&[shown("web"), slice], false).unwrap(),
+            Format::Name.render(&[service_object("web"), slice], false).unwrap(),
             "service/web\nendpointslice.discovery.k8s.io/web-x\n"
         );
     }
@@ -259,17 +263,17 @@ mod tests {
             "é",
         ] {
             let value = json!({"k": text, "list": [text, [], {}], text: 1});
-            let rendered = yaml(&value).unwrap();
-            let back: Value = serde_saphyr::from_str(&rendered).unwrap();
-            assert_eq!(back, value, "{rendered}");
+            let rendered = to_yaml_string(&value).unwrap();
+            let parsed: Value = serde_saphyr::from_str(&rendered).unwrap();
+            assert_eq!(parsed, value, "{rendered}");
         }
         let long = "x ".repeat(300);
-        assert!(yaml(&json!({"k": long.trim()})).unwrap().lines().count() <= 2);
+        assert!(to_yaml_string(&json!({"k": long.trim()})).unwrap().lines().count() <= 2);
     }
 
     #[test]
     fn invalid_formats_return_kubectl_errors() {
-        for (option, says) in [
+        for (option, expected) in [
             ("foo", "unable to match a printer suitable for the output format \"foo\""),
             ("jsonpath", "template format specified but no template given"),
             ("jsonpath={.a", "error parsing jsonpath {.a, unclosed action"),
@@ -278,7 +282,7 @@ mod tests {
             ("jsonpath-file=/nonexistent", "/nonexistent"),
         ] {
             let text = Format::parse(Some(option)).unwrap_err().text();
-            assert!(text.contains(says), "{option}: {text}");
+            assert!(text.contains(expected), "{option}: {text}");
         }
     }
 }

@@ -13,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// Maximum number of objects listed in one finding.
-const NAMED: usize = 5;
+const MAX_LISTED: usize = 5;
 /// Maximum length of the probe output shown for a pod, in characters.
-const OUTPUT: usize = 200;
+const MAX_PROBE_OUTPUT_CHARS: usize = 200;
 
 /// The cluster state on which a [`Diagnosis`] is based.
 #[derive(Clone, Debug, Default)]
-pub struct Facts {
+pub struct ServiceFacts {
     /// The Service's namespace.
     pub namespace: String,
     /// The Service's name.
@@ -27,7 +27,7 @@ pub struct Facts {
     /// The Service, if it exists.
     pub service: Option<Service>,
     /// The `namespace/name` of every Service. Set only if the requested one does not exist.
-    pub others: Vec<String>,
+    pub other_services: Vec<String>,
     /// All pods in the namespace.
     pub pods: Vec<Pod>,
     /// The Service's endpoints.
@@ -42,104 +42,106 @@ pub struct Facts {
 
 /// The result of diagnosing a Service.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Why {
+pub struct Diagnosis {
     /// The findings, in the order of the checks.
     pub findings: Vec<Finding>,
     /// The command that the user should run next.
-    pub next: String,
+    pub next_command: String,
 }
 
 /// Runs all checks on a Service.
 #[must_use]
-pub fn why(facts: &Facts) -> Why {
+pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     let Some(service) = &facts.service else {
-        return missing(facts);
+        return diagnose_missing_service(facts);
     };
-    let look = Look::new(facts, service);
+    let checks = ServiceChecks::new(facts, service);
     let mut findings = Vec::new();
-    if look.spec.r#type == "ExternalName" {
+    if checks.spec.r#type == "ExternalName" {
         findings.push(Finding::note(format!(
             "the Service is a DNS alias for {} and has no ClusterIP, endpoints or rules",
-            look.spec.external_name
+            checks.spec.external_name
         )));
     } else {
-        look.pods(&mut findings);
-        look.ports(&mut findings);
-        look.written_ports(&mut findings);
-        look.families(&mut findings);
-        look.policies(&mut findings);
-        findings.extend(hosts::findings(facts));
-        look.nodes(&mut findings);
+        checks.check_pods(&mut findings);
+        checks.check_target_ports(&mut findings);
+        checks.check_manual_endpoint_ports(&mut findings);
+        checks.check_ip_families(&mut findings);
+        checks.check_traffic_policies(&mut findings);
+        findings.extend(hosts::check_host_conditions(facts));
+        checks.check_nodes(&mut findings);
     }
-    findings.push(look.dns());
-    let wrong = findings.iter().find(|finding| finding.level == Level::Wrong);
-    let next = wrong.map_or_else(|| look.trace(), |finding| finding.hint.clone());
-    Why { findings, next }
+    findings.push(checks.check_dns());
+    let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong);
+    let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
+    Diagnosis { findings, next_command: next }
 }
 
 /// Reports that the Service does not exist and suggests similar names.
-fn missing(facts: &Facts) -> Why {
-    let Facts { namespace, name, .. } = facts;
-    let elsewhere = facts.others.iter().find_map(|path| path.strip_suffix(&format!("/{name}")));
-    let next = match elsewhere {
+fn diagnose_missing_service(facts: &ServiceFacts) -> Diagnosis {
+    let ServiceFacts { namespace, name, .. } = facts;
+    let other_namespace = facts.other_services.iter().find_map(|path| path.strip_suffix(&format!("/{name}")));
+    let next = match other_namespace {
         Some(other) => format!("fairlead why {name} -n {other}"),
         None => format!("fairlead get services -n {namespace}"),
     };
-    let mut near: Vec<_> = facts.others.iter().filter(|path| is_near(path, namespace, name)).cloned().collect();
-    near.truncate(NAMED);
-    let details = if near.is_empty() { Vec::new() } else { vec![format!("similar Services: {}", near.join(", "))] };
+    let mut similar: Vec<_> =
+        facts.other_services.iter().filter(|path| is_similar(path, namespace, name)).cloned().collect();
+    similar.truncate(MAX_LISTED);
+    let details =
+        if similar.is_empty() { Vec::new() } else { vec![format!("similar Services: {}", similar.join(", "))] };
     let text = format!("Service {name} not found in namespace {namespace}");
-    Why { findings: vec![Finding::wrong(text, next.clone()).with(details)], next }
+    Diagnosis { findings: vec![Finding::wrong(text, next.clone()).with_details(details)], next_command: next }
 }
 
 /// Returns true if the Service at `path` may be the one the user meant.
 ///
 /// It either has the same name in any namespace, or is in the same namespace and one name contains the other, or the
 /// names have the same first letter and an edit distance of at most 2.
-fn is_near(path: &str, namespace: &str, name: &str) -> bool {
+fn is_similar(path: &str, namespace: &str, name: &str) -> bool {
     let Some((other_namespace, other)) = path.split_once('/') else {
         return false;
     };
-    let alike = other.chars().next() == name.chars().next() && edits(other, name) <= 2;
-    other == name || (other_namespace == namespace && (other.contains(name) || name.contains(other) || alike))
+    let is_typo = other.chars().next() == name.chars().next() && edit_distance(other, name) <= 2;
+    other == name || (other_namespace == namespace && (other.contains(name) || name.contains(other) || is_typo))
 }
 
 /// Returns the Levenshtein distance between two strings.
-fn edits(one: &str, other: &str) -> usize {
-    let mut row: Vec<usize> = (0..=other.chars().count()).collect();
-    for (at, letter) in one.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], at + 1);
-        for (column, against) in other.chars().enumerate() {
-            let changed = diagonal + usize::from(letter != against);
+fn edit_distance(left: &str, right: &str) -> usize {
+    let mut row: Vec<usize> = (0..=right.chars().count()).collect();
+    for (index, left_char) in left.chars().enumerate() {
+        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
+        for (column, right_char) in right.chars().enumerate() {
+            let substitution = diagonal + usize::from(left_char != right_char);
             diagonal = row[column + 1];
-            row[column + 1] = changed.min(diagonal + 1).min(row[column] + 1);
+            row[column + 1] = substitution.min(diagonal + 1).min(row[column] + 1);
         }
     }
     row.last().copied().unwrap_or_default()
 }
 
 /// The checks on an existing Service, with the data that they share.
-struct Look<'a> {
-    facts: &'a Facts,
+struct ServiceChecks<'a> {
+    facts: &'a ServiceFacts,
     spec: fairlead_proto::v1::ServiceSpec,
     /// The revision of the latest change to the Service or its endpoints.
     revision: u64,
-    matched: Vec<&'a Pod>,
+    selected_pods: Vec<&'a Pod>,
     endpoints: &'a [Endpoint],
 }
 
-impl<'a> Look<'a> {
-    fn new(facts: &'a Facts, service: &'a Service) -> Self {
+impl<'a> ServiceChecks<'a> {
+    fn new(facts: &'a ServiceFacts, service: &'a Service) -> Self {
         let spec = service.spec.clone().unwrap_or_default();
         let matches = |pod: &&Pod| {
-            let labels = labels(pod);
+            let labels = pod_labels(pod);
             !spec.selector.is_empty() && spec.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
         };
-        let revision = |metadata: Option<&fairlead_proto::v1::ObjectMeta>| metadata.map_or(0, |one| one.revision);
+        let revision = |metadata: Option<&fairlead_proto::v1::ObjectMeta>| metadata.map_or(0, |meta| meta.revision);
         let endpoints = facts.endpoints.as_ref();
         Self {
             facts,
-            matched: facts.pods.iter().filter(matches).collect(),
+            selected_pods: facts.pods.iter().filter(matches).collect(),
             endpoints: endpoints.map_or(&[], |record| record.endpoints.as_slice()),
             revision: revision(service.metadata.as_ref())
                 .max(revision(endpoints.and_then(|record| record.metadata.as_ref()))),
@@ -147,31 +149,31 @@ impl<'a> Look<'a> {
         }
     }
 
-    fn ready(&self) -> impl Iterator<Item = &'a Endpoint> {
+    fn ready_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {
         self.endpoints.iter().filter(|endpoint| endpoint.ready)
     }
 
-    fn describe(&self, kind: &str, name: &str) -> String {
+    fn describe_command(&self, kind: &str, name: &str) -> String {
         format!("fairlead describe {kind} {name} -n {}", self.facts.namespace)
     }
 
     /// Checks that the Service selects ready pods or has manually managed endpoints.
-    fn pods(&self, findings: &mut Vec<Finding>) {
+    fn check_pods(&self, findings: &mut Vec<Finding>) {
         let namespace = &self.facts.namespace;
         if !self.has_selector() {
             findings.push(if self.endpoints.is_empty() {
                 let text = "the Service has no selector, and no endpoints have been created for it";
-                Finding::wrong(text, self.describe("service", &self.facts.name))
+                Finding::wrong(text, self.describe_command("service", &self.facts.name))
             } else {
-                Finding::fine(format!(
+                Finding::ok(format!(
                     "the Service has no selector; manually managed endpoints: {}",
                     self.endpoints.len()
                 ))
             });
             return;
         }
-        let selector = pairs(&self.spec.selector);
-        if self.matched.is_empty() {
+        let selector = format_selector(&self.spec.selector);
+        if self.selected_pods.is_empty() {
             let text = format!(
                 "selector {selector} matches none of the {} pod(s) in namespace {namespace}",
                 self.facts.pods.len()
@@ -181,117 +183,118 @@ impl<'a> Look<'a> {
             } else {
                 format!("fairlead get pods -n {namespace} --show-labels")
             };
-            let count = self.of_slices().count();
+            let count = self.slice_endpoints().count();
             if count > 0 {
                 findings.push(Finding::note(format!("{text}; endpoints from EndpointSlices: {count}")));
                 return;
             }
-            findings.push(Finding::wrong(text, next).with(self.closest()));
+            findings.push(Finding::wrong(text, next).with_details(self.closest_pods()));
             return;
         }
-        let away = self.away();
-        let mut details: Vec<_> = away.iter().map(|(pod, why, _)| format!("pod {pod}: {why}")).collect();
-        let more = details.len().saturating_sub(NAMED);
-        details.truncate(NAMED);
-        details.extend((more > 0).then(|| format!("and {more} more")));
+        let unavailable = self.unavailable_pods();
+        let mut details: Vec<_> = unavailable.iter().map(|(pod, reason, _)| format!("pod {pod}: {reason}")).collect();
+        let omitted = details.len().saturating_sub(MAX_LISTED);
+        details.truncate(MAX_LISTED);
+        details.extend((omitted > 0).then(|| format!("and {omitted} more")));
         // A dual-stack pod has two endpoints, so count pod names.
-        let ready = self.ready().map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
-        let total = self.matched.len();
+        let ready = self.ready_endpoints().map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
+        let total = self.selected_pods.len();
         if ready == 0 {
-            let next = away.into_iter().next().map(|(_, _, next)| next);
-            let next = next.unwrap_or_else(|| self.describe("service", &self.facts.name));
+            let next = unavailable.into_iter().next().map(|(_, _, next)| next);
+            let next = next.unwrap_or_else(|| self.describe_command("service", &self.facts.name));
             let text = format!("selector {selector} matches {total} pod(s), but none is ready");
-            findings.push(Finding::wrong(text, next).with(details));
-        } else if self.ready().all(|endpoint| endpoint.weight == Some(0)) {
+            findings.push(Finding::wrong(text, next).with_details(details));
+        } else if self.ready_endpoints().all(|endpoint| endpoint.weight == Some(0)) {
             let next = format!("fairlead annotate pods -n {namespace} -l {selector} fairlead.io/weight-");
             findings.push(Finding::wrong("all ready endpoints have weight 0, so none receives new connections", next));
         } else if details.is_empty() {
-            findings.push(Finding::fine(format!("{ready} of {total} selected pods are ready")));
+            findings.push(Finding::ok(format!("{ready} of {total} selected pods are ready")));
         } else {
-            findings.push(Finding::note(format!("{ready} of {total} selected pods are ready")).with(details));
+            findings.push(Finding::note(format!("{ready} of {total} selected pods are ready")).with_details(details));
         }
     }
 
     /// Returns the selected pods that receive no traffic, as (pod name, reason, command to investigate).
-    fn away(&self) -> Vec<(&'a str, String, String)> {
-        let of_pod = |pod: &&'a Pod| {
-            let name = name(pod);
-            Some((name, unready(pod)?, self.describe("pod", name)))
+    fn unavailable_pods(&self) -> Vec<(&'a str, String, String)> {
+        let unready_entry = |pod: &&'a Pod| {
+            let name = pod_name(pod);
+            Some((name, not_ready_reason(pod)?, self.describe_command("pod", name)))
         };
-        let mut away: Vec<_> = self.matched.iter().filter_map(of_pod).collect();
-        let of_node = |endpoint: &&Endpoint| {
+        let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();
+        let is_node_problem = |endpoint: &&Endpoint| {
             endpoint.slice.is_empty()
                 && (endpoint.lost || endpoint.terminating)
-                && !away.iter().any(|(pod, ..)| *pod == endpoint.pod_name)
+                && !unavailable.iter().any(|(pod, ..)| *pod == endpoint.pod_name)
         };
-        let of_nodes: Vec<_> = self.endpoints.iter().filter(of_node).collect();
-        away.extend(of_nodes.into_iter().map(|endpoint| {
-            let why = if endpoint.lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
+        let node_problems: Vec<_> = self.endpoints.iter().filter(is_node_problem).collect();
+        unavailable.extend(node_problems.into_iter().map(|endpoint| {
+            let reason = if endpoint.lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
             let next = format!("fairlead describe node {}", endpoint.node_name);
-            (endpoint.pod_name.as_str(), why.to_owned(), next)
+            (endpoint.pod_name.as_str(), reason.to_owned(), next)
         }));
-        away
+        unavailable
     }
 
     /// Describes up to three pods whose labels come closest to the selector, and how they differ from it.
-    fn closest(&self) -> Vec<String> {
+    fn closest_pods(&self) -> Vec<String> {
         let selector = &self.spec.selector;
         let mut ranked: Vec<_> = self
             .facts
             .pods
             .iter()
             .map(|pod| {
-                let labels = labels(pod);
-                let same = selector.iter().filter(|(key, value)| labels.get(*key) == Some(value)).count();
-                let close = |(key, value): &(&String, &String)| {
-                    labels
-                        .get(*key)
-                        .is_some_and(|other| other != *value && edits(other, value) <= value.len().div_ceil(3))
+                let labels = pod_labels(pod);
+                let exact_matches = selector.iter().filter(|(key, value)| labels.get(*key) == Some(value)).count();
+                let is_near_match = |(key, value): &(&String, &String)| {
+                    labels.get(*key).is_some_and(|actual| {
+                        actual != *value && edit_distance(actual, value) <= value.len().div_ceil(3)
+                    })
                 };
-                (same * 2 + selector.iter().filter(close).count(), pod)
+                (exact_matches * 2 + selector.iter().filter(is_near_match).count(), pod)
             })
-            .filter(|(_, pod)| selector.keys().any(|key| labels(pod).contains_key(key)))
+            .filter(|(_, pod)| selector.keys().any(|key| pod_labels(pod).contains_key(key)))
             .collect();
         // Show pods without any matching or similar label value only if there are no better candidates.
         if ranked.iter().any(|(score, _)| *score > 0) {
             ranked.retain(|(score, _)| *score > 0);
         }
-        ranked.sort_by_key(|(score, pod)| (std::cmp::Reverse(*score), name(pod)));
-        let differing = |pod: &Pod| {
-            let labels = labels(pod);
-            let wrong = selector.iter().filter(|(key, value)| labels.get(*key) != Some(value));
-            let parts: Vec<String> = wrong
+        ranked.sort_by_key(|(score, pod)| (std::cmp::Reverse(*score), pod_name(pod)));
+        let describe_mismatch = |pod: &Pod| {
+            let labels = pod_labels(pod);
+            let mismatched = selector.iter().filter(|(key, value)| labels.get(*key) != Some(value));
+            let parts: Vec<String> = mismatched
                 .map(|(key, value)| match labels.get(key) {
-                    Some(other) => format!("{key}={other} instead of {key}={value}"),
+                    Some(actual) => format!("{key}={actual} instead of {key}={value}"),
                     None => format!("no label {key}"),
                 })
                 .collect();
-            format!("closest match: pod {} has {}", name(pod), parts.join(", "))
+            format!("closest match: pod {} has {}", pod_name(pod), parts.join(", "))
         };
-        ranked.iter().take(3).map(|(_, pod)| differing(pod)).collect()
+        ranked.iter().take(3).map(|(_, pod)| describe_mismatch(pod)).collect()
     }
 
     /// Checks that the selected pods define each named target port.
-    fn ports(&self, findings: &mut Vec<Finding>) {
+    fn check_target_ports(&self, findings: &mut Vec<Finding>) {
         for port in &self.spec.ports {
-            let Some(wanted) = target_name(port) else { continue };
-            let lacking: Vec<_> = self.matched.iter().filter(|pod| !has_port(pod, wanted, &port.protocol)).collect();
+            let Some(port_name) = target_port_name(port) else { continue };
+            let lacking: Vec<_> =
+                self.selected_pods.iter().filter(|pod| !has_port(pod, port_name, &port.protocol)).collect();
             let Some(first) = lacking.first() else {
                 continue;
             };
             let names: BTreeSet<String> = lacking.iter().flat_map(|pod| port_names(pod)).collect();
-            let have =
+            let available =
                 if names.is_empty() { "none".to_owned() } else { names.into_iter().collect::<Vec<_>>().join(", ") };
-            let protocol = protocol(&port.protocol);
+            let protocol = protocol_or_tcp(&port.protocol);
             let text = format!(
-                "Service port {} targets the named port {wanted:?} ({protocol}), which is missing from {} of \
-                     {} selected pods; their named ports: {have}",
+                "Service port {} targets the named port {port_name:?} ({protocol}), which is missing from {} of \
+                     {} selected pods; their named ports: {available}",
                 port.port,
                 lacking.len(),
-                self.matched.len()
+                self.selected_pods.len()
             );
-            findings.push(if lacking.len() == self.matched.len() {
-                Finding::wrong(text, self.describe("pod", name(first)))
+            findings.push(if lacking.len() == self.selected_pods.len() {
+                Finding::wrong(text, self.describe_command("pod", pod_name(first)))
             } else {
                 Finding::note(text)
             });
@@ -300,30 +303,38 @@ impl<'a> Look<'a> {
 
     /// Checks that manually managed endpoints have a port for each Service port. Ports are matched by name and
     /// protocol.
-    fn written_ports(&self, findings: &mut Vec<Finding>) {
-        if self.endpoints.is_empty() || (self.has_selector() && self.of_slices().next().is_none()) {
+    fn check_manual_endpoint_ports(&self, findings: &mut Vec<Finding>) {
+        if self.endpoints.is_empty() || (self.has_selector() && self.slice_endpoints().next().is_none()) {
             return;
         }
-        let given = || self.endpoints.iter().flat_map(|endpoint| &endpoint.ports);
-        let shown = |name: &str, of: &str| format!("{name:?} ({})", protocol(of));
+        let endpoint_ports = || self.endpoints.iter().flat_map(|endpoint| &endpoint.ports);
+        let format_port = |name: &str, port_protocol: &str| format!("{name:?} ({})", protocol_or_tcp(port_protocol));
         for port in &self.spec.ports {
-            if given().any(|one| one.name == port.name && protocol(&one.protocol) == protocol(&port.protocol)) {
+            if endpoint_ports().any(|endpoint_port| {
+                endpoint_port.name == port.name
+                    && protocol_or_tcp(&endpoint_port.protocol) == protocol_or_tcp(&port.protocol)
+            }) {
                 continue;
             }
-            let have: BTreeSet<String> = given().map(|one| shown(&one.name, &one.protocol)).collect();
-            let have =
-                if have.is_empty() { "none".to_owned() } else { have.into_iter().collect::<Vec<_>>().join(", ") };
+            let available: BTreeSet<String> = endpoint_ports()
+                .map(|endpoint_port| format_port(&endpoint_port.name, &endpoint_port.protocol))
+                .collect();
+            let available = if available.is_empty() {
+                "none".to_owned()
+            } else {
+                available.into_iter().collect::<Vec<_>>().join(", ")
+            };
             let text = format!(
-                "Service port {} needs an endpoint port named {}; the endpoints' ports: {have}",
+                "Service port {} needs an endpoint port named {}; the endpoints' ports: {available}",
                 port.port,
-                shown(&port.name, &port.protocol)
+                format_port(&port.name, &port.protocol)
             );
             let next = format!("fairlead get endpointslices -n {} -o yaml", self.facts.namespace);
             findings.push(Finding::wrong(text, next));
         }
     }
 
-    fn of_slices(&self) -> impl Iterator<Item = &'a Endpoint> {
+    fn slice_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {
         self.endpoints.iter().filter(|endpoint| !endpoint.slice.is_empty())
     }
 
@@ -332,16 +343,16 @@ impl<'a> Look<'a> {
     }
 
     /// Checks that there is a ready endpoint in the IP family of each ClusterIP.
-    fn families(&self, findings: &mut Vec<Finding>) {
+    fn check_ip_families(&self, findings: &mut Vec<Finding>) {
         let is_v6 = |text: &String| text.parse::<IpAddr>().ok().map(|address| address.is_ipv6());
-        if self.ready().next().is_none() {
+        if self.ready_endpoints().next().is_none() {
             return;
         }
         for vip in &self.spec.cluster_ips {
             let Some(v6) = is_v6(vip) else {
                 continue;
             };
-            if !self.ready().any(|endpoint| is_v6(&endpoint.address) == Some(v6)) {
+            if !self.ready_endpoints().any(|endpoint| is_v6(&endpoint.address) == Some(v6)) {
                 let family = if v6 { "IPv6" } else { "IPv4" };
                 findings.push(Finding::wrong(
                     format!("no ready endpoint has an {family} address, so connections to {vip} are refused"),
@@ -352,14 +363,20 @@ impl<'a> Look<'a> {
     }
 
     /// Notes the nodes on which a `Local` traffic policy leaves the Service without an endpoint.
-    fn policies(&self, findings: &mut Vec<Finding>) {
-        let here: BTreeSet<&str> = self.ready().map(|endpoint| endpoint.node_name.as_str()).collect();
-        let without: Vec<&str> =
-            self.facts.nodes.iter().map(|node| node.name.as_str()).filter(|node| !here.contains(node)).collect();
-        if without.is_empty() || here.is_empty() {
+    fn check_traffic_policies(&self, findings: &mut Vec<Finding>) {
+        let with_endpoints: BTreeSet<&str> =
+            self.ready_endpoints().map(|endpoint| endpoint.node_name.as_str()).collect();
+        let without_endpoints: Vec<&str> = self
+            .facts
+            .nodes
+            .iter()
+            .map(|node| node.name.as_str())
+            .filter(|node| !with_endpoints.contains(node))
+            .collect();
+        if without_endpoints.is_empty() || with_endpoints.is_empty() {
             return;
         }
-        let nodes = without.join(", ");
+        let nodes = without_endpoints.join(", ");
         if self.spec.internal_traffic_policy.as_deref() == Some("Local") {
             findings.push(Finding::note(format!(
                 "internalTrafficPolicy is Local: ClusterIP traffic is dropped on nodes without a ready \
@@ -376,66 +393,70 @@ impl<'a> Look<'a> {
     }
 
     /// Checks that every node is live and has programmed the Service's latest change without errors or drift.
-    fn nodes(&self, findings: &mut Vec<Finding>) {
-        const NEXT: &str = "fairlead check";
+    fn check_nodes(&self, findings: &mut Vec<Finding>) {
+        const CHECK_COMMAND: &str = "fairlead check";
         if self.facts.nodes.is_empty() {
-            findings.push(Finding::wrong("no node has an agent, so the Service is not programmed anywhere", NEXT));
+            findings
+                .push(Finding::wrong("no node has an agent, so the Service is not programmed anywhere", CHECK_COMMAND));
             return;
         }
-        let mut trouble = Vec::new();
+        let mut problems = Vec::new();
         for node in &self.facts.nodes {
             let drift = self.facts.drift.get(&node.name).copied().unwrap_or_default();
             if !node.live {
-                trouble.push(format!(
+                problems.push(format!(
                     "node {} has stopped sending heartbeats and may still be using the rules of revision {}",
                     node.name, node.acknowledged
                 ));
             } else if !node.error.is_empty() {
-                trouble.push(format!("node {}: {}", node.name, node.error));
+                problems.push(format!("node {}: {}", node.name, node.error));
             } else if node.acknowledged < self.revision {
-                trouble.push(format!(
+                problems.push(format!(
                     "node {} is at revision {}, but the Service last changed at revision {}",
                     node.name, node.acknowledged, self.revision
                 ));
             } else if drift > 0 {
-                trouble.push(format!(
+                problems.push(format!(
                     "node {}: another program changed the kernel rules ({drift} difference(s))",
                     node.name
                 ));
             }
         }
         let count = self.facts.nodes.len();
-        findings.push(if trouble.is_empty() {
-            Finding::fine(format!(
+        findings.push(if problems.is_empty() {
+            Finding::ok(format!(
                 "all nodes ({count}) have programmed revision {}, and none reports drift",
                 self.revision
             ))
         } else {
-            Finding::wrong(format!("{} of {count} nodes may not be serving the Service correctly", trouble.len()), NEXT)
-                .with(trouble)
+            Finding::wrong(
+                format!("{} of {count} nodes may not be serving the Service correctly", problems.len()),
+                CHECK_COMMAND,
+            )
+            .with_details(problems)
         });
     }
 
-    fn dns(&self) -> Finding {
+    fn check_dns(&self) -> Finding {
         let domain = if self.facts.domain.is_empty() { "cluster.local" } else { &self.facts.domain };
         let name = format!("{}.{}.svc.{domain}", self.facts.name, self.facts.namespace);
         if self.spec.r#type == "ExternalName" {
-            return Finding::fine(format!("DNS: {name} is a CNAME for {}", self.spec.external_name));
+            return Finding::ok(format!("DNS: {name} is a CNAME for {}", self.spec.external_name));
         }
         let addresses: Vec<String> = if self.spec.cluster_ip == "None" {
-            self.ready().map(|endpoint| endpoint.address.clone()).collect()
+            self.ready_endpoints().map(|endpoint| endpoint.address.clone()).collect()
         } else {
             self.spec.cluster_ips.clone()
         };
         if addresses.is_empty() {
             return Finding::note(format!("DNS: {name} has no addresses until an endpoint is ready"));
         }
-        Finding::fine(format!("DNS: {name} resolves to {}", addresses.join(", ")))
+        Finding::ok(format!("DNS: {name} resolves to {}", addresses.join(", ")))
     }
 
     /// Returns the command to suggest when no check failed: `trace` if there is a ClusterIP and a live node, otherwise
     /// `describe`.
-    fn trace(&self) -> String {
+    fn trace_command(&self) -> String {
         let node = self.facts.nodes.iter().find(|node| node.live).map(|node| node.name.as_str());
         match (self.spec.ports.first(), node) {
             (Some(port), Some(node)) if self.spec.cluster_ip != "None" && self.spec.r#type != "ExternalName" => {
@@ -444,28 +465,28 @@ impl<'a> Look<'a> {
                     self.facts.namespace,
                     self.facts.name,
                     port.port,
-                    protocol(&port.protocol).to_ascii_lowercase()
+                    protocol_or_tcp(&port.protocol).to_ascii_lowercase()
                 )
             }
-            _ => self.describe("service", &self.facts.name),
+            _ => self.describe_command("service", &self.facts.name),
         }
     }
 }
 
-fn name(pod: &Pod) -> &str {
+fn pod_name(pod: &Pod) -> &str {
     pod.metadata.as_ref().map_or("", |metadata| metadata.name.as_str())
 }
 
-fn labels(pod: &Pod) -> BTreeMap<String, String> {
+fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
     pod.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default()
 }
 
-fn pairs(map: &BTreeMap<String, String>) -> String {
+fn format_selector(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the reason a pod is not ready, or `None` if it is ready.
-fn unready(pod: &Pod) -> Option<String> {
+fn not_ready_reason(pod: &Pod) -> Option<String> {
     let status = pod.status.clone().unwrap_or_default();
     if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
         return Some("being deleted".to_owned());
@@ -476,22 +497,23 @@ fn unready(pod: &Pod) -> Option<String> {
     if status.pod_ip.is_empty() && status.pod_ips.is_empty() {
         return Some("no IP address yet".to_owned());
     }
-    let Some(ready) = status.conditions.iter().find(|one| one.r#type == "Ready") else {
+    let Some(ready) = status.conditions.iter().find(|condition| condition.r#type == "Ready") else {
         return Some("readiness has not been reported yet".to_owned());
     };
     if ready.status == "True" {
         return None;
     }
-    let output: String = ready.message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(OUTPUT).collect();
+    let output: String =
+        ready.message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_PROBE_OUTPUT_CHARS).collect();
     let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
     Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
 }
 
-fn protocol(text: &str) -> &str {
+fn protocol_or_tcp(text: &str) -> &str {
     if text.is_empty() { "TCP" } else { text }
 }
 
-fn target_name(port: &ServicePort) -> Option<&str> {
+fn target_port_name(port: &ServicePort) -> Option<&str> {
     match &port.target_port.as_ref()?.value {
         Some(int_or_string::Value::Str(name)) => Some(name.as_str()).filter(|name| name.parse::<u16>().is_err()),
         _ => None,
@@ -501,18 +523,19 @@ fn target_name(port: &ServicePort) -> Option<&str> {
 /// Returns the ports of a pod's containers, including sidecars.
 fn container_ports(pod: &Pod) -> impl Iterator<Item = &fairlead_proto::v1::ContainerPort> {
     pod.spec.iter().flat_map(|spec| {
-        let sidecars = spec.init_containers.iter().filter(|one| one.restart_policy == "Always");
+        let sidecars = spec.init_containers.iter().filter(|init_container| init_container.restart_policy == "Always");
         spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports)
     })
 }
 
-fn has_port(pod: &Pod, wanted: &str, of: &str) -> bool {
-    container_ports(pod).any(|port| port.name == wanted && protocol(&port.protocol) == protocol(of))
+fn has_port(pod: &Pod, port_name: &str, port_protocol: &str) -> bool {
+    container_ports(pod)
+        .any(|port| port.name == port_name && protocol_or_tcp(&port.protocol) == protocol_or_tcp(port_protocol))
 }
 
 fn port_names(pod: &Pod) -> Vec<String> {
     let named = container_ports(pod).filter(|port| !port.name.is_empty());
-    named.map(|port| format!("{} ({})", port.name, protocol(&port.protocol))).collect()
+    named.map(|port| format!("{} ({})", port.name, protocol_or_tcp(&port.protocol))).collect()
 }
 
 #[cfg(test)]

@@ -1,23 +1,23 @@
 //! The `fairlead agent` command and its subcommands `cleanup`, `hold` and `renew`. Builds the agent's configuration
 //! from flags, environment variables and the TOML file.
 
-use crate::daemon::{signals, systemd};
+use crate::daemon::{cancel_on_signal, systemd};
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
-use crate::options::{Global, duration};
+use crate::options::{GlobalOptions, duration};
 use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::workload::Settings as WorkloadSettings;
 use fairlead_agent::workload::containers::Sockets;
-use fairlead_agent::workload::hold::{self, Turn};
+use fairlead_agent::workload::hold::{self, Transition};
 use fairlead_agent::workload::systemd::Bus;
 use fairlead_agent::{Config, Mode, Security as AgentSecurity};
 use fairlead_server::http::Limits;
 use fairlead_server::machine::ranges::Cidrs;
-use fairlead_server::transport::listener::{HttpListener, Port, Security};
+use fairlead_server::transport::listener::{HttpListener, ListenSocket, Security};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,9 +27,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Default for `--state-dir`.
-const STATE_DIR: &str = "/var/lib/fairlead/agent";
+const DEFAULT_STATE_DIR: &str = "/var/lib/fairlead/agent";
 /// The configuration file that the packaged systemd unit uses.
-const SETTINGS: &str = "/etc/fairlead/agent.toml";
+const DEFAULT_CONFIG_FILE: &str = "/etc/fairlead/agent.toml";
 
 /// Run the node agent. Name the servers with --server. Settings can also come from a TOML file given with --config.
 #[derive(Args, Deserialize, Default)]
@@ -157,24 +157,26 @@ struct HoldArgs {
 }
 
 /// Runs `agent hold` through the local agent. Succeeds only once all live nodes have programmed the change.
-async fn hold_up(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
-    let turn = if args.start { Turn::Start } else { Turn::Stop };
-    println!("{}", hold::ask(state_dir, (turn, &args.unit), args.timeout).await?);
-    if turn == Turn::Stop {
+async fn run_hold(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
+    let transition = if args.start { Transition::Start } else { Transition::Stop };
+    println!("{}", hold::request_hold(state_dir, transition, &args.unit, args.timeout).await?);
+    if transition == Transition::Stop {
         tokio::time::sleep(args.linger).await;
     }
     Ok(())
 }
 
 /// Runs a subcommand, or the agent until a signal stops it. Stopping removes no rule.
-pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
+pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()> {
     let file: AgentArgs = match global.settings_file() {
-        named if args.command.is_some() => settings::of_running(named, Path::new(SETTINGS))?,
+        explicit_path if args.command.is_some() => {
+            settings::read_daemon_settings(explicit_path, Path::new(DEFAULT_CONFIG_FILE))?
+        }
         Some(path) => settings::read(path)?,
         None => AgentArgs::default(),
     };
     let telemetry = telemetry::start(&Settings {
-        filter: telemetry::USUAL,
+        filter: telemetry::DEFAULT_LOG_FILTER,
         format: global.log_format.or(file.log_format).unwrap_or_default(),
         otlp_endpoint: global.otlp_endpoint.clone().or_else(|| file.otlp_endpoint.clone()),
         service: "fairlead-agent",
@@ -182,52 +184,56 @@ pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
     })?;
     if matches!(args.command, Some(AgentCommand::Cleanup)) {
         let prefix = args.chain_prefix.or(file.chain_prefix).unwrap_or_else(|| "KUBE".into());
-        let state_dir = args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into());
+        let state_dir = args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into());
         return fairlead_agent::cleanup(&prefix, &state_dir).await.context("cleanup");
     }
     if matches!(args.command, Some(AgentCommand::Renew)) {
-        let config = configure(global, args, file)?;
+        let config = build_config(global, args, file)?;
         return fairlead_agent::sync::certificate::renew(&config).await.context("failed to renew the node certificate");
     }
-    if let Some(AgentCommand::Hold(unit)) = &args.command {
-        return hold_up(&args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()), unit).await;
+    if let Some(AgentCommand::Hold(hold_args)) = &args.command {
+        return run_hold(&args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into()), hold_args)
+            .await;
     }
     let insecure = global.insecure || file.insecure;
     let listen_metrics = args.listen_metrics.or(file.listen_metrics);
-    let token = settings::token((args.token.as_deref(), args.token_file.as_deref()))?.map_or_else(
-        || settings::token((file.token.as_deref(), file.token_file.as_deref())),
+    let token = settings::load_token(args.token.as_deref(), args.token_file.as_deref())?.map_or_else(
+        || settings::load_token(file.token.as_deref(), file.token_file.as_deref()),
         |token| Ok(Some(token)),
     )?;
     let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(token) };
-    let opened = Arc::new(Notify::new());
-    let scraped = listen(listen_metrics).await?;
-    let metrics = scraped.as_ref().map(Port::local_addr).transpose()?;
-    let config = Config { security, metrics, opened: Some(opened.clone()), ..configure(global, args, file)? };
-    let cancel = signals()?;
-    let (asked, shown) = (config.standing.clone(), config.standing.clone());
-    let turns = move || {
-        let standing = asked.clone();
-        async move { standing.turns().await }
+    let ready = Arc::new(Notify::new());
+    let metrics_port = bind_metrics(listen_metrics).await?;
+    let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?;
+    let mut options = fairlead_agent::RunOptions::default();
+    options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
+    options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
+    let config = Config { security, metrics, opened: Some(ready.clone()), ..build_config(global, args, file)? };
+    let cancel = cancel_on_signal()?;
+    let (liveness, status) = (config.standing.clone(), config.standing.clone());
+    let is_alive = move || {
+        let agent_status = liveness.clone();
+        async move { agent_status.is_alive().await }
     };
-    tokio::spawn(systemd::tell(opened, (turns, move || shown.line()), cancel.clone()));
-    let render = telemetry::metrics(&[fairlead_agent::metrics::METRICS])?;
+    tokio::spawn(systemd::run_notifier(ready, is_alive, move || status.status_line(), cancel.clone()));
+    let render = telemetry::install_metrics(&[fairlead_agent::metrics::METRICS])?;
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    if let Some(listener) = scraped {
+    if let Some(listener) = metrics_port {
         let router = axum::Router::new()
             .route("/metrics", axum::routing::get(move || async move { render() }))
             .route("/livez", axum::routing::get(|| async { "ok\n" }));
         let listener = HttpListener::new(listener, Security::Plain)?;
-        tokio::spawn(fairlead_server::http::serve(listener, (router, Limits::SCRAPED), cancel.clone()));
+        tokio::spawn(fairlead_server::http::run_server(listener, (router, Limits::METRICS), cancel.clone()));
     }
-    let ended = fairlead_agent::run(config, cancel).await.context("agent");
-    telemetry.end().await;
-    ended
+    let result = fairlead_agent::run_with(config, options, cancel).await.context("agent");
+    telemetry.shutdown().await;
+    result
 }
 
 /// Binds the metrics port, if one is configured.
-async fn listen(address: Option<SocketAddr>) -> anyhow::Result<Option<Port>> {
+async fn bind_metrics(address: Option<SocketAddr>) -> anyhow::Result<Option<ListenSocket>> {
     let Some(address) = address else { return Ok(None) };
-    let listener = Port::open(address).await.with_context(|| {
+    let listener = ListenSocket::open(address).await.with_context(|| {
         format!(
             "failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
              --listen-metrics"
@@ -236,7 +242,7 @@ async fn listen(address: Option<SocketAddr>) -> anyhow::Result<Option<Port>> {
     Ok(Some(listener))
 }
 
-fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Result<Config> {
+fn build_config(global: &GlobalOptions, args: AgentArgs, file: AgentArgs) -> anyhow::Result<Config> {
     let servers = if global.server.is_empty() { file.server } else { global.server.clone() };
     anyhow::ensure!(!servers.is_empty(), "no servers configured; set --server HOST:7400[,HOST:7400...]");
     let defaults = Config::default();
@@ -247,12 +253,12 @@ fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Resul
         renew_seconds > 0 && grace_seconds > renew_seconds,
         "--renew-seconds must be at least 1, and --grace-seconds must be greater than --renew-seconds"
     );
-    let node_ips = args.node_ip.or(file.node_ip).as_deref().map(settings::node_ips).transpose()?;
+    let node_ips = args.node_ip.or(file.node_ip).as_deref().map(settings::parse_node_ips).transpose()?;
     Ok(Config {
         node_name: args.node_name.or(file.node_name).map_or_else(host_name, Ok)?,
         servers,
         mode: mode.parse::<Mode>().map_err(|error| anyhow::anyhow!("{error}"))?,
-        state_dir: args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()),
+        state_dir: args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into()),
         node_ip: node_ips.map(|(first, _)| first),
         other_node_ip: node_ips.and_then(|(_, other)| other),
         renew_seconds,
@@ -261,28 +267,26 @@ fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Resul
         cluster_cidrs: args.cluster_cidr.or(file.cluster_cidr).iter().flat_map(Cidrs::iter).collect(),
         pod_cidrs: args.pod_cidr.or(file.pod_cidr).iter().flat_map(Cidrs::iter).collect(),
         masquerade_all: args.masquerade_all || file.masquerade_all,
-        manage_firewall: args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off),
-        manage_network: args.host_network.or(file.host_network) != Some(HostChanges::Off),
         workloads: Some(WorkloadSettings {
             dir: args.workloads_dir.or(file.workloads_dir),
-            systemd: bus(args.systemd.or(file.systemd)),
-            containers: sockets(args.container_socket.or(file.container_socket)),
+            systemd: parse_bus(args.systemd.or(file.systemd)),
+            containers: parse_sockets(args.container_socket.or(file.container_socket)),
         }),
-        labels: labels(args.node_labels.or(file.node_labels).as_deref().unwrap_or_default())?,
+        labels: parse_labels(args.node_labels.or(file.node_labels).as_deref().unwrap_or_default())?,
         ..defaults
     })
 }
 
-fn bus(given: Option<String>) -> Bus {
-    match given.as_deref() {
+fn parse_bus(value: Option<String>) -> Bus {
+    match value.as_deref() {
         None | Some("auto") => Bus::Auto,
         Some("off") => Bus::Off,
         Some(address) => Bus::At(address.to_owned()),
     }
 }
 
-fn sockets(given: Option<String>) -> Sockets {
-    match given.as_deref() {
+fn parse_sockets(value: Option<String>) -> Sockets {
+    match value.as_deref() {
         None | Some("auto") => Sockets::Auto,
         Some("off") => Sockets::Off,
         Some(paths) => {
@@ -292,7 +296,7 @@ fn sockets(given: Option<String>) -> Sockets {
     }
 }
 
-fn labels(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+fn parse_labels(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
     let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
     pairs
         .map(|pair| {

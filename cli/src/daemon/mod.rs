@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 ///
 /// SIGHUP has the same effect if standard error is a terminal. A daemon ignores it, since there is nothing to reload:
 /// changes to certificates and the audit log are picked up automatically.
-fn signals() -> anyhow::Result<CancellationToken> {
+fn cancel_on_signal() -> anyhow::Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
     let cancel = CancellationToken::new();
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -21,14 +21,14 @@ fn signals() -> anyhow::Result<CancellationToken> {
     let in_terminal = std::io::stderr().is_terminal();
     let token = cancel.clone();
     tokio::spawn(async move {
-        let mut first: Option<Instant> = None;
+        let mut first_signal: Option<Instant> = None;
         loop {
             tokio::select! {
                 _ = interrupt.recv() => {}
                 _ = terminate.recv() => {}
                 _ = hangup.recv(), if in_terminal => {}
             }
-            if first.get_or_insert_with(Instant::now).elapsed() > TOGETHER {
+            if first_signal.get_or_insert_with(Instant::now).elapsed() > DUPLICATE_SIGNAL_WINDOW {
                 // Use SIGKILL: a normal exit would destroy RocksDB's globals while its threads still use them.
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), nix::sys::signal::Signal::SIGKILL);
             }
@@ -40,4 +40,4 @@ fn signals() -> anyhow::Result<CancellationToken> {
 
 /// Signals within this time of the first count as the same signal, because `timeout` and terminals signal both a
 /// process and its group.
-const TOGETHER: Duration = Duration::from_secs(1);
+const DUPLICATE_SIGNAL_WINDOW: Duration = Duration::from_secs(1);

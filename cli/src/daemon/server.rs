@@ -1,8 +1,8 @@
 //! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
 //! file.
 
-use crate::daemon::{signals, systemd};
-use crate::options::Global;
+use crate::daemon::{cancel_on_signal, systemd};
+use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::service_cidr::service_cidr;
@@ -26,11 +26,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
 /// Default for `--certificate-life`.
-const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 86_400);
+const DEFAULT_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 /// Default for `--backup-every`.
-const BACKUP_EVERY: Duration = Duration::from_secs(3_600);
+const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Default for `--backup-keep`.
-const BACKUP_KEEP: usize = 24;
+const DEFAULT_BACKUP_COUNT: usize = 24;
 
 /// Run a server. Settings can also come from a TOML file given with --config, whose keys are the flag names.
 #[derive(Args, Deserialize, Default)]
@@ -138,13 +138,13 @@ pub struct ServerArgs {
 }
 
 /// Runs the server until a signal stops it.
-pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
+pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()> {
     let file: ServerArgs = match global.settings_file() {
         Some(path) => settings::read(path)?,
         None => ServerArgs::default(),
     };
     let telemetry = telemetry::start(&Settings {
-        filter: telemetry::USUAL,
+        filter: telemetry::DEFAULT_LOG_FILTER,
         format: global.log_format.or(file.log_format).unwrap_or_default(),
         otlp_endpoint: global.otlp_endpoint.clone().or_else(|| file.otlp_endpoint.clone()),
         service: "fairlead-server",
@@ -153,43 +153,46 @@ pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
     let insecure = global.insecure || file.insecure;
     let tls = if insecure { None } else { Some(tls_config(&args, &file)?) };
     let join = args.join.clone().or_else(|| file.join.clone());
-    let opened = Arc::new(Notify::new());
-    let config = fairlead_server::Config { tls, join, opened: Some(opened.clone()), ..configure(args, file)? };
-    let cancel = signals()?;
+    let ready = Arc::new(Notify::new());
+    let config = fairlead_server::Config { tls, join, opened: Some(ready.clone()), ..build_config(args, file)? };
+    let cancel = cancel_on_signal()?;
     let (started, consensus) = oneshot::channel();
     let running: Arc<OnceLock<Consensus>> = Arc::default();
-    let (found, shown) = (running.clone(), running.clone());
+    let (consensus_slot, status_source) = (running.clone(), running.clone());
     tokio::spawn(async move {
         if let Ok(consensus) = consensus.await {
-            let _ = found.set(consensus);
+            let _ = consensus_slot.set(consensus);
         }
     });
-    let turns = move || {
+    let is_alive = move || {
         let running = running.clone();
         // A member that is still waiting for the others counts as healthy.
         async move {
             match running.get() {
-                Some(consensus) => consensus.is_turning().await,
+                Some(consensus) => consensus.is_responsive().await,
                 None => true,
             }
         }
     };
-    let line = move || shown.get().map_or_else(|| "waiting for the other members".to_owned(), standing);
-    tokio::spawn(systemd::tell(opened, (turns, line), cancel.clone()));
-    let ended = fairlead_server::run(config, cancel, Some(started)).await.context("server");
-    telemetry.end().await;
-    ended
+    let render_status =
+        move || status_source.get().map_or_else(|| "waiting for the other members".to_owned(), status_line);
+    tokio::spawn(systemd::run_notifier(ready, is_alive, render_status, cancel.clone()));
+    let mut options = fairlead_server::RunOptions::default();
+    options.find_overlaps = Some(fairlead_agent::host::find_overlaps);
+    let result = fairlead_server::run_with(config, options, cancel, Some(started)).await.context("server");
+    telemetry.shutdown().await;
+    result
 }
 
 /// Returns the human-readable, one-line status for systemd.
-fn standing(consensus: &Consensus) -> String {
-    if let Some(why) = consensus.failure() {
-        return why;
+fn status_line(consensus: &Consensus) -> String {
+    if let Some(failure) = consensus.failure() {
+        return failure;
     }
     let raft = consensus.status();
     let name = |id| consensus.members().into_iter().find(|member| member.id == id).map(|member| member.name);
     let role = match raft.leader {
-        _ if consensus.is_returning() => "recovering data from the other members".to_owned(),
+        _ if consensus.is_rejoining() => "recovering data from the other members".to_owned(),
         Some(id) if id == raft.id => format!("leads, of {} voters", raft.voters.len()),
         Some(id) => format!("follows {}", name(id).unwrap_or_else(|| id.to_string())),
         None => format!("no leader: waiting for a majority of {} voters", raft.voters.len()),
@@ -198,13 +201,13 @@ fn standing(consensus: &Consensus) -> String {
     format!("{role}{voter}; term {}, applied {}", raft.term, raft.applied_index)
 }
 
-fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_server::Config> {
-    let (limits, backups) = (limits(&args, &file), backups(&args, &file)?);
+fn build_config(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_server::Config> {
+    let (limits, backups) = (storage_limits(&args, &file), backup_schedule(&args, &file)?);
     let name = args.name.or(file.name).map_or_else(host_name, Ok)?;
-    let listen_peer = args.listen_peer.or(file.listen_peer).unwrap_or(any(7401));
+    let listen_peer = args.listen_peer.or(file.listen_peer).unwrap_or(wildcard_address(7401));
     let cluster = args.initial_cluster.or(file.initial_cluster);
     let initial_cluster = match cluster {
-        Some(text) => settings::initial_cluster(&text)?,
+        Some(text) => settings::parse_initial_cluster(&text)?,
         None => {
             let advertised = args.advertise_peer.or(file.advertise_peer);
             let joins = args.join.is_some() || file.join.is_some();
@@ -232,60 +235,60 @@ fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_serv
     Ok(fairlead_server::Config {
         name,
         data_dir: args.data_dir.or(file.data_dir).unwrap_or_else(|| "/var/lib/fairlead/server".into()),
-        listen_grpc: args.listen_grpc.or(file.listen_grpc).unwrap_or(any(7400)),
+        listen_grpc: args.listen_grpc.or(file.listen_grpc).unwrap_or(wildcard_address(7400)),
         listen_peer,
-        listen_https: args.listen_https.or(file.listen_https).unwrap_or(any(7443)),
-        listen_dns: args.listen_dns.or(file.listen_dns).unwrap_or(any(53)),
-        listen_metrics: args.listen_metrics.or(file.listen_metrics).unwrap_or(any(7490)),
+        listen_https: args.listen_https.or(file.listen_https).unwrap_or(wildcard_address(7443)),
+        listen_dns: args.listen_dns.or(file.listen_dns).unwrap_or(wildcard_address(53)),
+        listen_metrics: args.listen_metrics.or(file.listen_metrics).unwrap_or(wildcard_address(7490)),
         advertise_grpc: args.advertise_grpc.or(file.advertise_grpc),
         advertise_https: args.advertise_https.or(file.advertise_https),
         initial_cluster,
         service_cidr: service_cidr(args.service_cidr.or(file.service_cidr))?,
-        node_ports: range.as_deref().map_or(Ok((30_000, 32_767)), settings::node_port_range)?,
+        node_ports: range.as_deref().map_or(Ok((30_000, 32_767)), settings::parse_node_port_range)?,
         external_ip_cidrs: args.external_ip_cidrs.or(file.external_ip_cidrs).unwrap_or_default(),
         cluster_domain: args.cluster_domain.or(file.cluster_domain).unwrap_or_else(|| "cluster.local".into()),
         dns_stale,
-        render_metrics: telemetry::metrics(&[METRICS])?,
+        render_metrics: telemetry::install_metrics(&[METRICS])?,
         limits,
         backups,
         tls: None,
         join: None,
         opened: None,
-        find_overlaps: Some(fairlead_agent::host::find_overlaps),
     })
 }
 
-fn limits(args: &ServerArgs, file: &ServerArgs) -> Limits {
-    let usual = Limits::default();
-    let bytes = |mib: Option<u64>, usual: u64| mib.map_or(usual, |mib| mib.saturating_mul(1024 * 1024));
+fn storage_limits(args: &ServerArgs, file: &ServerArgs) -> Limits {
+    let defaults = Limits::default();
+    let bytes = |mib: Option<u64>, defaults: u64| mib.map_or(defaults, |mib| mib.saturating_mul(1024 * 1024));
     Limits {
-        quota: bytes(args.quota_mib.or(file.quota_mib), usual.quota),
-        min_free: bytes(args.min_free_mib.or(file.min_free_mib), usual.min_free),
+        quota: bytes(args.quota_mib.or(file.quota_mib), defaults.quota),
+        min_free: bytes(args.min_free_mib.or(file.min_free_mib), defaults.min_free),
     }
 }
 
-fn backups(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Option<Schedule>> {
+fn backup_schedule(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Option<Schedule>> {
     let folder = args.backup_dir.clone().or_else(|| file.backup_dir.clone());
     let every = args.backup_every.as_ref().or(file.backup_every.as_ref());
     let keep = args.backup_keep.or(file.backup_keep);
     let Some(folder) = folder else {
-        let lost = every.is_some() || keep.is_some();
-        anyhow::ensure!(!lost, "--backup-every and --backup-keep require --backup-dir");
+        let has_backup_options = every.is_some() || keep.is_some();
+        anyhow::ensure!(!has_backup_options, "--backup-every and --backup-keep require --backup-dir");
         return Ok(None);
     };
-    let every = every.map_or(Ok(BACKUP_EVERY), |text| settings::duration(text).context("--backup-every"))?;
-    let keep = keep.unwrap_or(BACKUP_KEEP);
+    let every = every
+        .map_or(Ok(DEFAULT_BACKUP_INTERVAL), |text| settings::parse_duration_setting(text).context("--backup-every"))?;
+    let keep = keep.unwrap_or(DEFAULT_BACKUP_COUNT);
     anyhow::ensure!(keep > 0, "--backup-keep must be at least 1");
     Ok(Some(Schedule { folder, every, keep }))
 }
 
 fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_server::TlsConfig> {
     let life = match args.certificate_life.as_ref().or(file.certificate_life.as_ref()) {
-        Some(text) => settings::duration(text).context("--certificate-life")?,
-        None => CERTIFICATE_LIFE,
+        Some(text) => settings::parse_duration_setting(text).context("--certificate-life")?,
+        None => DEFAULT_CERTIFICATE_LIFETIME,
     };
-    let token = settings::token((args.token.as_deref(), args.token_file.as_deref()))?.map_or_else(
-        || settings::token((file.token.as_deref(), file.token_file.as_deref())),
+    let token = settings::load_token(args.token.as_deref(), args.token_file.as_deref())?.map_or_else(
+        || settings::load_token(file.token.as_deref(), file.token_file.as_deref()),
         |token| Ok(Some(token)),
     )?;
     Ok(fairlead_server::TlsConfig {
@@ -296,6 +299,6 @@ fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_s
     })
 }
 
-fn any(port: u16) -> SocketAddr {
+fn wildcard_address(port: u16) -> SocketAddr {
     SocketAddr::from(([0, 0, 0, 0], port))
 }

@@ -10,47 +10,48 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Interval between refreshes of `STATUS`.
-const LOOK: Duration = Duration::from_secs(5);
+const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Notifies systemd until `cancel` is cancelled, then sends `STOPPING`.
 ///
 /// Sends `READY` when `opened` is notified. After that, sends `WATCHDOG` while `is_alive` returns `true`, and `STATUS`
 /// whenever the result of `status_line` changes.
-pub async fn tell<F: Future<Output = bool>>(
+pub async fn run_notifier<F: Future<Output = bool>>(
     opened: Arc<Notify>,
-    (turns, line): (impl Fn() -> F, impl Fn() -> String),
+    is_alive: impl Fn() -> F,
+    status_line: impl Fn() -> String,
     cancel: CancellationToken,
 ) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
-    let watchdog = watchdog();
-    let wait = watchdog.unwrap_or(LOOK).min(LOOK);
-    let mut fed = Instant::now();
-    let (mut ready, mut said) = (false, "starting".to_owned());
-    send(format!("STATUS={said}")).await;
+    let watchdog = watchdog_interval();
+    let tick = watchdog.unwrap_or(STATUS_INTERVAL).min(STATUS_INTERVAL);
+    let mut last_ping = Instant::now();
+    let (mut ready, mut last_status) = (false, "starting".to_owned());
+    send(format!("STATUS={last_status}")).await;
     loop {
         let mut message = Vec::new();
         tokio::select! {
             () = cancel.cancelled() => return send("STOPPING=1\nSTATUS=stopping".to_owned()).await,
             () = opened.notified() => {
-                (ready, fed) = (true, Instant::now());
+                (ready, last_ping) = (true, Instant::now());
                 message.push("READY=1".to_owned());
             }
-            () = tokio::time::sleep(wait) => {}
+            () = tokio::time::sleep(tick) => {}
         }
-        if let Some(every) = watchdog.filter(|every| ready && fed.elapsed() >= *every) {
-            if tokio::time::timeout(every, turns()).await.unwrap_or(false) {
-                fed = Instant::now();
+        if let Some(interval) = watchdog.filter(|interval| ready && last_ping.elapsed() >= *interval) {
+            if tokio::time::timeout(interval, is_alive()).await.unwrap_or(false) {
+                last_ping = Instant::now();
                 message.push("WATCHDOG=1".to_owned());
             } else {
                 tracing::error!("main loop unresponsive; skipping systemd watchdog ping");
             }
         }
-        let now = if ready { line() } else { said.clone() };
-        if now != said {
-            message.push(format!("STATUS={}", now.replace('\n', " ")));
-            said = now;
+        let status = if ready { status_line() } else { last_status.clone() };
+        if status != last_status {
+            message.push(format!("STATUS={}", status.replace('\n', " ")));
+            last_status = status;
         }
         if !message.is_empty() {
             send(message.join("\n")).await;
@@ -59,10 +60,10 @@ pub async fn tell<F: Future<Output = bool>>(
 }
 
 /// Returns a third of systemd's watchdog timeout, or `None` if the watchdog is not enabled for this process.
-fn watchdog() -> Option<Duration> {
-    let within: u64 = std::env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
-    let own = std::env::var("WATCHDOG_PID").ok().is_none_or(|pid| pid == std::process::id().to_string());
-    (own && within > 0).then(|| Duration::from_micros((within / 3).max(1)))
+fn watchdog_interval() -> Option<Duration> {
+    let timeout_micros: u64 = std::env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
+    let is_this_process = std::env::var("WATCHDOG_PID").ok().is_none_or(|pid| pid == std::process::id().to_string());
+    (is_this_process && timeout_micros > 0).then(|| Duration::from_micros((timeout_micros / 3).max(1)))
 }
 
 /// Sends a notification from a blocking thread, so that a stalled systemd blocks only the caller and not the runtime.

@@ -82,7 +82,7 @@ pub fn parse_wait(text: &str) -> Result<Duration, String> {
 
 /// Formats the time since an RFC 3339 timestamp as the AGE column does.
 pub fn age(rfc3339: &str, now: Timestamp) -> String {
-    table::age(rfc3339, now.as_second())
+    table::format_age(rfc3339, now.as_second())
 }
 
 /// Formats milliseconds as Kubernetes' `HumanDuration` does.

@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Options that every command accepts.
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
-pub struct Global {
+pub struct GlobalOptions {
     /// Client configuration file in kubeconfig format; for server and agent, the TOML settings file
     #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,

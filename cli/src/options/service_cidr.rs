@@ -22,13 +22,13 @@ pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
     if let Ok(text) = std::env::var("FAIRLEAD_SERVICE_CIDR") {
         return text.parse().map(Some).context("FAIRLEAD_SERVICE_CIDR");
     }
-    let file: ServerSettings = settings::of_running(None, Path::new(SERVER_SETTINGS))?;
+    let file: ServerSettings = settings::read_daemon_settings(None, Path::new(SERVER_SETTINGS))?;
     Ok(file.service_cidr)
 }
 
 /// Validates the ClusterIP ranges, or returns the default. Host bits are rejected instead of being silently cleared.
-pub fn service_cidr(given: Option<Cidrs>) -> anyhow::Result<Cidrs> {
-    let Some(cidrs) = given else { return Ok("10.96.0.0/12".parse()?) };
+pub fn service_cidr(configured: Option<Cidrs>) -> anyhow::Result<Cidrs> {
+    let Some(cidrs) = configured else { return Ok("10.96.0.0/12".parse()?) };
     for cidr in cidrs.iter() {
         anyhow::ensure!(
             cidr.addr() == cidr.network(),

@@ -19,13 +19,13 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text = std::fs::read_to_string(path)
         .with_context(|| format!("failed to read the configuration file {}", path.display()))?;
     toml::from_str(&text).with_context(|| {
-        let hint = if is_by_variable(path) { " (set by FAIRLEAD_CONFIG; override it with --config FILE)" } else { "" };
+        let hint = if is_from_env(path) { " (set by FAIRLEAD_CONFIG; override it with --config FILE)" } else { "" };
         format!("the configuration file {} is not valid{hint}", path.display())
     })
 }
 
 /// Returns whether `FAIRLEAD_CONFIG` names `path`. On an administrator's host, that is often a client configuration.
-fn is_by_variable(path: &Path) -> bool {
+fn is_from_env(path: &Path) -> bool {
     std::env::var_os("FAIRLEAD_CONFIG").is_some_and(|name| name == path.as_os_str())
 }
 
@@ -36,11 +36,14 @@ fn is_by_variable(path: &Path) -> bool {
 ///
 /// # Errors
 /// See [`read`].
-pub fn of_running<T: DeserializeOwned + Default>(named: Option<&Path>, usual: &Path) -> anyhow::Result<T> {
-    match named {
-        Some(path) if !is_by_variable(path) => read(path),
-        Some(path) => read(path).or_else(|_| of_running(None, usual)),
-        None if usual.exists() => read(usual),
+pub fn read_daemon_settings<T: DeserializeOwned + Default>(
+    explicit_path: Option<&Path>,
+    default_path: &Path,
+) -> anyhow::Result<T> {
+    match explicit_path {
+        Some(path) if !is_from_env(path) => read(path),
+        Some(path) => read(path).or_else(|_| read_daemon_settings(None, default_path)),
+        None if default_path.exists() => read(default_path),
         None => Ok(T::default()),
     }
 }
@@ -49,7 +52,7 @@ pub fn of_running<T: DeserializeOwned + Default>(named: Option<&Path>, usual: &P
 ///
 /// # Errors
 /// Fails if the list is empty, or an entry is malformed or duplicated. The error names the entry.
-pub fn initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
+pub fn parse_initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut members: Vec<(String, String)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, address) =
@@ -76,7 +79,7 @@ pub fn initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
 ///
 /// # Errors
 /// Fails if the file cannot be read or the token is malformed. The error never contains the token.
-pub fn token((text, file): (Option<&str>, Option<&Path>)) -> anyhow::Result<Option<JoinToken>> {
+pub fn load_token(text: Option<&str>, file: Option<&Path>) -> anyhow::Result<Option<JoinToken>> {
     let text = match (text, file) {
         (Some(text), _) => text.to_owned(),
         (None, Some(file)) => match std::fs::read_to_string(file) {
@@ -84,7 +87,7 @@ pub fn token((text, file): (Option<&str>, Option<&Path>)) -> anyhow::Result<Opti
                 tracing::info!(file = %file.display(), "token file not found; it is needed only to join the cluster");
                 return Ok(None);
             }
-            read => read.with_context(|| format!("failed to read the token file {}", file.display()))?,
+            result => result.with_context(|| format!("failed to read the token file {}", file.display()))?,
         },
         (None, None) => return Ok(None),
     };
@@ -95,17 +98,17 @@ pub fn token((text, file): (Option<&str>, Option<&Path>)) -> anyhow::Result<Opti
 ///
 /// # Errors
 /// Fails if `text` is malformed or shorter than one second.
-pub fn duration(text: &str) -> anyhow::Result<Duration> {
-    let length = crate::options::duration::parse_timeout(text).map_err(|why| anyhow::anyhow!("{why}"))?;
-    anyhow::ensure!(length >= Duration::from_secs(1), "{text:?} is too short: the minimum is 1s");
-    Ok(length)
+pub fn parse_duration_setting(text: &str) -> anyhow::Result<Duration> {
+    let parsed = crate::options::duration::parse_timeout(text).map_err(|error| anyhow::anyhow!("{error}"))?;
+    anyhow::ensure!(parsed >= Duration::from_secs(1), "{text:?} is too short: the minimum is 1s");
+    Ok(parsed)
 }
 
 /// Parses a range such as `30000-32767` into its first and last port.
 ///
 /// # Errors
 /// Fails if the range is malformed, empty or starts at 0.
-pub fn node_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
+pub fn parse_node_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
     let range =
         text.split_once('-').and_then(|(first, last)| Some((first.trim().parse().ok()?, last.trim().parse().ok()?)));
     let (first, last) =
@@ -121,12 +124,12 @@ pub fn node_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
 ///
 /// # Errors
 /// Fails unless `text` is one address, or two of different IP families.
-pub fn node_ips(text: &str) -> anyhow::Result<(IpAddr, Option<IpAddr>)> {
-    let wrong = || format!("--node-ip: {text:?} must be one IP address, or two of different families");
+pub fn parse_node_ips(text: &str) -> anyhow::Result<(IpAddr, Option<IpAddr>)> {
+    let invalid = || format!("--node-ip: {text:?} must be one IP address, or two of different families");
     let (first, other) = text.split_once(',').map_or((text, None), |(first, other)| (first, Some(other)));
-    let first: IpAddr = first.parse().with_context(wrong)?;
-    let other: Option<IpAddr> = other.map(str::parse).transpose().with_context(wrong)?;
-    anyhow::ensure!(other.is_none_or(|other| other.is_ipv4() != first.is_ipv4()), wrong());
+    let first: IpAddr = first.parse().with_context(invalid)?;
+    let other: Option<IpAddr> = other.map(str::parse).transpose().with_context(invalid)?;
+    anyhow::ensure!(other.is_none_or(|other| other.is_ipv4() != first.is_ipv4()), invalid());
     Ok((first, other))
 }
 
@@ -136,8 +139,8 @@ mod tests {
 
     #[test]
     fn initial_cluster_errors_name_the_problem() {
-        assert_eq!(initial_cluster("n1=a:1, n2=b:2").unwrap().len(), 2);
-        for (text, says) in [
+        assert_eq!(parse_initial_cluster("n1=a:1, n2=b:2").unwrap().len(), 2);
+        for (text, expected) in [
             ("", "empty"),
             ("n1", "n1"),
             ("n1=a", "name=host:port"),
@@ -145,49 +148,51 @@ mod tests {
             ("n1=a:1,n2=a:1", "twice"),
             ("n1=a:70000", "host:port"),
         ] {
-            let error = initial_cluster(text).unwrap_err().to_string();
-            assert!(error.contains(says), "{text:?}: {error}");
+            let error = parse_initial_cluster(text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{text:?}: {error}");
         }
     }
 
     #[test]
     fn daemon_settings_fall_back_to_default_path() {
         let dir = tempfile::tempdir().unwrap();
-        let (named, usual) = (dir.path().join("named"), dir.path().join("usual"));
-        let of = |named: Option<&Path>| of_running::<toml::Table>(named, &usual).map(|table| table.len());
-        assert_eq!(of(None).unwrap(), 0);
-        std::fs::write(&usual, "a = 1\nb = 2").unwrap();
-        std::fs::write(&named, "a = 1").unwrap();
-        assert_eq!((of(None).unwrap(), of(Some(&named)).unwrap()), (2, 1));
-        std::fs::write(&named, "clusters:\n- {}").unwrap();
-        assert!(of(Some(&named)).is_err(), "an invalid explicit file must be an error");
+        let (explicit_path, default_path) = (dir.path().join("named"), dir.path().join("usual"));
+        let count_keys = |explicit_path: Option<&Path>| {
+            read_daemon_settings::<toml::Table>(explicit_path, &default_path).map(|table| table.len())
+        };
+        assert_eq!(count_keys(None).unwrap(), 0);
+        std::fs::write(&default_path, "a = 1\nb = 2").unwrap();
+        std::fs::write(&explicit_path, "a = 1").unwrap();
+        assert_eq!((count_keys(None).unwrap(), count_keys(Some(&explicit_path)).unwrap()), (2, 1));
+        std::fs::write(&explicit_path, "clusters:\n- {}").unwrap();
+        assert!(count_keys(Some(&explicit_path)).is_err(), "an invalid explicit file must be an error");
     }
 
     #[test]
     fn token_file_may_be_missing_but_not_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
-        assert!(token((None, Some(&file))).unwrap().is_none());
+        assert!(load_token(None, Some(&file)).unwrap().is_none());
         std::fs::write(&file, "no token").unwrap();
-        assert!(token((None, Some(&file))).is_err());
-        assert!(token((None, Some(dir.path()))).unwrap_err().to_string().contains("failed to read"));
+        assert!(load_token(None, Some(&file)).is_err());
+        assert!(load_token(None, Some(dir.path())).unwrap_err().to_string().contains("failed to read"));
     }
 
     #[test]
     fn node_ips_allow_one_address_per_family() {
-        let [four, six] = ["10.0.0.11", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
-        assert_eq!(node_ips("10.0.0.11").unwrap(), (four, None));
-        assert_eq!(node_ips("fd00::11,10.0.0.11").unwrap(), (six, Some(four)));
+        let [ipv4, ipv6] = ["10.0.0.11", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
+        assert_eq!(parse_node_ips("10.0.0.11").unwrap(), (ipv4, None));
+        assert_eq!(parse_node_ips("fd00::11,10.0.0.11").unwrap(), (ipv6, Some(ipv4)));
         for text in ["", "n1", "10.0.0.11,", "10.0.0.11,10.0.0.12", "10.0.0.11,fd00::11,fd00::12"] {
-            assert!(node_ips(text).is_err(), "{text:?}");
+            assert!(parse_node_ips(text).is_err(), "{text:?}");
         }
     }
 
     #[test]
     fn parses_and_validates_node_port_range() {
-        assert_eq!(node_port_range("30000-32767").unwrap(), (30_000, 32_767));
+        assert_eq!(parse_node_port_range("30000-32767").unwrap(), (30_000, 32_767));
         for text in ["", "30000", "0-5", "9-3", "a-b", "1-70000"] {
-            assert!(node_port_range(text).is_err(), "{text:?}");
+            assert!(parse_node_port_range(text).is_err(), "{text:?}");
         }
     }
 }

@@ -71,29 +71,31 @@ impl Host {
             "--listen-grpc",
             &server,
         ]);
-        for face in ["peer", "https", "dns", "metrics"] {
-            command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
+        for listener in ["peer", "https", "dns", "metrics"] {
+            command.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{}", free_port()));
         }
         command.arg("--data-dir").arg(dir.path().join("server"));
         let process = Process::start(&mut command, dir.path().join("server.log"));
         let host = Self { netns, dir, program, server, _process: process };
-        eventually("the server is ready", || host.client(&["get", "namespaces"], "").status.success().then_some(()));
+        eventually("the server is ready", || {
+            host.run_client(&["get", "namespaces"], "").status.success().then_some(())
+        });
         host
     }
 
-    fn inside(&self, program: &str) -> Command {
+    fn command_in_netns(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.netns, program]);
         command
     }
 
-    fn client(&self, args: &[&str], input: &str) -> Output {
-        run(self.inside(FAIRLEAD).args(["--insecure", "--server", &self.server]).args(args), input)
+    fn run_client(&self, args: &[&str], input: &str) -> Output {
+        run(self.command_in_netns(FAIRLEAD).args(["--insecure", "--server", &self.server]).args(args), input)
     }
 
     /// Builds a `fairlead agent` command that runs as [`USER`].
-    fn agent(&self, mode: &str, more: &[&str]) -> Command {
-        let mut command = self.inside("setpriv");
+    fn agent_command(&self, mode: &str, extra_args: &[&str]) -> Command {
+        let mut command = self.command_in_netns("setpriv");
         command.args(["--reuid", USER, "--regid", USER, "--clear-groups", "--no-new-privs"]);
         for set in ["--inh-caps", "--ambient-caps", "--bounding-set"] {
             command.args([set, CAPABILITIES]);
@@ -101,13 +103,13 @@ impl Host {
         command.env("LD_LIBRARY_PATH", self.dir.path());
         command.arg(&self.program).args(["--insecure", "--server", &self.server, "agent", "--mode", mode]);
         command.args(["--node-name", "node1", "--node-ip", "192.0.2.77"]);
-        command.arg("--state-dir").arg(self.dir.path().join("state")).args(more);
+        command.arg("--state-dir").arg(self.dir.path().join("state")).args(extra_args);
         command
     }
 
     /// Dumps the namespace's tables, rules, addresses, routes and links, whoever owns them.
     fn dump(&self) -> Vec<String> {
-        let mut all = Vec::new();
+        let mut lines = Vec::new();
         for line in [
             "nft list tables",
             "nft list table ip foreign",
@@ -118,15 +120,15 @@ impl Host {
             "ip link",
         ] {
             let mut words = line.split(' ');
-            let output = self.inside(words.next().unwrap()).args(words).output().unwrap();
+            let output = self.command_in_netns(words.next().unwrap()).args(words).output().unwrap();
             assert!(output.status.success(), "{line}: {}", text(&output.stderr));
             // Drop timestamps and counters, which change even when the rules do not.
-            all.extend(text(&output.stdout).lines().filter(|line| !line.starts_with('#')).map(|line| {
+            lines.extend(text(&output.stdout).lines().filter(|line| !line.starts_with('#')).map(|line| {
                 let line = line.split(" [").next().unwrap_or(line);
                 line.to_owned()
             }));
         }
-        all
+        lines
     }
 }
 
@@ -136,20 +138,20 @@ impl Drop for Host {
     }
 }
 
-fn stopping_keeps_and_cleanup_removes(host: &Host, mode: &str) {
+fn assert_stop_keeps_and_cleanup_removes_rules(host: &Host, mode: &str) {
     let before = host.dump();
-    let mut agent = Process::start(&mut host.agent(mode, &[]), host.dir.path().join(format!("{mode}.log")));
+    let mut agent = Process::start(&mut host.agent_command(mode, &[]), host.dir.path().join(format!("{mode}.log")));
     // Wait for the node first: with no nodes, `--wait=programmed` succeeds trivially.
     eventually("the node is registered", || {
-        text(&host.client(&["get", "nodes", "-o", "wide"], "").stdout).contains(mode).then_some(())
+        text(&host.run_client(&["get", "nodes", "-o", "wide"], "").stdout).contains(mode).then_some(())
     });
     let applied = eventually("the rules are programmed", || {
-        let said = host.client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
-        said.status.success().then(|| host.dump())
+        let output = host.run_client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
+        output.status.success().then(|| host.dump())
     });
     assert_ne!(applied, before, "{}", agent.output());
-    let said = host.agent(mode, &["cleanup"]).output().unwrap();
-    assert!(!said.status.success() && text(&said.stderr).contains("stop it first"), "{}", text(&said.stderr));
+    let output = host.agent_command(mode, &["cleanup"]).output().unwrap();
+    assert!(!output.status.success() && text(&output.stderr).contains("stop it first"), "{}", text(&output.stderr));
     assert_eq!(host.dump(), applied);
 
     agent.signal(Signal::SIGTERM);
@@ -157,8 +159,8 @@ fn stopping_keeps_and_cleanup_removes(host: &Host, mode: &str) {
     assert_eq!(host.dump(), applied, "stopping the agent must not remove rules");
 
     for _ in 0..2 {
-        let said = host.agent(mode, &["cleanup"]).output().unwrap();
-        assert!(said.status.success(), "{}", text(&said.stderr));
+        let output = host.agent_command(mode, &["cleanup"]).output().unwrap();
+        assert!(output.status.success(), "{}", text(&output.stderr));
         assert_eq!(host.dump(), before);
     }
 }
@@ -174,24 +176,24 @@ fn removes_rules_of_previous_prefix_and_iptables_backend() {
     {
         std::os::unix::fs::symlink("/usr/sbin/xtables-legacy-multi", legacy.join(program)).unwrap();
     }
-    let ours = |program: &str, prefix: &str| {
-        let saved = host.inside(program).output().unwrap();
+    let count_chains = |program: &str, prefix: &str| {
+        let saved = host.command_in_netns(program).output().unwrap();
         text(&saved.stdout).lines().filter(|line| line.starts_with(&format!(":{prefix}-"))).count()
     };
     let path = std::env::var("PATH").unwrap();
-    let serve = |path: String, more: &[&str]| {
-        let log = host.dir.path().join(format!("{}.log", more.len()));
-        let mut command = host.agent("iptables", more);
+    let start_agent = |path: String, extra_args: &[&str]| {
+        let log = host.dir.path().join(format!("{}.log", extra_args.len()));
+        let mut command = host.agent_command("iptables", extra_args);
         // Only root can use the default lock file. The package creates one for the agent's group.
         command.env("PATH", path).env("XTABLES_LOCKFILE", host.dir.path().join("state/xtables.lock"));
         let agent = Process::start(&mut command, log);
         // Wait for the node first: with no nodes, `--wait=programmed` succeeds trivially.
         eventually("the node is registered", || {
-            text(&host.client(&["get", "nodes", "-o", "wide"], "").stdout).contains("iptables").then_some(())
+            text(&host.run_client(&["get", "nodes", "-o", "wide"], "").stdout).contains("iptables").then_some(())
         });
         eventually("the rules are programmed", || {
-            let said = host.client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
-            said.status.success().then_some(())
+            let output = host.run_client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
+            output.status.success().then_some(())
         });
         agent
     };
@@ -199,29 +201,33 @@ fn removes_rules_of_previous_prefix_and_iptables_backend() {
         agent.signal(Signal::SIGTERM);
         assert!(agent.wait(Duration::from_secs(20)).expect("the agent exits").success(), "{}", agent.output());
     };
-    stop(serve(format!("{}:{path}", legacy.display()), &[]));
-    assert!(ours("iptables-legacy-save", "KUBE") > 3);
-    let agent = serve(path.clone(), &[]);
-    eventually("the legacy backend's chains are removed", || (ours("iptables-legacy-save", "KUBE") == 0).then_some(()));
-    assert!(ours("iptables-save", "KUBE") > 3, "the active chains must remain");
+    stop(start_agent(format!("{}:{path}", legacy.display()), &[]));
+    assert!(count_chains("iptables-legacy-save", "KUBE") > 3);
+    let agent = start_agent(path.clone(), &[]);
+    eventually("the legacy backend's chains are removed", || {
+        (count_chains("iptables-legacy-save", "KUBE") == 0).then_some(())
+    });
+    assert!(count_chains("iptables-save", "KUBE") > 3, "the active chains must remain");
     stop(agent);
-    let agent = serve(path, &["--chain-prefix", "OTHER"]);
-    eventually("the previous prefix's chains are removed", || (ours("iptables-save", "KUBE") == 0).then_some(()));
-    assert!(ours("iptables-save", "OTHER") > 3, "the active chains must remain");
+    let agent = start_agent(path, &["--chain-prefix", "OTHER"]);
+    eventually("the previous prefix's chains are removed", || {
+        (count_chains("iptables-save", "KUBE") == 0).then_some(())
+    });
+    assert!(count_chains("iptables-save", "OTHER") > 3, "the active chains must remain");
     stop(agent);
-    let said = host.agent("iptables", &["--chain-prefix", "OTHER", "cleanup"]).output().unwrap();
-    assert!(said.status.success(), "{}", text(&said.stderr));
+    let output = host.agent_command("iptables", &["--chain-prefix", "OTHER", "cleanup"]).output().unwrap();
+    assert!(output.status.success(), "{}", text(&output.stderr));
     assert_eq!(host.dump(), before);
 }
 
 #[test]
 fn stop_keeps_and_cleanup_removes_nftables_rules() {
-    stopping_keeps_and_cleanup_removes(&Host::start("n"), "nftables");
+    assert_stop_keeps_and_cleanup_removes_rules(&Host::start("n"), "nftables");
 }
 
 #[test]
 fn stop_keeps_and_cleanup_removes_iptables_rules() {
-    stopping_keeps_and_cleanup_removes(&Host::start("i"), "iptables");
+    assert_stop_keeps_and_cleanup_removes_rules(&Host::start("i"), "iptables");
 }
 
 /// The error also applies to root, for example in a container that lacks the capability.
@@ -230,7 +236,7 @@ fn reports_missing_net_admin_capability() {
     for mode in ["nftables", "iptables", "ipvs"] {
         let mut command = Command::new("setpriv");
         command.args(["--bounding-set", "-net_admin", FAIRLEAD, "--insecure", "--server", "127.0.0.1:9", "agent"]);
-        let said = command.args(["--mode", mode, "--node-ip", "192.0.2.1"]).output().unwrap();
-        assert!(text(&said.stderr).contains("CAP_NET_ADMIN"), "{mode}: {}", text(&said.stderr));
+        let output = command.args(["--mode", mode, "--node-ip", "192.0.2.1"]).output().unwrap();
+        assert!(text(&output.stderr).contains("CAP_NET_ADMIN"), "{mode}: {}", text(&output.stderr));
     }
 }

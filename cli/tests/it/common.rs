@@ -13,8 +13,8 @@ pub const FAIRLEAD: &str = env!("CARGO_BIN_EXE_fairlead");
 /// Puts the binary, and the prebuilt libraries that it loads, into `dir` for a user who cannot read the build directory or
 /// the cache. Returns the binary's path; run it with `LD_LIBRARY_PATH` set to `dir`.
 pub fn install_for_other_users(dir: &Path) -> PathBuf {
-    let listed = text(&Command::new("ldd").arg(FAIRLEAD).output().unwrap().stdout);
-    let libraries: Vec<&Path> = listed.lines().filter_map(|line| line.split(' ').nth(2)).map(Path::new).collect();
+    let ldd_output = text(&Command::new("ldd").arg(FAIRLEAD).output().unwrap().stdout);
+    let libraries: Vec<&Path> = ldd_output.lines().filter_map(|line| line.split(' ').nth(2)).map(Path::new).collect();
     let prebuilt =
         libraries.iter().find(|path| path.to_string_lossy().contains("librocksdb")).map(|path| path.parent());
     for file in libraries.iter().filter(|path| Some(path.parent()) == prebuilt).chain([&Path::new(FAIRLEAD)]) {
@@ -54,8 +54,8 @@ impl Process {
     }
 
     /// Waits up to `timeout` for the process to exit. Returns `None` if it is still running.
-    pub fn wait(&mut self, limit: Duration) -> Option<std::process::ExitStatus> {
-        let deadline = Instant::now() + limit;
+    pub fn wait(&mut self, timeout: Duration) -> Option<std::process::ExitStatus> {
+        let deadline = Instant::now() + timeout;
         while Instant::now() < deadline {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return Some(status);
@@ -90,7 +90,7 @@ pub struct Cluster {
     /// The address on which the servers serve the REST API.
     pub https_host: String,
     /// Extra environment variables for every server.
-    pub variables: Vec<(String, String)>,
+    pub env_vars: Vec<(String, String)>,
     names: Vec<String>,
     /// Each server's gRPC, peer, HTTPS, DNS and metrics ports.
     ports: Vec<[u16; 5]>,
@@ -116,19 +116,19 @@ impl Cluster {
     /// Like [`Self::start_secure`], but does not start the servers.
     pub fn prepare_secure(count: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::prepare(count);
-        let made = cluster.dir.path().join("made");
+        let pki_dir = cluster.dir.path().join("made");
         let mut init = Command::new(FAIRLEAD);
-        let all: Vec<_> = (0..count).map(|index| cluster.grpc(index)).collect();
-        let output = run(init.args(["--server", &all.join(","), "cert", "init"]).arg(&made), "");
+        let addresses: Vec<_> = (0..count).map(|index| cluster.grpc(index)).collect();
+        let output = run(init.args(["--server", &addresses.join(","), "cert", "init"]).arg(&pki_dir), "");
         assert!(output.status.success(), "{}", text(&output.stderr));
         for index in 0..count {
             let ca = cluster.data_dir(index).join("pki/ca");
             std::fs::create_dir_all(&ca).unwrap();
             for file in ["client.pem", "peer.pem"] {
-                std::fs::copy(made.join("ca").join(file), ca.join(file)).unwrap();
+                std::fs::copy(pki_dir.join("ca").join(file), ca.join(file)).unwrap();
             }
         }
-        cluster.admin = Some(made.join("admin.yaml"));
+        cluster.admin = Some(pki_dir.join("admin.yaml"));
         cluster.flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
         cluster
     }
@@ -152,7 +152,7 @@ impl Cluster {
             dir,
             admin: None,
             flags: Vec::new(),
-            variables: Vec::new(),
+            env_vars: Vec::new(),
             netns: None,
             https_host,
             names,
@@ -174,22 +174,22 @@ impl Cluster {
         let [grpc, _, https, dns, metrics] = self.ports[index];
         let [_, peer, ..] = self.ports[index];
         let mut command = self.fairlead();
-        command.envs(self.variables.iter().cloned());
+        command.envs(self.env_vars.iter().cloned());
         if self.admin.is_none() {
             command.arg("--insecure");
         }
         command.args(["server", "--name", &self.names[index]]).args(&self.flags);
         command.arg("--data-dir").arg(self.data_dir(index));
-        command.args(["--initial-cluster", &self.founders()]);
-        for (face, port) in [("grpc", grpc), ("peer", peer), ("dns", dns), ("metrics", metrics)] {
-            command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{port}"));
+        command.args(["--initial-cluster", &self.initial_cluster()]);
+        for (listener, port) in [("grpc", grpc), ("peer", peer), ("dns", dns), ("metrics", metrics)] {
+            command.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{port}"));
         }
         command.arg("--listen-https").arg(format!("{}:{https}", self.https_host));
         command
     }
 
     /// Returns the value for `--initial-cluster`.
-    pub fn founders(&self) -> String {
+    pub fn initial_cluster(&self) -> String {
         let member = |(name, ports): (&String, &[u16; 5])| format!("{name}=127.0.0.1:{}", ports[1]);
         self.names.iter().zip(&self.ports).map(member).collect::<Vec<_>>().join(",")
     }
@@ -214,7 +214,7 @@ impl Cluster {
         std::fs::remove_dir_all(self.data_dir(0)).unwrap();
         let mut command = Command::new(FAIRLEAD);
         command.args(["snapshot", "restore"]).arg(backup).args(["--name", &self.names[0]]);
-        command.args(["--initial-cluster", &self.founders(), "--data-dir"]).arg(self.data_dir(0));
+        command.args(["--initial-cluster", &self.initial_cluster(), "--data-dir"]).arg(self.data_dir(0));
         let output = run(&mut command, "");
         assert!(output.status.success(), "{}", text(&output.stderr));
         self.start_all();
@@ -223,27 +223,27 @@ impl Cluster {
     /// Writes two kubeconfigs and returns their paths: the administrator's, and one for `bob`, who is a viewer in
     /// `namespace`. Requires TLS.
     pub fn kubeconfigs(&self, namespace: &str) -> (PathBuf, PathBuf) {
-        let folder = self.dir.path();
+        let dir = self.dir.path();
         let url = format!("https://{}", self.https(0));
-        let (admin, bob) = (folder.join("admin.kubeconfig"), folder.join("bob.kubeconfig"));
+        let (admin, bob) = (dir.join("admin.kubeconfig"), dir.join("bob.kubeconfig"));
         self.ok(&["kubeconfig", "--url", &url, "--output", admin.to_str().unwrap()], "");
-        let own = write(folder, "bob.yaml", &self.ok(&["user", "create", "bob"], ""));
+        let bob_config = write(dir, "bob.yaml", &self.ok(&["user", "create", "bob"], ""));
         self.ok(&["auth", "bind", "user:bob", "--role", "viewer", "-n", namespace], "");
-        let mut made = Command::new(FAIRLEAD);
-        made.arg("--config").arg(own).args(["kubeconfig", "--url", &url, "--output"]).arg(&bob);
-        let output = run(&mut made, "");
+        let mut command = Command::new(FAIRLEAD);
+        command.arg("--config").arg(bob_config).args(["kubeconfig", "--url", &url, "--output"]).arg(&bob);
+        let output = run(&mut command, "");
         assert!(output.status.success(), "{}", text(&output.stderr));
         (admin, bob)
     }
 
     /// Starts an agent in `dry-run` mode, which registers a node and sends heartbeats but programs no rules. Requires
     /// TLS.
-    pub fn agent(&self, name: &str) -> Process {
-        self.agent_of(0, name)
+    pub fn start_agent(&self, name: &str) -> Process {
+        self.start_agent_via(0, name)
     }
 
     /// Like [`Self::start_agent`], but the agent connects to server `index` first.
-    pub fn agent_of(&self, index: usize, name: &str) -> Process {
+    pub fn start_agent_via(&self, index: usize, name: &str) -> Process {
         let token = self.ok(&["token", "create"], "");
         let mut command = self.fairlead();
         command.args(["--server", &self.grpc(index), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
@@ -285,11 +285,11 @@ impl Cluster {
 
     /// Builds a `fairlead` client command that is configured with all servers.
     pub fn cli(&self) -> Command {
-        let all: Vec<_> = (0..self.names.len()).map(|index| self.grpc(index)).collect();
+        let addresses: Vec<_> = (0..self.names.len()).map(|index| self.grpc(index)).collect();
         let mut command = self.fairlead();
         match &self.admin {
             Some(config) => command.arg("--config").arg(config),
-            None => command.args(["--insecure", "--server", &all.join(",")]),
+            None => command.args(["--insecure", "--server", &addresses.join(",")]),
         };
         command
     }
@@ -361,13 +361,13 @@ pub fn text(bytes: &[u8]) -> String {
 }
 
 /// Polls `attempt` until it returns a value. Panics after 60 s, which allows for busy machines.
-pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+pub fn eventually<T>(description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        if let Some(answer) = attempt() {
-            return answer;
+        if let Some(value) = attempt() {
+            return value;
         }
-        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {description}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -54,18 +54,18 @@ pub const ROWS: [(&str, &str); 34] = [
     ("delete", "`delete`, also of all that is selected; preconditions, finalizers"),
 ];
 
-const BEGIN: &str =
+const TABLE_START: &str =
     "<!-- The runs of cli/tests/it/{kubectl,kube_rs,python}.rs write this table: FAIRLEAD_WRITE_DOCS=1 -->\n";
-const END: &str = "<!-- end of the table -->\n";
+const TABLE_END: &str = "<!-- end of the table -->\n";
 
 /// One client's results: for each row that was tested, its differences from Kubernetes. An empty set means that the row
 /// works.
 #[derive(Default, Debug, PartialEq)]
-pub struct Found(BTreeMap<String, BTreeSet<String>>);
+pub struct ConformanceResults(BTreeMap<String, BTreeSet<String>>);
 
-impl Found {
+impl ConformanceResults {
     /// Records that `row` was tested. It counts as working unless a difference is recorded too.
-    pub fn works(&mut self, row: &str) {
+    pub fn record_works(&mut self, row: &str) {
         assert!(
             ROWS.iter().any(|(name, _)| *name == row),
             "docs/kubernetes.md has no row {row:?} (cli/tests/conformance)"
@@ -74,18 +74,18 @@ impl Found {
     }
 
     /// Records that `row` behaves differently from Kubernetes.
-    pub fn differs(&mut self, row: &str, how: &str) {
-        self.works(row);
-        self.0.get_mut(row).unwrap().insert(how.to_owned());
+    pub fn record_difference(&mut self, row: &str, difference: &str) {
+        self.record_works(row);
+        self.0.get_mut(row).unwrap().insert(difference.to_owned());
     }
 
     /// Compares these results with those recorded for `client`, or overwrites them if `FAIRLEAD_WRITE_DOCS=1`.
-    pub fn keep(&self, client: &str) {
+    pub fn check_or_update(&self, client: &str) {
         assert!(CLIENTS.iter().any(|(file, _)| *file == client), "{client}");
-        if !writes() {
+        if !should_write_docs() {
             assert_eq!(
                 self,
-                &kept(client),
+                &load_recorded(client),
                 "results differ from the recorded run; set FAIRLEAD_WRITE_DOCS=1 to record this one"
             );
             return;
@@ -96,38 +96,38 @@ impl Found {
             if differences.is_empty() {
                 writeln!(text, "{name}: works").unwrap();
             }
-            for how in differences {
-                writeln!(text, "{name}: differs: {how}").unwrap();
+            for difference in differences {
+                writeln!(text, "{name}: differs: {difference}").unwrap();
             }
         }
-        std::fs::write(file(client), text).unwrap();
+        std::fs::write(results_path(client), text).unwrap();
         check_document();
     }
 }
 
-fn writes() -> bool {
+fn should_write_docs() -> bool {
     std::env::var_os("FAIRLEAD_WRITE_DOCS").is_some_and(|value| value == "1")
 }
 
-fn file(client: &str) -> PathBuf {
+fn results_path(client: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/conformance/{client}.txt"))
 }
 
-fn kept(client: &str) -> Found {
-    let mut found = Found::default();
-    let text = std::fs::read_to_string(file(client)).unwrap_or_default();
+fn load_recorded(client: &str) -> ConformanceResults {
+    let mut results = ConformanceResults::default();
+    let text = std::fs::read_to_string(results_path(client)).unwrap_or_default();
     for line in text.lines() {
-        let (row, what) = line.split_once(": ").unwrap_or_else(|| panic!("{client}.txt: {line}"));
-        match what.strip_prefix("differs: ") {
-            Some(how) => found.differs(row, how),
-            None => found.works(row),
+        let (row, outcome) = line.split_once(": ").unwrap_or_else(|| panic!("{client}.txt: {line}"));
+        match outcome.strip_prefix("differs: ") {
+            Some(difference) => results.record_difference(row, difference),
+            None => results.record_works(row),
         }
     }
-    found
+    results
 }
 
 /// Renders the Markdown table, followed by the numbered differences that it refers to.
-fn table(runs: &[(&str, Found)]) -> String {
+fn render_table(runs: &[(&str, ConformanceResults)]) -> String {
     let mut notes = Vec::<String>::new();
     let mut text = String::from("| |");
     for (title, _) in runs {
@@ -136,12 +136,12 @@ fn table(runs: &[(&str, Found)]) -> String {
     writeln!(text, "\n|---|{}", "---|".repeat(runs.len())).unwrap();
     for (name, title) in ROWS {
         write!(text, "| {title} |").unwrap();
-        for (_, found) in runs {
-            let cell = match found.0.get(name) {
+        for (_, results) in runs {
+            let cell = match results.0.get(name) {
                 None => String::new(),
                 Some(differences) if differences.is_empty() => "works".to_owned(),
                 Some(differences) => {
-                    let numbers = differences.iter().map(|how| number(&mut notes, how).to_string());
+                    let numbers = differences.iter().map(|difference| note_number(&mut notes, difference).to_string());
                     format!("differs: {}", numbers.collect::<Vec<_>>().join(", "))
                 }
             };
@@ -157,11 +157,11 @@ fn table(runs: &[(&str, Found)]) -> String {
 }
 
 /// Returns the 1-based number of `difference` in `notes`, adding it if it is new.
-fn number(notes: &mut Vec<String>, how: &str) -> usize {
-    if let Some(index) = notes.iter().position(|note| note == how) {
+fn note_number(notes: &mut Vec<String>, difference: &str) -> usize {
+    if let Some(index) = notes.iter().position(|note| note == difference) {
         return index + 1;
     }
-    notes.push(how.to_owned());
+    notes.push(difference.to_owned());
     notes.len()
 }
 
@@ -173,12 +173,12 @@ pub fn check_document() {
     let lock = std::fs::File::open(&path).unwrap();
     lock.lock().unwrap();
     let document = std::fs::read_to_string(&path).unwrap();
-    let (before, rest) = document.split_once(BEGIN).expect("the document has the table's start marker");
-    let (committed, after) = rest.split_once(END).expect("the document has the table's end marker");
-    let made = table(&CLIENTS.map(|(file, title)| (title, kept(file))));
-    if writes() {
-        std::fs::write(&path, format!("{before}{BEGIN}{made}{END}{after}")).unwrap();
+    let (before, rest) = document.split_once(TABLE_START).expect("the document has the table's start marker");
+    let (committed, after) = rest.split_once(TABLE_END).expect("the document has the table's end marker");
+    let rendered = render_table(&CLIENTS.map(|(file, title)| (title, load_recorded(file))));
+    if should_write_docs() {
+        std::fs::write(&path, format!("{before}{TABLE_START}{rendered}{TABLE_END}{after}")).unwrap();
     } else {
-        assert_eq!(committed, made, "docs/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it");
+        assert_eq!(committed, rendered, "docs/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it");
     }
 }

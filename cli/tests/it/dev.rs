@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// Runs a command line that `fairlead dev` printed. Returns its stdout if it succeeds.
-fn paste(line: &str) -> Option<String> {
+fn run_printed_command(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
     let program = words.next()?;
     let output = Command::new(if program == "fairlead" { FAIRLEAD } else { program }).args(words).output().unwrap();
@@ -17,12 +17,12 @@ fn paste(line: &str) -> Option<String> {
 }
 
 /// Starts `fairlead dev` on free ports and waits until it is ready. Returns the process and its output so far.
-fn start(dir: &Path, more: &[&str]) -> (Process, String) {
+fn start_dev(dir: &Path, extra_args: &[&str]) -> (Process, String) {
     assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
     let mut command = Command::new(FAIRLEAD);
-    command.arg("dev").arg("--data-dir").arg(dir.join("data")).args(more);
-    for face in ["grpc", "peer", "https", "dns", "metrics"] {
-        command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
+    command.arg("dev").arg("--data-dir").arg(dir.join("data")).args(extra_args);
+    for listener in ["grpc", "peer", "https", "dns", "metrics"] {
+        command.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{}", free_port()));
     }
     let dev = Process::start(&mut command, dir.join("log"));
     let output = eventually("a line that starts with ready", || {
@@ -35,15 +35,16 @@ fn start(dir: &Path, more: &[&str]) -> (Process, String) {
 #[test]
 fn printed_commands_work_and_exit_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut dev, output) = start(dir.path(), &[]);
+    let (mut dev, output) = start_dev(dir.path(), &[]);
     let line =
         |part: &str| output.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{output}")).trim();
-    let listed = eventually("the seeded service", || paste(line("get svc")));
-    assert!(listed.contains("echo"), "{listed}");
-    let address = eventually("a DNS answer", || paste(line("dig")).filter(|text| !text.trim().is_empty()));
+    let services = eventually("the seeded service", || run_printed_command(line("get svc")));
+    assert!(services.contains("echo"), "{services}");
+    let address =
+        eventually("a DNS answer", || run_printed_command(line("dig")).filter(|text| !text.trim().is_empty()));
     assert!(line("curl").contains(address.trim()), "{address}");
-    let said = eventually("a response through the ClusterIP", || paste(line("curl")));
-    assert!(!said.is_empty());
+    let response = eventually("a response through the ClusterIP", || run_printed_command(line("curl")));
+    assert!(!response.is_empty());
     let netns = line("curl").split_whitespace().nth(3).unwrap().to_owned();
     assert!(std::path::Path::new("/run/netns").join(&netns).exists());
     dev.signal(Signal::SIGTERM);
@@ -52,20 +53,22 @@ fn printed_commands_work_and_exit_cleans_up() {
 }
 
 /// Asserts that the echo Service responds at one ClusterIP from each of the comma-separated `ranges`.
-fn answers_at_each(ranges: &str) {
+fn assert_echo_reachable_in_each_range(ranges: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let (mut dev, output) = start(dir.path(), &["--service-cidr", ranges]);
+    let (mut dev, output) = start_dev(dir.path(), &["--service-cidr", ranges]);
     let line = |part: &str| output.lines().find(|line| line.contains(part)).unwrap().trim().to_owned();
-    let listed = paste(&format!("{} echo -o json", line("fairlead --config"))).unwrap();
-    let service: serde_json::Value = serde_json::from_str(&listed).unwrap();
+    let service_json = run_printed_command(&format!("{} echo -o json", line("fairlead --config"))).unwrap();
+    let service: serde_json::Value = serde_json::from_str(&service_json).unwrap();
     let addresses = service["spec"]["clusterIPs"].as_array().unwrap();
-    assert_eq!(addresses.len(), ranges.split(',').count(), "{listed}");
-    let inside = line("curl").split("curl").next().unwrap().to_owned();
+    assert_eq!(addresses.len(), ranges.split(',').count(), "{service_json}");
+    let netns_prefix = line("curl").split("curl").next().unwrap().to_owned();
     for address in addresses {
         let address: std::net::IpAddr = address.as_str().unwrap().parse().unwrap();
         let url = format!("http://{}/", std::net::SocketAddr::new(address, 80));
-        let said = eventually(&format!("a response from {url}"), || paste(&format!("{inside} curl -sgf {url}")));
-        assert!(said.starts_with("echo"), "{said}");
+        let response = eventually(&format!("a response from {url}"), || {
+            run_printed_command(&format!("{netns_prefix} curl -sgf {url}"))
+        });
+        assert!(response.starts_with("echo"), "{response}");
     }
     dev.signal(Signal::SIGTERM);
     assert!(dev.wait(Duration::from_secs(20)).expect("the process exits").success(), "{}", dev.output());
@@ -73,10 +76,10 @@ fn answers_at_each(ranges: &str) {
 
 #[test]
 fn echo_service_supports_dual_stack() {
-    answers_at_each("10.96.0.0/12,fd00:96::/112");
+    assert_echo_reachable_in_each_range("10.96.0.0/12,fd00:96::/112");
 }
 
 #[test]
 fn echo_service_supports_ipv6_only() {
-    answers_at_each("fd00:96::/112");
+    assert_echo_reachable_in_each_range("fd00:96::/112");
 }

@@ -5,7 +5,7 @@
 
 use crate::common::{Cluster, eventually, text};
 use fairlead_agent::{Config, Mode};
-use fairlead_testkit::net::{Net, PATIENCE, sh};
+use fairlead_testkit::net::{Net, RESPONSE_TIMEOUT, sh};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Output;
@@ -25,11 +25,11 @@ const ECHO: &str = "10.96.0.10:81";
 struct App {
     name: String,
     /// Stops the listener on port 80.
-    end: Option<Box<dyn FnOnce()>>,
+    shutdown: Option<Box<dyn FnOnce()>>,
 }
 
 impl App {
-    fn start(net: &Net, (name, namespace, ip): (&str, &str, &str)) -> Self {
+    fn start(net: &Net, name: &str, namespace: &str, ip: &str) -> Self {
         sh(&format!("ip -n {} addr add {ip}/24 dev eth0", net.name(namespace)));
         let (web, echo) = net.inside(namespace, || {
             let listen = |port| TcpListener::bind((ip, port)).unwrap();
@@ -41,21 +41,21 @@ impl App {
             }
         });
         let (stop, address, path) = (Arc::new(AtomicBool::new(false)), web.local_addr().unwrap(), net.path(namespace));
-        let (told, answer) = (stop.clone(), name.to_owned());
-        let serving = std::thread::spawn(move || serve(&web, &answer, &told));
-        let end = move || {
+        let (stop_flag, response) = (stop.clone(), name.to_owned());
+        let server_thread = std::thread::spawn(move || serve(&web, &response, &stop_flag));
+        let shutdown = move || {
             stop.store(true, Ordering::Relaxed);
             // Unblock `accept`.
-            let knock = || drop(TcpStream::connect(address));
-            fairlead_agent::kernel::linux::in_namespace(Some(&path), knock).unwrap();
-            serving.join().unwrap();
+            let wake_listener = || drop(TcpStream::connect(address));
+            fairlead_agent::kernel::linux::in_namespace(Some(&path), wake_listener).unwrap();
+            server_thread.join().unwrap();
         };
-        Self { name: name.to_owned(), end: Some(Box::new(end)) }
+        Self { name: name.to_owned(), shutdown: Some(Box::new(shutdown)) }
     }
 
     /// Shuts down gracefully: responds to pending connections, then stops listening.
-    fn end(mut self) {
-        self.end.take().unwrap()();
+    fn shut_down(mut self) {
+        self.shutdown.take().unwrap()();
     }
 }
 
@@ -69,35 +69,35 @@ fn serve(listener: &TcpListener, name: &str, stop: &AtomicBool) {
 
 /// The results of the load clients, and the flag that stops them.
 #[derive(Default)]
-struct Seen {
-    answered: AtomicU64,
+struct LoadStats {
+    succeeded: AtomicU64,
     /// The number of requests slow enough to have needed a SYN retransmission.
     slow: AtomicU64,
     failed: Mutex<Vec<String>>,
     stop: AtomicBool,
 }
 
-fn load(net: &Net, seen: &Arc<Seen>) -> Vec<JoinHandle<()>> {
-    let every = Duration::from_micros(1_000_000 * CLIENTS / RATE);
+fn start_load(net: &Net, stats: &Arc<LoadStats>) -> Vec<JoinHandle<()>> {
+    let interval = Duration::from_micros(1_000_000 * CLIENTS / RATE);
     let client = |_| {
-        let (seen, path) = (seen.clone(), net.path("out"));
+        let (stats, path) = (stats.clone(), net.path("out"));
         std::thread::spawn(move || {
-            let ask = || {
+            let send_requests = || {
                 let mut next = Instant::now();
-                while !seen.stop.load(Ordering::Relaxed) {
-                    let begun = Instant::now();
+                while !stats.stop.load(Ordering::Relaxed) {
+                    let started = Instant::now();
                     match request() {
                         Ok(name) if name.starts_with("web-") => {
-                            seen.answered.fetch_add(1, Ordering::Relaxed);
+                            stats.succeeded.fetch_add(1, Ordering::Relaxed);
                         }
-                        other => seen.failed.lock().unwrap().push(format!("{other:?} after {:?}", begun.elapsed())),
+                        other => stats.failed.lock().unwrap().push(format!("{other:?} after {:?}", started.elapsed())),
                     }
-                    seen.slow.fetch_add(u64::from(begun.elapsed() > Duration::from_millis(900)), Ordering::Relaxed);
-                    next = (next + every).max(Instant::now() - every * 10);
+                    stats.slow.fetch_add(u64::from(started.elapsed() > Duration::from_millis(900)), Ordering::Relaxed);
+                    next = (next + interval).max(Instant::now() - interval * 10);
                     std::thread::sleep(next.saturating_duration_since(Instant::now()));
                 }
             };
-            fairlead_agent::kernel::linux::in_namespace(Some(&path), ask).unwrap();
+            fairlead_agent::kernel::linux::in_namespace(Some(&path), send_requests).unwrap();
         })
     };
     (0..CLIENTS).map(client).collect()
@@ -106,8 +106,8 @@ fn load(net: &Net, seen: &Arc<Seen>) -> Vec<JoinHandle<()>> {
 fn request() -> std::io::Result<String> {
     // Among thousands of short connections, one may hit a TIME_WAIT socket and need a SYN retransmission, regardless of
     // the rules.
-    let mut stream = TcpStream::connect_timeout(&WEB.parse::<SocketAddr>().unwrap(), PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&WEB.parse::<SocketAddr>().unwrap(), RESPONSE_TIMEOUT)?;
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut name = String::new();
     stream.read_to_string(&mut name)?;
     Ok(name)
@@ -119,13 +119,14 @@ fn echo(stream: &mut TcpStream) -> std::io::Result<()> {
 }
 
 fn connect(net: &Net) -> TcpStream {
-    let mut stream = net.inside("out", || TcpStream::connect_timeout(&ECHO.parse().unwrap(), PATIENCE).unwrap());
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut stream =
+        net.inside("out", || TcpStream::connect_timeout(&ECHO.parse().unwrap(), RESPONSE_TIMEOUT).unwrap());
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
     echo(&mut stream).unwrap();
     stream
 }
 
-fn agent(cluster: &Cluster, (node, mode): (&str, Mode), net: &Net) -> Agent {
+fn start_agent(cluster: &Cluster, node: &str, mode: Mode, net: &Net) -> Agent {
     let config = Config {
         node_name: node.into(),
         servers: (0..3).map(|index| cluster.grpc(index)).collect(),
@@ -176,13 +177,13 @@ fn pod(name: &str, node: &str, ip: &str) -> String {
 fn run_pod(cluster: &Cluster, net: &Net, number: u8) -> App {
     let (name, namespace) = (format!("web-{number}"), if number % 2 == 1 { "pod1" } else { "pod2" });
     let ip = format!("10.244.{}.{}", if number % 2 == 1 { 1 } else { 2 }, 10 + number);
-    let app = App::start(net, (&name, namespace, &ip));
+    let app = App::start(net, &name, namespace, &ip);
     cluster.ok(&["apply", "-f", "-"], &pod(&name, "node1", &ip));
     cluster.ok(&["wait", &format!("pod/{name}"), "--for=condition=Ready", "--timeout=20s"], "");
     app
 }
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     format!("{}{}", text(&output.stdout), text(&output.stderr))
 }
 
@@ -193,67 +194,71 @@ fn a_rolling_replacement_under_load_fails_no_request() {
     // Widen the port range to delay source port reuse.
     sh(&format!("ip netns exec {} sysctl -qw net.ipv4.ip_local_port_range=10000\t65000", net.name("out")));
     let cluster = Cluster::start(3);
-    let _agent = agent(&cluster, ("node1", Mode::Nftables), &net);
+    let _agent = start_agent(&cluster, "node1", Mode::Nftables, &net);
     eventually("the node is registered", || cluster.run(&["get", "node", "node1"], "").status.success().then_some(()));
     cluster.ok(&["apply", "-f", "-"], service());
-    let mut old: Vec<App> = (1..=PODS).map(|number| run_pod(&cluster, &net, number)).collect();
+    let mut running: Vec<App> = (1..=PODS).map(|number| run_pod(&cluster, &net, number)).collect();
     cluster.ok(&["wait", "svc/web", "--for=programmed"], "");
-    let mut long: Vec<TcpStream> = (0..8).map(|_| connect(&net)).collect();
+    let mut long_lived: Vec<TcpStream> = (0..8).map(|_| connect(&net)).collect();
 
-    let seen: Arc<Seen> = Arc::default();
-    let clients = load(&net, &seen);
-    let begun = Instant::now();
+    let stats: Arc<LoadStats> = Arc::default();
+    let clients = start_load(&net, &stats);
+    let started = Instant::now();
     // Replace every pod at least three times, and continue until 5,000 requests have succeeded.
     let mut number = PODS;
-    while number < 4 * PODS || seen.answered.load(Ordering::Relaxed) < 5_000 {
+    while number < 4 * PODS || stats.succeeded.load(Ordering::Relaxed) < 5_000 {
         number += 1;
         let app = run_pod(&cluster, &net, number);
         cluster.ok(&["wait", "svc/web", "--for=programmed"], "");
-        old.push(app);
-        let gone = old.remove(0);
-        let drained = cluster.ok(&["drain", "pod", &gone.name, "--grace", "60s"], "");
+        running.push(app);
+        let oldest = running.remove(0);
+        let drained = cluster.ok(&["drain", "pod", &oldest.name, "--grace", "60s"], "");
         assert!(drained.contains("no node sends new connections there"), "{drained}");
         // Stop the pod as soon as the drain returns, without a delay.
-        gone.end();
+        oldest.shut_down();
     }
-    let lasted = begun.elapsed();
-    seen.stop.store(true, Ordering::Relaxed);
+    let elapsed = started.elapsed();
+    stats.stop.store(true, Ordering::Relaxed);
     clients.into_iter().for_each(|client| client.join().unwrap());
-    let (answered, slow) = (seen.answered.load(Ordering::Relaxed), seen.slow.load(Ordering::Relaxed));
-    let failed = seen.failed.lock().unwrap();
-    let rate = answered as f64 / lasted.as_secs_f64();
+    let (succeeded, slow) = (stats.succeeded.load(Ordering::Relaxed), stats.slow.load(Ordering::Relaxed));
+    let failed = stats.failed.lock().unwrap();
+    let rate = succeeded as f64 / elapsed.as_secs_f64();
     eprintln!(
-        "{answered} requests in {lasted:.1?} ({rate:.0}/s), {slow} with a SYN retransmission, {} failed",
+        "{succeeded} requests in {elapsed:.1?} ({rate:.0}/s), {slow} with a SYN retransmission, {} failed",
         failed.len()
     );
-    assert!(failed.is_empty(), "{} of {answered}: {:?}", failed.len(), &failed[..failed.len().min(5)]);
-    assert!(answered >= 5_000, "{answered}");
-    for (index, stream) in long.iter_mut().enumerate() {
+    assert!(failed.is_empty(), "{} of {succeeded}: {:?}", failed.len(), &failed[..failed.len().min(5)]);
+    assert!(succeeded >= 5_000, "{succeeded}");
+    for (index, stream) in long_lived.iter_mut().enumerate() {
         echo(stream).unwrap_or_else(|error| panic!("long-lived connection {index}: {error}"));
     }
 
     // When the grace period ends, connections that are still open to the pod are reset.
-    let mut last = connect(&net);
-    let begun = Instant::now();
-    for app in &old {
+    let mut connection = connect(&net);
+    let started = Instant::now();
+    for app in &running {
         // Draining the last pod fails, because no other endpoint can take over.
         let output = cluster.run(&["drain", &format!("pod/{}", app.name), "--grace", "3s"], "");
-        let alone = app.name == old[old.len() - 1].name;
-        assert_eq!(output.status.success(), !alone, "{}", said(&output));
-        assert!(!alone || said(&output).contains("default/web has no other ready endpoint"), "{}", said(&output));
+        let is_last = app.name == running[running.len() - 1].name;
+        assert_eq!(output.status.success(), !is_last, "{}", combined_output(&output));
+        assert!(
+            !is_last || combined_output(&output).contains("default/web has no other ready endpoint"),
+            "{}",
+            combined_output(&output)
+        );
     }
-    let ended = loop {
-        if let Err(error) = echo(&mut last) {
+    let error_kind = loop {
+        if let Err(error) = echo(&mut connection) {
             break error.kind();
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "the connection outlived its pod's grace period");
+        assert!(started.elapsed() < Duration::from_secs(20), "the connection outlived its pod's grace period");
         std::thread::sleep(Duration::from_millis(20));
     };
-    assert_eq!(ended, ErrorKind::ConnectionReset);
+    assert_eq!(error_kind, ErrorKind::ConnectionReset);
     assert!(
-        begun.elapsed() > Duration::from_secs(2),
+        started.elapsed() > Duration::from_secs(2),
         "the connection was reset before the grace period ended: {:?}",
-        begun.elapsed()
+        started.elapsed()
     );
 }
 
@@ -261,8 +266,8 @@ fn a_rolling_replacement_under_load_fails_no_request() {
 fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     let net = Net::build("y");
     let cluster = Cluster::start(3);
-    let _agent = agent(&cluster, ("node1", Mode::Nftables), &net);
-    let other = agent(&cluster, ("node2", Mode::DryRun), &net);
+    let _agent = start_agent(&cluster, "node1", Mode::Nftables, &net);
+    let other = start_agent(&cluster, "node2", Mode::DryRun, &net);
     for node in ["node1", "node2"] {
         eventually(node, || cluster.run(&["get", "node", node], "").status.success().then_some(()));
     }
@@ -274,7 +279,7 @@ fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     };
     assert_eq!(ready(), "10.244.1.11 10.244.2.12");
     let drained = cluster.run(&["drain", "node", "node1", "--grace", "60s"], "");
-    let text = said(&drained);
+    let text = combined_output(&drained);
     // All pods are on this node, so it may still receive traffic and the drain cannot succeed.
     assert_eq!(drained.status.code(), Some(1), "{text}");
     assert!(text.contains("node/node1 draining") && text.contains("pod/web-1 terminating"), "{text}");
@@ -283,7 +288,7 @@ fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     let nodes = cluster.ok(&["get", "nodes"], "");
     assert!(nodes.contains("Ready,SchedulingDisabled"), "{nodes}");
     // A pod created on a drained node does not become an endpoint until the drain is undone.
-    let _third = App::start(&net, ("web-3", "pod1", "10.244.1.13"));
+    let _third = App::start(&net, "web-3", "pod1", "10.244.1.13");
     cluster.ok(&["apply", "-f", "-"], &pod("web-3", "node1", "10.244.1.13"));
     cluster.ok(&["wait", "pod/web-3", "--for=condition=Ready", "--timeout=20s"], "");
     assert_eq!(ready(), "");
@@ -300,20 +305,20 @@ fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     };
     eventually("the lease of node2 expires", || (!live("node2")).then_some(()));
     let drained = cluster.run(&["drain", "pod", "web-3", "--grace", "60s"], "");
-    let text = said(&drained);
+    let text = combined_output(&drained);
     assert_eq!(drained.status.code(), Some(1), "{text}");
     assert!(text.contains("node2") && text.contains("may still run with the rules of revision"), "{text}");
     assert!(!text.contains("drained: "), "{text}");
     cluster.ok(&["delete", "node", "node2"], "");
     let drained = cluster.ok(&["drain", "pod", "web-3", "--grace", "60s"], "");
     assert!(drained.contains("drained: "), "{drained}");
-    for (arguments, says) in [
+    for (arguments, fragment) in [
         (["drain", "svc", "web"], "services can't be drained"),
         (["drain", "pod", "none"], "pods \"none\" not found"),
         (["drain", "node", "none"], "nodes \"none\" not found"),
     ] {
         let output = cluster.run(&arguments, "");
-        assert_eq!(output.status.code(), Some(1), "{}", said(&output));
-        assert!(said(&output).contains(says), "{}", said(&output));
+        assert_eq!(output.status.code(), Some(1), "{}", combined_output(&output));
+        assert!(combined_output(&output).contains(fragment), "{}", combined_output(&output));
     }
 }

@@ -10,7 +10,7 @@ mod others;
 mod watches;
 
 use crate::common::Cluster;
-use crate::conformance::Found;
+use crate::conformance::ConformanceResults;
 use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
 use kube::api::{Api, PostParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
@@ -26,8 +26,8 @@ const TEAM: &str = "team";
 
 /// Builds a client from a kubeconfig written by `fairlead kubeconfig`.
 async fn client(kubeconfig: &Path) -> Client {
-    let read = Kubeconfig::read_from(kubeconfig).unwrap();
-    let config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default()).await.unwrap();
+    let parsed = Kubeconfig::read_from(kubeconfig).unwrap();
+    let config = Config::from_custom_kubeconfig(parsed, &KubeConfigOptions::default()).await.unwrap();
     Client::try_from(config).unwrap()
 }
 
@@ -56,7 +56,7 @@ fn pod(name: &str, app: &str, address: &str) -> Pod {
 }
 
 /// Returns the API error in `result`. Panics on any other outcome.
-fn refused<T: std::fmt::Debug>(result: kube::Result<T>) -> Status {
+fn expect_api_error<T: std::fmt::Debug>(result: kube::Result<T>) -> Status {
     match result {
         Err(kube::Error::Api(status)) => *status,
         other => panic!("expected an API error, got {other:?}"),
@@ -68,13 +68,13 @@ fn as_manager(name: &str) -> PostParams {
 }
 
 /// Polls `attempt` until it returns a value. Panics after 60 s, which allows for busy machines.
-async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
+async fn poll_until<T, F: Future<Output = Option<T>>>(description: &str, mut attempt: impl FnMut() -> F) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        if let Some(answer) = attempt().await {
-            return answer;
+        if let Some(value) = attempt().await {
+            return value;
         }
-        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {what}");
+        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {description}");
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
@@ -83,33 +83,33 @@ async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl F
 async fn kube_rs_behaves_as_with_kubernetes() {
     let mut cluster = Cluster::start_secure(1, &[]);
     let (admin, bob) = cluster.kubeconfigs(TEAM);
-    let _agent = cluster.agent("a1");
+    let _agent = cluster.start_agent("a1");
     let (admin, bob) = (client(&admin).await, client(&bob).await);
     let namespaces: Api<Namespace> = Api::all(admin.clone());
     let team = object(json!({"metadata": {"name": TEAM}}));
-    until("the API", || async { namespaces.list(&kube::api::ListParams::default()).await.ok() }).await;
+    poll_until("the API", || async { namespaces.list(&kube::api::ListParams::default()).await.ok() }).await;
     namespaces.create(&PostParams::default(), &team).await.unwrap();
-    let mut found = Found::default();
-    others::discovery(&admin, &mut found).await;
-    objects::creation(&admin, &mut found).await;
-    objects::reading(&admin, &mut found).await;
-    objects::replacement(&admin, &mut found).await;
-    objects::patches(&admin, &mut found).await;
-    objects::application(&admin, &mut found).await;
-    objects::deletion(&admin, &mut found).await;
-    others::events(&admin, &mut found).await;
-    others::leases(&admin, &mut found).await;
-    others::reviews((&admin, &bob), &mut found).await;
-    others::nodes(&admin, &mut found).await;
-    others::waiting(&admin, &mut found).await;
-    watches::slices(&admin, &mut found).await;
-    watches::stores(&admin, &mut cluster, &mut found).await;
+    let mut results = ConformanceResults::default();
+    others::check_discovery(&admin, &mut results).await;
+    objects::check_create(&admin, &mut results).await;
+    objects::check_read(&admin, &mut results).await;
+    objects::check_replace(&admin, &mut results).await;
+    objects::check_patch(&admin, &mut results).await;
+    objects::check_server_side_apply(&admin, &mut results).await;
+    objects::check_delete(&admin, &mut results).await;
+    others::check_events(&admin, &mut results).await;
+    others::check_leases(&admin, &mut results).await;
+    others::check_access_reviews(&admin, &bob, &mut results).await;
+    others::check_nodes(&admin, &mut results).await;
+    others::check_wait(&admin, &mut results).await;
+    watches::check_slices(&admin, &mut results).await;
+    watches::check_reflectors(&admin, &mut cluster, &mut results).await;
     assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
-    found.keep("kube-rs");
+    results.check_or_update("kube-rs");
 }
 
 /// Asserts that the status message contains every one of `parts`.
-fn says(status: &Status, parts: &[&str]) {
+fn assert_message_contains(status: &Status, parts: &[&str]) {
     for part in parts {
         assert!(status.message.contains(part), "{part:?}: {status:?}");
     }

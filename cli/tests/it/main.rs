@@ -7,11 +7,12 @@
     reason = "tests fail by panicking, and each covers one whole scenario"
 )]
 
-mod apiservers;
+mod agent_failover;
 mod check;
 mod cleanup;
 mod client;
 mod common;
+mod compatibility;
 mod conformance;
 mod connectivity;
 mod dev;
@@ -21,10 +22,13 @@ mod host_reports;
 mod kube;
 mod kube_rs;
 mod kubectl;
+mod kubernetes_service;
+mod maintenance;
 mod members;
 mod metrics;
 mod mock;
 mod observability;
+mod otlp_tracing;
 mod overload;
 mod python;
 mod quick_start;
@@ -32,9 +36,6 @@ mod secure;
 mod servers;
 mod slices;
 mod snapshot;
-mod streams;
 mod tokens;
 mod trace;
-mod traces;
-mod upkeep;
 mod workloads;

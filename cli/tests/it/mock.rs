@@ -15,36 +15,36 @@ use tonic::{Code, Request, Response, Status};
 #[derive(Clone, Debug)]
 pub enum Reaction {
     /// Responds normally.
-    Answer,
+    Respond,
     /// Returns an error with [`Problem`] details.
-    Refuse(Code, Problem),
+    Reject(Code, Problem),
     /// Returns an error without details, as a broken connection does.
-    BreakOff,
+    Disconnect,
     /// Never responds.
     Hang,
 }
 
 /// A [`Mock`]'s canned data, queued reactions and recorded requests.
 #[derive(Default)]
-pub struct Shelf {
+pub struct MockState {
     /// The stored objects.
     pub objects: BTreeMap<Key, Object>,
     /// Reactions to the next writes. When the queue is empty, writes succeed.
-    pub writes: VecDeque<Reaction>,
+    pub write_reactions: VecDeque<Reaction>,
     /// Reactions to the next reads. When the queue is empty, reads succeed.
-    pub reads: VecDeque<Reaction>,
+    pub read_reactions: VecDeque<Reaction>,
     /// The options, including the request ID, of each write received.
-    pub written: Vec<WriteOptions>,
+    pub write_options: Vec<WriteOptions>,
     /// The input of each create, apply and update received.
     pub inputs: Vec<Input>,
     /// The delete requests received.
     pub deletes: Vec<DeleteRequest>,
     /// The `min_revision` of each read received.
-    pub floors: Vec<u64>,
+    pub min_revisions: Vec<u64>,
     /// The list requests received.
     pub lists: Vec<ListRequest>,
     /// The `from_revision` of each watch received.
-    pub watches: Vec<u64>,
+    pub watch_revisions: Vec<u64>,
     /// Events for the next watches. Each stream ends after its events. When the queue is empty, new streams stay open
     /// and idle.
     pub streams: VecDeque<Vec<WatchResponse>>,
@@ -59,7 +59,7 @@ pub struct Shelf {
     /// The response to `Dataplane` and `Reach`. If `None`, they fail as if the node were not connected.
     pub dataplane: Option<DataplaneResponse>,
     /// The `Dataplane` and `Reach` requests received.
-    pub dataplane_asked: Vec<DataplaneRequest>,
+    pub dataplane_requests: Vec<DataplaneRequest>,
     revision: u64,
 }
 
@@ -67,7 +67,7 @@ pub struct Shelf {
 #[derive(Clone)]
 pub struct Mock {
     /// The state shared between the server and the test.
-    pub shelf: Arc<Mutex<Shelf>>,
+    pub state: Arc<Mutex<MockState>>,
     /// The listening address, as `host:port`.
     pub address: String,
 }
@@ -77,8 +77,8 @@ impl Mock {
     pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let shelf = Arc::new(Mutex::new(Shelf { revision: 41, ..Shelf::default() }));
-        let mock = Self { shelf, address };
+        let state = Arc::new(Mutex::new(MockState { revision: 41, ..MockState::default() }));
+        let mock = Self { state, address };
         let router = tonic::transport::Server::builder()
             .add_service(ObjectsServer::new(mock.clone()))
             .add_service(cluster_server::ClusterServer::new(mock.clone()));
@@ -87,26 +87,26 @@ impl Mock {
     }
 
     /// Adds the objects described by `manifests`.
-    pub fn with(self, manifests: &[serde_json::Value]) -> Self {
+    pub fn with_objects(self, manifests: &[serde_json::Value]) -> Self {
         for manifest in manifests {
             let object = fairlead_proto::manifest::decode(manifest).unwrap().object;
-            self.shelf.lock().unwrap().objects.insert(object.key(), object);
+            self.state.lock().unwrap().objects.insert(object.key(), object);
         }
         self
     }
 
     /// Queues reactions for the next writes.
-    pub fn writes(&self, reactions: &[Reaction]) {
-        self.shelf.lock().unwrap().writes.extend(reactions.iter().cloned());
+    pub fn queue_write_reactions(&self, reactions: &[Reaction]) {
+        self.state.lock().unwrap().write_reactions.extend(reactions.iter().cloned());
     }
 
     async fn react(&self, reaction: Option<Reaction>) -> Result<(), Status> {
-        match reaction.unwrap_or(Reaction::Answer) {
-            Reaction::Answer => Ok(()),
-            Reaction::Refuse(code, problem) => {
+        match reaction.unwrap_or(Reaction::Respond) {
+            Reaction::Respond => Ok(()),
+            Reaction::Reject(code, problem) => {
                 Err(Status::with_details(code, "see the detail", problem.encode_to_vec().into()))
             }
-            Reaction::BreakOff => Err(Status::new(Code::Unavailable, "connection reset")),
+            Reaction::Disconnect => Err(Status::new(Code::Unavailable, "connection reset")),
             Reaction::Hang => std::future::pending().await,
         }
     }
@@ -119,10 +119,10 @@ impl Mock {
     ) -> Result<Response<ObjectResponse>, Status> {
         let options = options.unwrap_or_default();
         let reaction = {
-            let mut shelf = self.shelf.lock().unwrap();
-            shelf.written.push(options.clone());
-            shelf.inputs.extend(input.clone());
-            shelf.writes.pop_front()
+            let mut state = self.state.lock().unwrap();
+            state.write_options.push(options.clone());
+            state.inputs.extend(input.clone());
+            state.write_reactions.pop_front()
         };
         self.react(reaction).await?;
         let mut object = match input.and_then(|input| input.form) {
@@ -133,16 +133,16 @@ impl Mock {
             }
             None => return Err(Status::invalid_argument("no input")),
         };
-        let mut shelf = self.shelf.lock().unwrap();
-        shelf.revision += 1;
-        let revision = shelf.revision;
+        let mut state = self.state.lock().unwrap();
+        state.revision += 1;
+        let revision = state.revision;
         if let Some(metadata) = object.metadata_mut() {
             metadata.revision = revision;
             if metadata.namespace.is_empty() {
                 metadata.namespace = options.default_namespace;
             }
         }
-        shelf.objects.insert(object.key(), object.clone());
+        state.objects.insert(object.key(), object.clone());
         Ok(Response::new(ObjectResponse {
             object: Some(object),
             revision,
@@ -151,14 +151,14 @@ impl Mock {
         }))
     }
 
-    async fn read(&self, floor: u64) -> Result<u64, Status> {
+    async fn read(&self, min_revision: u64) -> Result<u64, Status> {
         let reaction = {
-            let mut shelf = self.shelf.lock().unwrap();
-            shelf.floors.push(floor);
-            shelf.reads.pop_front()
+            let mut state = self.state.lock().unwrap();
+            state.min_revisions.push(min_revision);
+            state.read_reactions.pop_front()
         };
         self.react(reaction).await?;
-        Ok(self.shelf.lock().unwrap().revision)
+        Ok(self.state.lock().unwrap().revision)
     }
 }
 
@@ -185,14 +185,14 @@ impl Objects for Mock {
         let request = request.into_inner();
         let key = Key::from_wire(request.key.as_ref().unwrap());
         let (reaction, effect) = {
-            let mut shelf = self.shelf.lock().unwrap();
-            shelf.written.extend(request.options.clone());
-            shelf.deletes.push(request);
-            (shelf.writes.pop_front(), shelf.delete_effect)
+            let mut state = self.state.lock().unwrap();
+            state.write_options.extend(request.options.clone());
+            state.deletes.push(request);
+            (state.write_reactions.pop_front(), state.delete_effect)
         };
         self.react(reaction).await?;
-        let mut shelf = self.shelf.lock().unwrap();
-        let object = shelf.objects.remove(&key).ok_or_else(|| not_found(&key))?;
+        let mut state = self.state.lock().unwrap();
+        let object = state.objects.remove(&key).ok_or_else(|| not_found(&key))?;
         let effect = effect.unwrap_or(WriteEffect::Deleted) as i32;
         Ok(Response::new(ObjectResponse { object: Some(object), revision: 50, effect, warnings: Vec::new() }))
     }
@@ -201,7 +201,7 @@ impl Objects for Mock {
         let request = request.into_inner();
         let revision = self.read(request.min_revision).await?;
         let key = Key::from_wire(request.key.as_ref().unwrap());
-        let object = self.shelf.lock().unwrap().objects.get(&key).cloned().ok_or_else(|| not_found(&key))?;
+        let object = self.state.lock().unwrap().objects.get(&key).cloned().ok_or_else(|| not_found(&key))?;
         Ok(Response::new(ObjectResponse { object: Some(object), revision, ..ObjectResponse::default() }))
     }
 
@@ -212,32 +212,32 @@ impl Objects for Mock {
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let request = request.into_inner();
         let revision = self.read(request.min_revision).await?;
-        let mut shelf = self.shelf.lock().unwrap();
-        let all = shelf.objects.iter().filter(|(key, _)| {
+        let mut state = self.state.lock().unwrap();
+        let matching = state.objects.iter().filter(|(key, _)| {
             key.kind == request.kind() && (request.namespace.is_empty() || key.namespace == request.namespace)
         });
         let skipped: usize = request.continue_token.parse().unwrap_or(0);
-        let all: Vec<Object> = all.skip(skipped).map(|(_, object)| object.clone()).collect();
-        let page = if request.limit == 0 { all.len() } else { all.len().min(request.limit as usize) };
-        let continue_token = if page < all.len() { (skipped + page).to_string() } else { String::new() };
-        shelf.lists.push(request);
-        Ok(Response::new(ListResponse { items: all[..page].to_vec(), revision, continue_token, remaining: 0 }))
+        let matching: Vec<Object> = matching.skip(skipped).map(|(_, object)| object.clone()).collect();
+        let page_len = if request.limit == 0 { matching.len() } else { matching.len().min(request.limit as usize) };
+        let continue_token = if page_len < matching.len() { (skipped + page_len).to_string() } else { String::new() };
+        state.lists.push(request);
+        Ok(Response::new(ListResponse { items: matching[..page_len].to_vec(), revision, continue_token, remaining: 0 }))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (to, stream) = mpsc::channel(16);
+        let (sender, stream) = mpsc::channel(16);
         let events = {
-            let mut shelf = self.shelf.lock().unwrap();
-            shelf.watches.push(request.into_inner().from_revision);
-            shelf.streams.pop_front()
+            let mut state = self.state.lock().unwrap();
+            state.watch_revisions.push(request.into_inner().from_revision);
+            state.streams.pop_front()
         };
         tokio::spawn(async move {
-            let stays = events.is_none();
+            let stay_open = events.is_none();
             for event in events.into_iter().flatten() {
-                let _ = to.send(Ok(event)).await;
+                let _ = sender.send(Ok(event)).await;
             }
-            if stays {
-                to.closed().await;
+            if stay_open {
+                sender.closed().await;
             }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
@@ -247,7 +247,7 @@ impl Objects for Mock {
 #[tonic::async_trait]
 impl cluster_server::Cluster for Mock {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        Ok(Response::new(self.shelf.lock().unwrap().status.clone()))
+        Ok(Response::new(self.state.lock().unwrap().status.clone()))
     }
 
     async fn wait_programmed(
@@ -255,14 +255,14 @@ impl cluster_server::Cluster for Mock {
         _: Request<WaitProgrammedRequest>,
     ) -> Result<Response<WaitProgrammedResponse>, Status> {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        Ok(Response::new(self.shelf.lock().unwrap().programmed.clone()))
+        Ok(Response::new(self.state.lock().unwrap().programmed.clone()))
     }
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
-        let mut shelf = self.shelf.lock().unwrap();
-        shelf.dataplane_asked.push(request.into_inner());
-        let answer = shelf.dataplane.clone().map(Response::new);
-        answer.ok_or_else(|| Status::not_found("node \"x\" is connected to no server"))
+        let mut state = self.state.lock().unwrap();
+        state.dataplane_requests.push(request.into_inner());
+        let response = state.dataplane.clone().map(Response::new);
+        response.ok_or_else(|| Status::not_found("node \"x\" is connected to no server"))
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
@@ -270,7 +270,7 @@ impl cluster_server::Cluster for Mock {
     }
 
     async fn history(&self, _: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
-        Ok(Response::new(HistoryResponse { events: self.shelf.lock().unwrap().history.clone(), revision: 9 }))
+        Ok(Response::new(HistoryResponse { events: self.state.lock().unwrap().history.clone(), revision: 9 }))
     }
 }
 
@@ -286,25 +286,25 @@ fn not_found(key: &Key) -> Status {
 
 /// The exit code and output of one CLI invocation.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CliOutput {
     /// Exit code.
     pub code: i32,
     /// Standard output.
-    pub out: String,
+    pub stdout: String,
     /// Standard error.
-    pub err: String,
+    pub stderr: String,
 }
 
 /// Runs the binary with `--insecure` against `servers`.
-pub async fn fairlead(servers: &[&Mock], args: &[&str], stdin: &str) -> Ran {
-    let list: Vec<&str> = servers.iter().map(|mock| mock.address.as_str()).collect();
-    let mut all = vec!["--insecure".to_owned(), "--server".to_owned(), list.join(",")];
-    all.extend(args.iter().map(|&arg| arg.to_owned()));
-    run(all, stdin.to_owned()).await
+pub async fn fairlead(servers: &[&Mock], args: &[&str], stdin: &str) -> CliOutput {
+    let addresses: Vec<&str> = servers.iter().map(|mock| mock.address.as_str()).collect();
+    let mut full_args = vec!["--insecure".to_owned(), "--server".to_owned(), addresses.join(",")];
+    full_args.extend(args.iter().map(|&arg| arg.to_owned()));
+    run(full_args, stdin.to_owned()).await
 }
 
 /// Runs the binary with exactly `args`, ignoring any client settings in the environment.
-pub async fn run(args: Vec<String>, stdin: String) -> Ran {
+pub async fn run(args: Vec<String>, stdin: String) -> CliOutput {
     tokio::task::spawn_blocking(move || {
         use std::io::Write as _;
         let mut command = Command::new(env!("CARGO_BIN_EXE_fairlead"));
@@ -316,7 +316,7 @@ pub async fn run(args: Vec<String>, stdin: String) -> Ran {
         let _ = child.stdin.take().unwrap().write_all(stdin.as_bytes());
         let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
         let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-        Ran { code: status.code().unwrap_or(-1), out: text(stdout), err: text(stderr) }
+        CliOutput { code: status.code().unwrap_or(-1), stdout: text(stdout), stderr: text(stderr) }
     })
     .await
     .unwrap()

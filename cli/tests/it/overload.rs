@@ -19,16 +19,16 @@ use tonic::transport::Endpoint;
 /// The HTTP/2 client connection preface (RFC 9113, section 3.4), with empty settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 /// A timeout longer than anything in these tests should take.
-const LONG: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn connect(address: &str) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(LONG)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
 /// Sends an HTTP/1.1 GET and returns the stream and the status code. Leaves the rest of the response unread.
-fn ask(address: &str, path: &str) -> (TcpStream, String) {
+fn http_get(address: &str, path: &str) -> (TcpStream, String) {
     let mut stream = connect(address);
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     let mut head = [0; 12];
@@ -40,7 +40,7 @@ fn ask(address: &str, path: &str) -> (TcpStream, String) {
 fn idle_connections_do_not_block_new_clients() {
     let cluster = Cluster::start(1);
     // More than the port's connection limit.
-    let silent: Vec<TcpStream> = (0..400)
+    let idle: Vec<TcpStream> = (0..400)
         .map(|_| {
             let mut stream = connect(&cluster.metrics(0));
             stream.write_all(PREFACE).unwrap();
@@ -48,10 +48,10 @@ fn idle_connections_do_not_block_new_clients() {
         })
         .collect();
     for _ in 0..20 {
-        assert_eq!(ask(&cluster.metrics(0), "/livez").1, "200");
+        assert_eq!(http_get(&cluster.metrics(0), "/livez").1, "200");
     }
     // Check that they were evicted, and did not merely reach the 20 s idle timeout.
-    let (mut scrape, _) = ask(&cluster.metrics(0), "/metrics");
+    let (mut scrape, _) = http_get(&cluster.metrics(0), "/metrics");
     scrape.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let mut metrics = Vec::new();
     let _ = scrape.read_to_end(&mut metrics);
@@ -59,7 +59,7 @@ fn idle_connections_do_not_block_new_clients() {
         line.strip_prefix("fairlead_api_replaced_connections_total ").and_then(|count| count.parse::<u32>().ok())
     });
     assert!(replaced > Some(100), "{replaced:?}");
-    drop(silent);
+    drop(idle);
 }
 
 #[test]
@@ -71,24 +71,24 @@ fn stalled_tls_handshakes_do_not_block_new_clients() {
         for address in [cluster.grpc(0), cluster.metrics(0)] {
             let (floods, stop) = (&floods, &stop);
             scope.spawn(move || {
-                let mut silent: VecDeque<TcpStream> = (0..600).map(|_| connect(&address)).collect();
+                let mut idle: VecDeque<TcpStream> = (0..600).map(|_| connect(&address)).collect();
                 floods.fetch_add(1, Ordering::Relaxed);
                 // Stop after about a minute, in case the test panics before it sets `stop`.
                 for _ in 0..30_000 {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    silent.pop_front();
-                    silent.push_back(connect(&address));
+                    idle.pop_front();
+                    idle.push_back(connect(&address));
                     std::thread::sleep(Duration::from_millis(2));
                 }
             });
         }
         eventually("both floods have started", || (floods.load(Ordering::Relaxed) == 2).then_some(()));
-        let asked: Vec<_> =
+        let successes: Vec<_> =
             (0..10).map(|_| cluster.run(&["--request-timeout", "4s", "get", "ns"], "").status.success()).collect();
         stop.store(true, Ordering::Relaxed);
-        assert_eq!(asked, [true; 10]);
+        assert_eq!(successes, [true; 10]);
     });
 }
 
@@ -107,15 +107,15 @@ fn unread_http_responses_are_bounded() {
     }
     // Each response is 20 MB, more than the kernel's socket buffers hold.
     let unread: Vec<(TcpStream, String)> =
-        (0..60).map(|_| ask(&cluster.https(0), "/api/v1/namespaces/default/services")).collect();
-    let answered = unread.iter().filter(|(_, code)| code == "200").count();
-    let refused = unread.iter().filter(|(_, code)| code == "429").count();
-    assert!(answered > 0 && refused > 30 && answered + refused == unread.len(), "{answered} {refused}");
+        (0..60).map(|_| http_get(&cluster.https(0), "/api/v1/namespaces/default/services")).collect();
+    let accepted = unread.iter().filter(|(_, code)| code == "200").count();
+    let rejected = unread.iter().filter(|(_, code)| code == "429").count();
+    assert!(accepted > 0 && rejected > 30 && accepted + rejected == unread.len(), "{accepted} {rejected}");
     // Small requests still succeed, and large ones do too once those clients disconnect.
-    assert_eq!(ask(&cluster.https(0), "/api/v1/namespaces/default").1, "200");
+    assert_eq!(http_get(&cluster.https(0), "/api/v1/namespaces/default").1, "200");
     drop(unread);
     eventually("large lists are accepted again", || {
-        (ask(&cluster.https(0), "/api/v1/namespaces/default/services").1 == "200").then_some(())
+        (http_get(&cluster.https(0), "/api/v1/namespaces/default/services").1 == "200").then_some(())
     });
 }
 
@@ -128,8 +128,8 @@ async fn unread_grpc_responses_are_bounded() {
             service("web").replace("metadata:", &note)
         })
         .collect();
-    for some in changed.chunks(10) {
-        cluster.ok(&["apply", "-f", "-"], &some.join("---\n"));
+    for chunk in changed.chunks(10) {
+        cluster.ok(&["apply", "-f", "-"], &chunk.join("---\n"));
     }
     // Each response is 12 MB, more than a connection buffers.
     let key = ObjectKey { kind: Kind::Service.into(), namespace: "default".into(), name: "web".into() };
@@ -137,7 +137,7 @@ async fn unread_grpc_responses_are_bounded() {
     let length = u32::try_from(message.len()).unwrap().to_be_bytes();
     let call = Bytes::from([&[0][..], &length, &message].concat());
     let address = format!("http://{}", cluster.grpc(0));
-    let ask = async || {
+    let send_request = async || {
         let mut channel = Endpoint::new(address.clone()).unwrap().connect().await.unwrap();
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
         let request = http::Request::post(format!("{address}/fairlead.v1.Objects/Revisions"))
@@ -145,20 +145,20 @@ async fn unread_grpc_responses_are_bounded() {
             .header("te", "trailers")
             .body(Body::new(Full::new(call.clone())))
             .unwrap();
-        let answer = channel.call(request).await.unwrap();
-        let refused = answer.headers().get("grpc-status").is_some_and(|code| code == "8");
-        ((channel, answer), refused)
+        let response = channel.call(request).await.unwrap();
+        let rejected = response.headers().get("grpc-status").is_some_and(|code| code == "8");
+        ((channel, response), rejected)
     };
     let mut unread = Vec::new();
     for _ in 0..50 {
-        unread.push(ask().await);
+        unread.push(send_request().await);
     }
-    let refused = unread.iter().filter(|(_, refused)| *refused).count();
-    assert!((20..40).contains(&refused), "{refused}");
+    let rejected = unread.iter().filter(|(_, rejected)| *rejected).count();
+    assert!((20..40).contains(&rejected), "{rejected}");
     drop(unread);
-    let again = std::time::Instant::now();
-    while ask().await.1 {
-        assert!(again.elapsed() < LONG, "requests are still rejected after the clients disconnected");
+    let started = std::time::Instant::now();
+    while send_request().await.1 {
+        assert!(started.elapsed() < TIMEOUT, "requests are still rejected after the clients disconnected");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -177,9 +177,9 @@ fn rapid_stream_resets_close_the_connection() {
     }
     // The server may close the connection before all frames are written.
     let _ = flood.write_all(&frames);
-    let mut said = Vec::new();
-    let ended = flood.read_to_end(&mut said);
-    assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset));
+    let mut received = Vec::new();
+    let read_result = flood.read_to_end(&mut received);
+    assert!(read_result.is_ok() || read_result.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset));
     cluster.ok(&["apply", "-f", "-"], &service("web"));
 }
 
@@ -197,6 +197,6 @@ fn stale_read_skips_hung_servers() {
         cluster.servers[index].as_ref().unwrap().signal(Signal::SIGSTOP);
     }
     // A single attempt may take this long, so the client must try the next server before the first attempt times out.
-    let found = cluster.run(&["--request-timeout", "9s", "get", "svc", "web", "--stale", "-o", "name"], "");
-    assert_eq!(text(&found.stdout), "service/web\n", "{}", text(&found.stderr));
+    let output = cluster.run(&["--request-timeout", "9s", "get", "svc", "web", "--stale", "-o", "name"], "");
+    assert_eq!(text(&output.stdout), "service/web\n", "{}", text(&output.stderr));
 }

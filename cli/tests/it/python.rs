@@ -4,7 +4,7 @@
 //! `deploy/build/python-client.sh` fetches the client, which needs network access the first time.
 
 use crate::common::{Cluster, text};
-use crate::conformance::Found;
+use crate::conformance::ConformanceResults;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -32,15 +32,15 @@ fn python_client_behaves_as_with_kubernetes() {
     let python = python();
     let mut cluster = Cluster::start_secure(1, &[]);
     let (admin, bob) = cluster.kubeconfigs("team");
-    let _agent = cluster.agent("a1");
+    let _agent = cluster.start_agent("a1");
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python/session.py");
-    let errors = cluster.dir.path().join("session.log");
+    let stderr_log = cluster.dir.path().join("session.log");
     let mut command = Command::new("timeout");
     command.arg("300").arg(python).arg("-B").arg(script).arg(admin).arg(bob).env("HOME", cluster.dir.path());
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).unwrap());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(std::fs::File::create(&stderr_log).unwrap());
     let mut session = Session(command.spawn().unwrap());
-    let (mut answers, lines) = (session.0.stdin.take().unwrap(), BufReader::new(session.0.stdout.take().unwrap()));
-    let (mut found, mut backup) = (Found::default(), PathBuf::new());
+    let (mut stdin, lines) = (session.0.stdin.take().unwrap(), BufReader::new(session.0.stdout.take().unwrap()));
+    let (mut results, mut backup) = (ConformanceResults::default(), PathBuf::new());
     for line in lines.lines() {
         let line = line.unwrap();
         eprintln!("{line}");
@@ -52,18 +52,18 @@ fn python_client_behaves_as_with_kubernetes() {
             }
             Some(("ask", "backup")) => backup = cluster.backup(),
             Some(("ask", "restore")) => cluster.restore(&backup),
-            Some((row, what)) => match what.strip_prefix("differs: ") {
-                Some(how) => found.differs(row, how),
-                None => found.works(row),
+            Some((row, outcome)) => match outcome.strip_prefix("differs: ") {
+                Some(difference) => results.record_difference(row, difference),
+                None => results.record_works(row),
             },
             None => panic!("{line}"),
         }
         if line.starts_with("ask: ") {
-            writeln!(answers, "done").unwrap();
+            writeln!(stdin, "done").unwrap();
         }
     }
-    let ended = session.0.wait().unwrap();
-    assert!(ended.success(), "{}\n{}", std::fs::read_to_string(errors).unwrap(), cluster.logs());
+    let exit_status = session.0.wait().unwrap();
+    assert!(exit_status.success(), "{}\n{}", std::fs::read_to_string(stderr_log).unwrap(), cluster.logs());
     assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
-    found.keep("python");
+    results.check_or_update("python");
 }

@@ -144,10 +144,10 @@ fn user_discovers_only_own_or_root_dev_instance() {
     let lists_echo = |uid: u32| text(&run(&mut as_user(uid, "./fairlead get svc"), "").stdout).contains("echo");
 
     let log = shell.home.path().join("user.log");
-    let users = Terminal(Process::start(&mut as_user(60_001, "exec ./fairlead dev --data-dir user"), log));
+    let user_dev = Terminal(Process::start(&mut as_user(60_001, "exec ./fairlead dev --data-dir user"), log));
     eventually("the user's own instance", || lists_echo(60_001).then_some(()));
     assert!(!lists_echo(60_002) && !lists_echo(0));
-    drop(users);
+    drop(user_dev);
 
     let _root_dev = shell.start_dev("fairlead dev --mode dry-run");
     assert!(lists_echo(60_002));
@@ -158,7 +158,7 @@ fn daemons_start_with_client_config_in_environment() {
     let shell = Shell::new();
     let mut cluster = Cluster::prepare_secure(1, &[]);
     let admin = cluster.admin.clone().unwrap().display().to_string();
-    cluster.variables = vec![("FAIRLEAD_CONFIG".into(), admin.clone())];
+    cluster.env_vars = vec![("FAIRLEAD_CONFIG".into(), admin.clone())];
     cluster.start_all();
     let token = shell.ok(&format!("FAIRLEAD_CONFIG={admin} fairlead token create"));
     write(shell.home.path(), "agent.toml", "node-name = \"from-toml\"\n");

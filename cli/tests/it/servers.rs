@@ -46,9 +46,9 @@ fn writes_fail_without_quorum_and_resume_with_it() {
     for index in [1, 2] {
         cluster.servers[index].as_mut().unwrap().kill_9();
     }
-    let refused = cluster.run(&["--request-timeout", "4s", "apply", "-f", "-"], &service("lonely"));
-    assert!(!refused.status.success());
-    assert!(!text(&refused.stderr).is_empty());
+    let rejected = cluster.run(&["--request-timeout", "4s", "apply", "-f", "-"], &service("lonely"));
+    assert!(!rejected.status.success());
+    assert!(!text(&rejected.stderr).is_empty());
     for index in [1, 2] {
         cluster.start_server(index);
     }
@@ -68,12 +68,12 @@ fn invalid_startup_reports_the_cause() {
     let mut other = Command::new(crate::common::FAIRLEAD);
     other.args(["--insecure", "server", "--name", "n1", "--data-dir"]).arg(&data);
     other.args(["--initial-cluster", "n1=127.0.0.1:41,n9=127.0.0.1:42"]);
-    for face in ["grpc", "peer", "https", "dns", "metrics"] {
-        other.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", crate::common::free_port()));
+    for listener in ["grpc", "peer", "https", "dns", "metrics"] {
+        other.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{}", crate::common::free_port()));
     }
-    let wrong = run(&mut other, "");
-    assert!(!wrong.status.success());
-    assert!(text(&wrong.stderr).contains("cluster"), "{}", text(&wrong.stderr));
+    let mismatched = run(&mut other, "");
+    assert!(!mismatched.status.success());
+    assert!(text(&mismatched.stderr).contains("cluster"), "{}", text(&mismatched.stderr));
     let missing =
         run(Command::new(crate::common::FAIRLEAD).args(["--insecure", "--config", "/nonexistent.toml", "server"]), "");
     assert!(text(&missing.stderr).contains("/nonexistent.toml"), "{}", text(&missing.stderr));
@@ -82,15 +82,15 @@ fn invalid_startup_reports_the_cause() {
 #[test]
 fn deletes_namespace_and_contents_from_one_manifest() {
     let cluster = Cluster::start(1);
-    let inside = service("web").replace("metadata:", "metadata:\n  namespace: team");
-    let all = format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: team}}\n---\n{inside}");
-    cluster.ok(&["apply", "-f", "-"], &all);
+    let namespaced_service = service("web").replace("metadata:", "metadata:\n  namespace: team");
+    let manifests = format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: team}}\n---\n{namespaced_service}");
+    cluster.ok(&["apply", "-f", "-"], &manifests);
     let mut watch = cluster.cli();
     watch.args(["get", "svc", "-A", "-w", "-o", "json", "--output-watch-events"]);
     let watch = Process::start(&mut watch, cluster.dir.path().join("watch.log"));
     eventually("the watch lists the Service", || watch.output().contains(r#""type":"ADDED"#).then_some(()));
-    let said = cluster.ok(&["delete", "-f", "-"], &all);
-    assert!(said.contains("\"team\" deleted") && said.contains("\"web\" deleted"), "{said}");
+    let stdout = cluster.ok(&["delete", "-f", "-"], &manifests);
+    assert!(stdout.contains("\"team\" deleted") && stdout.contains("\"web\" deleted"), "{stdout}");
     eventually("the watch reports the deletion", || watch.output().contains(r#""type":"DELETED"#).then_some(()));
     // An object that never existed is still reported as not found.
     assert!(!cluster.run(&["-n", "team", "delete", "svc", "other"], "").status.success());
@@ -113,8 +113,8 @@ fn rejects_join_flag_for_member_with_existing_data() {
         "127.0.0.1:2",
         "--data-dir",
     ]);
-    let refused = run(stray.arg(cluster.data_dir(0)), "");
-    assert!(text(&refused.stderr).contains("start it without --join"), "{}", text(&refused.stderr));
+    let rejected = run(stray.arg(cluster.data_dir(0)), "");
+    assert!(text(&rejected.stderr).contains("start it without --join"), "{}", text(&rejected.stderr));
     cluster.start_server(0);
     cluster.wait_ready();
     cluster.ok(&["get", "svc", "web"], "");
@@ -123,7 +123,7 @@ fn rejects_join_flag_for_member_with_existing_data() {
 #[test]
 fn deleted_node_reregisters_while_agent_runs() {
     let cluster = Cluster::start_secure(1, &[]);
-    let _agent = cluster.agent("a1");
+    let _agent = cluster.start_agent("a1");
     let node = || {
         let status = cluster.status();
         status["nodes"].as_array()?.iter().find(|node| node["name"] == "a1" && node["live"] == true).cloned()
@@ -140,7 +140,7 @@ fn deleted_node_reregisters_while_agent_runs() {
 fn invalid_manifests_fail_clearly_and_change_nothing() {
     let cluster = Cluster::start(1);
     let before = cluster.status()["revision"].clone();
-    let long = format!(
+    let oversized = format!(
         "apiVersion: v1\nkind: Service\nmetadata:\n  name: big\n  annotations:\n    a: {}\nspec:\n  ports:\n  - port: 80\n",
         "x".repeat(300_000)
     );
@@ -165,13 +165,13 @@ fn invalid_manifests_fail_clearly_and_change_nothing() {
         ),
         ("apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: web}\n", "Deployment"),
         ("not: [closed\n", "line"),
-        (&long, "annotations"),
+        (&oversized, "annotations"),
     ];
-    for (manifest, says) in cases {
+    for (manifest, fragment) in cases {
         let output = cluster.run(&["apply", "-f", "-"], manifest);
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{manifest:.80}: {stderr}");
-        assert!(stderr.contains(says), "{manifest:.80}: {stderr}");
+        assert!(stderr.contains(fragment), "{manifest:.80}: {stderr}");
         assert!(!stderr.contains("panicked"), "{stderr}");
     }
     let after = cluster.status()["revision"].clone();
@@ -188,8 +188,11 @@ fn history_diff_and_rollback_use_past_revisions() {
     let (first, address) = (field(".metadata.resourceVersion"), field(".spec.clusterIP"));
     cluster.ok(&["label", "svc", "web", "tier=front"], "");
     let second = field(".metadata.resourceVersion");
-    let was = |revision: &str| cluster.ok(&["get", "svc/web", "--revision", revision, "-o", "name"], "");
-    assert_eq!((was(&first), was(&second)), ("service/web\n".to_owned(), "service/web\n".to_owned()));
+    let name_at_revision = |revision: &str| cluster.ok(&["get", "svc/web", "--revision", revision, "-o", "name"], "");
+    assert_eq!(
+        (name_at_revision(&first), name_at_revision(&second)),
+        ("service/web\n".to_owned(), "service/web\n".to_owned())
+    );
     let label = ["get", "svc", "web", "--revision", &first, "-o", "jsonpath={.metadata.labels.tier}"];
     assert_eq!(cluster.ok(&label, ""), "");
     let difference = run(cluster.cli().args(["diff", "svc/web", "--revision", &format!("{first}..{second}")]), "");
@@ -203,8 +206,8 @@ fn history_diff_and_rollback_use_past_revisions() {
     cluster.ok(&["delete", "svc", "web"], "");
     cluster.ok(&["rollback", "svc", "web", "--to-revision", &second, "--dry-run=server"], "");
     assert!(!cluster.run(&["get", "svc", "web"], "").status.success(), "a dry run must not restore the Service");
-    let said = cluster.ok(&["rollback", "svc", "web", "--to-revision", &second], "");
-    assert_eq!(said, format!("service/web rolled back to revision {second}\n"));
+    let stdout = cluster.ok(&["rollback", "svc", "web", "--to-revision", &second], "");
+    assert_eq!(stdout, format!("service/web rolled back to revision {second}\n"));
     assert_eq!((field(".spec.clusterIP"), field(".metadata.labels.tier")), (address.clone(), "front".to_owned()));
     cluster.ok(&["rollback", "svc/web", "--to-revision", &first], "");
     assert_eq!((field(".spec.clusterIP"), field(".metadata.labels.tier")), (address, String::new()));
@@ -215,22 +218,25 @@ fn history_diff_and_rollback_use_past_revisions() {
         format!("apiVersion: v1\nkind: Service\nmetadata: {{name: other}}\nspec:\n  selector: {{app: web}}\n{ports}")
     };
     cluster.ok(&["apply", "-f", "-"], &with_port("80"));
-    let port = |path: &str| cluster.ok(&["get", "svc", "other", "-o", &format!("jsonpath={{{path}}}")], "");
-    let before = port(".metadata.resourceVersion");
+    let other_field = |path: &str| cluster.ok(&["get", "svc", "other", "-o", &format!("jsonpath={{{path}}}")], "");
+    let before = other_field(".metadata.resourceVersion");
     cluster.ok(&["apply", "-f", "-"], &with_port("81"));
     cluster.ok(&["rollback", "svc", "other", "--to-revision", &before], "");
-    assert_eq!(port(".spec.ports[*].port"), "80");
+    assert_eq!(other_field(".spec.ports[*].port"), "80");
     cluster.ok(&["apply", "-f", "-"], &with_port("81"));
-    assert_eq!(port(".spec.ports[*].port"), "81");
+    assert_eq!(other_field(".spec.ports[*].port"), "81");
 
     let unknown = cluster.run(&["diff", "svc", "nope", "--revision", &first], "");
     assert_eq!(unknown.status.code(), Some(2), "{}", text(&unknown.stderr));
     // A Service that was recreated with a different ClusterIP keeps that address on rollback.
     cluster.ok(&["delete", "svc", "other"], "");
-    let elsewhere = with_port("82").replace("spec:\n", "spec:\n  clusterIP: 10.96.7.9\n");
-    cluster.ok(&["apply", "-f", "-"], &elsewhere);
+    let with_new_ip = with_port("82").replace("spec:\n", "spec:\n  clusterIP: 10.96.7.9\n");
+    cluster.ok(&["apply", "-f", "-"], &with_new_ip);
     cluster.ok(&["rollback", "svc", "other", "--to-revision", &before], "");
-    assert_eq!((port(".spec.clusterIP").as_str(), port(".spec.ports[*].port").as_str()), ("10.96.7.9", "80"));
+    assert_eq!(
+        (other_field(".spec.clusterIP").as_str(), other_field(".spec.ports[*].port").as_str()),
+        ("10.96.7.9", "80")
+    );
 
     let history = cluster.ok(&["history", "svc", "web", "--no-headers"], "");
     let lines: Vec<String> =
@@ -240,7 +246,7 @@ fn history_diff_and_rollback_use_past_revisions() {
         ("metadata.labels.tier: none → \"front\"", "metadata.labels.tier: \"front\" → none");
     assert_eq!(lines, ["created", label_added, "deleted", "created", label_removed], "{history}");
     assert_eq!(cluster.ok(&["history", "svc/web", "--limit", "1", "--no-headers"], "").lines().count(), 1);
-    for (args, says) in [
+    for (args, fragment) in [
         (&["history", "svc", "nope"] as &[&str], "\"nope\" not found"),
         (&["history", "svc"], "exactly one object is needed"),
         (&["get", "svc", "--revision", "3"], "--revision needs objects by name"),
@@ -250,11 +256,11 @@ fn history_diff_and_rollback_use_past_revisions() {
         (&["rollback", "svc", "web", "--to-revision", "1"], "not found"),
         (&["get", "svc", "web", "--revision", "99999999"], "(BadRequest): Too large resource version"),
     ] {
-        let refused = cluster.run(args, "");
+        let rejected = cluster.run(args, "");
         assert!(
-            !refused.status.success() && text(&refused.stderr).contains(says),
+            !rejected.status.success() && text(&rejected.stderr).contains(fragment),
             "{args:?}: {}",
-            text(&refused.stderr)
+            text(&rejected.stderr)
         );
     }
 }
@@ -262,12 +268,12 @@ fn history_diff_and_rollback_use_past_revisions() {
 #[test]
 fn cluster_ip_is_exclusive_and_freed_on_delete() {
     let cluster = Cluster::start(1);
-    let with = |name: &str| service(name).replace("spec:\n", "spec:\n  clusterIP: 10.96.7.7\n");
-    cluster.ok(&["apply", "-f", "-"], &with("first"));
-    let taken = cluster.run(&["apply", "-f", "-"], &with("second"));
-    assert!(text(&taken.stderr).contains("provided IP is already allocated"), "{}", text(&taken.stderr));
+    let with_fixed_ip = |name: &str| service(name).replace("spec:\n", "spec:\n  clusterIP: 10.96.7.7\n");
+    cluster.ok(&["apply", "-f", "-"], &with_fixed_ip("first"));
+    let conflict = cluster.run(&["apply", "-f", "-"], &with_fixed_ip("second"));
+    assert!(text(&conflict.stderr).contains("provided IP is already allocated"), "{}", text(&conflict.stderr));
     cluster.ok(&["delete", "svc", "first"], "");
-    cluster.ok(&["apply", "-f", "-"], &with("second"));
+    cluster.ok(&["apply", "-f", "-"], &with_fixed_ip("second"));
     assert_eq!(cluster.ok(&["get", "svc", "second", "-o", "jsonpath={.spec.clusterIP}"], "").trim(), "10.96.7.7");
 }
 
@@ -276,8 +282,8 @@ fn dev_becomes_ready_with_working_client_config() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(crate::common::FAIRLEAD);
     command.args(["dev", "--mode", "dry-run", "--data-dir"]).arg(dir.path());
-    for face in ["grpc", "peer", "https", "dns", "metrics"] {
-        command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", crate::common::free_port()));
+    for listener in ["grpc", "peer", "https", "dns", "metrics"] {
+        command.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{}", crate::common::free_port()));
     }
     let process = Process::start(&mut command, dir.path().join("log"));
     eventually("a line that starts with ready", || {
@@ -301,38 +307,39 @@ fn notifies_systemd_of_readiness_watchdog_and_stop() {
     let path = dir.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-    let heard = || {
+    let receive = || {
         let mut buffer = [0; 512];
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
-    let hears = |line: &str| eventually(line, || heard().lines().any(|received| received == line).then_some(()));
+    let wait_for_line =
+        |line: &str| eventually(line, || receive().lines().any(|received| received == line).then_some(()));
     let mut cluster = Cluster::prepare(2);
     let mut command = cluster.server_command(0);
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "300000");
     let mut server = crate::common::Process::start(&mut command, dir.path().join("log"));
-    assert_eq!(heard(), "STATUS=starting");
+    assert_eq!(receive(), "STATUS=starting");
     // The cluster is not bootstrapped yet, because the other initial member is missing. The unit must become ready
     // regardless.
-    assert_eq!(heard(), "READY=1\nSTATUS=waiting for the other members");
+    assert_eq!(receive(), "READY=1\nSTATUS=waiting for the other members");
     // All ports are open by now. DNS returns SERVFAIL, so that clients try another server.
     let [dns, https] = [cluster.dns_port(0).to_string(), cluster.https(0)];
-    let asked =
+    let dig_output =
         Command::new("dig").args(["@127.0.0.1", "-p", &dns, "+tries=1", "x.default.svc.cluster.local"]).output();
-    let answer = text(&asked.expect("dig: install bind9-dnsutils").stdout);
+    let answer = text(&dig_output.expect("dig: install bind9-dnsutils").stdout);
     assert!(answer.contains("status: SERVFAIL"), "{answer}");
     assert!(std::net::TcpStream::connect(https).is_ok());
-    assert_eq!((heard(), heard()), ("WATCHDOG=1".to_owned(), "WATCHDOG=1".to_owned()));
+    assert_eq!((receive(), receive()), ("WATCHDOG=1".to_owned(), "WATCHDOG=1".to_owned()));
     cluster.start_server(1);
     eventually("the cluster is ready", || {
         cluster.run(&["get", "namespace", "default"], "").status.success().then_some(())
     });
-    hears("WATCHDOG=1");
+    wait_for_line("WATCHDOG=1");
     eventually("the status reports the server's Raft role", || {
-        heard().lines().any(|line| line.contains("2 voters") || line.contains("follows")).then_some(())
+        receive().lines().any(|line| line.contains("2 voters") || line.contains("follows")).then_some(())
     });
     server.signal(nix::sys::signal::Signal::SIGTERM);
-    hears("STOPPING=1");
+    wait_for_line("STOPPING=1");
     assert!(server.wait(Duration::from_secs(30)).unwrap().success());
 }
 
@@ -342,22 +349,23 @@ fn deposed_leader_serves_no_stale_reads() {
     let cluster = Cluster::start(3);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     for round in 0..3 {
-        let old = cluster.leader();
-        cluster.servers[old].as_ref().unwrap().signal(SIGSTOP);
-        let others: Vec<String> = (0..3).filter(|index| *index != old).map(|index| cluster.grpc(index)).collect();
+        let old_leader = cluster.leader();
+        cluster.servers[old_leader].as_ref().unwrap().signal(SIGSTOP);
+        let others: Vec<String> =
+            (0..3).filter(|index| *index != old_leader).map(|index| cluster.grpc(index)).collect();
         // The other members serve the first write after the election, and a read right after it.
         let value = format!("round-{round}");
-        let ask = |servers: &str, args: &[&str]| {
+        let run_at = |servers: &str, args: &[&str]| {
             let mut command = Command::new(FAIRLEAD);
             run(command.args(["--insecure", "--server", servers, "--request-timeout", "20s"]).args(args), "")
         };
-        let written = ask(&others.join(","), &["annotate", "--overwrite", "service", "web", &format!("x={value}")]);
+        let written = run_at(&others.join(","), &["annotate", "--overwrite", "service", "web", &format!("x={value}")]);
         assert!(written.status.success(), "{}", text(&written.stderr));
         let path = "jsonpath={.metadata.annotations.x}";
-        assert_eq!(text(&ask(&others.join(","), &["get", "service", "web", "-o", path]).stdout), value);
+        assert_eq!(text(&run_at(&others.join(","), &["get", "service", "web", "-o", path]).stdout), value);
         // The old leader resumes and still believes that it leads. It must not respond from its stale state.
-        cluster.servers[old].as_ref().unwrap().signal(SIGCONT);
-        let read = ask(&cluster.grpc(old), &["get", "service", "web", "-o", path]);
+        cluster.servers[old_leader].as_ref().unwrap().signal(SIGCONT);
+        let read = run_at(&cluster.grpc(old_leader), &["get", "service", "web", "-o", path]);
         assert!(read.status.success(), "{}", text(&read.stderr));
         assert_eq!(text(&read.stdout), value, "round {round}");
     }

@@ -67,12 +67,12 @@ fn set(texts: &[&str]) -> BTreeSet<String> {
 
 /// Returns the node's desired backends for `port` of the Service `db`.
 fn backends(cluster: &Cluster, port: u64) -> Option<BTreeSet<String>> {
-    let shown: Value = serde_json::from_str(&cluster.ok(&["dataplane", "list", "-o", "json"], "")).unwrap();
-    let frontends = shown.pointer("/nodes/0/frontends")?.as_array()?.clone();
-    let found = frontends
+    let dataplane: Value = serde_json::from_str(&cluster.ok(&["dataplane", "list", "-o", "json"], "")).unwrap();
+    let frontends = dataplane.pointer("/nodes/0/frontends")?.as_array()?.clone();
+    let frontend = frontends
         .iter()
-        .find(|one| one["service"].as_str().unwrap().starts_with("default/db") && one["port"] == port)?;
-    Some(found["backends"].as_array()?.iter().map(|one| one.as_str().unwrap().to_owned()).collect())
+        .find(|item| item["service"].as_str().unwrap().starts_with("default/db") && item["port"] == port)?;
+    Some(frontend["backends"].as_array()?.iter().map(|item| item.as_str().unwrap().to_owned()).collect())
 }
 
 #[test]
@@ -85,37 +85,39 @@ fn custom_slice_endpoints_reach_dns_and_dataplane() {
     let _agent = Process::start(agent.arg(&state), cluster.dir.path().join("agent.log"));
     let applied = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
     assert!(applied.contains("endpointslice.discovery.k8s.io/db-east created"), "{applied}");
-    let again = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
-    assert_eq!(again.lines().filter(|line| line.ends_with(" unchanged")).count(), 5, "{again}");
+    let reapplied = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
+    assert_eq!(reapplied.lines().filter(|line| line.ends_with(" unchanged")).count(), 5, "{reapplied}");
     // A Service port maps to slice ports of the same name. Only endpoints in the node's zone are used, each once even
     // if several slices list it.
-    let served = |expect: &[&str]| {
-        eventually(&format!("node1 to serve {expect:?}"), || (backends(&cluster, 5432)? == set(expect)).then_some(()));
+    let wait_for_backends = |expected: &[&str]| {
+        eventually(&format!("node1 to serve {expected:?}"), || {
+            (backends(&cluster, 5432)? == set(expected)).then_some(())
+        });
     };
-    served(&["192.0.2.1:15432"]);
+    wait_for_backends(&["192.0.2.1:15432"]);
     assert_eq!(backends(&cluster, 80), Some(set(&[])), "no slice has a port named admin");
     // DNS serves ready endpoints' addresses, hostnames and ports.
-    let found = |name: &str, kind: &str, expect: &[&str]| {
-        eventually(&format!("{kind} of {name}"), || (dig(&cluster, name, kind) == set(expect)).then_some(()));
+    let wait_for_dns = |name: &str, kind: &str, expected: &[&str]| {
+        eventually(&format!("{kind} of {name}"), || (dig(&cluster, name, kind) == set(expected)).then_some(()));
     };
-    found("peers", "A", &["192.0.2.11", "192.0.2.12"]);
-    found("peer-a.peers", "A", &["192.0.2.11"]);
-    found("192-0-2-12.peers", "A", &["192.0.2.12"]);
-    found("peer-c.peers", "A", &[]);
+    wait_for_dns("peers", "A", &["192.0.2.11", "192.0.2.12"]);
+    wait_for_dns("peer-a.peers", "A", &["192.0.2.11"]);
+    wait_for_dns("192-0-2-12.peers", "A", &["192.0.2.12"]);
+    wait_for_dns("peer-c.peers", "A", &[]);
     let srv = |label: &str| format!("0 50 7001 {label}.peers.default.svc.cluster.local.");
-    found("_raft._tcp.peers", "SRV", &[&srv("peer-a"), &srv("192-0-2-12")]);
+    wait_for_dns("_raft._tcp.peers", "SRV", &[&srv("peer-a"), &srv("192-0-2-12")]);
     // Updating a slice, moving it to another Service and deleting it all take effect.
     let ready = MANIFESTS.replace("conditions: {ready: false}", "conditions: {ready: true}");
     cluster.ok(&["apply", "-f", "-"], &ready);
-    served(&["192.0.2.1:15432", "192.0.2.2:15432"]);
-    found("peer-c.peers", "A", &["192.0.2.13"]);
+    wait_for_backends(&["192.0.2.1:15432", "192.0.2.2:15432"]);
+    wait_for_dns("peer-c.peers", "A", &["192.0.2.13"]);
     cluster.ok(&["label", "endpointslice", "db-east", "kubernetes.io/service-name=peers", "--overwrite"], "");
-    served(&["192.0.2.1:15432"]);
-    found("peers", "A", &["192.0.2.1", "192.0.2.11", "192.0.2.12", "192.0.2.13", "192.0.2.2"]);
+    wait_for_backends(&["192.0.2.1:15432"]);
+    wait_for_dns("peers", "A", &["192.0.2.1", "192.0.2.11", "192.0.2.12", "192.0.2.13", "192.0.2.2"]);
     let deleted = cluster.ok(&["delete", "endpointslice", "--all"], "");
     assert_eq!(deleted.lines().count(), 3, "{deleted}");
-    served(&[]);
-    found("peers", "A", &[]);
+    wait_for_backends(&[]);
+    wait_for_dns("peers", "A", &[]);
 }
 
 #[test]
@@ -124,32 +126,35 @@ fn cli_lists_custom_and_derived_slices_and_explains_errors() {
     cluster.ok(&["apply", "-f", "-"], MANIFESTS);
     cluster.ok(&["apply", "-f", "-"], &crate::common::service("web"));
     let names = |args: &[&str]| -> Vec<String> {
-        let shown = cluster.ok(&[&["get", "endpointslices", "-o", "name"], args].concat(), "");
-        shown.lines().map(|line| line.trim_start_matches("endpointslice.discovery.k8s.io/").to_owned()).collect()
+        let stdout = cluster.ok(&[&["get", "endpointslices", "-o", "name"], args].concat(), "");
+        stdout.lines().map(|line| line.trim_start_matches("endpointslice.discovery.k8s.io/").to_owned()).collect()
     };
-    let all = names(&[]);
-    assert_eq!(all[..3], ["db-east", "db-west", "peers-1"]);
-    assert!(all.len() == 4 && all[3].starts_with("web-fl-"), "{all:?}");
+    let all_names = names(&[]);
+    assert_eq!(all_names[..3], ["db-east", "db-west", "peers-1"]);
+    assert!(all_names.len() == 4 && all_names[3].starts_with("web-fl-"), "{all_names:?}");
     assert_eq!(names(&["-l", "kubernetes.io/service-name=db"]), ["db-east", "db-west"]);
-    assert_eq!(names(&["--field-selector", &format!("metadata.name={}", all[3])]), [all[3].as_str()]);
-    assert_eq!(names(&[&all[3]]), [all[3].as_str()]);
+    assert_eq!(names(&["--field-selector", &format!("metadata.name={}", all_names[3])]), [all_names[3].as_str()]);
+    assert_eq!(names(&[&all_names[3]]), [all_names[3].as_str()]);
     let described = cluster.ok(&["describe", "svc", "db"], "");
     assert!(described.contains("192.0.2.1:15432"), "{described}");
     // The Endpoints object shows the addresses of all slices, and cannot be deleted directly.
-    let record = cluster.ok(&["get", "endpoints", "db", "-o", "jsonpath={.subsets[*].addresses[*].ip}"], "");
-    assert_eq!(record, "192.0.2.1 192.0.2.1 192.0.2.3", "subsets are grouped by port set, so 192.0.2.1 appears twice");
-    for (args, says) in [
+    let addresses = cluster.ok(&["get", "endpoints", "db", "-o", "jsonpath={.subsets[*].addresses[*].ip}"], "");
+    assert_eq!(
+        addresses, "192.0.2.1 192.0.2.1 192.0.2.3",
+        "subsets are grouped by port set, so 192.0.2.1 appears twice"
+    );
+    for (args, fragment) in [
         (
             &["delete", "endpoints", "db"] as &[&str],
             "endpointslices give them: delete or change those instead (db-east, db-west)",
         ),
-        (&["delete", "endpointslice", &all[3]], "it is rendered from endpoints \"web\""),
+        (&["delete", "endpointslice", &all_names[3]], "it is rendered from endpoints \"web\""),
         (&["delete", "endpointslice", "nope"], "endpointslices.discovery.k8s.io \"nope\" not found"),
         (&["get", "endpointslice", "web-fl-bbbbb"], "endpointslices.discovery.k8s.io \"web-fl-bbbbb\" not found"),
     ] {
-        let refused = cluster.run(args, "");
-        assert!(!refused.status.success(), "{args:?}");
-        assert!(text(&refused.stderr).contains(says), "{args:?}: {}", text(&refused.stderr));
+        let rejected = cluster.run(args, "");
+        assert!(!rejected.status.success(), "{args:?}");
+        assert!(text(&rejected.stderr).contains(fragment), "{args:?}: {}", text(&rejected.stderr));
     }
     let why = text(&cluster.run(&["why", "db"], "").stdout);
     assert!(why.contains("its port 80 is served by endpoint ports of the same name, \"admin\" (TCP)"), "{why}");

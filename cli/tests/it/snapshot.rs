@@ -5,14 +5,14 @@ use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     format!("{}{}", text(&output.stdout), text(&output.stderr))
 }
 
-fn agent(cluster: &Cluster, dir: &std::path::Path, token: Option<&str>) -> Process {
-    let all: Vec<_> = (0..3).map(|index| cluster.grpc(index)).collect();
+fn start_agent(cluster: &Cluster, dir: &std::path::Path, token: Option<&str>) -> Process {
+    let servers: Vec<_> = (0..3).map(|index| cluster.grpc(index)).collect();
     let mut command = Command::new(FAIRLEAD);
-    command.args(["--server", &all.join(","), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
+    command.args(["--server", &servers.join(","), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
     command.args(["--node-name", "a1", "--renew-seconds", "1", "--grace-seconds", "4", "--state-dir"]).arg(dir);
     if let Some(token) = token {
         command.env("FAIRLEAD_TOKEN", token);
@@ -20,7 +20,7 @@ fn agent(cluster: &Cluster, dir: &std::path::Path, token: Option<&str>) -> Proce
     Process::start(&mut command, cluster.dir.path().join("a1.log"))
 }
 
-fn acknowledged(cluster: &Cluster) -> Option<u64> {
+fn acknowledged_revision(cluster: &Cluster) -> Option<u64> {
     let status = cluster.status();
     let node = status["nodes"].as_array()?.iter().find(|node| node["name"] == "a1" && node["live"] == true)?.clone();
     node["acknowledged"].as_u64()
@@ -31,17 +31,17 @@ fn restored_cluster_continues_from_backup() {
     let mut old = Cluster::start_secure(3, &[]);
     let state = old.dir.path().join("a1");
     let token = old.ok(&["token", "create"], "");
-    let mut node = agent(&old, &state, Some(token.trim()));
+    let mut node = start_agent(&old, &state, Some(token.trim()));
     for name in ["one", "two", "three"] {
         old.ok(&["apply", "-f", "-"], &service(name));
     }
-    eventually("the node is live", || acknowledged(&old));
+    eventually("the node is live", || acknowledged_revision(&old));
     // Save the snapshot during concurrent writes.
     let file = old.dir.path().join("backup");
     let path = file.to_str().unwrap();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let writing = scope.spawn(|| {
+        let writer = scope.spawn(|| {
             for round in 0.. {
                 if stop.load(Ordering::Relaxed) {
                     return round;
@@ -53,26 +53,26 @@ fn restored_cluster_continues_from_backup() {
         let saved = old.ok(&["snapshot", "save", path], "");
         assert!(saved.contains("3 services"), "{saved}");
         stop.store(true, Ordering::Relaxed);
-        assert!(writing.join().unwrap() > 0);
+        assert!(writer.join().unwrap() > 0);
     });
-    let twice = old.run(&["snapshot", "save", path], "");
-    assert!(said(&twice).contains("is there already"), "{}", said(&twice));
+    let second_save = old.run(&["snapshot", "save", path], "");
+    assert!(combined_output(&second_save).contains("is there already"), "{}", combined_output(&second_save));
     let contents: serde_json::Value =
         serde_json::from_str(&old.ok(&["snapshot", "status", path, "-o", "json"], "")).unwrap();
     let saved_at = contents["revision"].as_u64().unwrap();
     assert_eq!(contents["objects"]["services"], 3);
     old.ok(&["apply", "-f", "-"], &service("later"));
-    let seen = old.status()["revision"].as_u64().unwrap();
-    assert!(saved_at > 0 && saved_at < seen);
+    let latest_revision = old.status()["revision"].as_u64().unwrap();
+    assert!(saved_at > 0 && saved_at < latest_revision);
     let ip = old.ok(&["get", "svc", "two", "-o", "jsonpath={.spec.clusterIP}"], "");
     // A corrupted snapshot is rejected.
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    let harmed = old.dir.path().join("harmed");
-    std::fs::write(&harmed, &bytes).unwrap();
-    let refused = old.run(&["snapshot", "status", harmed.to_str().unwrap()], "");
-    assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
+    let corrupted = old.dir.path().join("harmed");
+    std::fs::write(&corrupted, &bytes).unwrap();
+    let rejected = old.run(&["snapshot", "status", corrupted.to_str().unwrap()], "");
+    assert_eq!(rejected.status.code(), Some(1), "{}", combined_output(&rejected));
     // Simulate the loss of all servers.
     node.kill_9();
     for server in old.servers.iter_mut().flatten() {
@@ -90,13 +90,13 @@ fn restored_cluster_continues_from_backup() {
             "--name",
             &name,
             "--initial-cluster",
-            &new.founders(),
+            &new.initial_cluster(),
             "--data-dir",
         ]);
         let restored = run(command.arg(&dir), "");
-        assert!(restored.status.success(), "{}", said(&restored));
-        let again = run(&mut command, "");
-        assert!(said(&again).contains("not empty"), "{}", said(&again));
+        assert!(restored.status.success(), "{}", combined_output(&restored));
+        let second_restore = run(&mut command, "");
+        assert!(combined_output(&second_restore).contains("not empty"), "{}", combined_output(&second_restore));
     }
     // The third member was not restored. It has the CAs and the initial member list, but must still not join the
     // cluster.
@@ -114,27 +114,38 @@ fn restored_cluster_continues_from_backup() {
     });
     assert!(!new.run(&["get", "svc", "later"], "").status.success());
     assert_eq!(new.ok(&["get", "svc", "two", "-o", "jsonpath={.spec.clusterIP}"], ""), ip);
-    let now = new.status()["revision"].as_u64().unwrap();
-    assert!(now >= saved_at + 1_000_000_000, "{now}");
-    let stranger = std::fs::read_to_string(new.dir.path().join("n3.log")).unwrap();
-    assert!(!stranger.contains("server is up"), "{stranger}");
+    let restored_revision = new.status()["revision"].as_u64().unwrap();
+    assert!(restored_revision >= saved_at + 1_000_000_000, "{restored_revision}");
+    let n3_log = std::fs::read_to_string(new.dir.path().join("n3.log")).unwrap();
+    assert!(!n3_log.contains("server is up"), "{n3_log}");
     new.servers[2].as_mut().unwrap().kill_9();
     std::fs::remove_dir_all(new.data_dir(2)).unwrap();
     let mut command = Command::new(FAIRLEAD);
-    command.args(["snapshot", "restore", path, "--name", "n3", "--initial-cluster", &new.founders(), "--data-dir"]);
+    command.args([
+        "snapshot",
+        "restore",
+        path,
+        "--name",
+        "n3",
+        "--initial-cluster",
+        &new.initial_cluster(),
+        "--data-dir",
+    ]);
     assert!(run(command.arg(new.data_dir(2)), "").status.success());
     new.start_server(2);
     eventually("all three members are reachable", || {
         let status = new.status();
-        let all = status["members"].as_array()?;
-        (all.len() == 3 && all.iter().all(|member| member["error"] == "")).then_some(())
+        let members = status["members"].as_array()?;
+        (members.len() == 3 && members.iter().all(|member| member["error"] == "")).then_some(())
     });
     // Watches work on the restored cluster, and a node resumes with its old certificate and saved view.
     let watch = new.run(&["get", "svc", "-w", "--request-timeout", "5s", "-o", "name"], "");
-    assert!(text(&watch.stdout).contains("service/one"), "{}", said(&watch));
-    let _node = agent(&new, &state, None);
-    eventually("the node acknowledges a restored revision", || acknowledged(&new).filter(|revision| *revision >= now));
+    assert!(text(&watch.stdout).contains("service/one"), "{}", combined_output(&watch));
+    let _node = start_agent(&new, &state, None);
+    eventually("the node acknowledges a restored revision", || {
+        acknowledged_revision(&new).filter(|revision| *revision >= restored_revision)
+    });
     new.ok(&["apply", "-f", "-"], &service("after"));
-    let taken = new.ok(&["get", "svc", "after", "-o", "jsonpath={.spec.clusterIP}"], "");
-    assert_ne!(taken, ip);
+    let new_ip = new.ok(&["get", "svc", "after", "-o", "jsonpath={.spec.clusterIP}"], "");
+    assert_ne!(new_ip, ip);
 }

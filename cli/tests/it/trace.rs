@@ -27,8 +27,8 @@ impl Dev {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(FAIRLEAD);
         command.args(["dev", "--mode", mode, "--data-dir"]).arg(dir.path());
-        for face in ["grpc", "peer", "https", "dns", "metrics"] {
-            command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
+        for listener in ["grpc", "peer", "https", "dns", "metrics"] {
+            command.arg(format!("--listen-{listener}")).arg(format!("127.0.0.1:{}", free_port()));
         }
         let process = Process::start(&mut command, dir.path().join("log"));
         let printed = eventually("dev prints its example commands", || {
@@ -66,48 +66,48 @@ impl Dev {
 
 /// Checks that `trace` matches what happens to real packets, then runs `break_command` and checks that each diagnostic
 /// command reports the damage.
-fn a_break_shows(mode: &str, harm: &str) -> Dev {
+fn assert_drift_is_diagnosed(mode: &str, break_command: &str) -> Dev {
     let dev = Dev::start(mode);
-    let inside = |line: &str| sh(&format!("ip netns exec {} {line}", dev.netns));
-    let way = dev.trace();
+    let run_in_netns = |line: &str| sh(&format!("ip netns exec {} {line}", dev.netns));
+    let trace = dev.trace();
     assert_eq!(
-        (way["mode"].as_str(), way["agree"].as_bool(), way["service"].as_str()),
+        (trace["mode"].as_str(), trace["agree"].as_bool(), trace["service"].as_str()),
         (Some(mode), Some(true), Some("default/echo"))
     );
-    let end = &way["kernel"]["ends"][0];
-    assert_eq!((end["verdict"].as_str(), end["share"].as_f64()), (Some("reaches"), Some(1.0)), "{way:#}");
+    let end = &trace["kernel"]["ends"][0];
+    assert_eq!((end["verdict"].as_str(), end["share"].as_f64()), (Some("reaches"), Some(1.0)), "{trace:#}");
     let pod = dev.ok(&["get", "pod", "echo", "-o", "jsonpath={.status.podIP}"]);
-    assert_eq!(end["destination"], format!("{}:8080", pod.trim()), "{way:#}");
+    assert_eq!(end["destination"], format!("{}:8080", pod.trim()), "{trace:#}");
     let vip = dev.ok(&["get", "svc", "echo", "-o", "jsonpath={.spec.clusterIP}"]);
-    let said = inside(&format!("curl -s --max-time 3 http://{}/", vip.trim()));
-    assert!(said.status.success() && !said.stdout.is_empty(), "{}", text(&said.stderr));
-    let shown = dev.ok(&["trace", "dev", "default/echo:80"]);
-    assert!(shown.contains("From the kernel, which does what revision"), "{shown}");
+    let response = run_in_netns(&format!("curl -s --max-time 3 http://{}/", vip.trim()));
+    assert!(response.status.success() && !response.stdout.is_empty(), "{}", text(&response.stderr));
+    let trace_text = dev.ok(&["trace", "dev", "default/echo:80"]);
+    assert!(trace_text.contains("From the kernel, which does what revision"), "{trace_text}");
     assert!(dev.ok(&["dataplane", "diff", "--node", "dev"]).contains("holds what revision"));
     assert!(dev.ok(&["dataplane", "list"]).contains("same"));
     assert!(dev.ok(&["check"]).ends_with("All is well.\n"));
     assert!(dev.ok(&["why", "echo"]).contains("Next: fairlead trace dev default/echo:80/tcp --node dev\n"));
 
     // The agent repairs the damage quickly, so repeat it until each command has observed it.
-    let meets = |what: &str, met: &dyn Fn() -> bool| {
-        eventually(what, || {
-            assert!(inside(harm).status.success(), "{harm}");
-            met().then_some(())
+    let assert_detects = |description: &str, is_detected: &dyn Fn() -> bool| {
+        eventually(description, || {
+            assert!(run_in_netns(break_command).status.success(), "{break_command}");
+            is_detected().then_some(())
         });
     };
-    meets("trace shows the drift", &|| {
-        let way = dev.trace();
-        way["agree"] == false
-            && way["intent"]["ends"][0]["verdict"] == "reaches"
-            && way["kernel"]["ends"][0]["verdict"] != "reaches"
+    assert_detects("trace shows the drift", &|| {
+        let trace = dev.trace();
+        trace["agree"] == false
+            && trace["intent"]["ends"][0]["verdict"] == "reaches"
+            && trace["kernel"]["ends"][0]["verdict"] != "reaches"
     });
-    meets("diff exits with 1", &|| {
+    assert_detects("diff exits with 1", &|| {
         let output = dev.fairlead(&["dataplane", "diff", "--node", "dev"]);
         output.status.code() == Some(1) && text(&output.stdout).contains("difference") && output.stderr.is_empty()
     });
-    meets("list marks the difference", &|| dev.ok(&["dataplane", "list"]).contains("(differs)"));
-    meets("check exits with 1", &|| dev.fairlead(&["check"]).status.code() == Some(1));
-    meets("why exits with 1", &|| {
+    assert_detects("list marks the difference", &|| dev.ok(&["dataplane", "list"]).contains("(differs)"));
+    assert_detects("check exits with 1", &|| dev.fairlead(&["check"]).status.code() == Some(1));
+    assert_detects("why exits with 1", &|| {
         let output = dev.fairlead(&["why", "echo"]);
         output.status.code() == Some(1) && text(&output.stdout).ends_with("Next: fairlead check\n")
     });
@@ -116,7 +116,7 @@ fn a_break_shows(mode: &str, harm: &str) -> Dev {
 
 #[test]
 fn nftables_drift_is_diagnosed_and_repair_emits_event() {
-    let dev = a_break_shows("nftables", "nft flush map ip fairlead frontends");
+    let dev = assert_drift_is_diagnosed("nftables", "nft flush map ip fairlead frontends");
     let event = eventually("the DriftRepaired event", || {
         let events = dev.ok(&["events", "--for", "node/dev"]);
         events.lines().find(|line| line.contains("DriftRepaired")).map(str::to_owned)
@@ -132,14 +132,14 @@ fn nftables_drift_is_diagnosed_and_repair_emits_event() {
 
 #[test]
 fn iptables_drift_is_diagnosed() {
-    a_break_shows("iptables", "iptables -t nat -F KUBE-SERVICES").stop();
+    assert_drift_is_diagnosed("iptables", "iptables -t nat -F KUBE-SERVICES").stop();
 }
 
 /// A network namespace, removed when dropped.
 struct Namespace(String);
 
 impl Namespace {
-    fn make() -> Self {
+    fn create() -> Self {
         let name = format!("fltr{}", std::process::id());
         assert!(sh(&format!("ip netns add {name}")).status.success());
         Self(name)
@@ -157,7 +157,7 @@ impl Drop for Namespace {
 fn any_server_can_query_any_node() {
     assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
     let cluster = Cluster::start(3);
-    let Namespace(netns) = &Namespace::make();
+    let Namespace(netns) = &Namespace::create();
     let state = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cancel = tokio_util::sync::CancellationToken::new();
@@ -173,38 +173,38 @@ fn any_server_can_query_any_node() {
         ..fairlead_agent::Config::default()
     };
     let agent = runtime.spawn(fairlead_agent::run(config, cancel.clone()));
-    let asked = |index: usize, args: &[&str]| {
+    let run_at = |index: usize, args: &[&str]| {
         Command::new(FAIRLEAD).args(["--insecure", "--server", &cluster.grpc(index)]).args(args).output().unwrap()
     };
     cluster.ok(&["apply", "-f", "-", "--wait=programmed"], &crate::common::service("web"));
     eventually("the node is connected", || {
-        asked(0, &["dataplane", "diff", "--node", "node1"]).status.success().then_some(())
+        run_at(0, &["dataplane", "diff", "--node", "node1"]).status.success().then_some(())
     });
     assert!(sh(&format!("ip netns exec {netns} nft flush set ip fairlead cluster-ips")).status.success());
     for index in 0..3 {
         eventually("the DriftRepaired event", || {
-            text(&asked(index, &["events"]).stdout).contains("DriftRepaired").then_some(())
+            text(&run_at(index, &["events"]).stdout).contains("DriftRepaired").then_some(())
         });
-        let output = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node1"]);
+        let output = run_at(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node1"]);
         assert!(text(&output.stdout).contains("is refused"), "{}{}", text(&output.stdout), text(&output.stderr));
-        let unknown = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node7"]);
+        let unknown = run_at(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node7"]);
         assert_eq!(text(&unknown.stderr), "Error from server (NotFound): there is no node \"node7\"\n");
     }
-    let why = asked(2, &["why", "web"]);
+    let why = run_at(2, &["why", "web"]);
     assert_eq!(why.status.code(), Some(1));
     assert!(text(&why.stdout).contains("its selector app=web matches none of 0 pods"), "{}", text(&why.stdout));
 
     cancel.cancel();
     runtime.block_on(agent).unwrap().unwrap();
-    let gone = eventually("the node is disconnected", || {
-        let output = asked(0, &["dataplane", "diff", "--node", "node1"]);
+    let stderr = eventually("the node is disconnected", || {
+        let output = run_at(0, &["dataplane", "diff", "--node", "node1"]);
         (!output.status.success()).then(|| text(&output.stderr))
     });
     assert_eq!(
-        gone,
+        stderr,
         "Error from server (NotFound): node \"node1\" is connected to no server: its agent is down or cut off\n"
     );
-    let check = asked(1, &["check"]);
+    let check = run_at(1, &["check"]);
     assert_eq!(check.status.code(), Some(1));
     assert!(text(&check.stdout).contains("[wrong] its agent is"), "{}", text(&check.stdout));
 }

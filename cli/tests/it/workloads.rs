@@ -7,7 +7,7 @@ use fairlead_proto::tls::{self, Credentials, SERVER_NAME, Transport};
 use fairlead_proto::token::JoinToken;
 use fairlead_proto::v1::workloads_client::WorkloadsClient;
 use fairlead_proto::v1::{Container, DeletePodRequest, ObjectMeta, Pod, PodSpec, TellRequest, WritePodRequest};
-use fairlead_testkit::bus::{Daemon, Fact, Facts, Systemd};
+use fairlead_testkit::bus::{Daemon, SharedUnits, Systemd, UnitState};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -55,10 +55,10 @@ impl Host {
     }
 
     /// Writes a workload file atomically, by renaming a temporary file.
-    fn file(&self, name: &str, text: &str) {
-        let aside = self.workloads.join(format!(".{name}"));
-        std::fs::write(&aside, text).unwrap();
-        std::fs::rename(aside, self.workloads.join(name)).unwrap();
+    fn write_workload(&self, name: &str, text: &str) {
+        let temp_path = self.workloads.join(format!(".{name}"));
+        std::fs::write(&temp_path, text).unwrap();
+        std::fs::rename(temp_path, self.workloads.join(name)).unwrap();
     }
 
     fn pod(&self, name: &str) -> Option<Value> {
@@ -76,15 +76,15 @@ impl Host {
     fn is_ready(&self, name: &str) -> bool {
         let ready = |pod: Value| {
             let conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
-            conditions.iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
+            conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
         };
         self.pod(name).is_some_and(ready)
     }
 
     fn wait_ready(&self, name: &str) -> Duration {
-        let begun = Instant::now();
+        let started = Instant::now();
         eventually(&format!("{name} is ready"), || self.is_ready(name).then_some(()));
-        begun.elapsed()
+        started.elapsed()
     }
 
     fn wait_gone(&self, name: &str) {
@@ -110,77 +110,77 @@ fn workload_files_sync_to_pods_across_agent_crashes() {
                  spec: {nodeName: n1, containers: [{name: c, image: i}]}\n";
     host.cluster.ok(&["apply", "-f", "-"], other);
     eventually("the agent is running", || host.is_ready("other").then_some(()));
-    let others = host.uid("other");
+    let other_uid = host.uid("other");
 
-    host.file("web.yaml", "name: web\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
-    let took = host.wait_ready("web-n1");
-    println!("a new file became a ready pod after {took:?}");
-    assert!(took < Duration::from_secs(10), "took {took:?}; the file must be noticed before the periodic rescan");
+    host.write_workload("web.yaml", "name: web\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
+    let elapsed = host.wait_ready("web-n1");
+    println!("a new file became a ready pod after {elapsed:?}");
+    assert!(elapsed < Duration::from_secs(10), "took {elapsed:?}; the file must be noticed before the periodic rescan");
     eventually("the pod is an endpoint", || host.endpoints("web").contains("127.0.0.1").then_some(()));
-    let web = host.uid("web-n1");
+    let web_uid = host.uid("web-n1");
 
     // Changing a label updates the pod in place. Changing a port replaces it.
-    host.file("web.yaml", "name: web\nlabels: {app: web, v: \"2\"}\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
+    host.write_workload("web.yaml", "name: web\nlabels: {app: web, v: \"2\"}\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
     eventually("the label is updated", || (host.pod("web-n1")?["metadata"]["labels"]["v"] == "2").then_some(()));
-    assert_eq!(host.uid("web-n1"), web);
+    assert_eq!(host.uid("web-n1"), web_uid);
     assert!(host.is_ready("web-n1"), "a label change must not reset readiness");
-    host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
+    host.write_workload("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
     // The pod may be briefly absent while it is replaced.
-    eventually("the pod is replaced", || (host.pod("web-n1")?["metadata"]["uid"] != web.as_str()).then_some(()));
+    eventually("the pod is replaced", || (host.pod("web-n1")?["metadata"]["uid"] != web_uid.as_str()).then_some(()));
     host.wait_ready("web-n1");
 
     // A broken file is reported by `check` and in an event, and its pod is left alone.
     assert!(host.check().0.contains("workloads of the host: 1 of file"), "{}", host.check().0);
-    let web = host.uid("web-n1");
-    host.file("web.yaml", "name: web\nprots: [8080]\n");
+    let web_uid = host.uid("web-n1");
+    host.write_workload("web.yaml", "name: web\nprots: [8080]\n");
     eventually("check reports the broken file", || host.check().0.contains("web.yaml: unknown field").then_some(()));
     assert!(!host.check().1);
     eventually("an event reports the broken file", || {
         let events = host.cluster.ok(&["events", "--for", "node/n1"], "");
         (events.contains("InvalidWorkload") && events.contains("web.yaml")).then_some(())
     });
-    assert_eq!(host.uid("web-n1"), web);
+    assert_eq!(host.uid("web-n1"), web_uid);
 
     // After an agent crash, a new file is picked up. The broken file's content is unknown, so its pod is not deleted.
     host.agent.as_mut().unwrap().kill_9();
-    host.file("db.yaml", "name: db\nports: [5432]\nterminationGracePeriodSeconds: 1\n");
+    host.write_workload("db.yaml", "name: db\nports: [5432]\nterminationGracePeriodSeconds: 1\n");
     host.start_agent();
     host.wait_ready("db-n1");
-    assert_eq!(host.uid("web-n1"), web, "{}", host.log());
-    host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
+    assert_eq!(host.uid("web-n1"), web_uid, "{}", host.log());
+    host.write_workload("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
     eventually("check passes", || host.check().1.then_some(()));
-    assert_eq!(host.uid("web-n1"), web, "{}", host.log());
+    assert_eq!(host.uid("web-n1"), web_uid, "{}", host.log());
 
     // A file that is removed while the agent is down has its pod deleted.
-    let db = host.uid("db-n1");
+    let db_uid = host.uid("db-n1");
     host.agent.as_mut().unwrap().kill_9();
     std::fs::remove_file(host.workloads.join("web.yaml")).unwrap();
     host.start_agent();
     host.wait_gone("web-n1");
     eventually("the endpoint is removed", || (!host.endpoints("web").contains("127.0.0.1")).then_some(()));
     host.wait_ready("db-n1");
-    assert_eq!((host.uid("db-n1"), host.uid("other")), (db.clone(), others.clone()), "{}", host.log());
+    assert_eq!((host.uid("db-n1"), host.uid("other")), (db_uid.clone(), other_uid.clone()), "{}", host.log());
 
     // If the directory disappears, pods are kept for a few minutes.
     std::fs::rename(&host.workloads, host.cluster.dir.path().join("aside")).unwrap();
     eventually("check reports the missing directory", || host.check().0.contains("there is no folder").then_some(()));
-    assert_eq!(host.uid("db-n1"), db);
+    assert_eq!(host.uid("db-n1"), db_uid);
     std::fs::rename(host.cluster.dir.path().join("aside"), &host.workloads).unwrap();
     eventually("check passes", || host.check().1.then_some(()));
-    assert_eq!((host.uid("db-n1"), host.uid("other")), (db, others), "{}", host.log());
+    assert_eq!((host.uid("db-n1"), host.uid("other")), (db_uid, other_uid), "{}", host.log());
 }
 
 #[test]
 fn agent_hold_waits_for_unit_changes_to_propagate() {
     let daemon = Daemon::start();
     let file = crate::common::write(daemon.dir.path(), "web.service", "[Service]\n[X-Fairlead]\nPort=http=8080\n");
-    let web = Fact { active: "active".into(), invocation: 1, files: vec![file], user: "www".into() };
-    let facts: Facts = Arc::new(Mutex::new([("web.service".to_owned(), web)].into()));
+    let web = UnitState { active: "active".into(), invocation: 1, files: vec![file], user: "www".into() };
+    let facts: SharedUnits = Arc::new(Mutex::new([("web.service".to_owned(), web)].into()));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let systemd = runtime.block_on(Systemd::start(&daemon, facts));
     let change = |active: &str, invocation: u8| {
-        let fact = |fact: &mut Fact| (fact.active, fact.invocation) = (active.to_owned(), invocation);
-        runtime.block_on(systemd.change("web.service", fact));
+        let fact = |fact: &mut UnitState| (fact.active, fact.invocation) = (active.to_owned(), invocation);
+        runtime.block_on(systemd.update_unit("web.service", fact));
     };
     let mut host = Host::start(&["--systemd", &daemon.address()]);
     let state_dir = host.cluster.dir.path().join("agent");
@@ -190,12 +190,12 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
         command
     };
     host.wait_ready("web-n1");
-    let first = host.uid("web-n1");
+    let first_uid = host.uid("web-n1");
 
     change("deactivating", 1);
-    let begun = Instant::now();
+    let started = Instant::now();
     let held = run(&mut hold("web.service", &[]), "");
-    println!("held for {:?}", begun.elapsed());
+    println!("held for {:?}", started.elapsed());
     assert_eq!((text(&held.stdout).trim(), held.status.success()), ("held: 1 pods", true), "{held:?}\n{}", host.log());
     assert!(host.pod("web-n1").is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()));
     change("inactive", 1);
@@ -204,21 +204,22 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
     // While the unit is starting, its pod exists but is not ready until systemd reports the unit as active.
     change("activating", 2);
     eventually("the pod exists", || host.pod("web-n1"));
-    let mut starts = Process::start(&mut hold("web.service", &["--start"]), host.cluster.dir.path().join("hold.log"));
-    assert_eq!(starts.wait(Duration::from_millis(500)), None, "{}", starts.output());
+    let mut start_hold =
+        Process::start(&mut hold("web.service", &["--start"]), host.cluster.dir.path().join("hold.log"));
+    assert_eq!(start_hold.wait(Duration::from_millis(500)), None, "{}", start_hold.output());
     assert!(!host.is_ready("web-n1"));
     change("active", 2);
-    assert!(starts.wait(Duration::from_secs(20)).is_some_and(|status| status.success()), "{}", starts.output());
-    assert!(host.is_ready("web-n1") && host.uid("web-n1") != first, "{}", host.log());
+    assert!(start_hold.wait(Duration::from_secs(20)).is_some_and(|status| status.success()), "{}", start_hold.output());
+    assert!(host.is_ready("web-n1") && host.uid("web-n1") != first_uid, "{}", host.log());
 
     // For a unit that is not a workload, `hold` returns immediately and `hold --start` fails.
     assert_eq!(text(&run(&mut hold("other.service", &[]), "").stdout).trim(), "held: 0 pods");
     let unknown = run(&mut hold("other.service", &["--start"]), "");
     assert!(!unknown.status.success() && text(&unknown.stderr).contains("not known as a workload"), "{unknown:?}");
     host.agent.as_mut().unwrap().kill_9();
-    let begun = Instant::now();
-    let alone = run(&mut hold("web.service", &[]), "");
-    assert!(!alone.status.success() && begun.elapsed() < Duration::from_secs(5), "{alone:?}");
+    let started = Instant::now();
+    let without_agent = run(&mut hold("web.service", &[]), "");
+    assert!(!without_agent.status.success() && started.elapsed() < Duration::from_secs(5), "{without_agent:?}");
 }
 
 async fn connect(address: &str, credentials: &Credentials) -> Channel {
@@ -228,12 +229,12 @@ async fn connect(address: &str, credentials: &Credentials) -> Channel {
 }
 
 /// Returns a Pod that represents a workload on `node`, modified by `change`.
-fn workload(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
-    let marks = [(SOURCE, "file"), (ORIGIN, "web.yaml"), (HASH, "1-1"), (MIRROR, "1")];
+fn workload_pod(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
+    let annotations = [(SOURCE, "file"), (ORIGIN, "web.yaml"), (HASH, "1-1"), (MIRROR, "1")];
     let metadata = ObjectMeta {
         name: name.into(),
         namespace: "default".into(),
-        annotations: marks.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        annotations: annotations.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
         ..ObjectMeta::default()
     };
     let container = Container { name: "c".into(), image: "i".into(), ..Container::default() };
@@ -246,15 +247,15 @@ fn workload(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
 #[test]
 fn node_can_write_only_its_own_workloads() {
     let cluster = Cluster::start_secure(1, &[]);
-    let joins: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
+    let join_token: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
     let address = cluster.grpc(0);
-    let by_hand = |name: &str| {
+    let create_user_pod = |name: &str| {
         let pod = format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec: {{nodeName: n1, containers: [{{name: c, image: i}}]}}\n"
         );
         cluster.ok(&["apply", "-f", "-"], &pod);
     };
-    by_hand("web-n1");
+    create_user_pod("web-n1");
     let uid = |name: &str| {
         let pod: Value = serde_json::from_str(&cluster.ok(&["get", "pod", name, "-o", "json"], "")).unwrap();
         pod["metadata"]["uid"].as_str().unwrap().to_owned()
@@ -269,45 +270,48 @@ fn node_can_write_only_its_own_workloads() {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
-        let own = fairlead_proto::enroll::node(&address, &joins, "n1").await.unwrap();
-        let other = fairlead_proto::enroll::node(&address, &joins, "n2").await.unwrap();
+        let own = fairlead_proto::enroll::enroll_node(&address, &join_token, "n1").await.unwrap();
+        let other = fairlead_proto::enroll::enroll_node(&address, &join_token, "n2").await.unwrap();
         let mut n1 = WorkloadsClient::new(connect(&address, &own).await);
         let mut n2 = WorkloadsClient::new(connect(&address, &other).await);
-        let code = |answer: Result<_, tonic::Status>| {
-            answer.map(|_: tonic::Response<_>| Code::Ok).unwrap_or_else(|it| it.code())
+        let code = |result: Result<_, tonic::Status>| {
+            result.map(|_: tonic::Response<_>| Code::Ok).unwrap_or_else(|status| status.code())
         };
 
-        for (what, pod) in [
-            ("pod on another node", workload("db-n2", "n2", |_| {})),
-            ("pod without a node", workload("db-n1", "", |_| {})),
-            ("name without the node suffix", workload("db", "n1", |_| {})),
+        for (case, pod) in [
+            ("pod on another node", workload_pod("db-n2", "n2", |_| {})),
+            ("pod without a node", workload_pod("db-n1", "", |_| {})),
+            ("name without the node suffix", workload_pod("db", "n1", |_| {})),
             (
                 "pod without workload annotations",
-                workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear()),
+                workload_pod("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear()),
             ),
-            ("finalizers", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().finalizers.push("a/b".into()))),
+            (
+                "finalizers",
+                workload_pod("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().finalizers.push("a/b".into())),
+            ),
         ] {
-            assert_eq!(code(n1.write_pod(write(pod, "")).await), Code::PermissionDenied, "{what}");
+            assert_eq!(code(n1.write_pod(write(pod, "")).await), Code::PermissionDenied, "{case}");
         }
         // A node cannot write on behalf of another node, regardless of the pod's content.
-        let forged = WritePodRequest { node: "n1".into(), ..write(workload("db-n1", "n1", |_| {}), "") };
+        let forged = WritePodRequest { node: "n1".into(), ..write(workload_pod("db-n1", "n1", |_| {}), "") };
         assert_eq!(code(n2.write_pod(forged).await), Code::PermissionDenied);
         // A node does not own user-created pods, even those bound to it.
         assert_eq!(code(n1.delete_pod(delete("web-n1", &uid("web-n1"))).await), Code::PermissionDenied);
-        assert_eq!(code(n1.write_pod(write(workload("web-n1", "n1", |_| {}), "")).await), Code::AlreadyExists);
-        let taken = write(workload("web-n1", "n1", |_| {}), &uid("web-n1"));
-        assert_eq!(code(n1.write_pod(taken).await), Code::PermissionDenied);
+        assert_eq!(code(n1.write_pod(write(workload_pod("web-n1", "n1", |_| {}), "")).await), Code::AlreadyExists);
+        let takeover = write(workload_pod("web-n1", "n1", |_| {}), &uid("web-n1"));
+        assert_eq!(code(n1.write_pod(takeover).await), Code::PermissionDenied);
 
-        assert_eq!(code(n1.write_pod(write(workload("db-n1", "n1", |_| {}), "")).await), Code::Ok);
+        assert_eq!(code(n1.write_pod(write(workload_pod("db-n1", "n1", |_| {}), "")).await), Code::Ok);
         let db = uid("db-n1");
-        let labelled = workload("db-n1", "n1", |pod| {
+        let labelled = workload_pod("db-n1", "n1", |pod| {
             pod.metadata.as_mut().unwrap().labels.insert("a".into(), "b".into());
         });
         assert_eq!(code(n1.write_pod(write(labelled, &db)).await), Code::Ok);
         assert_eq!(uid("db-n1"), db);
-        let moved = workload("db-n1", "n1", |pod| pod.spec.as_mut().unwrap().host_network = true);
-        assert_eq!(code(n1.write_pod(write(moved, &db)).await), Code::InvalidArgument, "the spec is immutable");
-        assert_eq!(code(n1.write_pod(write(workload("db-n1", "n1", |_| {}), "other")).await), Code::Aborted);
+        let changed_spec = workload_pod("db-n1", "n1", |pod| pod.spec.as_mut().unwrap().host_network = true);
+        assert_eq!(code(n1.write_pod(write(changed_spec, &db)).await), Code::InvalidArgument, "the spec is immutable");
+        assert_eq!(code(n1.write_pod(write(workload_pod("db-n1", "n1", |_| {}), "other")).await), Code::Aborted);
         assert_eq!(code(n1.delete_pod(delete("db-n1", "other")).await), Code::Aborted);
         assert_eq!(
             code(n2.delete_pod(DeletePodRequest { node: "n2".into(), ..delete("db-n1", &db) }).await),
@@ -317,16 +321,16 @@ fn node_can_write_only_its_own_workloads() {
         assert_eq!(code(n1.delete_pod(delete("db-n1", &db)).await), Code::NotFound);
 
         // Reporting the same event twice records two events.
-        let tell =
+        let event_request =
             |node: &str| TellRequest { node: node.into(), reason: "X".into(), message: "m".into(), warning: true };
-        assert_eq!(code(n2.tell(tell("n1")).await), Code::PermissionDenied);
+        assert_eq!(code(n2.tell(event_request("n1")).await), Code::PermissionDenied);
         for _ in 0..2 {
-            assert_eq!(code(n1.tell(tell("n1")).await), Code::Ok);
+            assert_eq!(code(n1.tell(event_request("n1")).await), Code::Ok);
         }
     });
     let events: Value = serde_json::from_str(&cluster.ok(&["get", "events", "-o", "json"], "")).unwrap();
-    let told = events["items"].as_array().unwrap().iter().filter(|event| event["reason"] == "X");
-    let of_node = |event: &Value| event["involvedObject"]["name"] == "n1" && event["type"] == "Warning";
-    assert_eq!(told.map(of_node).collect::<Vec<_>>(), [true, true], "{events}");
+    let reported = events["items"].as_array().unwrap().iter().filter(|event| event["reason"] == "X");
+    let is_node_warning = |event: &Value| event["involvedObject"]["name"] == "n1" && event["type"] == "Warning";
+    assert_eq!(reported.map(is_node_warning).collect::<Vec<_>>(), [true, true], "{events}");
     assert!(Path::new(&cluster.data_dir(0).join("audit.log")).exists());
 }

@@ -13,9 +13,12 @@ use super::wgl::CONFLICT;
 use crate::history::{Answer, Call, Key, Operation, Value};
 use crate::random::Random;
 
+#[doc(hidden)]
+pub use crate::compat::checker::generate::*;
+
 /// Parameters of a generated history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct HistoryConfig {
     /// Total number of operations.
     pub operations: usize,
     /// Number of concurrent clients.
@@ -32,7 +35,7 @@ pub struct Shape {
     pub refused: usize,
 }
 
-impl Default for Shape {
+impl Default for HistoryConfig {
     fn default() -> Self {
         Self { operations: 30, processes: 4, keys: 2, span: 1000, weights: [1, 1, 1], unknown: 50, refused: 50 }
     }
@@ -40,40 +43,44 @@ impl Default for Shape {
 
 /// Generates a valid history, which every checker must accept.
 #[must_use]
-pub fn generate(seed: u64, shape: &Shape) -> Vec<Operation> {
-    let mut world =
-        World { random: Random::new(seed), shape: shape.clone(), next_process: shape.processes, ..World::default() };
-    world.clients = (0..shape.processes).map(|process| Client { process, ..Client::default() }).collect();
-    while world.step() {}
-    world.history
+pub fn generate(seed: u64, config: &HistoryConfig) -> Vec<Operation> {
+    let mut generator = Generator {
+        random: Random::new(seed),
+        config: config.clone(),
+        next_process: config.processes,
+        ..Generator::default()
+    };
+    generator.clients = (0..config.processes).map(|process| Client { process, ..Client::default() }).collect();
+    while generator.step() {}
+    generator.history
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Answered,
-    Refused,
+enum PlannedOutcome {
+    Completed,
+    Rejected,
     /// The client gets no response. The operation takes effect while the client waits, later, or never.
-    Lost,
+    TimedOut,
 }
 
-struct Open {
-    place: usize,
-    fate: Fate,
+struct InFlight {
+    index: usize,
+    outcome: PlannedOutcome,
     answer: Option<Answer>,
 }
 
 #[derive(Default)]
 struct Client {
     process: u32,
-    open: Option<Open>,
+    in_flight: Option<InFlight>,
     /// The last register read (key, value, revision), which the next CAS is based on.
-    read: Option<(Key, Value, u64)>,
+    last_read: Option<(Key, Value, u64)>,
 }
 
 #[derive(Default)]
-struct World {
+struct Generator {
     random: Random,
-    shape: Shape,
+    config: HistoryConfig,
     clock: u64,
     revision: u64,
     last_value: Value,
@@ -83,42 +90,42 @@ struct World {
     clients: Vec<Client>,
     next_process: u32,
     /// Timed-out calls that may still take effect.
-    late: Vec<Call>,
+    delayed: Vec<Call>,
     history: Vec<Operation>,
 }
 
-impl World {
+impl Generator {
     /// Advances one random client by one step. Returns `false` when the history is complete.
     fn step(&mut self) -> bool {
         self.clock += 1 + self.random.index(1000) as u64;
-        if self.random.per_mille(250) && !self.late.is_empty() {
-            let at = self.random.index(self.late.len());
-            let call = self.late.swap_remove(at);
+        if self.random.per_mille(250) && !self.delayed.is_empty() {
+            let index = self.random.index(self.delayed.len());
+            let call = self.delayed.swap_remove(index);
             self.apply(&call);
         }
-        let may_call = self.history.len() < self.shape.operations;
-        let at = self.random.index(self.clients.len());
-        let Some(client) = self.clients.get_mut(at) else { return false };
+        let may_invoke = self.history.len() < self.config.operations;
+        let index = self.random.index(self.clients.len());
+        let Some(client) = self.clients.get_mut(index) else { return false };
         let mut client = std::mem::take(client);
-        match client.open.take() {
-            None if may_call => client.open = self.call(&client),
+        match client.in_flight.take() {
+            None if may_invoke => client.in_flight = self.invoke(&client),
             None => {}
-            Some(open) => self.proceed(&mut client, open),
+            Some(in_flight) => self.advance(&mut client, in_flight),
         }
-        if let Some(slot) = self.clients.get_mut(at) {
+        if let Some(slot) = self.clients.get_mut(index) {
             *slot = client;
         }
-        may_call || self.clients.iter().any(|client| client.open.is_some())
+        may_invoke || self.clients.iter().any(|client| client.in_flight.is_some())
     }
 
-    fn call(&mut self, client: &Client) -> Option<Open> {
+    fn invoke(&mut self, client: &Client) -> Option<InFlight> {
         let call = self.choose_call(client)?;
-        let fate = if self.random.per_mille(self.shape.unknown) {
-            Fate::Lost
-        } else if self.random.per_mille(self.shape.refused) {
-            Fate::Refused
+        let outcome = if self.random.per_mille(self.config.unknown) {
+            PlannedOutcome::TimedOut
+        } else if self.random.per_mille(self.config.refused) {
+            PlannedOutcome::Rejected
         } else {
-            Fate::Answered
+            PlannedOutcome::Completed
         };
         self.history.push(Operation {
             process: client.process,
@@ -128,17 +135,17 @@ impl World {
             call,
             answer: Answer::Unknown("timeout".to_owned()),
         });
-        Some(Open { place: self.history.len() - 1, fate, answer: None })
+        Some(InFlight { index: self.history.len() - 1, outcome, answer: None })
     }
 
     fn choose_call(&mut self, client: &Client) -> Option<Call> {
-        let key = self.history.len() / self.shape.span.max(1) * self.shape.keys + self.random.index(self.shape.keys);
-        let [registers, lists, set] = self.shape.weights;
+        let key = self.history.len() / self.config.span.max(1) * self.config.keys + self.random.index(self.config.keys);
+        let [registers, lists, set] = self.config.weights;
         let kind = self.random.index(registers + lists + set);
         let choice = self.random.index(10);
         Some(if kind < registers {
             let key = format!("r{key}");
-            match (&client.read, choice) {
+            match (&client.last_read, choice) {
                 (_, 0..=3) => Call::Read(key),
                 (Some((key, from, revision)), 4..=7) => {
                     let (key, from, revision) = (key.clone(), *from, *revision);
@@ -150,9 +157,9 @@ impl World {
             match choice {
                 0..=4 => Call::Append(format!("l{key}"), self.new_value()),
                 _ => {
-                    let first = key / self.shape.keys.max(1) * self.shape.keys;
+                    let first = key / self.config.keys.max(1) * self.config.keys;
                     let keys =
-                        (first..first + self.shape.keys).filter(|other| *other != key && self.random.per_mille(500));
+                        (first..first + self.config.keys).filter(|other| *other != key && self.random.per_mille(500));
                     Call::ReadLists(std::iter::once(key).chain(keys).map(|key| format!("l{key}")).collect())
                 }
             }
@@ -172,20 +179,20 @@ impl World {
     }
 
     /// Advances an in-flight operation: first applies it, then on a later step records its response.
-    fn proceed(&mut self, client: &mut Client, mut open: Open) {
-        let Some(call) = self.history.get(open.place).map(|op| op.call.clone()) else { return };
-        let answer = match (open.fate, open.answer.take()) {
-            (Fate::Answered, None) => {
-                open.answer = Some(self.apply(&call));
-                client.open = Some(open);
+    fn advance(&mut self, client: &mut Client, mut in_flight: InFlight) {
+        let Some(call) = self.history.get(in_flight.index).map(|op| op.call.clone()) else { return };
+        let answer = match (in_flight.outcome, in_flight.answer.take()) {
+            (PlannedOutcome::Completed, None) => {
+                in_flight.answer = Some(self.apply(&call));
+                client.in_flight = Some(in_flight);
                 return;
             }
-            (Fate::Answered, Some(answer)) => answer,
-            (Fate::Refused, _) => Answer::Refused("no leader".to_owned()),
-            (Fate::Lost, _) => {
+            (PlannedOutcome::Completed, Some(answer)) => answer,
+            (PlannedOutcome::Rejected, _) => Answer::Refused("no leader".to_owned()),
+            (PlannedOutcome::TimedOut, _) => {
                 match self.random.index(3) {
                     0 => drop(self.apply(&call)),
-                    1 => self.late.push(call),
+                    1 => self.delayed.push(call),
                     _ => {}
                 }
                 *client = Client { process: self.next_process, ..Client::default() };
@@ -194,9 +201,9 @@ impl World {
             }
         };
         if let (Call::Read(key), Answer::Value { value: Some((value, revision)), .. }) = (&call, &answer) {
-            client.read = Some((key.clone(), *value, *revision));
+            client.last_read = Some((key.clone(), *value, *revision));
         }
-        if let Some(op) = self.history.get_mut(open.place) {
+        if let Some(op) = self.history.get_mut(in_flight.index) {
             (op.returned, op.answer) = (self.clock, answer);
         }
     }
@@ -217,7 +224,9 @@ impl World {
                 members.sort_unstable();
                 return Answer::Set { members, revision: self.revision };
             }
-            Call::Cas { key, revision, .. } if self.registers.get(key).map(|(_, of)| *of) != Some(*revision) => {
+            Call::Cas { key, revision, .. }
+                if self.registers.get(key).map(|(_, current)| *current) != Some(*revision) =>
+            {
                 return Answer::Refused(CONFLICT.to_owned());
             }
             Call::Remove(member) if !self.members.contains(member) => {

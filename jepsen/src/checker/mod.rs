@@ -26,23 +26,23 @@ use crate::history::{Anomaly, Call, Operation, Value, Verdict};
 #[must_use]
 pub fn check(history: &[Operation]) -> Vec<(&'static str, Verdict)> {
     let mut verdicts = Vec::new();
-    let done = |kind: fn(&Call) -> bool| history.iter().any(|op| op.is_done() && kind(&op.call));
-    if done(|_| true) {
-        verdicts.push(("witness", witness::registers(history)));
+    let has_successful = |kind: fn(&Call) -> bool| history.iter().any(|op| op.is_done() && kind(&op.call));
+    if has_successful(|_| true) {
+        verdicts.push(("witness", witness::check_revision_order(history)));
     } else {
-        verdicts.push(("history", nothing("operation")));
+        verdicts.push(("history", nothing_to_check("operation")));
     }
-    if done(is_register) {
-        verdicts.push(("wgl", wgl::registers(history)));
+    if has_successful(is_register) {
+        verdicts.push(("wgl", wgl::check_registers(history)));
     }
-    if done(is_list) {
-        verdicts.push(("append", append::lists(history)));
+    if has_successful(is_list) {
+        verdicts.push(("append", append::check_lists(history)));
     }
-    if done(is_set) {
-        verdicts.push(("set", set::set(history)));
+    if has_successful(is_set) {
+        verdicts.push(("set", set::check_set(history)));
     }
-    if done(|call| matches!(call, Call::ReadLists(_) | Call::ReadSet)) {
-        verdicts.push(("snapshots", snapshots::snapshots(history)));
+    if has_successful(|call| matches!(call, Call::ReadLists(_) | Call::ReadSet)) {
+        verdicts.push(("snapshots", snapshots::check_snapshots(history)));
     }
     verdicts
 }
@@ -60,18 +60,21 @@ fn is_set(call: &Call) -> bool {
 }
 
 /// Returns the verdict for a history that has no successful operation of the given kind.
-fn nothing(kind: &str) -> Verdict {
+fn nothing_to_check(kind: &str) -> Verdict {
     Verdict::Unknown(format!("nothing to check: no {kind} succeeded"))
 }
 
 /// Maps each written value to the index of the operation that wrote it. Returns `Err` if two operations write the same
 /// value, because the checkers identify writes by value.
-fn writers(history: &[Operation], written: impl Fn(&Call) -> Option<Value>) -> Result<BTreeMap<Value, usize>, Verdict> {
+fn index_writers(
+    history: &[Operation],
+    written_value: impl Fn(&Call) -> Option<Value>,
+) -> Result<BTreeMap<Value, usize>, Verdict> {
     let mut writers = BTreeMap::new();
-    for (place, op) in history.iter().enumerate() {
-        let Some(value) = written(&op.call) else { continue };
-        if let Some(other) = writers.insert(value, place) {
-            return Err(Verdict::Unknown(format!("operations {other} and {place} both write {value}: not unique")));
+    for (index, op) in history.iter().enumerate() {
+        let Some(value) = written_value(&op.call) else { continue };
+        if let Some(other) = writers.insert(value, index) {
+            return Err(Verdict::Unknown(format!("operations {other} and {index} both write {value}: not unique")));
         }
     }
     Ok(writers)
@@ -85,11 +88,11 @@ struct Findings {
 }
 
 impl Findings {
-    const MOST: usize = 100;
+    const MAX_ANOMALIES: usize = 100;
 
-    fn add(&mut self, kind: &'static str, operations: &[usize], what: String) {
-        if self.anomalies.len() < Self::MOST {
-            self.anomalies.push(Anomaly { kind, what, operations: operations.to_vec() });
+    fn add(&mut self, kind: &'static str, operations: &[usize], message: String) {
+        if self.anomalies.len() < Self::MAX_ANOMALIES {
+            self.anomalies.push(Anomaly { kind, what: message, operations: operations.to_vec() });
         } else {
             self.omitted += 1;
         }

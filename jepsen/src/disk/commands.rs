@@ -15,7 +15,7 @@
 //!
 //! Stop the server before simulating power loss. Otherwise it would see data vanish from its open files.
 
-use super::served::Shared;
+use super::fuse::SharedState;
 use super::state::{Faults, State};
 use crate::random::Random;
 use anyhow::{Context as _, bail};
@@ -26,51 +26,53 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum length of a command line.
-const LINE: u64 = 256;
+const MAX_LINE_BYTES: u64 = 256;
 /// Upper limit of the sync delay. A process that waits for a sync cannot be killed until the sync ends.
-const LONGEST_DELAY: Duration = Duration::from_secs(60);
+const MAX_SYNC_DELAY: Duration = Duration::from_secs(60);
 
 /// Accepts control connections until the process exits.
-pub fn listen(listener: &UnixListener, shared: &Arc<Shared>) {
+pub fn listen(listener: &UnixListener, shared: &Arc<SharedState>) {
     for connection in listener.incoming().flatten() {
         let shared = shared.clone();
         // If the thread cannot be spawned, the connection is closed.
-        let _ = std::thread::Builder::new().name("command".to_owned()).spawn(move || converse(&connection, &shared));
+        let _ = std::thread::Builder::new()
+            .name("command".to_owned())
+            .spawn(move || serve_connection(&connection, &shared));
     }
 }
 
-fn converse(connection: &UnixStream, shared: &Shared) -> io::Result<()> {
-    let mut from = BufReader::new(connection);
+fn serve_connection(connection: &UnixStream, shared: &SharedState) -> io::Result<()> {
+    let mut reader = BufReader::new(connection);
     loop {
         let mut line = String::new();
-        if (&mut from).take(LINE).read_line(&mut line)? == 0 {
+        if (&mut reader).take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
             return Ok(());
         }
-        let answer = obey(shared, &line).unwrap_or_else(|error| format!("error: {error:#}").replace('\n', " "));
-        let mut to = connection;
-        writeln!(to, "{answer}")?;
+        let response = execute(shared, &line).unwrap_or_else(|error| format!("error: {error:#}").replace('\n', " "));
+        let mut writer = connection;
+        writeln!(writer, "{response}")?;
     }
 }
 
-fn obey(shared: &Shared, line: &str) -> anyhow::Result<String> {
-    let words: Vec<&str> = line.split_whitespace().collect();
+fn execute(shared: &SharedState, line: &str) -> anyhow::Result<String> {
+    let args: Vec<&str> = line.split_whitespace().collect();
     let mut state = shared.state();
-    match words[..] {
-        ["lose"] => state.lose(None).context("failed to undo all unsynced changes")?,
+    match args[..] {
+        ["lose"] => state.lose_power(None).context("failed to undo all unsynced changes")?,
         ["tear", seed] => {
-            state.lose(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?
+            state.lose_power(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?
         }
         ["sync"] => state.sync_all()?,
         ["sync-delay", milliseconds] => {
             let delay =
                 Duration::from_millis(milliseconds.parse().context("the delay must be a number of milliseconds")?);
-            state.faults.sync_delay = delay.min(LONGEST_DELAY);
+            state.faults.sync_delay = delay.min(MAX_SYNC_DELAY);
         }
-        ["fail-sync", word] => state.faults.fail_sync = switch(word)?,
-        ["fail-write", word] => state.faults.fail_write = switch(word)?,
-        ["full", word] => state.faults.full = switch(word)?,
+        ["fail-sync", value] => state.faults.fail_sync = parse_on_off(value)?,
+        ["fail-write", value] => state.faults.fail_write = parse_on_off(value)?,
+        ["full", value] => state.faults.full = parse_on_off(value)?,
         ["heal"] => state.faults = Faults::default(),
-        ["stats"] => return Ok(stats(&state)),
+        ["stats"] => return Ok(render_stats(&state)),
         _ => bail!("unknown command: {}", line.trim()),
     }
     drop(state);
@@ -78,16 +80,16 @@ fn obey(shared: &Shared, line: &str) -> anyhow::Result<String> {
     Ok("ok".to_owned())
 }
 
-fn switch(word: &str) -> anyhow::Result<bool> {
-    match word {
+fn parse_on_off(value: &str) -> anyhow::Result<bool> {
+    match value {
         "on" => Ok(true),
         "off" => Ok(false),
-        _ => bail!("expected on or off, got {word}"),
+        _ => bail!("expected on or off, got {value}"),
     }
 }
 
-fn stats(state: &State) -> String {
-    let (counts, (unsynced, unsynced_names)) = (&state.counts, state.unsynced());
+fn render_stats(state: &State) -> String {
+    let (counts, (unsynced, unsynced_names)) = (&state.counts, state.unsynced_counts());
     json!({
         "writes": counts.writes,
         "written": counts.written,

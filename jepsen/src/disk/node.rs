@@ -40,13 +40,13 @@ impl Node {
     /// Fails if the entry does not exist or cannot be opened.
     pub fn open(dir: &Self, name: &OsStr) -> io::Result<Self> {
         let stat = fstatat(&dir.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        let kind = kind(&stat);
-        let how = match kind {
+        let kind = file_type(&stat);
+        let flags = match kind {
             FileType::RegularFile => OFlag::O_RDWR,
             FileType::Directory => OFlag::O_RDONLY | OFlag::O_DIRECTORY,
             _ => OFlag::O_PATH,
         };
-        let file = openat(&dir.file, name, how | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
+        let file = openat(&dir.file, name, flags | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
         Ok(Self { number: stat.st_ino, file: file.into(), kind })
     }
 
@@ -55,8 +55,8 @@ impl Node {
     /// # Errors
     /// Fails if the entry exists or cannot be created.
     pub fn create(dir: &Self, name: &OsStr, mode: u32) -> io::Result<Self> {
-        let how = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let file: File = openat(&dir.file, name, how, Mode::from_bits_truncate(mode))?.into();
+        let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+        let file: File = openat(&dir.file, name, flags, Mode::from_bits_truncate(mode))?.into();
         let number = fstat(&file)?.st_ino;
         Ok(Self { number, file, kind: FileType::RegularFile })
     }
@@ -86,19 +86,19 @@ impl Node {
     ///
     /// # Errors
     /// Fails if `fstat` does.
-    pub fn attributes(&self, unlinked: u32) -> io::Result<FileAttr> {
+    pub fn attributes(&self, stashed_links: u32) -> io::Result<FileAttr> {
         let stat = self.stat()?;
         Ok(FileAttr {
             ino: INodeNo(self.number),
             size: u64::try_from(stat.st_size).unwrap_or_default(),
             blocks: u64::try_from(stat.st_blocks).unwrap_or_default(),
-            atime: time(stat.st_atime, stat.st_atime_nsec),
-            mtime: time(stat.st_mtime, stat.st_mtime_nsec),
-            ctime: time(stat.st_ctime, stat.st_ctime_nsec),
+            atime: to_system_time(stat.st_atime, stat.st_atime_nsec),
+            mtime: to_system_time(stat.st_mtime, stat.st_mtime_nsec),
+            ctime: to_system_time(stat.st_ctime, stat.st_ctime_nsec),
             crtime: UNIX_EPOCH,
             kind: self.kind,
             perm: u16::try_from(stat.st_mode & 0o7777).unwrap_or_default(),
-            nlink: u32::try_from(stat.st_nlink).unwrap_or(u32::MAX).saturating_sub(unlinked),
+            nlink: u32::try_from(stat.st_nlink).unwrap_or(u32::MAX).saturating_sub(stashed_links),
             uid: stat.st_uid,
             gid: stat.st_gid,
             rdev: u32::try_from(stat.st_rdev).unwrap_or_default(),
@@ -108,7 +108,7 @@ impl Node {
     }
 }
 
-fn kind(stat: &FileStat) -> FileType {
+fn file_type(stat: &FileStat) -> FileType {
     match SFlag::from_bits_truncate(stat.st_mode & SFlag::S_IFMT.bits()) {
         SFlag::S_IFDIR => FileType::Directory,
         SFlag::S_IFLNK => FileType::Symlink,
@@ -120,10 +120,10 @@ fn kind(stat: &FileStat) -> FileType {
     }
 }
 
-fn time(seconds: i64, nanoseconds: i64) -> SystemTime {
-    let part = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or_default());
+fn to_system_time(seconds: i64, nanoseconds: i64) -> SystemTime {
+    let subsecond = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or_default());
     match u64::try_from(seconds) {
-        Ok(seconds) => UNIX_EPOCH + Duration::from_secs(seconds) + part,
-        Err(_) => UNIX_EPOCH - Duration::from_secs(seconds.unsigned_abs()) + part,
+        Ok(seconds) => UNIX_EPOCH + Duration::from_secs(seconds) + subsecond,
+        Err(_) => UNIX_EPOCH - Duration::from_secs(seconds.unsigned_abs()) + subsecond,
     }
 }

@@ -17,27 +17,27 @@ use std::time::Instant;
 /// A predicate for the states that a protocol must be able to reach.
 pub type Goal<M> = fn(&M, &<M as Model>::State) -> bool;
 /// A predicate for the actions that are not faults.
-pub type Quiet<M> = fn(&<M as Model>::Action) -> bool;
+pub type FaultFree<M> = fn(&<M as Model>::Action) -> bool;
 
 /// Explores the whole model and asserts that its properties hold, and that `goal` is reachable from every state by
 /// `fault_free` actions alone. Prints the number of states.
 ///
 /// stateright's `eventually` does not suit the second check: it ignores cycles, and a client that is disconnected over
 /// and over need not make progress. The protocol only guarantees that progress always remains *possible*.
-pub fn assert_sound<M>(name: &str, model: M, (goal, quiet): (Goal<M>, Quiet<M>))
+pub fn assert_sound<M>(name: &str, model: M, goal: Goal<M>, fault_free: FaultFree<M>)
 where
     M: Model + Clone + Send + Sync + 'static,
     M::State: Clone + Debug + Hash + PartialEq + Send + Sync,
     M::Action: Clone + Debug + PartialEq,
 {
-    let begun = Instant::now();
-    let checked = model.clone().checker().spawn_bfs().join();
-    let (states, depth, took) = (checked.unique_state_count(), checked.max_depth(), begun.elapsed());
-    eprintln!("{name}: {states} states, {depth} steps deep, checked in {took:.1?}");
-    checked.assert_properties();
-    let begun = Instant::now();
-    let (explored, dead_end) = explore(&model, goal, quiet);
-    eprintln!("{name}: {explored} states, goal reachability checked in {:.1?}", begun.elapsed());
+    let started = Instant::now();
+    let checker = model.clone().checker().spawn_bfs().join();
+    let (states, depth, elapsed) = (checker.unique_state_count(), checker.max_depth(), started.elapsed());
+    eprintln!("{name}: {states} states, {depth} steps deep, checked in {elapsed:.1?}");
+    checker.assert_properties();
+    let started = Instant::now();
+    let (explored, dead_end) = explore(&model, goal, fault_free);
+    eprintln!("{name}: {explored} states, goal reachability checked in {:.1?}", started.elapsed());
     assert_eq!(explored, states, "both explorations see the same states");
     assert!(dead_end.is_none(), "{name}: the goal is unreachable from {dead_end:#?}");
 }
@@ -50,8 +50,8 @@ where
     M::Action: Clone + Debug + PartialEq,
 {
     let finish = HasDiscoveries::AnyOf([property].into());
-    let checked = model.checker().finish_when(finish).spawn_bfs().join();
-    checked.discovery(property).map(stateright::Path::into_actions)
+    let checker = model.checker().finish_when(finish).spawn_bfs().join();
+    checker.discovery(property).map(stateright::Path::into_actions)
 }
 
 /// Explores all states. Returns their number and, if one exists, a dead end: a state from which `fault_free` actions
@@ -59,52 +59,52 @@ where
 pub fn explore<M>(
     model: &M,
     goal: fn(&M, &M::State) -> bool,
-    quiet: fn(&M::Action) -> bool,
+    fault_free: fn(&M::Action) -> bool,
 ) -> (usize, Option<M::State>)
 where
     M: Model,
     M::State: Hash,
 {
     let hasher = RandomState::new();
-    let mut numbers: HashMap<u64, usize> = HashMap::new();
+    let mut state_ids: HashMap<u64, usize> = HashMap::new();
     let mut states: Vec<M::State> = Vec::new();
-    let mut before: Vec<Vec<usize>> = Vec::new();
-    let mut number_of = |state: M::State, states: &mut Vec<M::State>, before: &mut Vec<Vec<usize>>| {
-        *numbers.entry(hasher.hash_one(&state)).or_insert_with(|| {
+    let mut predecessors: Vec<Vec<usize>> = Vec::new();
+    let mut intern = |state: M::State, states: &mut Vec<M::State>, predecessors: &mut Vec<Vec<usize>>| {
+        *state_ids.entry(hasher.hash_one(&state)).or_insert_with(|| {
             states.push(state);
-            before.push(Vec::new());
+            predecessors.push(Vec::new());
             states.len() - 1
         })
     };
     for state in model.init_states() {
-        number_of(state, &mut states, &mut before);
+        intern(state, &mut states, &mut predecessors);
     }
     let mut next = 0;
     while let Some(state) = states.get(next) {
         let mut actions = Vec::new();
         model.actions(state, &mut actions);
-        let steps = actions.into_iter().map(|action| (quiet(&action), model.next_state(state, action)));
-        for (is_quiet, after) in steps.collect::<Vec<_>>() {
-            let Some(after) = after.filter(|after| model.within_boundary(after)) else { continue };
-            let after = number_of(after, &mut states, &mut before);
-            if let Some(sources) = before.get_mut(after).filter(|_| is_quiet) {
+        let steps = actions.into_iter().map(|action| (fault_free(&action), model.next_state(state, action)));
+        for (is_fault_free, successor) in steps.collect::<Vec<_>>() {
+            let Some(successor) = successor.filter(|successor| model.within_boundary(successor)) else { continue };
+            let successor = intern(successor, &mut states, &mut predecessors);
+            if let Some(sources) = predecessors.get_mut(successor).filter(|_| is_fault_free) {
                 sources.push(next);
             }
         }
         next += 1;
     }
-    let mut reaches: Vec<bool> = states.iter().map(|state| goal(model, state)).collect();
-    let mut open: Vec<usize> = (0..states.len()).filter(|number| reaches.get(*number) == Some(&true)).collect();
-    while let Some(number) = open.pop() {
-        for source in before.get(number).into_iter().flatten() {
-            if let Some(reached) = reaches.get_mut(*source).filter(|reached| !**reached) {
+    let mut reaches_goal: Vec<bool> = states.iter().map(|state| goal(model, state)).collect();
+    let mut worklist: Vec<usize> = (0..states.len()).filter(|id| reaches_goal.get(*id) == Some(&true)).collect();
+    while let Some(id) = worklist.pop() {
+        for source in predecessors.get(id).into_iter().flatten() {
+            if let Some(reached) = reaches_goal.get_mut(*source).filter(|reached| !**reached) {
                 *reached = true;
-                open.push(*source);
+                worklist.push(*source);
             }
         }
     }
     let explored = states.len();
-    let dead_end = states.into_iter().zip(reaches).find(|(_, reached)| !reached);
+    let dead_end = states.into_iter().zip(reaches_goal).find(|(_, reached)| !reached);
     (explored, dead_end.map(|(state, _)| state))
 }
 

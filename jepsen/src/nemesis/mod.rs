@@ -19,6 +19,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::nemesis::*;
+
 /// A class of related faults. For a conclusive run, each class in the scenario must be injected often enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -222,7 +225,7 @@ impl Kind {
 
 /// A fault in a [`Schedule`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Planned {
+pub struct PlannedFault {
     /// Delay in milliseconds after the previous fault in the same lane was healed.
     pub after_ms: u64,
     /// Duration in milliseconds.
@@ -234,43 +237,43 @@ pub struct Planned {
 }
 
 /// A list of lanes. Each lane runs its faults in sequence, and lanes run concurrently, so their faults overlap.
-pub type Schedule = Vec<Vec<Planned>>;
+pub type Schedule = Vec<Vec<PlannedFault>>;
 
 /// Generates a schedule that covers `seconds`. Faults that stop or damage members all go in the first lane, because two
 /// of them at once would leave too few members to make progress.
 #[must_use]
-pub fn schedule(kinds: &[Kind], seconds: u64, seed: u64) -> Schedule {
+pub fn generate_schedule(kinds: &[Kind], seconds: u64, seed: u64) -> Schedule {
     let mut random = Random::new(seed);
-    let gentle = |kind: &Kind| {
+    let can_overlap = |kind: &Kind| {
         let class =
             matches!(kind.class(), Class::Network | Class::Clock | Class::Clients | Class::Agents | Class::Members);
         class && *kind != Kind::ReplaceMember
     };
-    let (second, first): (Vec<Kind>, Vec<Kind>) = kinds.iter().copied().partition(gentle);
+    let (second, first): (Vec<Kind>, Vec<Kind>) = kinds.iter().copied().partition(can_overlap);
     let lanes = [first, second].into_iter().filter(|lane| !lane.is_empty());
-    lanes.map(|kinds| lane(&kinds, seconds * 1000, random.fork())).collect()
+    lanes.map(|kinds| generate_lane(&kinds, seconds * 1000, random.fork())).collect()
 }
 
-fn lane(kinds: &[Kind], total_ms: u64, mut random: Random) -> Vec<Planned> {
-    let (mut planned, mut at) = (Vec::new(), 0);
-    let mut left: Vec<Kind> = Vec::new();
-    while at < total_ms {
+fn generate_lane(kinds: &[Kind], total_ms: u64, mut random: Random) -> Vec<PlannedFault> {
+    let (mut planned, mut elapsed_ms) = (Vec::new(), 0);
+    let mut remaining: Vec<Kind> = Vec::new();
+    while elapsed_ms < total_ms {
         // Use every kind once, in random order, before repeating any.
-        if left.is_empty() {
-            left = kinds.to_vec();
+        if remaining.is_empty() {
+            remaining = kinds.to_vec();
         }
-        let place = usize::try_from(random.below(left.len() as u64)).unwrap_or(0);
-        let kind = left.swap_remove(place);
+        let index = usize::try_from(random.below(remaining.len() as u64)).unwrap_or(0);
+        let kind = remaining.swap_remove(index);
         let (after_ms, for_ms) = (200 + random.below(900), 300 + random.below(2_200));
-        at += after_ms + for_ms;
-        planned.push(Planned { after_ms, for_ms, kind, seed: random.draw() });
+        elapsed_ms += after_ms + for_ms;
+        planned.push(PlannedFault { after_ms, for_ms, kind, seed: random.next_u64() });
     }
     planned
 }
 
 /// The record of an injected or skipped fault.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Happened {
+pub struct FaultRecord {
     /// The kind of fault.
     pub kind: Kind,
     /// Start time, in seconds on the harness's clock.
@@ -284,7 +287,7 @@ pub struct Happened {
 }
 
 /// The action that heals an installed fault.
-pub enum Cure {
+pub enum HealAction {
     /// Nothing to do: the fault ends on its own.
     Nothing,
     /// Start the processes that were killed or terminated.
@@ -292,7 +295,7 @@ pub enum Cure {
     /// Resume the paused processes.
     Resume(Vec<Host>),
     /// Remove the packet filter rules.
-    Network(network::Cut),
+    Network(network::NetworkFault),
     /// Free the space on a full disk, and start its server if it stopped.
     Room(Host),
     /// Reset the clock.
@@ -306,18 +309,18 @@ pub enum Cure {
 }
 
 /// A fault that is in effect.
-pub struct Installed {
+pub struct InstalledFault {
     /// The affected hosts.
     pub hosts: Vec<Host>,
     /// The action that heals the fault.
-    pub cure: Cure,
+    pub cure: HealAction,
 }
 
 /// Installs a fault.
 ///
 /// # Errors
 /// Fails if the fault cannot be installed now, for example because there is no leader.
-pub async fn install(cluster: &Arc<Cluster>, planned: &Planned) -> anyhow::Result<Installed> {
+pub async fn install(cluster: &Arc<Cluster>, planned: &PlannedFault) -> anyhow::Result<InstalledFault> {
     let mut random = Random::new(planned.seed);
     match planned.kind.class() {
         _ if planned.kind == Kind::ReplaceMember => members::replace(cluster, &mut random).await,
@@ -327,7 +330,7 @@ pub async fn install(cluster: &Arc<Cluster>, planned: &Planned) -> anyhow::Resul
         Class::Network => network::install(cluster, planned.kind, &mut random).await,
         Class::Clock | Class::Disk | Class::Corruption => disk::install(cluster, planned.kind, &mut random).await,
         Class::Power => power::install(cluster, planned.kind, &mut random).await,
-        Class::Clients => clients::install(cluster, (planned.kind, planned.for_ms)).await,
+        Class::Clients => clients::install(cluster, planned.kind, planned.for_ms).await,
     }
 }
 
@@ -335,35 +338,35 @@ pub async fn install(cluster: &Arc<Cluster>, planned: &Planned) -> anyhow::Resul
 ///
 /// # Errors
 /// Fails if the fault cannot be undone.
-pub async fn heal(cluster: &Arc<Cluster>, cure: Cure) -> anyhow::Result<()> {
-    match cure {
-        Cure::Nothing => Ok(()),
-        Cure::Start(hosts) => hosts.into_iter().try_for_each(|host| cluster.start(host)),
-        Cure::Resume(hosts) => {
+pub async fn heal(cluster: &Arc<Cluster>, action: HealAction) -> anyhow::Result<()> {
+    match action {
+        HealAction::Nothing => Ok(()),
+        HealAction::Start(hosts) => hosts.into_iter().try_for_each(|host| cluster.start(host)),
+        HealAction::Resume(hosts) => {
             hosts.into_iter().for_each(|host| cluster.resume(host));
             Ok(())
         }
-        Cure::Network(cut) => cut.heal(cluster),
-        Cure::Room(host) => {
-            disk::make_room(cluster, host)?;
+        HealAction::Network(rules) => rules.heal(cluster),
+        HealAction::Room(host) => {
+            disk::free_disk_space(cluster, host)?;
             // A server exits when a write fails on a full disk. Give it time to do so before restarting it.
             tokio::time::sleep(Duration::from_millis(300)).await;
             cluster.start(host)
         }
-        Cure::Clock(host) => disk::set_clock(cluster, host, "+0"),
-        Cure::Wipe(host) => disk::wipe(cluster, host),
-        Cure::Disks(hosts) => power::heal(cluster, hosts).await,
-        Cure::Undrain(host) => process::command(cluster, &["member", "drain", &host.name(), "--undo"]).await,
+        HealAction::Clock(host) => disk::set_clock(cluster, host, "+0"),
+        HealAction::Wipe(host) => disk::wipe(cluster, host),
+        HealAction::Disks(hosts) => power::heal(cluster, hosts).await,
+        HealAction::Undrain(host) => process::run_cli(cluster, &["member", "drain", &host.name(), "--undo"]).await,
     }
 }
 
 /// Returns the leader, or an error if there is none.
-pub(crate) async fn leader(cluster: &Cluster) -> anyhow::Result<Host> {
+pub(crate) async fn find_leader(cluster: &Cluster) -> anyhow::Result<Host> {
     cluster.leader().await.ok_or_else(|| anyhow::anyhow!("no leader"))
 }
 
 /// Returns a random server that is not the leader.
-pub(crate) async fn follower(cluster: &Cluster, random: &mut Random) -> anyhow::Result<Host> {
+pub(crate) async fn pick_follower(cluster: &Cluster, random: &mut Random) -> anyhow::Result<Host> {
     let leader = cluster.leader().await;
     let others: Vec<Host> = cluster.server_hosts().filter(|host| Some(*host) != leader).collect();
     random.pick(&others).copied().ok_or_else(|| anyhow::anyhow!("no follower"))

@@ -1,10 +1,10 @@
 //! Network faults: symmetric and one-way partitions, packet loss and connection resets. Each fault uses its own
 //! nftables table, so overlapping faults can be healed independently.
 
-use super::{Installed, Kind, follower, leader};
+use super::{InstalledFault, Kind, find_leader, pick_follower};
 use crate::cluster::Cluster;
 use crate::hosts::Host;
-use crate::nemesis::Cure;
+use crate::nemesis::HealAction;
 use crate::random::Random;
 use anyhow::{Context as _, bail, ensure};
 use std::io::Write as _;
@@ -13,37 +13,40 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-static TABLES: AtomicU32 = AtomicU32::new(0);
-const FLAP: Duration = Duration::from_millis(200);
+#[doc(hidden)]
+pub use crate::compat::nemesis::network::*;
+
+static NEXT_TABLE_ID: AtomicU32 = AtomicU32::new(0);
+const FLAP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The packet filter rules of one installed fault.
-pub struct Cut {
+pub struct NetworkFault {
     table: String,
     hosts: Vec<Host>,
     /// Set on healing, to stop the thread of a flapping link.
-    over: Arc<AtomicBool>,
+    healed: Arc<AtomicBool>,
 }
 
 /// Rules that filter one host's incoming packets.
-struct Deaf {
+struct InputFilter {
     host: Host,
     /// The nft statements for the input chain.
     rules: Vec<String>,
 }
 
-impl Cut {
+impl NetworkFault {
     /// Removes the rules.
     ///
     /// # Errors
     /// Fails if a table cannot be deleted.
     pub fn heal(self, cluster: &Cluster) -> anyhow::Result<()> {
-        self.over.store(true, Ordering::Release);
-        self.hosts.iter().try_for_each(|host| remove(cluster, *host, &self.table))
+        self.healed.store(true, Ordering::Release);
+        self.hosts.iter().try_for_each(|host| remove_table(cluster, *host, &self.table))
     }
 }
 
 fn nft(cluster: &Cluster, host: Host, script: &str) -> anyhow::Result<()> {
-    let mut command = cluster.hosts.on(host, "nft");
+    let mut command = cluster.hosts.command(host, "nft");
     command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     child.stdin.take().context("failed to open the standard input of nft")?.write_all(script.as_bytes())?;
@@ -52,111 +55,113 @@ fn nft(cluster: &Cluster, host: Host, script: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn add(cluster: &Cluster, deaf: &Deaf, table: &str) -> anyhow::Result<()> {
-    let rules = deaf.rules.join("\n");
+fn add_table(cluster: &Cluster, filter: &InputFilter, table: &str) -> anyhow::Result<()> {
+    let rules = filter.rules.join("\n");
     let chain = format!("chain in {{\ntype filter hook input priority -300; policy accept;\n{rules}\n}}");
-    nft(cluster, deaf.host, &format!("table ip {table} {{\n{chain}\n}}\n"))
+    nft(cluster, filter.host, &format!("table ip {table} {{\n{chain}\n}}\n"))
 }
 
-fn remove(cluster: &Cluster, host: Host, table: &str) -> anyhow::Result<()> {
+fn remove_table(cluster: &Cluster, host: Host, table: &str) -> anyhow::Result<()> {
     nft(cluster, host, &format!("table ip {table}\ndelete table ip {table}\n"))
 }
 
-fn cut(cluster: &Cluster, deaf: &[Deaf]) -> anyhow::Result<Installed> {
-    let table = format!("jepsen{}", TABLES.fetch_add(1, Ordering::Relaxed));
-    let cut = Cut { table, hosts: deaf.iter().map(|filter| filter.host).collect(), over: Arc::default() };
-    let done = deaf.iter().try_for_each(|filter| add(cluster, filter, &cut.table));
-    if let Err(error) = done {
-        let _ = cut.heal(cluster);
+fn install_filters(cluster: &Cluster, filters: &[InputFilter]) -> anyhow::Result<InstalledFault> {
+    let table = format!("jepsen{}", NEXT_TABLE_ID.fetch_add(1, Ordering::Relaxed));
+    let fault =
+        NetworkFault { table, hosts: filters.iter().map(|filter| filter.host).collect(), healed: Arc::default() };
+    let result = filters.iter().try_for_each(|filter| add_table(cluster, filter, &fault.table));
+    if let Err(error) = result {
+        let _ = fault.heal(cluster);
         return Err(error);
     }
-    Ok(Installed { hosts: cut.hosts.clone(), cure: Cure::Network(cut) })
+    Ok(InstalledFault { hosts: fault.hosts.clone(), cure: HealAction::Network(fault) })
 }
 
-fn from(hosts: &[Host], verdict: &str) -> Vec<String> {
+fn rules_for_sources(hosts: &[Host], verdict: &str) -> Vec<String> {
     hosts.iter().map(|host| format!("ip saddr {} {verdict}", host.address())).collect()
 }
 
 /// Returns the filters that separate two groups of servers in both directions.
-fn apart(one: &[Host], other: &[Host]) -> Vec<Deaf> {
-    let deaf = |host: &Host, to: &[Host]| Deaf { host: *host, rules: from(to, "drop") };
-    one.iter().map(|host| deaf(host, other)).chain(other.iter().map(|host| deaf(host, one))).collect()
+fn partition(left: &[Host], right: &[Host]) -> Vec<InputFilter> {
+    let filter = |host: &Host, sources: &[Host]| InputFilter { host: *host, rules: rules_for_sources(sources, "drop") };
+    left.iter().map(|host| filter(host, right)).chain(right.iter().map(|host| filter(host, left))).collect()
 }
 
 /// Installs a network fault.
-pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
+pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<InstalledFault> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
-    let others = |of: Host| servers.iter().copied().filter(|host| *host != of).collect::<Vec<_>>();
-    let hears_nothing = |host: Host| vec![Deaf { host, rules: from(&others(host), "drop") }];
-    let is_not_heard = |of: Host| {
-        let rules = from(&[of], "drop");
-        others(of).into_iter().map(|host| Deaf { host, rules: rules.clone() }).collect::<Vec<_>>()
+    let others = |target: Host| servers.iter().copied().filter(|host| *host != target).collect::<Vec<_>>();
+    let drop_incoming = |host: Host| vec![InputFilter { host, rules: rules_for_sources(&others(host), "drop") }];
+    let drop_outgoing = |target: Host| {
+        let rules = rules_for_sources(&[target], "drop");
+        others(target).into_iter().map(|host| InputFilter { host, rules: rules.clone() }).collect::<Vec<_>>()
     };
-    let deaf = match kind {
+    let filters = match kind {
         Kind::IsolateLeader => {
-            let leader = leader(cluster).await?;
-            apart(&[leader], &others(leader))
+            let leader = find_leader(cluster).await?;
+            partition(&[leader], &others(leader))
         }
         Kind::IsolateFollower => {
-            let follower = follower(cluster, random).await?;
-            apart(&[follower], &others(follower))
+            let follower = pick_follower(cluster, random).await?;
+            partition(&[follower], &others(follower))
         }
-        Kind::IsolateAll => servers.iter().flat_map(|host| hears_nothing(*host)).collect(),
+        Kind::IsolateAll => servers.iter().flat_map(|host| drop_incoming(*host)).collect(),
         // Separate two servers; the others can still reach both.
         Kind::Bridge => {
-            let leader = leader(cluster).await?;
-            apart(&[leader], &[follower(cluster, random).await?])
+            let leader = find_leader(cluster).await?;
+            partition(&[leader], &[pick_follower(cluster, random).await?])
         }
-        Kind::LeaderHearsNothing => hears_nothing(leader(cluster).await?),
-        Kind::FollowerHearsNothing => hears_nothing(follower(cluster, random).await?),
-        Kind::LeaderIsNotHeard => is_not_heard(leader(cluster).await?),
-        Kind::FollowerIsNotHeard => is_not_heard(follower(cluster, random).await?),
-        Kind::LossAtLeader => vec![lossy(leader(cluster).await?, 10 + random.below(20))],
-        Kind::LossEverywhere => servers.iter().map(|host| lossy(*host, 5 + random.below(10))).collect(),
+        Kind::LeaderHearsNothing => drop_incoming(find_leader(cluster).await?),
+        Kind::FollowerHearsNothing => drop_incoming(pick_follower(cluster, random).await?),
+        Kind::LeaderIsNotHeard => drop_outgoing(find_leader(cluster).await?),
+        Kind::FollowerIsNotHeard => drop_outgoing(pick_follower(cluster, random).await?),
+        Kind::LossAtLeader => vec![packet_loss(find_leader(cluster).await?, 10 + random.below(20))],
+        Kind::LossEverywhere => servers.iter().map(|host| packet_loss(*host, 5 + random.below(10))).collect(),
         Kind::Resets => {
-            let leader = leader(cluster).await?;
-            let rules = from(&others(leader), "tcp dport 7401 reject with tcp reset");
-            vec![Deaf { host: leader, rules }]
+            let leader = find_leader(cluster).await?;
+            let rules = rules_for_sources(&others(leader), "tcp dport 7401 reject with tcp reset");
+            vec![InputFilter { host: leader, rules }]
         }
         Kind::ClientsCutFromLeader => {
-            vec![Deaf { host: leader(cluster).await?, rules: from(&[Host::Client], "drop") }]
+            vec![InputFilter { host: find_leader(cluster).await?, rules: rules_for_sources(&[Host::Client], "drop") }]
         }
-        Kind::Flapping => return flapping(cluster, leader(cluster).await?, &servers),
+        Kind::Flapping => return start_flapping(cluster, find_leader(cluster).await?, &servers),
         _ => bail!("not a network fault"),
     };
-    cut(cluster, &deaf)
+    install_filters(cluster, &filters)
 }
 
-fn lossy(host: Host, percent: u64) -> Deaf {
-    Deaf { host, rules: vec![format!("ip saddr 10.77.0.0/24 numgen random mod 100 < {percent} drop")] }
+fn packet_loss(host: Host, percent: u64) -> InputFilter {
+    InputFilter { host, rules: vec![format!("ip saddr 10.77.0.0/24 numgen random mod 100 < {percent} drop")] }
 }
 
 /// Repeatedly blocks and unblocks the packets that `host` receives from the other servers.
-fn flapping(cluster: &Arc<Cluster>, host: Host, servers: &[Host]) -> anyhow::Result<Installed> {
+fn start_flapping(cluster: &Arc<Cluster>, host: Host, servers: &[Host]) -> anyhow::Result<InstalledFault> {
     let others: Vec<Host> = servers.iter().copied().filter(|other| *other != host).collect();
-    let deaf = Deaf { host, rules: from(&others, "drop") };
-    let installed = cut(cluster, std::slice::from_ref(&deaf))?;
-    let Cure::Network(cut) = &installed.cure else { bail!("expected a network fault") };
-    let (cluster, table, over) = (cluster.clone(), cut.table.clone(), cut.over.clone());
+    let filter = InputFilter { host, rules: rules_for_sources(&others, "drop") };
+    let installed = install_filters(cluster, std::slice::from_ref(&filter))?;
+    let HealAction::Network(fault) = &installed.cure else { bail!("expected a network fault") };
+    let (cluster, table, healed) = (cluster.clone(), fault.table.clone(), fault.healed.clone());
     std::thread::spawn(move || {
-        while !over.load(Ordering::Acquire) {
-            std::thread::sleep(FLAP);
-            let _ = remove(&cluster, deaf.host, &table);
-            std::thread::sleep(FLAP);
-            if !over.load(Ordering::Acquire) {
-                let _ = add(&cluster, &deaf, &table);
+        while !healed.load(Ordering::Acquire) {
+            std::thread::sleep(FLAP_INTERVAL);
+            let _ = remove_table(&cluster, filter.host, &table);
+            std::thread::sleep(FLAP_INTERVAL);
+            if !healed.load(Ordering::Acquire) {
+                let _ = add_table(&cluster, &filter, &table);
             }
         }
-        let _ = remove(&cluster, deaf.host, &table);
+        let _ = remove_table(&cluster, filter.host, &table);
     });
     Ok(installed)
 }
 
 /// Drops all packets from servers on the agents that faults may target.
-pub(super) fn agents_from_servers(cluster: &Cluster) -> anyhow::Result<Installed> {
+pub(super) fn isolate_agents(cluster: &Cluster) -> anyhow::Result<InstalledFault> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     ensure!(cluster.agents > 0, "no agents");
-    let deaf: Vec<Deaf> =
-        (1..=cluster.agents).map(|agent| Deaf { host: Host::Agent(agent), rules: from(&servers, "drop") }).collect();
-    cut(cluster, &deaf)
+    let filters: Vec<InputFilter> = (1..=cluster.agents)
+        .map(|agent| InputFilter { host: Host::Agent(agent), rules: rules_for_sources(&servers, "drop") })
+        .collect();
+    install_filters(cluster, &filters)
 }

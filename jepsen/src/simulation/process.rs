@@ -16,43 +16,43 @@ const EPOCH: u64 = 1_767_225_600;
 const UPTIME: u64 = 100_000;
 
 /// Nanoseconds since the start of the simulation, and the state of its random number generator.
-type World = (u64, u64);
+type SimulatedState = (u64, u64);
 
 thread_local! {
-    static STATE: Cell<Option<World>> = const { Cell::new(None) };
+    static STATE: Cell<Option<SimulatedState>> = const { Cell::new(None) };
 }
 
 /// Switches the calling thread to simulated time and randomness.
-pub fn begin(seed: u64) {
-    STATE.set(Some((0, Random::new(seed).draw())));
+pub fn enable(seed: u64) {
+    STATE.set(Some((0, Random::new(seed).next_u64())));
 }
 
 /// Advances the simulated clock.
-pub fn advance(by: Duration) {
-    let by = u64::try_from(by.as_nanos()).unwrap_or_default();
-    STATE.set(STATE.get().map(|(now, next)| (now + by, next)));
+pub fn advance(duration: Duration) {
+    let duration = u64::try_from(duration.as_nanos()).unwrap_or_default();
+    STATE.set(STATE.get().map(|(now, rng_state)| (now + duration, rng_state)));
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn getrandom(buffer: *mut u8, length: size_t, flags: c_uint) -> ssize_t {
-    let Some((now, mut next)) = STATE.get() else {
+    let Some((now, mut rng_state)) = STATE.get() else {
         // SAFETY: the caller's arguments are passed on unchanged.
-        let answer: c_long = unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) };
-        return answer as ssize_t;
+        let result: c_long = unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) };
+        return result as ssize_t;
     };
-    for place in 0..length {
-        let mut random = Random::new(next);
-        next = random.draw();
+    for offset in 0..length {
+        let mut random = Random::new(rng_state);
+        rng_state = random.next_u64();
         // SAFETY: the caller provides a buffer of `length` bytes.
-        unsafe { buffer.add(place).write((next >> 32) as u8) };
+        unsafe { buffer.add(offset).write((rng_state >> 32) as u8) };
     }
-    STATE.set(Some((now, next)));
+    STATE.set(Some((now, rng_state)));
     length as ssize_t
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
-    let since = match clock {
+    let base_seconds = match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => EPOCH,
         libc::CLOCK_MONOTONIC | libc::CLOCK_MONOTONIC_COARSE | libc::CLOCK_MONOTONIC_RAW | libc::CLOCK_BOOTTIME => {
             UPTIME
@@ -60,10 +60,10 @@ extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
         _ => 0,
     };
     match STATE.get() {
-        Some((now, _)) if since > 0 => {
-            let (seconds, rest) = (since + now / 1_000_000_000, now % 1_000_000_000);
+        Some((now, _)) if base_seconds > 0 => {
+            let (seconds, nanos) = (base_seconds + now / 1_000_000_000, now % 1_000_000_000);
             // SAFETY: the caller provides a valid pointer to a `timespec`.
-            unsafe { time.write(timespec { tv_sec: seconds as i64, tv_nsec: rest as i64 }) };
+            unsafe { time.write(timespec { tv_sec: seconds as i64, tv_nsec: nanos as i64 }) };
             0
         }
         // SAFETY: the caller's arguments are passed on unchanged.

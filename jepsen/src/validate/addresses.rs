@@ -2,73 +2,77 @@
 //! belongs to at most one Service and lies in the configured range.
 
 use super::{anomaly, verdict};
-use crate::cluster::NODE_PORTS;
+use crate::cluster;
 use crate::history::{Anomaly, Verdict};
-use crate::workload::watchers::{Event, Session};
+use crate::workload::watchers::{WatchEvent, WatchSession};
 use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+#[doc(hidden)]
+pub use crate::compat::validate::addresses::*;
+
 /// Checks the changes that each watcher received across all of its sessions.
 #[must_use]
-pub fn addresses(sessions: &[Session]) -> Verdict {
-    let (mut found, mut held_once) = (Vec::new(), false);
-    let mut ordered: Vec<&Session> = sessions.iter().collect();
+pub fn check_addresses(sessions: &[WatchSession]) -> Verdict {
+    let (mut anomalies, mut saw_allocation) = (Vec::new(), false);
+    let mut ordered: Vec<&WatchSession> = sessions.iter().collect();
     ordered.sort_by_key(|session| (session.watcher, session.opened));
-    let mut seen = Holders::default();
+    let mut allocations = Allocations::default();
     for session in ordered {
         // A resumed session continues from the previous session's state; any other starts from scratch.
         if session.from.is_none() {
-            seen = Holders::default();
+            allocations = Allocations::default();
         }
         for event in session.events.iter().filter(|event| event.kind != EventType::Bookmark) {
-            held_once |= !event.held.is_empty();
-            for said in seen.take(event) {
-                found.push(said);
+            saw_allocation |= !event.held.is_empty();
+            for violation in allocations.apply(event) {
+                anomalies.push(violation);
             }
         }
     }
-    if held_once { verdict(found) } else { Verdict::Unknown("no watcher saw an allocated address".to_owned()) }
+    if saw_allocation { verdict(anomalies) } else { Verdict::Unknown("no watcher saw an allocated address".to_owned()) }
 }
 
 /// The owner of each ClusterIP and NodePort, and the allocations of each Service.
 #[derive(Default)]
-struct Holders {
-    holders: BTreeMap<String, String>,
+struct Allocations {
+    owners: BTreeMap<String, String>,
     services: BTreeMap<String, Vec<String>>,
 }
 
-impl Holders {
-    fn take(&mut self, event: &Event) -> Vec<Anomaly> {
-        let mut found = Vec::new();
-        for gone in self.services.remove(&event.key).unwrap_or_default() {
-            if self.holders.get(&gone) == Some(&event.key) {
-                self.holders.remove(&gone);
+impl Allocations {
+    fn apply(&mut self, event: &WatchEvent) -> Vec<Anomaly> {
+        let mut anomalies = Vec::new();
+        for released in self.services.remove(&event.key).unwrap_or_default() {
+            if self.owners.get(&released) == Some(&event.key) {
+                self.owners.remove(&released);
             }
         }
         if event.kind == EventType::Deleted {
-            return found;
+            return anomalies;
         }
-        for what in &event.held {
-            if !in_range(what) {
-                let said = format!("{} holds {what} at revision {}", event.key, event.revision);
-                found.push(anomaly("address-out-of-range", said));
+        for allocation in &event.held {
+            if !in_range(allocation) {
+                let message = format!("{} holds {allocation} at revision {}", event.key, event.revision);
+                anomalies.push(anomaly("address-out-of-range", message));
             }
-            if let Some(other) = self.holders.insert(what.clone(), event.key.clone()) {
-                let said = format!("{what} is held by {other} and {} at revision {}", event.key, event.revision);
-                found.push(anomaly("address-held-twice", said));
+            if let Some(other) = self.owners.insert(allocation.clone(), event.key.clone()) {
+                let message =
+                    format!("{allocation} is held by {other} and {} at revision {}", event.key, event.revision);
+                anomalies.push(anomaly("address-held-twice", message));
             }
         }
         self.services.insert(event.key.clone(), event.held.clone());
-        found
+        anomalies
     }
 }
 
-fn in_range(held: &str) -> bool {
-    if let Some(port) = held.strip_prefix("port ") {
-        return port.parse::<u16>().is_ok_and(|port| (NODE_PORTS.0..=NODE_PORTS.1).contains(&port));
+fn in_range(allocation: &str) -> bool {
+    if let Some(port) = allocation.strip_prefix("port ") {
+        return port.parse::<u16>().is_ok_and(|port| (cluster::NODE_PORTS.0..=cluster::NODE_PORTS.1).contains(&port));
     }
-    held.parse::<Ipv4Addr>().is_ok_and(|address| {
+    allocation.parse::<Ipv4Addr>().is_ok_and(|address| {
         let [a, b, c, d] = address.octets();
         (a, b, c) == (10, 96, 0) && (1..127).contains(&d)
     })
@@ -78,8 +82,8 @@ fn in_range(held: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn event(kind: EventType, key: &str, held: &str) -> Event {
-        Event {
+    fn event(kind: EventType, key: &str, held: &str) -> WatchEvent {
+        WatchEvent {
             kind,
             key: key.into(),
             revision: 1,
@@ -90,18 +94,18 @@ mod tests {
         }
     }
 
-    fn judge(events: Vec<Event>) -> Verdict {
-        addresses(&[Session { events, ..Session::default() }])
+    fn check_events(events: Vec<WatchEvent>) -> Verdict {
+        check_addresses(&[WatchSession { events, ..WatchSession::default() }])
     }
 
     #[test]
     fn address_may_be_reused_but_not_shared() {
         let (a, b) = (event(EventType::Added, "a", "10.96.0.7"), event(EventType::Added, "b", "10.96.0.7"));
-        let gone = event(EventType::Deleted, "a", "10.96.0.7");
-        assert_eq!(judge(vec![a.clone(), gone, b.clone()]), Verdict::Valid);
-        assert!(matches!(judge(vec![a, b]), Verdict::Broken(_)));
-        assert!(matches!(judge(vec![event(EventType::Added, "a", "10.97.0.7")]), Verdict::Broken(_)));
-        assert!(matches!(judge(vec![event(EventType::Added, "a", "port 29999")]), Verdict::Broken(_)));
-        assert!(matches!(judge(Vec::new()), Verdict::Unknown(_)));
+        let deleted = event(EventType::Deleted, "a", "10.96.0.7");
+        assert_eq!(check_events(vec![a.clone(), deleted, b.clone()]), Verdict::Valid);
+        assert!(matches!(check_events(vec![a, b]), Verdict::Broken(_)));
+        assert!(matches!(check_events(vec![event(EventType::Added, "a", "10.97.0.7")]), Verdict::Broken(_)));
+        assert!(matches!(check_events(vec![event(EventType::Added, "a", "port 29999")]), Verdict::Broken(_)));
+        assert!(matches!(check_events(Vec::new()), Verdict::Unknown(_)));
     }
 }

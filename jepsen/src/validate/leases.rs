@@ -6,46 +6,61 @@
 
 use super::{anomaly, verdict};
 use crate::history::Verdict;
-use crate::workload::lease::{Death, Sight};
+use crate::workload::lease::{EndpointObservation, NodeOutage};
+
+#[doc(hidden)]
+pub use crate::compat::validate::leases::*;
 
 /// Time limit for removing a dead node's endpoint when there are no faults. It allows for the 3 s lease, a new leader's
 /// grace period and a busy machine.
-const GOES: u64 = 12_000_000_000;
+const MAX_REMOVAL_NANOS: u64 = 12_000_000_000;
 /// Time limit for the endpoint to return after the node recovers.
-const COMES: u64 = 12_000_000_000;
+const MAX_RETURN_NANOS: u64 = 12_000_000_000;
 
 /// Checks the observed endpoint states against the node's outages.
 #[must_use]
-pub fn leases(sights: &[Sight], deaths: &[Death]) -> Verdict {
-    let mut found = Vec::new();
-    if let Some(sight) = sights.iter().find(|sight| !sight.lost.is_empty()) {
-        found.push(anomaly("live-node-taken-for-dead", format!("{sight:?}")));
+pub fn check_leases(observations: &[EndpointObservation], outages: &[NodeOutage]) -> Verdict {
+    let mut anomalies = Vec::new();
+    if let Some(observation) = observations.iter().find(|observation| !observation.lost.is_empty()) {
+        anomalies.push(anomaly("live-node-taken-for-dead", format!("{observation:?}")));
     }
-    let mut went = false;
-    for (place, death) in deaths.iter().enumerate() {
-        let next = deaths.get(place + 1).map_or(u64::MAX, |next| next.died);
-        let gone = sights.iter().filter(|sight| sight.asked >= death.died && sight.answered <= death.revived);
-        let gone = gone.filter(|sight| !sight.ready).min_by_key(|sight| sight.answered);
-        went |= gone.is_some();
-        if !death.peace {
+    let mut saw_removal = false;
+    for (index, outage) in outages.iter().enumerate() {
+        let next_outage = outages.get(index + 1).map_or(u64::MAX, |next_outage| next_outage.died);
+        let removed = observations
+            .iter()
+            .filter(|observation| observation.asked >= outage.died && observation.answered <= outage.revived);
+        let removed = removed.filter(|observation| !observation.ready).min_by_key(|observation| observation.answered);
+        saw_removal |= removed.is_some();
+        if !outage.peace {
             continue;
         }
-        if let Some(gone) = gone {
-            let again = |sight: &&Sight| sight.ready && sight.asked > gone.answered && sight.answered <= death.revived;
-            if let Some(again) = sights.iter().find(again) {
-                found.push(anomaly("dead-endpoint-back", format!("{again:?} after {gone:?}, within {death:?}")));
+        if let Some(removed) = removed {
+            let reappeared = |observation: &&EndpointObservation| {
+                observation.ready && observation.asked > removed.answered && observation.answered <= outage.revived
+            };
+            if let Some(reappeared) = observations.iter().find(reappeared) {
+                anomalies.push(anomaly(
+                    "dead-endpoint-back",
+                    format!("{reappeared:?} after {removed:?}, within {outage:?}"),
+                ));
             }
         }
-        if gone.is_none_or(|gone| gone.answered > death.died + GOES) {
-            found.push(anomaly("dead-endpoint-stays", format!("{death:?}: {gone:?}")));
+        if removed.is_none_or(|removed| removed.answered > outage.died + MAX_REMOVAL_NANOS) {
+            anomalies.push(anomaly("dead-endpoint-stays", format!("{outage:?}: {removed:?}")));
         }
-        let back = |sight: &Sight| sight.ready && sight.asked >= death.revived && sight.answered < next;
-        if !sights.iter().any(|sight| back(sight) && sight.answered <= death.revived + COMES) {
-            found.push(anomaly("endpoint-not-back", format!("{death:?}")));
+        let has_returned = |observation: &EndpointObservation| {
+            observation.ready && observation.asked >= outage.revived && observation.answered < next_outage
+        };
+        if !observations
+            .iter()
+            .any(|observation| has_returned(observation) && observation.answered <= outage.revived + MAX_RETURN_NANOS)
+        {
+            anomalies.push(anomaly("endpoint-not-back", format!("{outage:?}")));
         }
     }
-    if went || !found.is_empty() {
-        verdict(found)
+    if saw_removal || !anomalies.is_empty() {
+        verdict(anomalies)
     } else {
         Verdict::Unknown("no endpoint removal was observed".to_owned())
     }
@@ -55,49 +70,71 @@ pub fn leases(sights: &[Sight], deaths: &[Death]) -> Verdict {
 mod tests {
     use super::*;
 
-    const S: u64 = 1_000_000_000;
+    const SECOND: u64 = 1_000_000_000;
 
-    fn sight(asked: u64, ready: bool) -> Sight {
-        Sight { node: 1, asked: asked * S, answered: asked * S + 1, ready, lost: Vec::new() }
+    fn observation(sent_seconds: u64, ready: bool) -> EndpointObservation {
+        EndpointObservation {
+            node: 1,
+            asked: sent_seconds * SECOND,
+            answered: sent_seconds * SECOND + 1,
+            ready,
+            lost: Vec::new(),
+        }
     }
 
-    fn kinds(sights: &[Sight], peace: bool) -> Vec<&'static str> {
-        let death = Death { died: 10 * S, revived: 40 * S, peace };
-        match leases(sights, &[death]) {
+    fn anomaly_kinds(observations: &[EndpointObservation], after_faults: bool) -> Vec<&'static str> {
+        let outage = NodeOutage { died: 10 * SECOND, revived: 40 * SECOND, peace: after_faults };
+        match check_leases(observations, &[outage]) {
             Verdict::Valid => Vec::new(),
             Verdict::Unknown(_) => vec!["unknown"],
-            Verdict::Broken(found) => found.iter().map(|anomaly| anomaly.kind).collect(),
+            Verdict::Broken(anomalies) => anomalies.iter().map(|anomaly| anomaly.kind).collect(),
         }
     }
 
     #[test]
     fn dead_node_endpoint_is_removed_until_recovery() {
-        let good =
-            [sight(5, true), sight(11, true), sight(14, false), sight(39, false), sight(41, false), sight(43, true)];
-        assert_eq!(kinds(&good, true), [""; 0]);
-        assert_eq!(kinds(&[sight(14, false), sight(20, true), sight(43, true)], true), ["dead-endpoint-back"]);
-        assert_eq!(kinds(&[sight(14, true), sight(43, true)], true), ["dead-endpoint-stays"]);
-        assert_eq!(kinds(&[sight(30, false), sight(43, true)], true), ["dead-endpoint-stays"], "too late");
-        assert_eq!(kinds(&[sight(14, false), sight(43, false)], true), ["endpoint-not-back"]);
+        let good = [
+            observation(5, true),
+            observation(11, true),
+            observation(14, false),
+            observation(39, false),
+            observation(41, false),
+            observation(43, true),
+        ];
+        assert_eq!(anomaly_kinds(&good, true), [""; 0]);
+        assert_eq!(
+            anomaly_kinds(&[observation(14, false), observation(20, true), observation(43, true)], true),
+            ["dead-endpoint-back"]
+        );
+        assert_eq!(anomaly_kinds(&[observation(14, true), observation(43, true)], true), ["dead-endpoint-stays"]);
+        assert_eq!(
+            anomaly_kinds(&[observation(30, false), observation(43, true)], true),
+            ["dead-endpoint-stays"],
+            "too late"
+        );
+        assert_eq!(anomaly_kinds(&[observation(14, false), observation(43, false)], true), ["endpoint-not-back"]);
     }
 
     #[test]
     fn outage_during_faults_has_no_deadline() {
-        assert_eq!(kinds(&[sight(30, false), sight(35, true), sight(43, false)], false), [""; 0]);
-        assert_eq!(kinds(&[sight(14, true)], false), ["unknown"]);
+        assert_eq!(
+            anomaly_kinds(&[observation(30, false), observation(35, true), observation(43, false)], false),
+            [""; 0]
+        );
+        assert_eq!(anomaly_kinds(&[observation(14, true)], false), ["unknown"]);
     }
 
     #[test]
     fn overlapping_reads_may_see_either_state() {
-        let long = Sight { answered: 20 * S, ..sight(13, true) };
-        assert_eq!(kinds(&[sight(14, false), long, sight(43, true)], true), [""; 0]);
-        let late = Sight { answered: 41 * S, ..sight(39, true) };
-        assert_eq!(kinds(&[sight(14, false), late, sight(43, true)], true), [""; 0]);
+        let long = EndpointObservation { answered: 20 * SECOND, ..observation(13, true) };
+        assert_eq!(anomaly_kinds(&[observation(14, false), long, observation(43, true)], true), [""; 0]);
+        let late = EndpointObservation { answered: 41 * SECOND, ..observation(39, true) };
+        assert_eq!(anomaly_kinds(&[observation(14, false), late, observation(43, true)], true), [""; 0]);
     }
 
     #[test]
     fn detects_live_node_declared_dead() {
-        let lost = Sight { lost: vec!["a1".to_owned()], ..sight(14, false) };
-        assert_eq!(kinds(&[lost], false), ["live-node-taken-for-dead"]);
+        let lost = EndpointObservation { lost: vec!["a1".to_owned()], ..observation(14, false) };
+        assert_eq!(anomaly_kinds(&[lost], false), ["live-node-taken-for-dead"]);
     }
 }

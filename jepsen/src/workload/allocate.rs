@@ -1,50 +1,53 @@
 //! The allocation workload: creates and deletes Services that take ClusterIPs and NodePorts from small ranges. The
 //! watchers record the allocations.
 
-use super::{Actor, Stage};
-use crate::client::{Failed, service};
+use super::{RunContext, Worker};
+use crate::client::{CallError, build_service};
 use crate::random::Random;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::workload::allocate::*;
+
 /// The namespace of this workload's Services.
-pub const SPACE: &str = "jepsen-addresses";
+pub const NAMESPACE: &str = "jepsen-addresses";
 /// A client that owns more Services than this deletes one next.
-const KEPT: usize = 12;
+const MAX_SERVICES: usize = 12;
 
 /// Runs one client until the run stops.
-pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
-    let mut actor = Actor::new(stage, random, number);
-    let mut mine: Vec<String> = Vec::new();
+pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
+    let mut worker = Worker::new(context, random, number);
+    let mut owned: Vec<String> = Vec::new();
     let mut round = 0_u64;
-    while !actor.stage.is_stopped() {
+    while !worker.stage.is_stopped() {
         round += 1;
-        let failed = if mine.len() > KEPT || (!mine.is_empty() && actor.random.chance(45)) {
-            let place = usize::try_from(actor.random.below(mine.len() as u64)).unwrap_or(0);
-            let name = mine.swap_remove(place);
-            actor.client.delete((SPACE, &name), None).await.err()
+        let failure = if owned.len() > MAX_SERVICES || (!owned.is_empty() && worker.random.chance(45)) {
+            let index = usize::try_from(worker.random.below(owned.len() as u64)).unwrap_or(0);
+            let name = owned.swap_remove(index);
+            worker.client.delete((NAMESPACE, &name), None).await.err()
         } else {
             let name = format!("s{number}-{round}");
-            let mut object = service((SPACE, &name), "0", false);
+            let mut object = build_service(NAMESPACE, &name, "0", false);
             if let Some(spec) = &mut object.spec {
-                spec.r#type = if actor.random.chance(50) { "NodePort" } else { "ClusterIP" }.to_owned();
+                spec.r#type = if worker.random.chance(50) { "NodePort" } else { "ClusterIP" }.to_owned();
             }
-            match actor.client.create(object.into(), None).await {
+            match worker.client.create(object.into(), None).await {
                 Ok(_) => {
-                    mine.push(name);
+                    owned.push(name);
                     None
                 }
-                Err(failed) => {
-                    if matches!(failed, Failed::Unknown(_)) {
-                        mine.push(name); // It may exist, so delete it later.
+                Err(failure) => {
+                    if matches!(failure, CallError::Unknown(_)) {
+                        owned.push(name); // It may exist, so delete it later.
                     }
-                    Some(failed)
+                    Some(failure)
                 }
             }
         };
-        if failed.is_some() {
-            actor.fail().await;
+        if failure.is_some() {
+            worker.back_off().await;
         } else {
-            tokio::time::sleep(std::time::Duration::from_millis(2 + actor.random.below(8))).await;
+            tokio::time::sleep(std::time::Duration::from_millis(2 + worker.random.below(8))).await;
         }
     }
 }

@@ -1,10 +1,10 @@
 //! The kubectl workload: reads and writes the registers with a real kubectl. Its operations are checked together with
 //! those of the gRPC clients.
 
-use super::registers::{KEYS, SPACE, name};
-use super::{Actor, Stage};
-use crate::client::{Failed, VALUE};
-use crate::cluster::{Cluster, HTTPS};
+use super::registers::{KEYS, NAMESPACE, name};
+use super::{RunContext, Worker};
+use crate::client::{CallError, VALUE_ANNOTATION};
+use crate::cluster::{Cluster, HTTPS_PORT};
 use crate::history::{Answer, Call, Value};
 use crate::hosts::Host;
 use crate::nemesis::process;
@@ -18,135 +18,148 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
+#[doc(hidden)]
+pub use crate::compat::workload::kubectl::*;
+
 /// Timeout of one invocation. Without it, kubectl would keep retrying reads.
-const PATIENCE: Duration = Duration::from_secs(5);
+const KUBECTL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Error reasons, as kubectl prints them, which guarantee that nothing was written.
-const REFUSED: [&str; 5] = ["(Conflict)", "(NotFound)", "(Invalid)", "(BadRequest)", "(TooManyRequests)"];
+const REJECTION_REASONS: [&str; 5] = ["(Conflict)", "(NotFound)", "(Invalid)", "(BadRequest)", "(TooManyRequests)"];
 
 /// Runs one kubectl client until the run stops. It pauses between invocations, which cost much more than gRPC calls.
-pub async fn client(stage: Arc<Stage>, random: Random, (number, program): (u8, PathBuf)) {
-    let mut actor = Actor::new(stage, random, number);
-    let cluster = actor.stage.cluster.clone();
+pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8, program: PathBuf) {
+    let mut worker = Worker::new(context, random, number);
+    let cluster = worker.stage.cluster.clone();
     if cluster.admin.is_some() {
         // The URL in the kubeconfig is a placeholder: each invocation overrides it with `--server`.
-        let (url, to) = (url(&cluster, Host::Server(1)), kubeconfig(&cluster).to_string_lossy().into_owned());
-        if let Err(error) = process::ask(&cluster, &["kubeconfig", "--url", &url, "--output", &to]).await {
-            return process::say(&format!("skipping the kubectl workload: failed to create a kubeconfig: {error:#}"));
+        let (url, path) =
+            (server_url(&cluster, Host::Server(1)), kubeconfig_path(&cluster).to_string_lossy().into_owned());
+        if let Err(error) = process::cli_output(&cluster, &["kubeconfig", "--url", &url, "--output", &path]).await {
+            return process::print_line(&format!(
+                "skipping the kubectl workload: failed to create a kubeconfig: {error:#}"
+            ));
         }
     }
-    while !actor.stage.is_stopped() {
-        let key = name(actor.random.below(KEYS));
-        match actor.random.below(10) {
-            0..3 => drop(read(&mut actor, &program, &key).await),
-            3..6 => apply(&mut actor, &program, &key).await,
-            6..8 => annotate(&mut actor, &program, (&key, None)).await,
+    while !worker.stage.is_stopped() {
+        let key = name(worker.random.below(KEYS));
+        match worker.random.below(10) {
+            0..3 => drop(read(&mut worker, &program, &key).await),
+            3..6 => apply(&mut worker, &program, &key).await,
+            6..8 => annotate(&mut worker, &program, &key, None).await,
             _ => {
-                if let Some(held) = read(&mut actor, &program, &key).await {
-                    annotate(&mut actor, &program, (&key, Some(held))).await;
+                if let Some(current) = read(&mut worker, &program, &key).await {
+                    annotate(&mut worker, &program, &key, Some(current)).await;
                 }
             }
         }
-        tokio::time::sleep(Duration::from_millis(200 + actor.random.below(400))).await;
+        tokio::time::sleep(Duration::from_millis(200 + worker.random.below(400))).await;
     }
 }
 
 /// Reads a register with a single-item list, because only list responses include the revision of the read.
-async fn read(actor: &mut Actor, program: &Path, key: &str) -> Option<(Value, u64)> {
-    let called = actor.stage.now();
-    let path = format!("/api/v1/namespaces/{SPACE}/services?fieldSelector=metadata.name%3D{key}");
-    let answer = match run(actor, program, (&["get", "--raw", &path], "")).await {
+async fn read(worker: &mut Worker, program: &Path, key: &str) -> Option<(Value, u64)> {
+    let called = worker.stage.now();
+    let path = format!("/api/v1/namespaces/{NAMESPACE}/services?fieldSelector=metadata.name%3D{key}");
+    let answer = match run_kubectl(worker, program, (&["get", "--raw", &path], "")).await {
         Ok(list) => {
-            let value = list.pointer("/items/0").and_then(held);
-            revision(&list)
+            let value = list.pointer("/items/0").and_then(register_value);
+            resource_version(&list)
                 .map_or_else(|| Answer::Refused("no revision".to_owned()), |revision| Answer::Value { value, revision })
         }
         // A failed read has no effect.
-        Err(Failed::Refused(why) | Failed::Unknown(why)) => Answer::Refused(why),
+        Err(CallError::Refused(reason) | CallError::Unknown(reason)) => Answer::Refused(reason),
     };
-    let held = if let Answer::Value { value, .. } = &answer { *value } else { None };
-    actor.note((Call::Read(key.to_owned()), called), answer).await;
-    held
+    let current = if let Answer::Value { value, .. } = &answer { *value } else { None };
+    worker.record(Call::Read(key.to_owned()), called, answer).await;
+    current
 }
 
 /// Writes a register unconditionally, with client-side or server-side apply.
-async fn apply(actor: &mut Actor, program: &Path, key: &str) {
-    let value = actor.stage.value();
-    let called = actor.stage.now();
+async fn apply(worker: &mut Worker, program: &Path, key: &str) {
+    let value = worker.stage.next_value();
+    let called = worker.stage.now();
     let manifest = json!({
         "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": key, "namespace": SPACE, "annotations": {VALUE: value.to_string()}},
+        "metadata": {"name": key, "namespace": NAMESPACE, "annotations": {VALUE_ANNOTATION: value.to_string()}},
         "spec": {"clusterIP": "None", "ports": [{"port": 80, "targetPort": 8080}]},
     });
-    let mut words = vec!["apply", "--validate=ignore", "-o", "json", "-f", "-"];
-    if actor.random.chance(50) {
-        words.extend(["--server-side", "--force-conflicts"]);
+    let mut args = vec!["apply", "--validate=ignore", "-o", "json", "-f", "-"];
+    if worker.random.chance(50) {
+        args.extend(["--server-side", "--force-conflicts"]);
     }
-    let answer = written(run(actor, program, (&words, &manifest.to_string())).await);
-    actor.note((Call::Write(key.to_owned(), value), called), answer).await;
+    let answer = to_write_answer(run_kubectl(worker, program, (&args, &manifest.to_string())).await);
+    worker.record(Call::Write(key.to_owned(), value), called, answer).await;
 }
 
 /// Writes a register with `kubectl annotate`, conditionally if an earlier read's value and revision are given.
-async fn annotate(actor: &mut Actor, program: &Path, (key, read): (&str, Option<(Value, u64)>)) {
-    let to = actor.stage.value();
-    let called = actor.stage.now();
+async fn annotate(worker: &mut Worker, program: &Path, key: &str, expected: Option<(Value, u64)>) {
+    let to = worker.stage.next_value();
+    let called = worker.stage.now();
     let (annotation, version) =
-        (format!("{VALUE}={to}"), read.map(|(_, revision)| format!("--resource-version={revision}")));
-    let mut words = vec!["annotate", "--overwrite", "-n", SPACE, "-o", "json", "service", key, &annotation];
-    words.extend(version.as_deref());
-    let answer = written(run(actor, program, (&words, "")).await);
+        (format!("{VALUE_ANNOTATION}={to}"), expected.map(|(_, revision)| format!("--resource-version={revision}")));
+    let mut args = vec!["annotate", "--overwrite", "-n", NAMESPACE, "-o", "json", "service", key, &annotation];
+    args.extend(version.as_deref());
+    let answer = to_write_answer(run_kubectl(worker, program, (&args, "")).await);
     let key = key.to_owned();
-    let call = read.map_or(Call::Write(key.clone(), to), |(from, revision)| Call::Cas { key, from, revision, to });
-    actor.note((call, called), answer).await;
+    let call = expected.map_or(Call::Write(key.clone(), to), |(from, revision)| Call::Cas { key, from, revision, to });
+    worker.record(call, called, answer).await;
 }
 
 /// Returns the value in a register's object and the revision that wrote it.
-fn held(object: &serde_json::Value) -> Option<(Value, u64)> {
-    let value = object.get("metadata")?.get("annotations")?.get(VALUE)?;
-    Some((value.as_str()?.parse().ok()?, revision(object)?))
+fn register_value(object: &serde_json::Value) -> Option<(Value, u64)> {
+    let value = object.get("metadata")?.get("annotations")?.get(VALUE_ANNOTATION)?;
+    Some((value.as_str()?.parse().ok()?, resource_version(object)?))
 }
 
-fn revision(object: &serde_json::Value) -> Option<u64> {
+fn resource_version(object: &serde_json::Value) -> Option<u64> {
     object.pointer("/metadata/resourceVersion")?.as_str()?.parse().ok()
 }
 
-fn written(printed: Result<serde_json::Value, Failed>) -> Answer {
-    match printed {
-        Ok(object) => revision(&object)
+fn to_write_answer(result: Result<serde_json::Value, CallError>) -> Answer {
+    match result {
+        Ok(object) => resource_version(&object)
             .map_or_else(|| Answer::Unknown("no revision".to_owned()), |revision| Answer::Done { revision }),
-        Err(failed) => failed.into(),
+        Err(failure) => failure.into(),
     }
 }
 
 /// Runs kubectl against the worker's server and returns its JSON output.
-async fn run(actor: &Actor, program: &Path, told: (&[&str], &str)) -> Result<serde_json::Value, Failed> {
-    match tokio::time::timeout(PATIENCE, start(program, (&actor.stage.cluster, actor.client.host), told)).await {
-        Ok(Ok(printed)) => {
-            actor.stage.kubectl.fetch_add(u64::from(printed.is_ok()), Ordering::Relaxed);
-            printed
+async fn run_kubectl(
+    worker: &Worker,
+    program: &Path,
+    invocation: (&[&str], &str),
+) -> Result<serde_json::Value, CallError> {
+    match tokio::time::timeout(KUBECTL_TIMEOUT, execute(program, &worker.stage.cluster, worker.client.host, invocation))
+        .await
+    {
+        Ok(Ok(result)) => {
+            worker.stage.kubectl.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
+            result
         }
-        Ok(Err(error)) => Err(Failed::Unknown(format!("{error:#}"))),
-        Err(_) => Err(Failed::Unknown("kubectl timed out".to_owned())),
+        Ok(Err(error)) => Err(CallError::Unknown(format!("{error:#}"))),
+        Err(_) => Err(CallError::Unknown("kubectl timed out".to_owned())),
     }
 }
 
 /// Returns the path of the kubeconfig. The file only exists if the cluster uses TLS.
-fn kubeconfig(cluster: &Cluster) -> PathBuf {
+fn kubeconfig_path(cluster: &Cluster) -> PathBuf {
     cluster.dir.join("kubeconfig")
 }
 
-fn url(cluster: &Cluster, host: Host) -> String {
+fn server_url(cluster: &Cluster, host: Host) -> String {
     let scheme = if cluster.admin.is_some() { "https" } else { "http" };
-    format!("{scheme}://{}:{HTTPS}", host.address())
+    format!("{scheme}://{}:{HTTPS_PORT}", host.address())
 }
 
-async fn start(
+async fn execute(
     program: &Path,
-    (cluster, host): (&Cluster, Host),
-    (words, input): (&[&str], &str),
-) -> anyhow::Result<Result<serde_json::Value, Failed>> {
+    cluster: &Cluster,
+    host: Host,
+    (args, input): (&[&str], &str),
+) -> anyhow::Result<Result<serde_json::Value, CallError>> {
     let mut command = tokio::process::Command::new(program);
-    command.args(["--server", &url(cluster, host), "--request-timeout=3s"]).args(words);
-    command.env_clear().env("HOME", cluster.dir.join("kubectl")).env("KUBECONFIG", kubeconfig(cluster));
+    command.args(["--server", &server_url(cluster, host), "--request-timeout=3s"]).args(args);
+    command.env_clear().env("HOME", cluster.dir.join("kubectl")).env("KUBECONFIG", kubeconfig_path(cluster));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().context("failed to start kubectl")?;
     if let Some(mut stdin) = child.stdin.take() {
@@ -156,7 +169,7 @@ async fn start(
     if output.status.success() {
         return Ok(Ok(serde_json::from_slice(&output.stdout)?));
     }
-    let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    let refused = REFUSED.iter().any(|reason| said.contains(reason));
-    Ok(Err(if refused { Failed::Refused(said) } else { Failed::Unknown(said) }))
+    let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let is_rejected = REJECTION_REASONS.iter().any(|reason| stderr.contains(reason));
+    Ok(Err(if is_rejected { CallError::Refused(stderr) } else { CallError::Unknown(stderr) }))
 }

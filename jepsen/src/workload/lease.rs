@@ -1,23 +1,26 @@
 //! The node failure workload: kills or pauses a node's agent, then restarts or resumes it. The node's endpoint must be
 //! removed, stay removed while the node is silent, and return with the node.
 
-use super::Actor;
+use super::Worker;
 use crate::cluster::lock;
 use crate::hosts::Host;
 use fairlead_proto::v1::Kind;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::compat::workload::lease::*;
+
 /// The name of this workload's Service, which has one endpoint, and the `app` label of its pod.
 pub const APP: &str = "lease";
 /// Time limit for the endpoint to be removed or to return. This can take long while leaders change.
-const PATIENCE: Duration = Duration::from_secs(15);
+const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long to keep the node down and poll after its endpoint was removed.
-const GONE: Duration = Duration::from_millis(700);
-const BETWEEN: Duration = Duration::from_millis(60);
+const HOLD_DURATION: Duration = Duration::from_millis(700);
+const POLL_INTERVAL: Duration = Duration::from_millis(60);
 
 /// The endpoint's state according to one linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sight {
+pub struct EndpointObservation {
     /// The server that was queried, numbered from 1.
     pub node: u8,
     /// When the request was sent.
@@ -32,7 +35,7 @@ pub struct Sight {
 
 /// A period in which the node's agent was killed or paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Death {
+pub struct NodeOutage {
     /// A time just after the agent stopped.
     pub died: u64,
     /// A time just before the agent was restarted or resumed.
@@ -42,36 +45,36 @@ pub struct Death {
 }
 
 /// Stops the node's agent until its endpoint has been gone for a while, then restores it and waits for the endpoint.
-pub async fn die(actor: &mut Actor) {
-    let stage = actor.stage.clone();
-    let (cluster, host, peace) = (&stage.cluster, stage.cluster.frail(), stage.is_at_peace());
-    *lock(&stage.occupied) = format!("waiting for the endpoint of {}", host.name());
-    let stands_still = actor.random.chance(50);
-    if stands_still {
+pub async fn fail_and_recover_node(worker: &mut Worker) {
+    let context = worker.stage.clone();
+    let (cluster, host, peace) = (&context.cluster, context.cluster.lease_test_host(), context.have_faults_ended());
+    *lock(&context.occupied) = format!("waiting for the endpoint of {}", host.name());
+    let use_pause = worker.random.chance(50);
+    if use_pause {
         cluster.pause(host)
     } else {
         cluster.kill(host)
     };
-    let died = stage.now();
-    if look_until(actor, false).await {
-        let gone = tokio::time::Instant::now();
-        while gone.elapsed() < GONE {
-            look(actor).await;
+    let died = context.now();
+    if poll_until(worker, false).await {
+        let removed_at = tokio::time::Instant::now();
+        while removed_at.elapsed() < HOLD_DURATION {
+            poll_endpoint(worker).await;
         }
     }
-    lock(&stage.deaths).push(Death { died, revived: stage.now(), peace });
+    lock(&context.deaths).push(NodeOutage { died, revived: context.now(), peace });
     cluster.resume(host);
     if let Err(error) = cluster.start(host) {
         eprintln!("  failed to start {}: {error:#}", host.name());
     }
-    look_until(actor, true).await;
+    poll_until(worker, true).await;
 }
 
 /// Polls until the endpoint's readiness equals `ready`. Returns `false` on timeout or if the run stops.
-async fn look_until(actor: &mut Actor, ready: bool) -> bool {
-    let begun = tokio::time::Instant::now();
-    while begun.elapsed() < PATIENCE && !actor.stage.is_stopped() {
-        if look(actor).await == Some(ready) {
+async fn poll_until(worker: &mut Worker, ready: bool) -> bool {
+    let started = tokio::time::Instant::now();
+    while started.elapsed() < POLL_TIMEOUT && !worker.stage.is_stopped() {
+        if poll_endpoint(worker).await == Some(ready) {
             return true;
         }
     }
@@ -79,21 +82,27 @@ async fn look_until(actor: &mut Actor, ready: bool) -> bool {
 }
 
 /// Reads the endpoints from a random server and records the observation. Returns whether the endpoint is ready.
-async fn look(actor: &mut Actor) -> Option<bool> {
-    tokio::time::sleep(BETWEEN).await;
-    actor.roam();
-    let Host::Server(node) = actor.client.host else { return None };
-    let asked = actor.stage.now();
-    let (records, _) = actor.client.list((Kind::Endpoints, "default")).await.ok()?;
-    let answered = actor.stage.now();
+async fn poll_endpoint(worker: &mut Worker) -> Option<bool> {
+    tokio::time::sleep(POLL_INTERVAL).await;
+    worker.switch_to_random_server();
+    let Host::Server(node) = worker.client.host else { return None };
+    let asked = worker.stage.now();
+    let (records, _) = worker.client.list_objects(Kind::Endpoints, "default").await.ok()?;
+    let answered = worker.stage.now();
     let (mut ready, mut lost) = (false, Vec::new());
     for record in records.iter().filter_map(|object| object.as_endpoints()) {
         if record.metadata.as_ref().is_some_and(|metadata| metadata.name == APP) {
             ready = record.endpoints.iter().any(|endpoint| endpoint.ready);
         } else {
-            lost.extend(record.endpoints.iter().filter(|one| one.lost).map(|one| one.node_name.clone()));
+            lost.extend(
+                record
+                    .endpoints
+                    .iter()
+                    .filter(|other_endpoint| other_endpoint.lost)
+                    .map(|other_endpoint| other_endpoint.node_name.clone()),
+            );
         }
     }
-    lock(&actor.stage.sights).push(Sight { node, asked, answered, ready, lost });
+    lock(&worker.stage.sights).push(EndpointObservation { node, asked, answered, ready, lost });
     Some(ready)
 }

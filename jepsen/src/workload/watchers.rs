@@ -1,8 +1,8 @@
 //! The watch workload, which watches all Services. One watcher stays with each server. The others move between servers
 //! and either resume at their last revision or start over.
 
-use super::Stage;
-use crate::client::{PATIENCE, VALUE};
+use super::RunContext;
+use crate::client::{CALL_TIMEOUT, VALUE_ANNOTATION};
 use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::random::Random;
@@ -12,12 +12,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 
+#[doc(hidden)]
+pub use crate::compat::workload::watchers::*;
+
 /// A watcher reconnects after this long without a message. Bookmarks arrive every ten seconds.
-const SILENT: Duration = Duration::from_secs(13);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(13);
 
 /// One watch stream and the messages that it delivered.
 #[derive(Clone, Debug, Default)]
-pub struct Session {
+pub struct WatchSession {
     /// The watcher's number.
     pub watcher: u8,
     /// The server, numbered from 1.
@@ -27,14 +30,14 @@ pub struct Session {
     /// When the watch was requested.
     pub opened: u64,
     /// The messages, in arrival order.
-    pub events: Vec<Event>,
+    pub events: Vec<WatchEvent>,
     /// Whether the server reported that the revision was compacted.
     pub compacted: bool,
 }
 
 /// One message of a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Event {
+pub struct WatchEvent {
     /// Added, modified, deleted or bookmark.
     pub kind: EventType,
     /// `namespace/name` of the Service; empty for bookmarks.
@@ -52,26 +55,27 @@ pub struct Event {
 }
 
 /// Runs one watcher until the run stops.
-pub async fn watcher(stage: Arc<Stage>, mut random: Random, number: u8) {
-    let servers = stage.cluster.servers.max(1);
-    let stays = number < servers;
+pub async fn run_watcher(context: Arc<RunContext>, mut random: Random, number: u8) {
+    let servers = context.cluster.servers.max(1);
+    let is_pinned = number < servers;
     // One watcher always starts over, so that initial states are checked too.
-    let forgets = number == servers;
+    let never_resumes = number == servers;
     let mut host = Host::Server(1 + number % servers);
-    let mut after = None;
-    while !stage.is_stopped() {
-        let mut session = Session { watcher: number, from: after, opened: stage.now(), ..Session::default() };
+    let mut resume_from = None;
+    while !context.is_stopped() {
+        let mut session =
+            WatchSession { watcher: number, from: resume_from, opened: context.now(), ..WatchSession::default() };
         if let Host::Server(node) = host {
             session.node = node;
         }
         // Watchers that are not pinned to a server disconnect in mid-stream.
-        let longest = if forgets { 800 } else { 6_500 };
-        let leave = (!stays).then(|| Duration::from_millis(300 + random.below(longest)));
-        follow(&stage, (host, &mut session), leave).await;
-        after = if session.compacted || forgets { None } else { resume_point(&session).or(after) };
-        lock(&stage.watched).push(session);
+        let max_stay_ms = if never_resumes { 800 } else { 6_500 };
+        let leave_after = (!is_pinned).then(|| Duration::from_millis(300 + random.below(max_stay_ms)));
+        read_stream(&context, host, &mut session, leave_after).await;
+        resume_from = if session.compacted || never_resumes { None } else { resume_point(&session).or(resume_from) };
+        lock(&context.watched).push(session);
         tokio::time::sleep(Duration::from_millis(30 + random.below(150))).await;
-        if !stays {
+        if !is_pinned {
             host = Host::Server(u8::try_from(1 + random.below(servers.into())).unwrap_or(1));
         }
     }
@@ -79,22 +83,23 @@ pub async fn watcher(stage: Arc<Stage>, mut random: Random, number: u8) {
 
 /// Returns the revision at which a session can be resumed, or `None` if it has none, as when its initial state is
 /// incomplete.
-fn resume_point(session: &Session) -> Option<u64> {
-    let whole = session.from.is_some() || session.events.iter().any(|event| event.initial && event.key.is_empty());
+fn resume_point(session: &WatchSession) -> Option<u64> {
+    let has_initial_state =
+        session.from.is_some() || session.events.iter().any(|event| event.initial && event.key.is_empty());
     let last = session.events.iter().rev().find(|event| !event.initial || event.key.is_empty());
-    last.filter(|_| whole).map(|event| event.revision)
+    last.filter(|_| has_initial_state).map(|event| event.revision)
 }
 
 /// Records messages until the stream ends, stays idle too long, or `leave_after` elapses.
-async fn follow(stage: &Stage, (host, session): (Host, &mut Session), leave: Option<Duration>) {
-    let Ok(Ok(channel)) = tokio::time::timeout(PATIENCE, stage.cluster.dial(host)).await else { return };
+async fn read_stream(context: &RunContext, host: Host, session: &mut WatchSession, leave_after: Option<Duration>) {
+    let Ok(Ok(channel)) = tokio::time::timeout(CALL_TIMEOUT, context.cluster.dial(host)).await else { return };
     let mut client = ObjectsClient::new(channel).max_decoding_message_size(64 << 20);
     let request = WatchRequest {
         kind: Kind::Service as i32,
         from_revision: session.from.unwrap_or(0),
         ..WatchRequest::default()
     };
-    let mut stream = match tokio::time::timeout(PATIENCE, client.watch(request)).await {
+    let mut stream = match tokio::time::timeout(CALL_TIMEOUT, client.watch(request)).await {
         Ok(Ok(stream)) => stream.into_inner(),
         Ok(Err(status)) => {
             session.compacted = status.code() == Code::OutOfRange;
@@ -103,16 +108,16 @@ async fn follow(stage: &Stage, (host, session): (Host, &mut Session), leave: Opt
         Err(_) => return,
     };
     let mut initial = session.from.is_none();
-    let deadline = tokio::time::Instant::now() + leave.unwrap_or(Duration::from_secs(3600));
-    while !stage.is_stopped() {
+    let deadline = tokio::time::Instant::now() + leave_after.unwrap_or(Duration::from_secs(3600));
+    while !context.is_stopped() {
         let message = tokio::select! {
-            message = tokio::time::timeout(SILENT, stream.message()) => message,
+            message = tokio::time::timeout(IDLE_TIMEOUT, stream.message()) => message,
             () = tokio::time::sleep_until(deadline) => return,
-            () = stopped(stage) => return,
+            () = wait_until_stopped(context) => return,
         };
         match message {
             Ok(Ok(Some(message))) => {
-                session.events.push(event(&message, initial));
+                session.events.push(to_event(&message, initial));
                 initial &= !message.initial_events_end;
             }
             Ok(Err(status)) => {
@@ -124,27 +129,27 @@ async fn follow(stage: &Stage, (host, session): (Host, &mut Session), leave: Opt
     }
 }
 
-async fn stopped(stage: &Stage) {
-    while !stage.is_stopped() {
+async fn wait_until_stopped(context: &RunContext) {
+    while !context.is_stopped() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-fn event(message: &WatchResponse, initial: bool) -> Event {
+fn to_event(message: &WatchResponse, initial: bool) -> WatchEvent {
     let object = message.object.as_ref();
     let metadata = object.map(Object::metadata);
-    Event {
+    WatchEvent {
         kind: message.r#type(),
-        key: metadata.map(|it| format!("{}/{}", it.namespace, it.name)).unwrap_or_default(),
+        key: metadata.map(|meta| format!("{}/{}", meta.namespace, meta.name)).unwrap_or_default(),
         revision: message.revision,
         initial,
-        value: metadata.and_then(|it| it.annotations.get(VALUE).cloned()).unwrap_or_default(),
-        held: object.map(held).unwrap_or_default(),
-        uid: metadata.map(|it| it.uid.clone()).unwrap_or_default(),
+        value: metadata.and_then(|meta| meta.annotations.get(VALUE_ANNOTATION).cloned()).unwrap_or_default(),
+        held: object.map(allocations).unwrap_or_default(),
+        uid: metadata.map(|meta| meta.uid.clone()).unwrap_or_default(),
     }
 }
 
-fn held(object: &Object) -> Vec<String> {
+fn allocations(object: &Object) -> Vec<String> {
     let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) else { return Vec::new() };
     let addresses = spec.cluster_ips.iter().filter(|address| *address != "None").cloned();
     let ports = spec.ports.iter().filter(|port| port.node_port > 0).map(|port| format!("port {}", port.node_port));

@@ -13,7 +13,7 @@ pub const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=API
 
 /// Build information reported at `/version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Build<'a> {
+pub struct BuildInfo<'a> {
     /// A version such as "v1.37.0+fairlead". Clients parse it to learn which Kubernetes version to expect.
     pub git_version: &'a str,
     /// The source commit, or empty.
@@ -27,8 +27,8 @@ pub struct Build<'a> {
 /// Returns the `APIVersions` document for `/api`. `address` is the "host:port" advertised to all clients.
 #[must_use]
 pub fn api_versions(address: &str) -> Value {
-    let by_client = json!([{ "clientCIDR": "0.0.0.0/0", "serverAddress": address }]);
-    json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": by_client })
+    let server_addresses = json!([{ "clientCIDR": "0.0.0.0/0", "serverAddress": address }]);
+    json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": server_addresses })
 }
 
 /// Returns the `APIGroupList` for `/apis`.
@@ -53,10 +53,10 @@ pub fn api_group(group: &str) -> Option<Value> {
 /// not served.
 #[must_use]
 pub fn api_resources(group: &str, version: &str) -> Option<Value> {
-    let of = of_group_version(group, version);
-    let rows = of.iter().flat_map(|kind| {
-        let parts = kind.subresources.iter().map(|part| legacy_part(kind, part));
-        std::iter::once(legacy_kind(kind)).chain(parts).collect::<Vec<_>>()
+    let served_kinds = kinds_in(group, version);
+    let rows = served_kinds.iter().flat_map(|kind| {
+        let subresources = kind.subresources.iter().map(|subresource| legacy_subresource(kind, subresource));
+        std::iter::once(legacy_kind(kind)).chain(subresources).collect::<Vec<_>>()
     });
     let resources: Vec<_> = rows.collect();
     (!resources.is_empty()).then(|| {
@@ -72,19 +72,19 @@ pub fn api_resources(group: &str, version: &str) -> Option<Value> {
 /// Returns the aggregated document for `/api`, which covers only the core group.
 #[must_use]
 pub fn aggregated_core() -> Value {
-    aggregated(vec![aggregated_group("", &["v1"])])
+    aggregated_list(vec![aggregated_group("", &["v1"])])
 }
 
 /// Returns the aggregated document for `/apis`, which covers all other groups.
 #[must_use]
 pub fn aggregated_groups() -> Value {
-    aggregated(named_groups().into_iter().map(|(group, versions)| aggregated_group(group, &versions)).collect())
+    aggregated_list(named_groups().into_iter().map(|(group, versions)| aggregated_group(group, &versions)).collect())
 }
 
 /// Returns the `/version` document (`Info` in `k8s.io/apimachinery/pkg/version`). The server implements the API of
 /// Kubernetes 1.37.
 #[must_use]
-pub fn version(build: &Build) -> Value {
+pub fn version(build: &BuildInfo) -> Value {
     json!({
         "major": "1",
         "minor": "37",
@@ -110,14 +110,14 @@ fn named_groups() -> Vec<(&'static str, Vec<&'static str>)> {
     groups
 }
 
-fn of_group_version(group: &str, version: &str) -> Vec<&'static Kind> {
+fn kinds_in(group: &str, version: &str) -> Vec<&'static Kind> {
     kinds().iter().filter(|kind| kind.group == group && kind.version == version).collect()
 }
 
 fn group_entry(group: &str, versions: &[&str]) -> Value {
     let entry = |version: &&str| json!({ "groupVersion": group_version(group, version), "version": version });
-    let all: Vec<_> = versions.iter().map(entry).collect();
-    json!({ "name": group, "versions": all, "preferredVersion": all.first() })
+    let entries: Vec<_> = versions.iter().map(entry).collect();
+    json!({ "name": group, "versions": entries, "preferredVersion": entries.first() })
 }
 
 fn legacy_kind(kind: &Kind) -> Value {
@@ -128,22 +128,22 @@ fn legacy_kind(kind: &Kind) -> Value {
         "kind": kind.kind,
         "verbs": kind.verbs,
     });
-    add_lists(&mut row, kind);
+    add_short_names_and_categories(&mut row, kind);
     row
 }
 
-fn legacy_part(kind: &Kind, part: &Subresource) -> Value {
+fn legacy_subresource(kind: &Kind, subresource: &Subresource) -> Value {
     json!({
-        "name": format!("{}/{}", kind.plural, part.name),
+        "name": format!("{}/{}", kind.plural, subresource.name),
         "singularName": "",
         "namespaced": kind.namespaced,
         "kind": kind.kind,
-        "verbs": part.verbs,
+        "verbs": subresource.verbs,
     })
 }
 
 /// Adds `shortNames` and `categories` to `row`, omitting empty lists.
-fn add_lists(row: &mut Value, kind: &Kind) {
+fn add_short_names_and_categories(row: &mut Value, kind: &Kind) {
     for (name, list) in [("shortNames", kind.short_names), ("categories", kind.categories)] {
         if let (Some(row), false) = (row.as_object_mut(), list.is_empty()) {
             row.insert(name.to_owned(), json!(list));
@@ -151,7 +151,7 @@ fn add_lists(row: &mut Value, kind: &Kind) {
     }
 }
 
-fn aggregated(items: Vec<Value>) -> Value {
+fn aggregated_list(items: Vec<Value>) -> Value {
     json!({
         "kind": "APIGroupDiscoveryList",
         "apiVersion": "apidiscovery.k8s.io/v2",
@@ -165,27 +165,27 @@ fn aggregated_group(group: &str, versions: &[&str]) -> Value {
     if let (Some(metadata), false) = (metadata.as_object_mut(), group.is_empty()) {
         metadata.insert("name".to_owned(), json!(group));
     }
-    let of = |version: &&str| {
-        let resources: Vec<_> = of_group_version(group, version).into_iter().map(aggregated_kind).collect();
+    let version_entry = |version: &&str| {
+        let resources: Vec<_> = kinds_in(group, version).into_iter().map(aggregated_kind).collect();
         json!({ "version": version, "resources": resources, "freshness": "Current" })
     };
-    json!({ "metadata": metadata, "versions": versions.iter().map(of).collect::<Vec<_>>() })
+    json!({ "metadata": metadata, "versions": versions.iter().map(version_entry).collect::<Vec<_>>() })
 }
 
 fn aggregated_kind(kind: &Kind) -> Value {
-    let meant = json!({ "group": kind.group, "version": kind.version, "kind": kind.kind });
+    let response_kind = json!({ "group": kind.group, "version": kind.version, "kind": kind.kind });
     let mut row = json!({
         "resource": kind.plural,
-        "responseKind": meant,
+        "responseKind": response_kind,
         "scope": if kind.namespaced { "Namespaced" } else { "Cluster" },
         "singularResource": kind.singular,
         "verbs": kind.verbs,
     });
-    add_lists(&mut row, kind);
-    let part = |part: &Subresource| json!({ "subresource": part.name, "responseKind": meant, "verbs": part.verbs });
-    let parts: Vec<_> = kind.subresources.iter().map(part).collect();
-    if let (Some(row), false) = (row.as_object_mut(), parts.is_empty()) {
-        row.insert("subresources".to_owned(), json!(parts));
+    add_short_names_and_categories(&mut row, kind);
+    let subresource = |subresource: &Subresource| json!({ "subresource": subresource.name, "responseKind": response_kind, "verbs": subresource.verbs });
+    let subresources: Vec<_> = kind.subresources.iter().map(subresource).collect();
+    if let (Some(row), false) = (row.as_object_mut(), subresources.is_empty()) {
+        row.insert("subresources".to_owned(), json!(subresources));
     }
     row
 }
@@ -199,51 +199,64 @@ mod tests {
 
     use super::*;
 
-    fn every_list() -> Vec<APIResourceList> {
+    fn all_resource_lists() -> Vec<APIResourceList> {
         let lists = group_versions().into_iter().map(|(group, version)| api_resources(group, version).unwrap());
         lists.map(|list| serde_json::from_value(list).unwrap()).collect()
     }
 
     /// Tuples of (group version, plural or plural/subresource, namespaced, kind, verbs, short names, categories).
-    type Said = BTreeSet<(String, String, bool, String, String, String, String)>;
+    type ResourceSet = BTreeSet<(String, String, bool, String, String, String, String)>;
 
-    fn legacy() -> Said {
-        let mut said = Said::new();
-        for list in every_list() {
-            for one in list.resources {
-                let (short, categories) = (one.short_names.unwrap_or_default(), one.categories.unwrap_or_default());
-                let lists = (one.verbs.join(","), short.join(","), categories.join(","));
-                let place = (list.group_version.clone(), one.name);
-                said.insert((place.0, place.1, one.namespaced, one.kind, lists.0, lists.1, lists.2));
+    fn legacy_resources() -> ResourceSet {
+        let mut resources = ResourceSet::new();
+        for list in all_resource_lists() {
+            for resource in list.resources {
+                let (short_names, categories) =
+                    (resource.short_names.unwrap_or_default(), resource.categories.unwrap_or_default());
+                let lists = (resource.verbs.join(","), short_names.join(","), categories.join(","));
+                let id = (list.group_version.clone(), resource.name);
+                resources.insert((id.0, id.1, resource.namespaced, resource.kind, lists.0, lists.1, lists.2));
             }
         }
-        said
+        resources
     }
 
-    fn strings(of: &Value) -> String {
-        let all = of.as_array().into_iter().flatten();
-        all.map(|one| one.as_str().unwrap()).collect::<Vec<_>>().join(",")
+    fn join_strings(array: &Value) -> String {
+        let items = array.as_array().into_iter().flatten();
+        items.map(|item| item.as_str().unwrap()).collect::<Vec<_>>().join(",")
     }
 
-    fn aggregated_said(document: &Value, said: &mut Said) {
+    fn collect_aggregated(document: &Value, resources: &mut ResourceSet) {
         for group in document["items"].as_array().unwrap() {
             let name = group["metadata"]["name"].as_str().unwrap_or_default();
             for version in group["versions"].as_array().unwrap() {
                 assert_eq!(version["freshness"], "Current");
-                let place = group_version(name, version["version"].as_str().unwrap());
-                for one in version["resources"].as_array().unwrap() {
-                    let plural = one["resource"].as_str().unwrap();
-                    let namespaced = one["scope"] == "Namespaced";
-                    assert!(namespaced || one["scope"] == "Cluster");
-                    let kind = one["responseKind"]["kind"].as_str().unwrap().to_owned();
-                    let lists = (strings(&one["verbs"]), strings(&one["shortNames"]), strings(&one["categories"]));
-                    let whole = (plural.to_owned(), kind.clone());
-                    said.insert((place.clone(), whole.0, namespaced, whole.1, lists.0, lists.1, lists.2));
-                    for part in one["subresources"].as_array().into_iter().flatten() {
-                        let name = format!("{plural}/{}", part["subresource"].as_str().unwrap());
-                        let verbs = strings(&part["verbs"]);
-                        let none = (String::new(), String::new());
-                        said.insert((place.clone(), name, namespaced, kind.clone(), verbs, none.0, none.1));
+                let api_version = group_version(name, version["version"].as_str().unwrap());
+                for resource in version["resources"].as_array().unwrap() {
+                    let plural = resource["resource"].as_str().unwrap();
+                    let namespaced = resource["scope"] == "Namespaced";
+                    assert!(namespaced || resource["scope"] == "Cluster");
+                    let kind = resource["responseKind"]["kind"].as_str().unwrap().to_owned();
+                    let lists = (
+                        join_strings(&resource["verbs"]),
+                        join_strings(&resource["shortNames"]),
+                        join_strings(&resource["categories"]),
+                    );
+                    let names = (plural.to_owned(), kind.clone());
+                    resources.insert((api_version.clone(), names.0, namespaced, names.1, lists.0, lists.1, lists.2));
+                    for subresource in resource["subresources"].as_array().into_iter().flatten() {
+                        let name = format!("{plural}/{}", subresource["subresource"].as_str().unwrap());
+                        let verbs = join_strings(&subresource["verbs"]);
+                        let empty = (String::new(), String::new());
+                        resources.insert((
+                            api_version.clone(),
+                            name,
+                            namespaced,
+                            kind.clone(),
+                            verbs,
+                            empty.0,
+                            empty.1,
+                        ));
                     }
                 }
             }
@@ -252,11 +265,11 @@ mod tests {
 
     #[test]
     fn legacy_and_aggregated_discovery_agree() {
-        let mut said = Said::new();
-        aggregated_said(&aggregated_core(), &mut said);
-        aggregated_said(&aggregated_groups(), &mut said);
-        assert_eq!(said, legacy());
-        assert_eq!(said.len(), kinds().iter().map(|kind| 1 + kind.subresources.len()).sum::<usize>());
+        let mut resources = ResourceSet::new();
+        collect_aggregated(&aggregated_core(), &mut resources);
+        collect_aggregated(&aggregated_groups(), &mut resources);
+        assert_eq!(resources, legacy_resources());
+        assert_eq!(resources.len(), kinds().iter().map(|kind| 1 + kind.subresources.len()).sum::<usize>());
     }
 
     #[test]
@@ -266,9 +279,9 @@ mod tests {
         assert_eq!(versions.server_address_by_client_cidrs[0].server_address, "10.0.0.1:6443");
         let groups: APIGroupList = serde_json::from_value(api_groups()).unwrap();
         for group in groups.groups {
-            let one: APIGroup = serde_json::from_value(api_group(&group.name).unwrap()).unwrap();
-            assert_eq!(one, group);
-            assert_eq!(one.preferred_version.as_ref(), one.versions.first());
+            let document: APIGroup = serde_json::from_value(api_group(&group.name).unwrap()).unwrap();
+            assert_eq!(document, group);
+            assert_eq!(document.preferred_version.as_ref(), document.versions.first());
         }
     }
 
@@ -286,17 +299,17 @@ mod tests {
         let core = &document["items"][0];
         assert_eq!(core["metadata"], json!({ "creationTimestamp": null }));
         let row = core["versions"][0]["resources"].as_array().unwrap().iter().find(|row| row["resource"] == "services");
-        let meant = json!({ "group": "", "version": "v1", "kind": "Service" });
+        let response_kind = json!({ "group": "", "version": "v1", "kind": "Service" });
         let expected = json!({
             "resource": "services",
-            "responseKind": meant,
+            "responseKind": response_kind,
             "scope": "Namespaced",
             "singularResource": "service",
             "verbs": ["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"],
             "shortNames": ["svc"],
             "categories": ["all"],
             "subresources": [
-                { "subresource": "status", "responseKind": meant, "verbs": ["get", "patch", "update"] },
+                { "subresource": "status", "responseKind": response_kind, "verbs": ["get", "patch", "update"] },
             ],
         });
         assert_eq!(row, Some(&expected));
@@ -305,12 +318,12 @@ mod tests {
     #[test]
     fn version_reports_build_info() {
         let build =
-            Build { git_version: "v1.37.0+fairlead", git_commit: "c0", build_date: "", platform: "linux/amd64" };
-        let said: Info = serde_json::from_value(version(&build)).unwrap();
+            BuildInfo { git_version: "v1.37.0+fairlead", git_commit: "c0", build_date: "", platform: "linux/amd64" };
+        let info: Info = serde_json::from_value(version(&build)).unwrap();
         assert_eq!(
-            (said.major.as_str(), said.minor.as_str(), said.git_version.as_str()),
+            (info.major.as_str(), info.minor.as_str(), info.git_version.as_str()),
             ("1", "37", "v1.37.0+fairlead")
         );
-        assert_eq!((said.git_commit.as_str(), said.platform.as_str()), ("c0", "linux/amd64"));
+        assert_eq!((info.git_commit.as_str(), info.platform.as_str()), ("c0", "linux/amd64"));
     }
 }

@@ -2,6 +2,7 @@
 //! server-side apply, OpenAPI documents and the protobuf encoding.
 
 pub mod accept;
+mod compat;
 pub mod discovery;
 pub mod fields;
 pub mod kinds;

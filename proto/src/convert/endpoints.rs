@@ -13,26 +13,26 @@ pub fn validate(record: &Endpoints, problems: &mut Vec<Invalid>) {
     if record.derived {
         return;
     }
-    let own = || record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty());
-    if own().count() > MAX_ENDPOINTS {
-        problems.push(Invalid::too_many("subsets", own().count(), MAX_ENDPOINTS));
+    let direct_endpoints = || record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty());
+    if direct_endpoints().count() > MAX_ENDPOINTS {
+        problems.push(Invalid::too_many("subsets", direct_endpoints().count(), MAX_ENDPOINTS));
     }
-    for (index, endpoint) in own().enumerate() {
+    for (index, endpoint) in direct_endpoints().enumerate() {
         let field = format!("subsets[0].addresses[{index}]");
         ip::check_endpoint(&format!("{field}.ip"), &endpoint.address, problems);
         if !endpoint.hostname.is_empty() {
-            let found = names::label_problems(&endpoint.hostname);
+            let details = names::label_problems(&endpoint.hostname);
             problems.extend(
-                found
+                details
                     .into_iter()
-                    .map(|problem| Invalid::invalid(format!("{field}.hostname"), &endpoint.hostname, &problem)),
+                    .map(|detail| Invalid::invalid(format!("{field}.hostname"), &endpoint.hostname, &detail)),
             );
         }
-        ports(endpoint, problems);
+        validate_ports(endpoint, problems);
     }
 }
 
-fn ports(endpoint: &crate::v1::Endpoint, problems: &mut Vec<Invalid>) {
+fn validate_ports(endpoint: &crate::v1::Endpoint, problems: &mut Vec<Invalid>) {
     for (index, port) in endpoint.ports.iter().enumerate() {
         let field = format!("subsets[0].ports[{index}]");
         if !(1..=65_535).contains(&port.port) {
@@ -48,9 +48,9 @@ fn ports(endpoint: &crate::v1::Endpoint, problems: &mut Vec<Invalid>) {
         if endpoint.ports.len() > 1 && port.name.is_empty() {
             problems.push(Invalid::required(format!("{field}.name"), ""));
         } else if !port.name.is_empty() {
-            let found = names::label_problems(&port.name);
+            let details = names::label_problems(&port.name);
             problems.extend(
-                found.into_iter().map(|problem| Invalid::invalid(format!("{field}.name"), &port.name, &problem)),
+                details.into_iter().map(|detail| Invalid::invalid(format!("{field}.name"), &port.name, &detail)),
             );
         }
     }

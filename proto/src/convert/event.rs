@@ -5,23 +5,23 @@ use crate::model::{DEFAULT_NAMESPACE, Invalid};
 use crate::v1::Event;
 
 /// Maximum message length in bytes. This is Kubernetes' limit for events.k8s.io notes, applied here to both APIs.
-const MAX_MESSAGE: usize = 1_024;
+const MAX_MESSAGE_BYTES: usize = 1_024;
 
 /// Validates the involved object's namespace and the message length.
 pub fn validate(event: &Event, problems: &mut Vec<Invalid>) {
-    let about = event.involved_object.clone().unwrap_or_default();
-    let own = event.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
+    let involved = event.involved_object.clone().unwrap_or_default();
+    let event_namespace = event.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
     // Events about cluster-scoped objects belong in the default namespace or in kube-system.
-    let fits = if about.namespace.is_empty() {
-        [DEFAULT_NAMESPACE, "kube-system"].contains(&own)
+    let namespace_matches = if involved.namespace.is_empty() {
+        [DEFAULT_NAMESPACE, "kube-system"].contains(&event_namespace)
     } else {
-        about.namespace == own
+        involved.namespace == event_namespace
     };
-    if !fits {
+    if !namespace_matches {
         let detail = "does not match event.namespace";
-        problems.push(Invalid::invalid("involvedObject.namespace", &about.namespace, detail));
+        problems.push(Invalid::invalid("involvedObject.namespace", &involved.namespace, detail));
     }
-    if event.message.len() > MAX_MESSAGE {
-        problems.push(Invalid::too_long("message", MAX_MESSAGE));
+    if event.message.len() > MAX_MESSAGE_BYTES {
+        problems.push(Invalid::too_long("message", MAX_MESSAGE_BYTES));
     }
 }

@@ -6,7 +6,7 @@ use crate::v1::Object;
 use std::collections::BTreeMap;
 
 /// Maximum total size of an object's annotations, in bytes.
-const MAX_ANNOTATIONS: usize = 256 * 1024;
+const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
 
 /// Validates the name, namespace, labels, annotations, finalizers and owner references.
 pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
@@ -29,16 +29,18 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
         if metadata.namespace.is_empty() {
             problems.push(Invalid::required("metadata.namespace", ""));
         } else {
-            let found = names::label_problems(&metadata.namespace);
+            let details = names::label_problems(&metadata.namespace);
             problems.extend(
-                found.into_iter().map(|problem| Invalid::invalid("metadata.namespace", &metadata.namespace, &problem)),
+                details
+                    .into_iter()
+                    .map(|problem| Invalid::invalid("metadata.namespace", &metadata.namespace, &problem)),
             );
         }
     } else if !metadata.namespace.is_empty() {
         problems.push(Invalid::forbidden("metadata.namespace", "not allowed on this type"));
     }
-    labels("metadata.labels", &metadata.labels, problems);
-    annotations(&metadata.annotations, problems);
+    validate_labels("metadata.labels", &metadata.labels, problems);
+    validate_annotations(&metadata.annotations, problems);
     fairlead_annotations::validate(kind, metadata, problems);
     for (index, finalizer) in metadata.finalizers.iter().enumerate() {
         for problem in names::qualified_name_problems(finalizer) {
@@ -61,7 +63,7 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
 }
 
 /// Validates the keys and values of labels or of a selector.
-pub fn labels(field: &str, labels: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
+pub fn validate_labels(field: &str, labels: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
     for (key, value) in labels {
         problems.extend(
             names::qualified_name_problems(key).into_iter().map(|problem| Invalid::invalid(field, key, &problem)),
@@ -70,13 +72,13 @@ pub fn labels(field: &str, labels: &BTreeMap<String, String>, problems: &mut Vec
     }
 }
 
-fn annotations(annotations: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
+fn validate_annotations(annotations: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
     for key in annotations.keys() {
-        let found = names::qualified_name_problems(&key.to_lowercase());
-        problems.extend(found.into_iter().map(|problem| Invalid::invalid("metadata.annotations", key, &problem)));
+        let details = names::qualified_name_problems(&key.to_lowercase());
+        problems.extend(details.into_iter().map(|problem| Invalid::invalid("metadata.annotations", key, &problem)));
     }
     let total: usize = annotations.iter().map(|(key, value)| key.len() + value.len()).sum();
-    if total > MAX_ANNOTATIONS {
-        problems.push(Invalid::too_long("metadata.annotations", MAX_ANNOTATIONS));
+    if total > MAX_ANNOTATION_BYTES {
+        problems.push(Invalid::too_long("metadata.annotations", MAX_ANNOTATION_BYTES));
     }
 }

@@ -24,15 +24,18 @@ pub use crate::model::names::{
 use crate::model::Invalid;
 use crate::v1::{Object, object};
 
+#[doc(hidden)]
+pub use crate::compat::convert::*;
+
 /// Applies Kubernetes' defaults. ClusterIPs, NodePorts and IP families are left to the allocator.
 pub fn default_object(object: &mut Object) {
     match &mut object.kind {
-        Some(object::Kind::Namespace(it)) => namespace::default(it),
-        Some(object::Kind::Node(it)) => node::default(it),
+        Some(object::Kind::Namespace(inner)) => namespace::default(inner),
+        Some(object::Kind::Node(inner)) => node::default(inner),
         Some(object::Kind::Endpoints(_) | object::Kind::Event(_)) | None => {}
-        Some(object::Kind::Pod(it)) => pod::default(it),
-        Some(object::Kind::Service(it)) => service::default(it),
-        Some(object::Kind::EndpointSlice(it)) => slice::default(it),
+        Some(object::Kind::Pod(inner)) => pod::default(inner),
+        Some(object::Kind::Service(inner)) => service::default(inner),
+        Some(object::Kind::EndpointSlice(inner)) => slice::default(inner),
     }
 }
 
@@ -55,12 +58,12 @@ pub fn validate_create(object: &Object) -> Vec<Invalid> {
     match &object.kind {
         None => problems.push(Invalid::required("kind", "")),
         Some(object::Kind::Namespace(_)) => {}
-        Some(object::Kind::Node(it)) => node::validate(it, &mut problems),
-        Some(object::Kind::Pod(it)) => pod::validate(it, &mut problems),
-        Some(object::Kind::Service(it)) => service::validate(it, &mut problems),
-        Some(object::Kind::Endpoints(it)) => endpoints::validate(it, &mut problems),
-        Some(object::Kind::Event(it)) => event::validate(it, &mut problems),
-        Some(object::Kind::EndpointSlice(it)) => slice::validate(it, &mut problems),
+        Some(object::Kind::Node(inner)) => node::validate(inner, &mut problems),
+        Some(object::Kind::Pod(inner)) => pod::validate(inner, &mut problems),
+        Some(object::Kind::Service(inner)) => service::validate(inner, &mut problems),
+        Some(object::Kind::Endpoints(inner)) => endpoints::validate(inner, &mut problems),
+        Some(object::Kind::Event(inner)) => event::validate(inner, &mut problems),
+        Some(object::Kind::EndpointSlice(inner)) => slice::validate(inner, &mut problems),
     }
     problems
 }
@@ -90,23 +93,23 @@ pub fn validate_update(new: &Object, old: &Object) -> Vec<Invalid> {
 /// The state machine does not call this: it does not interpret those fields, and members on older versions would decide
 /// differently.
 #[must_use]
-pub fn validate_kept(new: &Object, old: &Object) -> Option<Invalid> {
-    pod::validate_kept(new.as_pod()?, old.as_pod()?)
+pub fn validate_extra_fields_update(new: &Object, old: &Object) -> Option<Invalid> {
+    pod::validate_extra_fields_update(new.as_pod()?, old.as_pod()?)
 }
 
 /// Checks that a Pod's newly assigned addresses can receive traffic.
 ///
 /// The state machine does not call this, because members on older versions would decide differently.
 #[must_use]
-pub fn validate_addressable(new: &Object, old: Option<&Object>) -> Vec<Invalid> {
-    new.as_pod().map(|new| pod::validate_addressable(new, old.and_then(Object::as_pod))).unwrap_or_default()
+pub fn validate_new_pod_ips(new: &Object, old: Option<&Object>) -> Vec<Invalid> {
+    new.as_pod().map(|new| pod::validate_new_ips(new, old.and_then(Object::as_pod))).unwrap_or_default()
 }
 
 /// Returns the warnings that Kubernetes would send for `object` in `Warning:` headers.
 #[must_use]
 pub fn warnings(object: &Object) -> Vec<String> {
-    let of_slice = object.as_slice().map(slice::warnings).unwrap_or_default();
-    object.as_service().map(service::warnings).unwrap_or(of_slice)
+    let slice_warnings = object.as_slice().map(slice::warnings).unwrap_or_default();
+    object.as_service().map(service::warnings).unwrap_or(slice_warnings)
 }
 
 #[cfg(test)]

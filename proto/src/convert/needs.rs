@@ -3,9 +3,12 @@
 use crate::v1::ServiceSpec;
 use std::collections::BTreeSet;
 
+#[doc(hidden)]
+pub use crate::compat::convert::needs::*;
+
 /// Returns whether the Service's type uses the `clusterIP` field. This includes headless Services.
 #[must_use]
-pub fn needs_address(spec: &ServiceSpec) -> bool {
+pub fn needs_cluster_ip(spec: &ServiceSpec) -> bool {
     spec.r#type != "ExternalName"
 }
 
@@ -26,7 +29,7 @@ pub fn needs_health_port(spec: &ServiceSpec) -> bool {
 /// (Kubernetes' `dropTypeDependentFields`). A client that reads a Service, changes its type and writes it back sends
 /// all of these fields.
 pub fn drop_unneeded(spec: &mut ServiceSpec, old: &ServiceSpec) {
-    if needs_address(old) && !needs_address(spec) {
+    if needs_cluster_ip(old) && !needs_cluster_ip(spec) {
         if spec.cluster_ip == old.cluster_ip && spec.cluster_ips == old.cluster_ips {
             spec.cluster_ip.clear();
             spec.cluster_ips.clear();
@@ -42,8 +45,8 @@ pub fn drop_unneeded(spec: &mut ServiceSpec, old: &ServiceSpec) {
         }
     }
     if needs_node_ports(old) && !needs_node_ports(spec) {
-        let had: BTreeSet<i32> = old.ports.iter().map(|port| port.node_port).collect();
-        if spec.ports.iter().all(|port| port.node_port == 0 || had.contains(&port.node_port)) {
+        let old_node_ports: BTreeSet<i32> = old.ports.iter().map(|port| port.node_port).collect();
+        if spec.ports.iter().all(|port| port.node_port == 0 || old_node_ports.contains(&port.node_port)) {
             spec.ports.iter_mut().for_each(|port| port.node_port = 0);
         }
         if spec.external_traffic_policy == old.external_traffic_policy && spec.external_ips.is_empty() {

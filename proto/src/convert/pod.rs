@@ -8,13 +8,13 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-const IMMUTABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
+const IMMUTABLE_ERROR: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
 /// Mutable spec fields. All are stored in `extra_json`, because [`PodSpec`] does not have them.
-const MUTABLE: [&str; 3] = ["activeDeadlineSeconds", "schedulingGates", "tolerations"];
+const MUTABLE_FIELDS: [&str; 3] = ["activeDeadlineSeconds", "schedulingGates", "tolerations"];
 /// Defaults that Kubernetes applies and Fairlead does not. Setting one explicitly does not count as a change.
 /// `imagePullPolicy` has two, because its default depends on the image tag.
-const FILLED_IN: [(&str, &str); 9] = [
+const KUBERNETES_DEFAULTS: [(&str, &str); 9] = [
     ("dnsPolicy", "ClusterFirst"),
     ("imagePullPolicy", "Always"),
     ("imagePullPolicy", "IfNotPresent"),
@@ -58,11 +58,12 @@ pub fn default(pod: &mut Pod) {
 
 /// Validates a Pod's spec and status.
 pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
-    let none = PodSpec::default();
-    let spec = pod.spec.as_ref().unwrap_or(&none);
+    let default_spec = PodSpec::default();
+    let spec = pod.spec.as_ref().unwrap_or(&default_spec);
     if !spec.node_name.is_empty() {
-        let found = names::subdomain_problems(&spec.node_name);
-        problems.extend(found.into_iter().map(|problem| Invalid::invalid("spec.nodeName", &spec.node_name, &problem)));
+        let details = names::subdomain_problems(&spec.node_name);
+        problems
+            .extend(details.into_iter().map(|problem| Invalid::invalid("spec.nodeName", &spec.node_name, &problem)));
     }
     for (field, name) in [("spec.hostname", &spec.hostname), ("spec.subdomain", &spec.subdomain)] {
         if !name.is_empty() {
@@ -81,12 +82,12 @@ pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
     if spec.containers.is_empty() {
         problems.push(Invalid::required("spec.containers", ""));
     }
-    let mut seen = BTreeSet::new();
+    let mut container_names = BTreeSet::new();
     let mut ports = HostPorts::default();
     for (list, containers) in [("containers", &spec.containers), ("initContainers", &spec.init_containers)] {
         for (index, container) in containers.iter().enumerate() {
             let field = format!("spec.{list}[{index}]");
-            validate_container(&field, container, &mut seen, problems);
+            validate_container(&field, container, &mut container_names, problems);
             if list == "initContainers" {
                 // Init containers run sequentially, so host ports can conflict only within one container.
                 ports = HostPorts::default();
@@ -97,14 +98,19 @@ pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
     validate_addresses(pod, problems);
 }
 
-fn validate_container(field: &str, container: &Container, seen: &mut BTreeSet<String>, problems: &mut Vec<Invalid>) {
+fn validate_container(
+    field: &str,
+    container: &Container,
+    container_names: &mut BTreeSet<String>,
+    problems: &mut Vec<Invalid>,
+) {
     let name_field = format!("{field}.name");
     if container.name.is_empty() {
         problems.push(Invalid::required(&name_field, ""));
     } else {
-        let found = names::label_problems(&container.name);
-        problems.extend(found.into_iter().map(|problem| Invalid::invalid(&name_field, &container.name, &problem)));
-        if !seen.insert(container.name.clone()) {
+        let details = names::label_problems(&container.name);
+        problems.extend(details.into_iter().map(|problem| Invalid::invalid(&name_field, &container.name, &problem)));
+        if !container_names.insert(container.name.clone()) {
             problems.push(Invalid::duplicate(&name_field, &container.name));
         }
     }
@@ -125,39 +131,39 @@ fn validate_container(field: &str, container: &Container, seen: &mut BTreeSet<St
 #[derive(Default)]
 struct HostPorts(BTreeSet<(String, String, i32)>);
 
-fn validate_ports(field: &str, of: (&Container, bool), host_ports: &mut HostPorts, problems: &mut Vec<Invalid>) {
-    let (container, host_network) = of;
+fn validate_ports(field: &str, args: (&Container, bool), host_ports: &mut HostPorts, problems: &mut Vec<Invalid>) {
+    let (container, host_network) = args;
     let mut names_seen = BTreeSet::new();
     for (index, port) in container.ports.iter().enumerate() {
         let field = format!("{field}.ports[{index}]");
         validate_port(&field, (port, host_network), problems);
         if !port.name.is_empty() {
             let name_field = format!("{field}.name");
-            let found = names::port_name_problems(&port.name);
-            problems.extend(found.into_iter().map(|problem| Invalid::invalid(&name_field, &port.name, problem)));
+            let details = names::port_name_problems(&port.name);
+            problems.extend(details.into_iter().map(|problem| Invalid::invalid(&name_field, &port.name, problem)));
             if !names_seen.insert(port.name.clone()) {
                 problems.push(Invalid::duplicate(&name_field, &port.name));
             }
         }
         let unique = host_ports.0.insert((port.protocol.clone(), port.host_ip.clone(), port.host_port));
         if port.host_port != 0 && !unique {
-            let shown = format!("{}/{}/{}", port.protocol, port.host_ip, port.host_port);
-            problems.push(Invalid::duplicate(format!("{field}.hostPort"), &shown));
+            let display_value = format!("{}/{}/{}", port.protocol, port.host_ip, port.host_port);
+            problems.push(Invalid::duplicate(format!("{field}.hostPort"), &display_value));
         }
     }
 }
 
-fn validate_port(field: &str, of: (&ContainerPort, bool), problems: &mut Vec<Invalid>) {
-    let (port, host_network) = of;
+fn validate_port(field: &str, args: (&ContainerPort, bool), problems: &mut Vec<Invalid>) {
+    let (port, host_network) = args;
     let in_range = |port: i32| (1..=65_535).contains(&port);
-    const RANGE: &str = "must be between 1 and 65535, inclusive";
+    const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
     if port.container_port == 0 {
         problems.push(Invalid::required(format!("{field}.containerPort"), ""));
     } else if !in_range(port.container_port) {
-        problems.push(Invalid::invalid(format!("{field}.containerPort"), port.container_port, RANGE));
+        problems.push(Invalid::invalid(format!("{field}.containerPort"), port.container_port, PORT_RANGE_ERROR));
     }
     if port.host_port != 0 && !in_range(port.host_port) {
-        problems.push(Invalid::invalid(format!("{field}.hostPort"), port.host_port, RANGE));
+        problems.push(Invalid::invalid(format!("{field}.hostPort"), port.host_port, PORT_RANGE_ERROR));
     }
     if host_network && port.host_port != port.container_port {
         let detail = "must match `containerPort` when `hostNetwork` is true";
@@ -167,7 +173,7 @@ fn validate_port(field: &str, of: (&ContainerPort, bool), problems: &mut Vec<Inv
         problems.push(Invalid::not_supported(format!("{field}.protocol"), &port.protocol, &["SCTP", "TCP", "UDP"]));
     }
     if !port.host_ip.is_empty() {
-        probe::pod_address(&format!("{field}.hostIP"), &port.host_ip, problems);
+        probe::check_pod_address(&format!("{field}.hostIP"), &port.host_ip, problems);
     }
 }
 
@@ -176,7 +182,7 @@ fn validate_addresses(pod: &Pod, problems: &mut Vec<Invalid>) {
     let mut families = BTreeSet::new();
     for (index, ip) in status.pod_ips.iter().enumerate() {
         let field = format!("status.podIPs[{index}]");
-        if let Some(address) = probe::pod_address(&field, &ip.ip, problems)
+        if let Some(address) = probe::check_pod_address(&field, &ip.ip, problems)
             && !families.insert(address.is_ipv6())
         {
             problems.push(Invalid::invalid(field, &ip.ip, "may specify no more than one IP for each IP family"));
@@ -186,8 +192,8 @@ fn validate_addresses(pod: &Pod, problems: &mut Vec<Invalid>) {
         problems.push(Invalid::invalid("status.podIPs[0].ip", &status.pod_ip, "must be equal to podIP"));
     }
     if !["Pending", "Running", "Succeeded", "Failed", "Unknown"].contains(&status.phase.as_str()) {
-        let known = ["Failed", "Pending", "Running", "Succeeded", "Unknown"];
-        problems.push(Invalid::not_supported("status.phase", &status.phase, &known));
+        let supported = ["Failed", "Pending", "Running", "Succeeded", "Unknown"];
+        problems.push(Invalid::not_supported("status.phase", &status.phase, &supported));
     }
 }
 
@@ -208,7 +214,7 @@ pub fn validate_update(new: &Pod, old: &Pod, problems: &mut Vec<Invalid>) {
         spec
     };
     if comparable(new) != comparable(old) {
-        problems.push(Invalid::forbidden("spec", IMMUTABLE));
+        problems.push(Invalid::forbidden("spec", IMMUTABLE_ERROR));
     }
 }
 
@@ -225,47 +231,49 @@ pub fn normalize(new: &mut Pod, old: &Pod) {
 
 /// Checks that a pod's newly assigned addresses can receive Service traffic. Loopback addresses are allowed for
 /// single-host setups (`fairlead dev`).
-pub fn validate_addressable(new: &Pod, old: Option<&Pod>) -> Vec<Invalid> {
+pub fn validate_new_ips(new: &Pod, old: Option<&Pod>) -> Vec<Invalid> {
     let addresses = |pod: Option<&Pod>| pod.and_then(|pod| pod.status.as_ref()).map(|status| status.pod_ips.clone());
     let (new, old) = (addresses(Some(new)).unwrap_or_default(), addresses(old).unwrap_or_default());
     let mut problems = Vec::new();
     for (index, ip) in new.iter().enumerate().filter(|(_, ip)| !old.contains(ip)) {
         if let Some(address) = ip.ip.parse::<IpAddr>().ok().filter(|address| !address.is_loopback()) {
-            ip::check_special(&format!("status.podIPs[{index}]"), (&ip.ip, address), &mut problems);
+            ip::check_not_special(&format!("status.podIPs[{index}]"), &ip.ip, address, &mut problems);
         }
     }
     problems
 }
 
 /// Rejects changes to immutable spec fields that are stored in `extra_json`.
-pub fn validate_kept(new: &Pod, old: &Pod) -> Option<Invalid> {
-    (lasting(&new.extra_json) != lasting(&old.extra_json)).then(|| Invalid::forbidden("spec", IMMUTABLE))
+pub fn validate_extra_fields_update(new: &Pod, old: &Pod) -> Option<Invalid> {
+    (immutable_fields(&new.extra_json) != immutable_fields(&old.extra_json))
+        .then(|| Invalid::forbidden("spec", IMMUTABLE_ERROR))
 }
 
 /// Returns the immutable spec fields in an `extra_json` overlay, without empty and default values.
-fn lasting(overlay: &str) -> Value {
+fn immutable_fields(overlay: &str) -> Value {
     let overlay: Value = serde_json::from_str(overlay).unwrap_or_default();
     let mut spec = overlay.get("spec").cloned().unwrap_or_default();
     if let Some(fields) = spec.as_object_mut() {
-        fields.retain(|name, _| !MUTABLE.contains(&name.as_str()));
+        fields.retain(|name, _| !MUTABLE_FIELDS.contains(&name.as_str()));
     }
-    if says_nothing(&mut spec) { Value::Null } else { spec }
+    if prune_defaults(&mut spec) { Value::Null } else { spec }
 }
 
 /// Recursively removes empty and default values. Returns true if nothing is left.
-fn says_nothing(value: &mut Value) -> bool {
+fn prune_defaults(value: &mut Value) -> bool {
     match value {
         Value::Null => true,
         Value::Object(fields) => {
-            let is_filled_in =
-                |name: &str, value: &Value| value.as_str().is_some_and(|text| FILLED_IN.contains(&(name, text)));
-            fields.retain(|name, inner| !is_filled_in(name, inner) && !says_nothing(inner));
+            let is_default = |name: &str, value: &Value| {
+                value.as_str().is_some_and(|text| KUBERNETES_DEFAULTS.contains(&(name, text)))
+            };
+            fields.retain(|name, inner| !is_default(name, inner) && !prune_defaults(inner));
             fields.is_empty()
         }
         Value::Array(items) => {
             // Items correspond to containers by index, so empty ones become null instead of being removed.
             for item in items.iter_mut() {
-                if says_nothing(item) {
+                if prune_defaults(item) {
                     *item = Value::Null;
                 }
             }

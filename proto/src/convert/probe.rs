@@ -109,9 +109,9 @@ pub fn validate(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
     match given.as_slice() {
         [] => problems.push(Invalid::required(field, "must specify a handler type")),
         [_] => {}
-        [_, more @ ..] => {
+        [_, extra @ ..] => {
             problems.extend(
-                more.iter().map(|name| {
+                extra.iter().map(|name| {
                     Invalid::forbidden(format!("{field}.{name}"), "may not specify more than 1 handler type")
                 }),
             );
@@ -128,21 +128,21 @@ pub fn validate(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
             problems.push(Invalid::invalid(format!("{field}.{name}"), number, "must be greater than or equal to 0"));
         }
     }
-    handler(field, probe, problems);
+    validate_handler(field, probe, problems);
 }
 
-fn handler(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
+fn validate_handler(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
     if let Some(http) = &probe.http_get {
         if http.path.is_empty() {
             problems.push(Invalid::required(format!("{field}.httpGet.path"), ""));
         }
-        port(&format!("{field}.httpGet.port"), http.port.as_ref(), problems);
+        validate_port(&format!("{field}.httpGet.port"), http.port.as_ref(), problems);
         if !["HTTP", "HTTPS"].contains(&http.scheme.as_str()) {
             problems.push(Invalid::not_supported(format!("{field}.httpGet.scheme"), &http.scheme, &["HTTP", "HTTPS"]));
         }
     }
     if let Some(tcp) = &probe.tcp_socket {
-        port(&format!("{field}.tcpSocket.port"), tcp.port.as_ref(), problems);
+        validate_port(&format!("{field}.tcpSocket.port"), tcp.port.as_ref(), problems);
     }
     if let Some(grpc) = &probe.grpc
         && !(1..=65_535).contains(&grpc.port)
@@ -161,7 +161,7 @@ fn handler(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
 }
 
 /// Validates a port given by number or by name.
-pub fn port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>) {
+pub fn validate_port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>) {
     match port.and_then(|port| port.value.as_ref()) {
         Some(int_or_string::Value::Int(number)) if (1..=65_535).contains(number) => {}
         Some(int_or_string::Value::Int(number)) => {
@@ -177,7 +177,7 @@ pub fn port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>
 }
 
 /// Parses one of a pod's IP addresses, or records a problem for `field`.
-pub fn pod_address(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<std::net::IpAddr> {
+pub fn check_pod_address(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<std::net::IpAddr> {
     ip::check(field, text, problems)
 }
 
@@ -197,7 +197,7 @@ mod tests {
         }});
         let Some(object::Kind::Pod(pod)) = crate::manifest::decode(&manifest).unwrap().object.kind else { panic!() };
         let probes = startup_probes(&pod);
-        assert_eq!(probes.iter().map(|one| one.container.name.as_str()).collect::<Vec<_>>(), ["b", "c"]);
+        assert_eq!(probes.iter().map(|startup| startup.container.name.as_str()).collect::<Vec<_>>(), ["b", "c"]);
         assert_eq!(
             (probes[0].probe.http_get.as_ref().unwrap().path.as_str(), probes[0].probe.period_seconds),
             ("/", 10)

@@ -6,9 +6,9 @@ use crate::model::{ip, names};
 use crate::v1::{ClientIpConfig, IntOrString, Service, ServicePort, ServiceSpec, SessionAffinityConfig, int_or_string};
 use std::collections::BTreeSet;
 
-const RANGE: &str = "must be between 1 and 65535, inclusive";
+const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
 /// Kubernetes' default of sessionAffinityConfig.clientIP.timeoutSeconds: three hours.
-const AFFINITY_SECONDS: i32 = 10_800;
+const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 const MAX_AFFINITY_SECONDS: i32 = 86_400;
 
 /// Applies Kubernetes' Service defaults. Allocated fields are left to the allocator.
@@ -25,7 +25,7 @@ pub fn default(service: &mut Service) {
     } else if spec.session_affinity == "ClientIP" {
         let config = spec.session_affinity_config.get_or_insert_with(SessionAffinityConfig::default);
         let client = config.client_ip.get_or_insert_with(ClientIpConfig::default);
-        client.timeout_seconds.get_or_insert(AFFINITY_SECONDS);
+        client.timeout_seconds.get_or_insert(DEFAULT_AFFINITY_SECONDS);
     }
     for port in &mut spec.ports {
         if port.protocol.is_empty() {
@@ -40,7 +40,7 @@ pub fn default(service: &mut Service) {
             port.target_port = Some(IntOrString { value: Some(int_or_string::Value::Int(port.port)) });
         }
     }
-    if externally_accessible(spec) && spec.external_traffic_policy.is_empty() {
+    if is_externally_accessible(spec) && spec.external_traffic_policy.is_empty() {
         spec.external_traffic_policy = "Cluster".into();
     }
     if spec.r#type != "ExternalName" {
@@ -51,13 +51,13 @@ pub fn default(service: &mut Service) {
     }
     let ingress =
         service.status.iter_mut().flat_map(|status| &mut status.load_balancer).flat_map(|status| &mut status.ingress);
-    for one in ingress.filter(|one| !one.ip.is_empty()) {
-        one.ip_mode.get_or_insert_with(|| "VIP".into());
+    for entry in ingress.filter(|entry| !entry.ip.is_empty()) {
+        entry.ip_mode.get_or_insert_with(|| "VIP".into());
     }
 }
 
 /// Returns whether the Service accepts traffic from outside the cluster.
-pub fn externally_accessible(spec: &ServiceSpec) -> bool {
+pub fn is_externally_accessible(spec: &ServiceSpec) -> bool {
     spec.r#type == "LoadBalancer"
         || spec.r#type == "NodePort"
         || (spec.r#type == "ClusterIP" && !spec.external_ips.is_empty())
@@ -65,11 +65,11 @@ pub fn externally_accessible(spec: &ServiceSpec) -> bool {
 
 /// Validates a Service's spec and status.
 pub fn validate(service: &Service, problems: &mut Vec<Invalid>) {
-    let none = ServiceSpec::default();
-    let spec = service.spec.as_ref().unwrap_or(&none);
+    let default_spec = ServiceSpec::default();
+    let spec = service.spec.as_ref().unwrap_or(&default_spec);
     validate_type(spec, problems);
     validate_ports(spec, problems);
-    meta::labels("spec.selector", &spec.selector, problems);
+    meta::validate_labels("spec.selector", &spec.selector, problems);
     validate_affinity(spec, problems);
     validate_cluster_ips(spec, problems);
     validate_families(spec, problems);
@@ -84,13 +84,13 @@ pub fn validate(service: &Service, problems: &mut Vec<Invalid>) {
 /// Validates the load balancer status (Kubernetes' ValidateLoadBalancerStatus).
 fn validate_ingress(service: &Service, problems: &mut Vec<Invalid>) {
     let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
-    for (index, one) in ingress.enumerate() {
+    for (index, entry) in ingress.enumerate() {
         let field = format!("status.loadBalancer.ingress[{index}]");
-        if !one.ip.is_empty() {
-            ip::check(&format!("{field}.ip"), &one.ip, problems);
+        if !entry.ip.is_empty() {
+            ip::check(&format!("{field}.ip"), &entry.ip, problems);
         }
-        match one.ip_mode.as_deref() {
-            Some(_) if one.ip.is_empty() => {
+        match entry.ip_mode.as_deref() {
+            Some(_) if entry.ip.is_empty() => {
                 problems
                     .push(Invalid::forbidden(format!("{field}.ipMode"), "may not be specified when `ip` is not set"));
             }
@@ -100,11 +100,11 @@ fn validate_ingress(service: &Service, problems: &mut Vec<Invalid>) {
             }
         }
         let hostname = format!("{field}.hostname");
-        if ip::parse_ip(&one.hostname).is_some() {
-            problems.push(Invalid::invalid(hostname, &one.hostname, "must be a DNS name, not an IP address"));
-        } else if !one.hostname.is_empty() {
-            let found = names::subdomain_problems(&one.hostname);
-            problems.extend(found.into_iter().map(|problem| Invalid::invalid(&hostname, &one.hostname, &problem)));
+        if ip::parse_ip(&entry.hostname).is_some() {
+            problems.push(Invalid::invalid(hostname, &entry.hostname, "must be a DNS name, not an IP address"));
+        } else if !entry.hostname.is_empty() {
+            let details = names::subdomain_problems(&entry.hostname);
+            problems.extend(details.into_iter().map(|problem| Invalid::invalid(&hostname, &entry.hostname, &problem)));
         }
     }
 }
@@ -132,8 +132,9 @@ fn validate_type(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
             if name.is_empty() {
                 problems.push(Invalid::required("spec.externalName", ""));
             } else {
-                let found = names::subdomain_problems(name);
-                problems.extend(found.into_iter().map(|problem| Invalid::invalid("spec.externalName", name, &problem)));
+                let details = names::subdomain_problems(name);
+                problems
+                    .extend(details.into_iter().map(|problem| Invalid::invalid("spec.externalName", name, &problem)));
             }
         }
         other => problems.push(Invalid::not_supported(
@@ -157,43 +158,43 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
             problems.push(Invalid::duplicate(format!("{field}.name"), &port.name));
         }
         if !ports_seen.insert((&port.protocol, port.port)) {
-            let shown = format!("{{\"protocol\":{:?},\"port\":{}}}", port.protocol, port.port);
-            problems.push(Invalid::duplicate(field.to_string(), Shown(shown)));
+            let display_value = format!("{{\"protocol\":{:?},\"port\":{}}}", port.protocol, port.port);
+            problems.push(Invalid::duplicate(field.to_string(), Shown(display_value)));
         }
         if port.node_port != 0 && !node_ports_seen.insert((&port.protocol, port.node_port)) {
-            let shown = format!("{{\"protocol\":{:?},\"nodePort\":{}}}", port.protocol, port.node_port);
-            problems.push(Invalid::duplicate(field.to_string(), Shown(shown)));
+            let display_value = format!("{{\"protocol\":{:?},\"nodePort\":{}}}", port.protocol, port.node_port);
+            problems.push(Invalid::duplicate(field.to_string(), Shown(display_value)));
         }
     }
 }
 
-fn validate_port(field: std::fmt::Arguments<'_>, of: (&ServicePort, &ServiceSpec), problems: &mut Vec<Invalid>) {
-    let (port, spec) = of;
+fn validate_port(field: std::fmt::Arguments<'_>, args: (&ServicePort, &ServiceSpec), problems: &mut Vec<Invalid>) {
+    let (port, spec) = args;
     if port.name.is_empty() {
         if spec.ports.len() > 1 {
             problems.push(Invalid::required(format!("{field}.name"), ""));
         }
     } else {
-        let found = names::label_problems(&port.name);
+        let details = names::label_problems(&port.name);
         problems
-            .extend(found.into_iter().map(|problem| Invalid::invalid(format!("{field}.name"), &port.name, &problem)));
+            .extend(details.into_iter().map(|problem| Invalid::invalid(format!("{field}.name"), &port.name, &problem)));
     }
     if !(1..=65_535).contains(&port.port) {
-        problems.push(Invalid::invalid(format!("{field}.port"), port.port, RANGE));
+        problems.push(Invalid::invalid(format!("{field}.port"), port.port, PORT_RANGE_ERROR));
     }
     if !["TCP", "UDP", "SCTP"].contains(&port.protocol.as_str()) {
         problems.push(Invalid::not_supported(format!("{field}.protocol"), &port.protocol, &["SCTP", "TCP", "UDP"]));
     }
     // If the target port equals the port, an invalid value has already been reported above.
-    let repeats = port.target_port.as_ref().and_then(|target| target.value.as_ref())
+    let target_equals_port = port.target_port.as_ref().and_then(|target| target.value.as_ref())
         == Some(&int_or_string::Value::Int(port.port));
-    if !repeats {
-        probe::port(&format!("{field}.targetPort"), port.target_port.as_ref(), problems);
+    if !target_equals_port {
+        probe::validate_port(&format!("{field}.targetPort"), port.target_port.as_ref(), problems);
     }
     if let Some(protocol) = &port.app_protocol {
-        let found = names::qualified_name_problems(protocol);
+        let details = names::qualified_name_problems(protocol);
         problems.extend(
-            found.into_iter().map(|problem| Invalid::invalid(format!("{field}.appProtocol"), protocol, &problem)),
+            details.into_iter().map(|problem| Invalid::invalid(format!("{field}.appProtocol"), protocol, &problem)),
         );
     }
     if port.node_port != 0 {
@@ -204,7 +205,7 @@ fn validate_port(field: std::fmt::Arguments<'_>, of: (&ServicePort, &ServiceSpec
             problems
                 .push(Invalid::forbidden(format!("{field}.nodePort"), "may not be used when `type` is 'ExternalName'"));
         } else if !(1..=65_535).contains(&port.node_port) {
-            problems.push(Invalid::invalid(format!("{field}.nodePort"), port.node_port, RANGE));
+            problems.push(Invalid::invalid(format!("{field}.nodePort"), port.node_port, PORT_RANGE_ERROR));
         }
     }
 }
@@ -234,7 +235,7 @@ fn validate_affinity(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 }
 
 fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    let shown = |list: &[String]| Shown(format!("{list:?}"));
+    let display_value = |list: &[String]| Shown(format!("{list:?}"));
     if spec.r#type == "ExternalName" {
         return;
     }
@@ -248,7 +249,11 @@ fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     let ips: Vec<&String> =
         if spec.cluster_ips.is_empty() { [&spec.cluster_ip].into() } else { spec.cluster_ips.iter().collect() };
     if ips.len() > 2 {
-        problems.push(Invalid::invalid("spec.clusterIPs", shown(&spec.cluster_ips), "may only hold up to 2 values"));
+        problems.push(Invalid::invalid(
+            "spec.clusterIPs",
+            display_value(&spec.cluster_ips),
+            "may only hold up to 2 values",
+        ));
     }
     let mut families = BTreeSet::new();
     for (index, address) in ips.into_iter().enumerate().filter(|(_, address)| !address.is_empty()) {
@@ -257,7 +262,7 @@ fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
             if index > 0 || spec.cluster_ips.len() > 1 {
                 problems.push(Invalid::invalid(
                     "spec.clusterIPs",
-                    shown(&spec.cluster_ips),
+                    display_value(&spec.cluster_ips),
                     "'None' must be the first and only value",
                 ));
             }
@@ -266,7 +271,7 @@ fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
         {
             problems.push(Invalid::invalid(
                 "spec.clusterIPs",
-                shown(&spec.cluster_ips),
+                display_value(&spec.cluster_ips),
                 "may specify no more than one IP for each IP family",
             ));
         }
@@ -302,7 +307,7 @@ fn validate_families(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 
 fn validate_policies(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     let policy = &spec.external_traffic_policy;
-    if !policy.is_empty() && !externally_accessible(spec) {
+    if !policy.is_empty() && !is_externally_accessible(spec) {
         let detail = "may only be set for externally-accessible services";
         problems.push(Invalid::invalid("spec.externalTrafficPolicy", policy, detail));
     } else if !policy.is_empty() && policy != "Cluster" && policy != "Local" {
@@ -314,16 +319,16 @@ fn validate_policies(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     {
         problems.push(Invalid::not_supported("spec.internalTrafficPolicy", policy, &["Cluster", "Local"]));
     }
-    let known = ["PreferClose", "PreferSameNode", "PreferSameZone"];
+    let supported = ["PreferClose", "PreferSameNode", "PreferSameZone"];
     if let Some(distribution) = &spec.traffic_distribution
-        && !known.contains(&distribution.as_str())
+        && !supported.contains(&distribution.as_str())
     {
-        problems.push(Invalid::not_supported("spec.trafficDistribution", distribution, &known));
+        problems.push(Invalid::not_supported("spec.trafficDistribution", distribution, &supported));
     }
     let port = spec.health_check_node_port;
     if port != 0 {
         if !(1..=65_535).contains(&port) {
-            problems.push(Invalid::invalid("spec.healthCheckNodePort", port, RANGE));
+            problems.push(Invalid::invalid("spec.healthCheckNodePort", port, PORT_RANGE_ERROR));
         } else if !(spec.r#type == "LoadBalancer" && policy == "Local") {
             let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
             problems.push(Invalid::invalid("spec.healthCheckNodePort", port, detail));
@@ -332,27 +337,27 @@ fn validate_policies(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 }
 
 fn validate_load_balancer(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    const ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
-    let balancer = spec.r#type == "LoadBalancer";
-    if !balancer && !spec.load_balancer_source_ranges.is_empty() {
-        problems.push(Invalid::forbidden("spec.loadBalancerSourceRanges", ONLY));
+    const LOAD_BALANCER_ONLY_ERROR: &str = "may only be used when `type` is 'LoadBalancer'";
+    let is_load_balancer = spec.r#type == "LoadBalancer";
+    if !is_load_balancer && !spec.load_balancer_source_ranges.is_empty() {
+        problems.push(Invalid::forbidden("spec.loadBalancerSourceRanges", LOAD_BALANCER_ONLY_ERROR));
     }
-    for (index, range) in spec.load_balancer_source_ranges.iter().enumerate().filter(|_| balancer) {
+    for (index, range) in spec.load_balancer_source_ranges.iter().enumerate().filter(|_| is_load_balancer) {
         ip::check_cidr(&format!("spec.loadBalancerSourceRanges[{index}]"), range.trim(), problems);
     }
-    if !balancer && spec.allocate_load_balancer_node_ports.is_some() {
-        problems.push(Invalid::forbidden("spec.allocateLoadBalancerNodePorts", ONLY));
+    if !is_load_balancer && spec.allocate_load_balancer_node_ports.is_some() {
+        problems.push(Invalid::forbidden("spec.allocateLoadBalancerNodePorts", LOAD_BALANCER_ONLY_ERROR));
     }
-    if balancer && spec.allocate_load_balancer_node_ports.is_none() {
+    if is_load_balancer && spec.allocate_load_balancer_node_ports.is_none() {
         problems.push(Invalid::required("spec.allocateLoadBalancerNodePorts", ""));
     }
     if let Some(class) = &spec.load_balancer_class {
-        if balancer {
-            let found = names::qualified_name_problems(class);
+        if is_load_balancer {
+            let details = names::qualified_name_problems(class);
             problems
-                .extend(found.into_iter().map(|problem| Invalid::invalid("spec.loadBalancerClass", class, &problem)));
+                .extend(details.into_iter().map(|problem| Invalid::invalid("spec.loadBalancerClass", class, &problem)));
         } else {
-            problems.push(Invalid::forbidden("spec.loadBalancerClass", ONLY));
+            problems.push(Invalid::forbidden("spec.loadBalancerClass", LOAD_BALANCER_ONLY_ERROR));
         }
     }
 }

@@ -8,15 +8,15 @@ use crate::v1::{Service, ServiceSpec};
 pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else { return };
     if new.r#type != "ExternalName" && old.r#type != "ExternalName" {
-        cluster_ips(new, old, problems);
+        validate_cluster_ips(new, old, problems);
     }
-    let balancers = new.r#type == "LoadBalancer" && old.r#type == "LoadBalancer";
-    if balancers && new.load_balancer_class != old.load_balancer_class {
+    let stays_load_balancer = new.r#type == "LoadBalancer" && old.r#type == "LoadBalancer";
+    if stays_load_balancer && new.load_balancer_class != old.load_balancer_class {
         let class = new.load_balancer_class.clone().unwrap_or_default();
         problems.push(Invalid::invalid("spec.loadBalancerClass", &class, "may not change once set"));
     }
-    let (port, before) = (new.health_check_node_port, old.health_check_node_port);
-    if needs_health_port(new) && needs_health_port(old) && port != 0 && before != 0 && port != before {
+    let (port, old_port) = (new.health_check_node_port, old.health_check_node_port);
+    if needs_health_port(new) && needs_health_port(old) && port != 0 && old_port != 0 && port != old_port {
         problems.push(Invalid::forbidden("spec.healthCheckNodePort", "field is immutable"));
     }
 }
@@ -24,12 +24,12 @@ pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
 /// Normalizes an update before validation.
 pub fn normalize(new: &mut Service, old: &Service) {
     let (Some(new), Some(old)) = (&mut new.spec, &old.spec) else { return };
-    one_address(new, old);
+    normalize_cluster_ips(new, old);
     drop_unneeded(new, old);
 }
 
 /// Updates `clusterIPs` if only `clusterIP` changed (Kubernetes' NormalizeClusterIPs).
-fn one_address(new: &mut ServiceSpec, old: &ServiceSpec) {
+fn normalize_cluster_ips(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.cluster_ips != old.cluster_ips || new.cluster_ip == old.cluster_ip {
         return;
     }
@@ -40,34 +40,35 @@ fn one_address(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-fn cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec<Invalid>) {
+fn validate_cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec<Invalid>) {
     fn addresses(spec: &ServiceSpec) -> &[String] {
-        let has_one = spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty();
-        if has_one { std::slice::from_ref(&spec.cluster_ip) } else { &spec.cluster_ips }
+        let has_only_singular = spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty();
+        if has_only_singular { std::slice::from_ref(&spec.cluster_ip) } else { &spec.cluster_ips }
     }
     let (new_ips, old_ips) = (addresses(new), addresses(old));
     let (Some(first), Some(old_first)) = (new_ips.first(), old_ips.first()) else { return };
     if first != old_first {
-        let shown = Shown(format!("{new_ips:?}"));
-        problems.push(Invalid::invalid("spec.clusterIPs[0]", shown, "may not change once set"));
+        let display_value = Shown(format!("{new_ips:?}"));
+        problems.push(Invalid::invalid("spec.clusterIPs[0]", display_value, "may not change once set"));
     }
     match (new_ips.get(1), old_ips.get(1)) {
         (Some(second), Some(old_second)) if second != old_second => {
-            let shown = Shown(format!("{new_ips:?}"));
-            problems.push(Invalid::invalid("spec.clusterIPs[1]", shown, "may not change once set"));
+            let display_value = Shown(format!("{new_ips:?}"));
+            problems.push(Invalid::invalid("spec.clusterIPs[1]", display_value, "may not change once set"));
         }
-        (None, Some(_)) => problems.extend(released((new, old), "cluster IP")),
+        (None, Some(_)) => problems.extend(check_secondary_release(new, old, "cluster IP")),
         _ => {}
     }
     if new.ip_families.len() == 1 && old.ip_families.len() == 2 && *first != "None" {
-        problems.extend(released((new, old), "IP family"));
+        problems.extend(check_secondary_release(new, old, "IP family"));
     }
 }
 
 /// Requires an explicit `SingleStack` policy to release the secondary IP family. A shorter list alone may come from an
 /// older client that does not support dual-stack.
-fn released((new, old): (&ServiceSpec, &ServiceSpec), what: &str) -> Option<Invalid> {
-    let policy = new.ip_family_policy.as_ref().or(old.ip_family_policy.as_ref()).filter(|it| *it != "SingleStack")?;
-    let detail = format!("must be 'SingleStack' to release the secondary {what}");
+fn check_secondary_release(new: &ServiceSpec, old: &ServiceSpec, resource: &str) -> Option<Invalid> {
+    let policy =
+        new.ip_family_policy.as_ref().or(old.ip_family_policy.as_ref()).filter(|value| *value != "SingleStack")?;
+    let detail = format!("must be 'SingleStack' to release the secondary {resource}");
     Some(Invalid::invalid("spec.ipFamilyPolicy", policy, &detail))
 }

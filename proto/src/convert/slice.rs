@@ -50,7 +50,7 @@ pub fn validate(slice: &EndpointSlice, problems: &mut Vec<Invalid>) {
         problems.push(Invalid::too_many("endpoints", slice.endpoints.len(), MAX_ENDPOINTS));
     } else {
         for (index, endpoint) in slice.endpoints.iter().enumerate() {
-            check_endpoint(&format!("endpoints[{index}]"), (endpoint, &slice.address_type), problems);
+            check_endpoint(&format!("endpoints[{index}]"), endpoint, &slice.address_type, problems);
         }
     }
     if slice.ports.len() > MAX_PORTS {
@@ -73,36 +73,36 @@ pub fn warnings(slice: &EndpointSlice) -> Vec<String> {
     deprecated.into_iter().collect()
 }
 
-fn check_endpoint(field: &str, (endpoint, kind): (&SliceEndpoint, &str), problems: &mut Vec<Invalid>) {
-    let place = format!("{field}.addresses");
+fn check_endpoint(field: &str, endpoint: &SliceEndpoint, address_type: &str, problems: &mut Vec<Invalid>) {
+    let path = format!("{field}.addresses");
     if endpoint.addresses.is_empty() {
-        problems.push(Invalid::required(&place, "must contain at least 1 address"));
+        problems.push(Invalid::required(&path, "must contain at least 1 address"));
     } else if endpoint.addresses.len() > MAX_ADDRESSES {
-        problems.push(Invalid::too_many(&place, endpoint.addresses.len(), MAX_ADDRESSES));
+        problems.push(Invalid::too_many(&path, endpoint.addresses.len(), MAX_ADDRESSES));
     }
     for (index, address) in endpoint.addresses.iter().enumerate() {
-        check_address(&format!("{place}[{index}]"), (address, kind), problems);
+        check_address(&format!("{path}[{index}]"), address, address_type, problems);
     }
     if let Some(node) = &endpoint.node_name {
-        say(&format!("{field}.nodeName"), (node, names::subdomain_problems(node)), problems);
+        report_invalid(&format!("{field}.nodeName"), node, names::subdomain_problems(node), problems);
     }
     if let Some(hostname) = &endpoint.hostname {
-        say(&format!("{field}.hostname"), (hostname, names::label_problems(hostname)), problems);
+        report_invalid(&format!("{field}.hostname"), hostname, names::label_problems(hostname), problems);
     }
     if let Some(hints) = &endpoint.hints {
         check_hints(&format!("{field}.hints"), hints, problems);
     }
 }
 
-fn check_address(field: &str, (address, kind): (&String, &str), problems: &mut Vec<Invalid>) {
+fn check_address(field: &str, address: &String, address_type: &str, problems: &mut Vec<Invalid>) {
     let parsed = ip::parse_ip(address);
-    match kind {
+    match address_type {
         "IPv4" | "IPv6" => {
-            if parsed.is_none_or(|parsed| matches!(parsed, IpAddr::V4(_)) != (kind == "IPv4")) {
-                problems.push(Invalid::invalid(field, address, &format!("must be a valid {kind} address")));
+            if parsed.is_none_or(|parsed| matches!(parsed, IpAddr::V4(_)) != (address_type == "IPv4")) {
+                problems.push(Invalid::invalid(field, address, &format!("must be a valid {address_type} address")));
             }
             if let Some(parsed) = parsed {
-                ip::check_special(field, (address, parsed), problems);
+                ip::check_not_special(field, address, parsed, problems);
             }
         }
         FQDN => check_domain(field, address, problems),
@@ -118,9 +118,9 @@ fn check_domain(field: &str, address: &str, problems: &mut Vec<Invalid>) {
         return;
     }
     let name = address.strip_suffix('.').unwrap_or(address);
-    let found = names::subdomain_problems(name);
-    if !found.is_empty() {
-        problems.push(Invalid::invalid(field, name, &found.join(",")));
+    let details = names::subdomain_problems(name);
+    if !details.is_empty() {
+        problems.push(Invalid::invalid(field, name, &details.join(",")));
     } else if !name.contains('.') {
         let detail = "should be a domain with at least two segments separated by dots";
         problems.push(Invalid::invalid(field, name, detail));
@@ -128,8 +128,8 @@ fn check_domain(field: &str, address: &str, problems: &mut Vec<Invalid>) {
 }
 
 fn check_hints(field: &str, hints: &SliceHints, problems: &mut Vec<Invalid>) {
-    check_names(&format!("{field}.forZones"), (&hints.for_zones, &zone_problems), problems);
-    check_names(&format!("{field}.forNodes"), (&hints.for_nodes, &names::subdomain_problems), problems);
+    check_names(&format!("{field}.forZones"), &hints.for_zones, &zone_problems, problems);
+    check_names(&format!("{field}.forNodes"), &hints.for_nodes, &names::subdomain_problems, problems);
 }
 
 fn zone_problems(name: &str) -> Vec<String> {
@@ -137,20 +137,20 @@ fn zone_problems(name: &str) -> Vec<String> {
 }
 
 /// Returns the reasons why a name is invalid.
-type Judge<'a> = &'a dyn Fn(&str) -> Vec<String>;
+type NameValidator<'a> = &'a dyn Fn(&str) -> Vec<String>;
 
-fn check_names(field: &str, (hints, judge): (&[SliceHint], Judge<'_>), problems: &mut Vec<Invalid>) {
+fn check_names(field: &str, hints: &[SliceHint], validator: NameValidator<'_>, problems: &mut Vec<Invalid>) {
     if hints.len() > MAX_HINTS {
         problems.push(Invalid::too_many(field, hints.len(), MAX_HINTS));
         return;
     }
     let mut seen = BTreeSet::new();
     for (index, hint) in hints.iter().enumerate() {
-        let place = format!("{field}[{index}].name");
+        let path = format!("{field}[{index}].name");
         if !seen.insert(&hint.name) {
-            problems.push(Invalid::duplicate(&place, &hint.name));
+            problems.push(Invalid::duplicate(&path, &hint.name));
         }
-        say(&place, (&hint.name, judge(&hint.name)), problems);
+        report_invalid(&path, &hint.name, validator(&hint.name), problems);
     }
 }
 
@@ -160,7 +160,7 @@ fn check_ports(ports: &[SlicePort], problems: &mut Vec<Invalid>) {
         let field = format!("ports[{index}]");
         let name = port.name.clone().unwrap_or_default();
         if !name.is_empty() {
-            say(&format!("{field}.name"), (&name, names::label_problems(&name)), problems);
+            report_invalid(&format!("{field}.name"), &name, names::label_problems(&name), problems);
         }
         if !seen.insert(name.clone()) {
             problems.push(Invalid::duplicate(format!("{field}.name"), &name));
@@ -174,11 +174,16 @@ fn check_ports(ports: &[SlicePort], problems: &mut Vec<Invalid>) {
             problems.push(Invalid::not_supported(format!("{field}.protocol"), &protocol, &PROTOCOLS));
         }
         if let Some(protocol) = &port.app_protocol {
-            say(&format!("{field}.appProtocol"), (protocol, names::qualified_name_problems(protocol)), problems);
+            report_invalid(
+                &format!("{field}.appProtocol"),
+                protocol,
+                names::qualified_name_problems(protocol),
+                problems,
+            );
         }
     }
 }
 
-fn say(field: &str, (value, found): (&String, Vec<String>), problems: &mut Vec<Invalid>) {
-    problems.extend(found.iter().map(|problem| Invalid::invalid(field, value, problem)));
+fn report_invalid(field: &str, value: &String, details: Vec<String>, problems: &mut Vec<Invalid>) {
+    problems.extend(details.iter().map(|problem| Invalid::invalid(field, value, problem)));
 }

@@ -19,7 +19,7 @@ impl<T: Serialize + DeserializeOwned> Codec for T {
     }
 
     fn from_fields(fields: &Value) -> Result<Self, Vec<Invalid>> {
-        decode::typed(fields)
+        decode::deserialize_as(fields)
     }
 }
 

@@ -22,15 +22,15 @@ pub struct Decoded {
 /// # Errors
 /// Returns the problems, with their field paths, if the kind is unsupported or a field has the wrong type.
 pub fn decode(value: &Value) -> Result<Decoded, Vec<Invalid>> {
-    let kind = kind_of(value)?;
+    let kind = parse_kind(value)?;
     check_revision(value)?;
     let mut value = value.clone();
-    drop_unread(&mut value);
+    drop_ignored_fields(&mut value);
     let unknown = schema::unknown_fields(kind, &value).map_err(|problem| vec![problem])?;
     for path in &unknown {
-        remove(&mut value, path);
+        remove_field(&mut value, path);
     }
-    Ok(Decoded { object: message(kind, value)?, unknown })
+    Ok(Decoded { object: to_message(kind, value)?, unknown })
 }
 
 /// Decodes the result of merging documents that [`decode`] has accepted, without repeating the schema check.
@@ -38,14 +38,14 @@ pub fn decode(value: &Value) -> Result<Decoded, Vec<Invalid>> {
 /// # Errors
 /// Returns the problems if the kind is unsupported or a field has the wrong type.
 pub fn decode_merged(mut value: Value) -> Result<Object, Vec<Invalid>> {
-    let kind = kind_of(&value)?;
+    let kind = parse_kind(&value)?;
     check_revision(&value)?;
-    drop_unread(&mut value);
-    message(kind, value)
+    drop_ignored_fields(&mut value);
+    to_message(kind, value)
 }
 
 /// Removes null fields and server-managed metadata (`managedFields` and `selfLink`).
-fn drop_unread(value: &mut Value) {
+fn drop_ignored_fields(value: &mut Value) {
     drop_nulls(value);
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
@@ -54,7 +54,7 @@ fn drop_unread(value: &mut Value) {
 }
 
 /// Converts a manifest that has no unknown fields into a message.
-fn message(kind: Kind, mut value: Value) -> Result<Object, Vec<Invalid>> {
+fn to_message(kind: Kind, mut value: Value) -> Result<Object, Vec<Invalid>> {
     // The message stores the revision as a number.
     if let Some(revision) = value.pointer_mut("/metadata/resourceVersion") {
         *revision = revision.as_str().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0).into();
@@ -80,7 +80,7 @@ impl From<object::Kind> for Object {
     }
 }
 
-fn kind_of(value: &Value) -> Result<Kind, Vec<Invalid>> {
+fn parse_kind(value: &Value) -> Result<Kind, Vec<Invalid>> {
     let text = |field: &str| value.get(field).and_then(Value::as_str).unwrap_or_default();
     let (version, name) = (text("apiVersion"), text("kind"));
     let mut problems = Vec::new();
@@ -93,10 +93,10 @@ fn kind_of(value: &Value) -> Result<Kind, Vec<Invalid>> {
     if !problems.is_empty() {
         return Err(problems);
     }
-    let known: Vec<&str> = Kind::ALL.iter().map(|kind| kind.title()).collect();
+    let supported: Vec<&str> = Kind::ALL.iter().map(|kind| kind.title()).collect();
     match kind_by_name(name).filter(|kind| version == kind.api_version()) {
         Some(kind) => Ok(kind),
-        None => Err(vec![Invalid::not_supported("kind", &format!("{version}/{name}"), &known)]),
+        None => Err(vec![Invalid::not_supported("kind", &format!("{version}/{name}"), &supported)]),
     }
 }
 
@@ -105,23 +105,23 @@ fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
         None | Some(Value::Null) => Ok(()),
         Some(Value::String(text)) if text.is_empty() || text.parse::<u64>().is_ok() => Ok(()),
         Some(other) => {
-            let shown = crate::model::Shown(other.to_string());
+            let display_value = crate::model::Shown(other.to_string());
             Err(vec![Invalid::invalid(
                 "metadata.resourceVersion",
-                shown,
+                display_value,
                 "must be a revision of this cluster, as a string of digits",
             )])
         }
     }
 }
 
-pub(super) fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
+pub(super) fn deserialize_as<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
     T::deserialize(value).map_err(|error| vec![Invalid::of_type("<document>", &error.to_string())])
 }
 
 /// Stores the fields of `manifest` that the message cannot represent in the object's `extra_json`.
-fn with_overlay(mut object: Object, mut whole: Value) -> Object {
-    if let Some(map) = whole.as_object_mut() {
+fn with_overlay(mut object: Object, mut manifest: Value) -> Object {
+    if let Some(map) = manifest.as_object_mut() {
         map.remove("apiVersion");
         map.remove("kind");
         if let Some(metadata) = map.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -131,9 +131,10 @@ fn with_overlay(mut object: Object, mut whole: Value) -> Object {
             map.remove("subsets");
         }
     }
-    let ours = render::fields(&object);
-    let extra =
-        overlay::difference(&whole, &ours).map(|extra| overlay::canonical(extra).to_string()).unwrap_or_default();
+    let typed_fields = render::typed_fields(&object);
+    let extra = overlay::difference(&manifest, &typed_fields)
+        .map(|extra| overlay::canonical(extra).to_string())
+        .unwrap_or_default();
     object.set_extra_json(extra);
     object
 }
@@ -151,52 +152,52 @@ fn drop_nulls(value: &mut Value) {
 }
 
 /// Removes the field at a path from the schema check, such as `spec.ports[0].portz`.
-fn remove(value: &mut Value, path: &str) {
-    let mut place = value;
-    let steps: Vec<Step> = steps(place, path);
-    let Some((last, before)) = steps.split_last() else { return };
-    for step in before {
+fn remove_field(value: &mut Value, path: &str) {
+    let mut current = value;
+    let steps: Vec<PathStep> = split_path(current, path);
+    let Some((last, parents)) = steps.split_last() else { return };
+    for step in parents {
         let next = match step {
-            Step::Key(key) => place.get_mut(key),
-            Step::Index(index) => place.get_mut(*index),
+            PathStep::Key(key) => current.get_mut(key),
+            PathStep::Index(index) => current.get_mut(*index),
         };
         match next {
-            Some(next) => place = next,
+            Some(next) => current = next,
             None => return,
         }
     }
-    if let (Step::Key(key), Some(map)) = (last, place.as_object_mut()) {
+    if let (PathStep::Key(key), Some(map)) = (last, current.as_object_mut()) {
         map.remove(key);
     }
 }
 
-enum Step {
+enum PathStep {
     Key(String),
     Index(usize),
 }
 
 /// Splits a path into steps by walking the document, because keys may contain dots.
-fn steps(root: &Value, path: &str) -> Vec<Step> {
-    let (mut steps, mut place, mut rest) = (Vec::new(), root, path);
+fn split_path(root: &Value, path: &str) -> Vec<PathStep> {
+    let (mut steps, mut current, mut rest) = (Vec::new(), root, path);
     while !rest.is_empty() {
         rest = rest.strip_prefix('.').unwrap_or(rest);
         if let Some(inner) = rest.strip_prefix('[')
             && let Some((index, after)) = inner.split_once(']')
             && let Ok(index) = index.parse::<usize>()
         {
-            steps.push(Step::Index(index));
-            let Some(next) = place.get(index) else { break };
-            (place, rest) = (next, after);
+            steps.push(PathStep::Index(index));
+            let Some(next) = current.get(index) else { break };
+            (current, rest) = (next, after);
             continue;
         }
-        let Some(map) = place.as_object() else { break };
-        let fits = |key: &&String| {
+        let Some(map) = current.as_object() else { break };
+        let is_next_key = |key: &&String| {
             rest.strip_prefix(key.as_str()).is_some_and(|after| after.is_empty() || after.starts_with(['.', '[']))
         };
-        let Some(key) = map.keys().filter(fits).max_by_key(|key| key.len()) else { break };
-        steps.push(Step::Key(key.clone()));
+        let Some(key) = map.keys().filter(is_next_key).max_by_key(|key| key.len()) else { break };
+        steps.push(PathStep::Key(key.clone()));
         rest = &rest[key.len()..];
-        place = &map[key];
+        current = &map[key];
     }
     steps
 }

@@ -1,6 +1,6 @@
 //! Splits YAML or JSON text into manifest documents.
 
-use crate::manifest::Noted;
+use crate::manifest::ParsedDocument;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::budget::BudgetBreach;
@@ -8,7 +8,7 @@ use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{Budget, DuplicateKeyPolicy, Error as YamlError, ExternalMessageSource};
 
 /// Maximum size of a manifest file in bytes, for all its documents together. Equals Kubernetes' request size limit.
-pub const MAX_DOCUMENT: usize = 3 * 1024 * 1024;
+pub const MAX_MANIFEST_BYTES: usize = 3 * 1024 * 1024;
 
 /// An error from parsing manifest text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,7 +17,7 @@ pub enum ManifestError {
     #[error("{0}")]
     Syntax(String),
     /// The text, whose size in bytes is given, exceeds the size limit.
-    #[error("manifest is too large: {0} bytes (the limit is {MAX_DOCUMENT})")]
+    #[error("manifest is too large: {0} bytes (the limit is {MAX_MANIFEST_BYTES})")]
     TooLarge(usize),
     /// The document with this number, counted from 1, is not a mapping.
     #[error("document {0} is not a mapping with apiVersion and kind")]
@@ -30,11 +30,11 @@ pub enum ManifestError {
 /// Returns [`ManifestError`] if the text is malformed or too large, or if it is YAML with duplicate keys. Syntax errors
 /// include the line number.
 pub fn documents(text: &str) -> Result<Vec<Value>, ManifestError> {
-    let mut opened = Vec::new();
-    for (number, document) in numbered::<Value>(text, DuplicateKeyPolicy::Error)? {
-        open(document, number, &mut opened)?;
+    let mut expanded = Vec::new();
+    for (number, document) in parse_numbered::<Value>(text, DuplicateKeyPolicy::Error)? {
+        expand_lists(document, number, &mut expanded)?;
     }
-    Ok(opened)
+    Ok(expanded)
 }
 
 /// Parses every non-empty document in `text` without expanding Lists, and records duplicate fields instead of rejecting
@@ -42,8 +42,8 @@ pub fn documents(text: &str) -> Result<Vec<Value>, ManifestError> {
 ///
 /// # Errors
 /// As for [`documents`], except that duplicate keys are allowed.
-pub fn unopened(text: &str) -> Result<Vec<Noted>, ManifestError> {
-    let documents = numbered::<Noted>(text, DuplicateKeyPolicy::PassThrough)?;
+pub fn raw_documents(text: &str) -> Result<Vec<ParsedDocument>, ManifestError> {
+    let documents = parse_numbered::<ParsedDocument>(text, DuplicateKeyPolicy::PassThrough)?;
     let documents = documents.into_iter().filter(|(_, document)| !document.value.is_null());
     documents
         .map(
@@ -55,8 +55,11 @@ pub fn unopened(text: &str) -> Result<Vec<Noted>, ManifestError> {
 }
 
 /// Parses every document in `text` and numbers them from 1.
-fn numbered<T: DeserializeOwned>(text: &str, duplicates: DuplicateKeyPolicy) -> Result<Vec<(usize, T)>, ManifestError> {
-    if text.len() > MAX_DOCUMENT {
+fn parse_numbered<T: DeserializeOwned>(
+    text: &str,
+    duplicates: DuplicateKeyPolicy,
+) -> Result<Vec<(usize, T)>, ManifestError> {
+    if text.len() > MAX_MANIFEST_BYTES {
         return Err(ManifestError::TooLarge(text.len()));
     }
     let start = text.trim_start();
@@ -64,17 +67,18 @@ fn numbered<T: DeserializeOwned>(text: &str, duplicates: DuplicateKeyPolicy) -> 
         match serde_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<T>, _>>() {
             Ok(documents) => documents,
             // YAML's flow style looks like JSON.
-            Err(json) => yaml(text, duplicates)
-                .map_err(|error| ManifestError::Syntax(describe_limit(&error).unwrap_or_else(|| json.to_string())))?,
+            Err(json_error) => parse_yaml(text, duplicates).map_err(|error| {
+                ManifestError::Syntax(describe_limit(&error).unwrap_or_else(|| json_error.to_string()))
+            })?,
         }
     } else {
-        yaml(text, duplicates)
+        parse_yaml(text, duplicates)
             .map_err(|error| ManifestError::Syntax(describe_limit(&error).unwrap_or_else(|| error.to_string())))?
     };
     Ok((1..).zip(documents).collect())
 }
 
-fn yaml<T: DeserializeOwned>(text: &str, duplicates: DuplicateKeyPolicy) -> Result<Vec<T>, Box<YamlError>> {
+fn parse_yaml<T: DeserializeOwned>(text: &str, duplicates: DuplicateKeyPolicy) -> Result<Vec<T>, Box<YamlError>> {
     let budget = Some(yaml_budget());
     // Kubernetes follows YAML 1.1 here, so `defaultMode: 0644` is octal.
     let options = serde_saphyr::options! { legacy_octal_numbers: true, duplicate_keys: duplicates, budget: budget };
@@ -144,7 +148,7 @@ fn describe_breach(breach: &BudgetBreach) -> String {
     format!("YAML has more than {limit} {unit}")
 }
 
-fn open(document: Value, number: usize, into: &mut Vec<Value>) -> Result<(), ManifestError> {
+fn expand_lists(document: Value, number: usize, expanded: &mut Vec<Value>) -> Result<(), ManifestError> {
     match document {
         Value::Null => Ok(()),
         Value::Object(mut map)
@@ -157,12 +161,12 @@ fn open(document: Value, number: usize, into: &mut Vec<Value>) -> Result<(), Man
                 Some(_) => return Err(ManifestError::NotAnObject(number)),
             };
             for item in items {
-                open(item, number, into)?;
+                expand_lists(item, number, expanded)?;
             }
             Ok(())
         }
         Value::Object(map) => {
-            into.push(Value::Object(map));
+            expanded.push(Value::Object(map));
             Ok(())
         }
         _ => Err(ManifestError::NotAnObject(number)),
@@ -178,7 +182,7 @@ mod tests {
     fn splits_documents_expands_lists_and_skips_empty() {
         let text = "---\nkind: A\n---\n---\n# nothing\n---\nkind: List\nitems:\n- kind: B\n- kind: C\n";
         let kinds: Vec<_> =
-            documents(text).unwrap().iter().map(|one| one["kind"].as_str().unwrap().to_owned()).collect();
+            documents(text).unwrap().iter().map(|document| document["kind"].as_str().unwrap().to_owned()).collect();
         assert_eq!(kinds, ["A", "B", "C"]);
         assert_eq!(documents("{\"kind\": \"A\"}\n{\"kind\": \"B\"}").unwrap().len(), 2);
         assert_eq!(documents("").unwrap().len(), 0);
@@ -189,17 +193,17 @@ mod tests {
     fn raw_documents_do_not_expand_lists() {
         let text = "---\nkind: List\nitems:\n- kind: B\n---\n";
         let list = serde_json::json!({"kind": "List", "items": [{"kind": "B"}]});
-        assert_eq!(unopened(text).unwrap(), [Noted::from(list)]);
-        assert_eq!(unopened("a: 1\n---\n- 1\n"), Err(ManifestError::NotAnObject(2)));
+        assert_eq!(raw_documents(text).unwrap(), [ParsedDocument::from(list)]);
+        assert_eq!(raw_documents("a: 1\n---\n- 1\n"), Err(ManifestError::NotAnObject(2)));
     }
 
     #[test]
     fn duplicate_keys_are_rejected_or_recorded() {
         let text = "spec: &a\n  type: A\n  type: B\nother:\n  <<: *a\n  type: C\n";
         assert!(documents(text).is_err());
-        let noted = unopened(text).unwrap().remove(0);
-        assert_eq!(noted.value, serde_json::json!({"spec": {"type": "B"}, "other": {"type": "C"}}));
-        assert_eq!(noted.duplicates, ["spec.type"]);
+        let parsed = raw_documents(text).unwrap().remove(0);
+        assert_eq!(parsed.value, serde_json::json!({"spec": {"type": "B"}, "other": {"type": "C"}}));
+        assert_eq!(parsed.duplicates, ["spec.type"]);
     }
 
     #[test]
@@ -216,7 +220,7 @@ mod tests {
         assert!(error.contains("line"), "{error}");
         assert!(documents("a: 1\na: 2\n").is_err(), "a duplicate key");
         assert_eq!(documents("- 1\n"), Err(ManifestError::NotAnObject(1)));
-        assert!(matches!(documents(&"x".repeat(MAX_DOCUMENT + 1)), Err(ManifestError::TooLarge(_))));
+        assert!(matches!(documents(&"x".repeat(MAX_MANIFEST_BYTES + 1)), Err(ManifestError::TooLarge(_))));
     }
 
     #[test]
@@ -226,7 +230,7 @@ mod tests {
         let flow_style = format!("{}1{}", "{a: ".repeat(65), "}".repeat(65));
         for text in [nested_lists(64), nested_lists(1_000), flow_style] {
             assert_eq!(documents(&text).unwrap_err().to_string(), "YAML is nested deeper than 64 levels");
-            assert_eq!(unopened(&text).unwrap_err().to_string(), "YAML is nested deeper than 64 levels");
+            assert_eq!(raw_documents(&text).unwrap_err().to_string(), "YAML is nested deeper than 64 levels");
         }
     }
 

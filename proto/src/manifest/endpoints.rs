@@ -89,9 +89,9 @@ pub fn from_json(value: &Value) -> Result<Endpoints, Vec<Invalid>> {
     for endpoint in endpoints {
         let key = (endpoint.address.clone(), endpoint.pod_name.clone(), endpoint.ready);
         match merged.get_mut(&key) {
-            Some(old) => {
-                let new = endpoint.ports.into_iter().filter(|port| !old.ports.contains(port));
-                old.ports.extend(new.collect::<Vec<_>>());
+            Some(existing) => {
+                let new = endpoint.ports.into_iter().filter(|port| !existing.ports.contains(port));
+                existing.ports.extend(new.collect::<Vec<_>>());
             }
             None => {
                 merged.insert(key, endpoint);
@@ -137,18 +137,19 @@ pub(super) fn to_port(port: &EndpointPort) -> Port {
 pub fn to_json(record: &Endpoints) -> Value {
     let metadata = record.metadata.clone().unwrap_or_default();
     let mut groups: BTreeMap<Vec<Port>, BTreeMap<&str, Vec<&Endpoint>>> = BTreeMap::new();
-    let first = record.ip_families.first();
-    let shows = |endpoint: &&Endpoint| {
-        (endpoint.ready || !endpoint.terminating) && first.is_none_or(|first| first == family_of(endpoint))
+    let primary_family = record.ip_families.first();
+    let is_visible = |endpoint: &&Endpoint| {
+        (endpoint.ready || !endpoint.terminating)
+            && primary_family.is_none_or(|primary_family| primary_family == ip_family(endpoint))
     };
-    for endpoint in record.endpoints.iter().filter(shows) {
+    for endpoint in record.endpoints.iter().filter(is_visible) {
         let mut ports: Vec<Port> = endpoint.ports.iter().map(to_port).collect();
         ports.sort();
         groups.entry(ports).or_default().entry(&endpoint.address).or_default().push(endpoint);
     }
     let subset = |(ports, endpoints): (Vec<Port>, BTreeMap<&str, Vec<&Endpoint>>)| {
         let mut subset = Subset { ports, ..Subset::default() };
-        for endpoint in endpoints.into_values().flat_map(shown) {
+        for endpoint in endpoints.into_values().flat_map(deduplicate) {
             let address = to_address(endpoint, &metadata.namespace);
             if endpoint.ready { subset.addresses.push(address) } else { subset.not_ready_addresses.push(address) }
         }
@@ -163,7 +164,7 @@ pub fn to_json(record: &Endpoints) -> Value {
 }
 
 /// Returns the Kubernetes name of an endpoint's IP family.
-pub(super) fn family_of(endpoint: &Endpoint) -> &'static str {
+pub(super) fn ip_family(endpoint: &Endpoint) -> &'static str {
     if endpoint.address.contains(':') { "IPv6" } else { "IPv4" }
 }
 
@@ -184,9 +185,14 @@ fn to_address(endpoint: &Endpoint, namespace: &str) -> Address {
 
 /// Deduplicates endpoints that have the same address and ports. If none comes from a slice, all are kept, because pods
 /// may share an address. Otherwise one is kept, preferring a ready one as nodes do.
-fn shown(same: Vec<&Endpoint>) -> Vec<&Endpoint> {
-    if same.iter().all(|endpoint| endpoint.slice.is_empty()) {
-        return same;
+fn deduplicate(duplicates: Vec<&Endpoint>) -> Vec<&Endpoint> {
+    if duplicates.iter().all(|endpoint| endpoint.slice.is_empty()) {
+        return duplicates;
     }
-    same.iter().find(|endpoint| endpoint.ready).or(same.first()).map(|one| vec![*one]).unwrap_or_default()
+    duplicates
+        .iter()
+        .find(|endpoint| endpoint.ready)
+        .or(duplicates.first())
+        .map(|chosen| vec![*chosen])
+        .unwrap_or_default()
 }

@@ -11,21 +11,24 @@ mod documents;
 mod endpoints;
 mod merge;
 pub mod merge_keys;
-mod noted;
 mod overlay;
+mod parsed_document;
 mod render;
 mod schema;
 mod slices;
 
 pub use decode::{Decoded, decode, decode_merged};
-pub use documents::{MAX_DOCUMENT, ManifestError, documents, unopened};
+pub use documents::{MAX_MANIFEST_BYTES, ManifestError, documents, raw_documents};
 pub use merge::three_way;
-pub use noted::Noted;
-pub use overlay::{canonical, with_part_of};
+pub use overlay::{canonical, with_field_from};
+pub use parsed_document::ParsedDocument;
 pub use render::render;
 pub use slices::{record_of_slice, render_slices};
 
 use crate::v1::Kind;
+
+#[doc(hidden)]
+pub use crate::compat::manifest::*;
 
 /// Returns the [`Kind`] for the value of a manifest's `kind` field.
 #[must_use]

@@ -6,26 +6,26 @@
 use serde_json::{Map, Value};
 
 /// Returns the fields of `full` that `base` lacks, or `None` if there are none.
-pub fn difference(whole: &Value, ours: &Value) -> Option<Value> {
-    match (whole, ours) {
-        (Value::Object(whole), Value::Object(ours)) => {
-            let mut rest = Map::new();
-            for (key, value) in whole {
-                let missing = match ours.get(key) {
+pub fn difference(full: &Value, base: &Value) -> Option<Value> {
+    match (full, base) {
+        (Value::Object(full), Value::Object(base)) => {
+            let mut extra = Map::new();
+            for (key, value) in full {
+                let missing = match base.get(key) {
                     None if value.is_null() => None,
                     None => Some(value.clone()),
                     Some(inner) => difference(value, inner),
                 };
                 if let Some(missing) = missing {
-                    rest.insert(key.clone(), missing);
+                    extra.insert(key.clone(), missing);
                 }
             }
-            (!rest.is_empty()).then_some(Value::Object(rest))
+            (!extra.is_empty()).then_some(Value::Object(extra))
         }
-        (Value::Array(whole), Value::Array(ours)) if whole.len() == ours.len() => {
-            let rest: Vec<Value> =
-                whole.iter().zip(ours).map(|(whole, ours)| difference(whole, ours).unwrap_or(Value::Null)).collect();
-            rest.iter().any(|one| !one.is_null()).then_some(Value::Array(rest))
+        (Value::Array(full), Value::Array(base)) if full.len() == base.len() => {
+            let extra: Vec<Value> =
+                full.iter().zip(base).map(|(full, base)| difference(full, base).unwrap_or(Value::Null)).collect();
+            extra.iter().any(|item| !item.is_null()).then_some(Value::Array(extra))
         }
         _ => None,
     }
@@ -49,40 +49,40 @@ pub fn canonical(value: Value) -> Value {
 /// Returns `overlay` with the top-level `field`, such as `status`, taken from `other`. Input that is not a JSON object
 /// is treated as empty.
 #[must_use]
-pub fn with_part_of(overlay: &str, other: &str, part: &str) -> String {
+pub fn with_field_from(overlay: &str, other: &str, field: &str) -> String {
     if overlay.is_empty() && other.is_empty() {
         return String::new();
     }
-    let read = |text: &str| match serde_json::from_str(text) {
+    let parse = |text: &str| match serde_json::from_str(text) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
-    let (mut fields, mut others) = (read(overlay), read(other));
-    let taken = others.remove(part);
-    if taken.is_none() && !fields.contains_key(part) {
+    let (mut fields, mut other_fields) = (parse(overlay), parse(other));
+    let replacement = other_fields.remove(field);
+    if replacement.is_none() && !fields.contains_key(field) {
         return overlay.to_owned();
     }
-    fields.remove(part);
-    fields.extend(taken.map(|taken| (part.to_owned(), taken)));
+    fields.remove(field);
+    fields.extend(replacement.map(|replacement| (field.to_owned(), replacement)));
     if fields.is_empty() { String::new() } else { canonical(Value::Object(fields)).to_string() }
 }
 
 /// Merges `overlay` into `base`. On a conflict, `base` wins.
-pub fn join(ours: &mut Value, overlay: &Value) {
-    match (ours, overlay) {
-        (Value::Object(ours), Value::Object(overlay)) => {
+pub fn join(base: &mut Value, overlay: &Value) {
+    match (base, overlay) {
+        (Value::Object(base), Value::Object(overlay)) => {
             for (key, value) in overlay {
-                match ours.get_mut(key) {
+                match base.get_mut(key) {
                     Some(inner) => join(inner, value),
                     None => {
-                        ours.insert(key.clone(), value.clone());
+                        base.insert(key.clone(), value.clone());
                     }
                 }
             }
         }
-        (Value::Array(ours), Value::Array(overlay)) => {
-            for (ours, overlay) in ours.iter_mut().zip(overlay) {
-                join(ours, overlay);
+        (Value::Array(base), Value::Array(overlay)) => {
+            for (base, overlay) in base.iter_mut().zip(overlay) {
+                join(base, overlay);
             }
         }
         _ => {}
@@ -91,12 +91,12 @@ pub fn join(ours: &mut Value, overlay: &Value) {
 
 #[cfg(test)]
 mod tests {
-    use super::with_part_of;
+    use super::with_field_from;
 
     #[test]
     fn replaces_top_level_field_from_other_overlay() {
         let check = |overlay: &str, other: &str, expected: &str| {
-            assert_eq!(with_part_of(overlay, other, "status"), expected, "{overlay} with the status of {other}");
+            assert_eq!(with_field_from(overlay, other, "status"), expected, "{overlay} with the status of {other}");
         };
         check("", "", "");
         check(r#"{"spec":{"a":1}}"#, "", r#"{"spec":{"a":1}}"#);

@@ -13,23 +13,23 @@ pub fn render(object: &Object) -> Value {
     let mut manifest = Map::new();
     manifest.insert("apiVersion".into(), object.object_kind().api_version().into());
     manifest.insert("kind".into(), object.object_kind().title().into());
-    let mut ours = fields(object);
+    let mut body = typed_fields(object);
     if let Ok(extra) = serde_json::from_str::<Value>(object.extra_json()) {
-        overlay::join(&mut ours, &extra);
+        overlay::join(&mut body, &extra);
     }
     if object.metadata().revision == 0
-        && let Some(metadata) = ours.get_mut("metadata").and_then(Value::as_object_mut)
+        && let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut)
     {
         metadata.remove("resourceVersion");
     }
-    if let Value::Object(ours) = ours {
-        manifest.extend(ours);
+    if let Value::Object(body) = body {
+        manifest.extend(body);
     }
     Value::Object(manifest)
 }
 
 /// Renders only the message's typed fields, without `extra_json`.
-pub fn fields(object: &Object) -> Value {
+pub fn typed_fields(object: &Object) -> Value {
     macro_rules! serialize_by_kind {
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match &object.kind {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// Maximum number of fields in a document for which a type error is located. The search decodes the document once per
 /// candidate field.
-const MAX_SEARCHED: usize = 1_000;
+const MAX_SEARCHED_FIELDS: usize = 1_000;
 
 /// Returns the paths of the fields that are not in the schema of `kind`.
 ///
@@ -20,21 +20,21 @@ pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Inval
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
                 Kind::Unspecified => Ok(Vec::new()),
-                $(Kind::$kind => skipped::<k8s_openapi::api::$($schema)::+>(manifest),)*
+                $(Kind::$kind => ignored_fields::<k8s_openapi::api::$($schema)::+>(manifest),)*
             }
         };
     }
     stored_kinds!(check_by_kind)
 }
 
-fn skipped<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, Invalid> {
-    let mut skipped = Vec::new();
-    let read: Result<T, _> = serde_ignored::deserialize(manifest, |path| {
+fn ignored_fields<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, Invalid> {
+    let mut ignored = Vec::new();
+    let result: Result<T, _> = serde_ignored::deserialize(manifest, |path| {
         let mut text = String::new();
         write_path(&path, &mut text);
-        skipped.push(text);
+        ignored.push(text);
     });
-    read.map(|_| skipped).map_err(|error| wrong_type::<T>(manifest, &error.to_string()))
+    result.map(|_| ignored).map_err(|error| type_error::<T>(manifest, &error.to_string()))
 }
 
 /// Appends `path` in Kubernetes notation, such as `spec.ports[0].portz`.
@@ -58,16 +58,17 @@ fn write_path(path: &Path<'_>, text: &mut String) {
     }
 }
 
-fn wrong_type<T: DeserializeOwned>(manifest: &Value, message: &str) -> Invalid {
-    let place = if fields(manifest) > MAX_SEARCHED { String::new() } else { place::<T>(manifest) };
-    let field = if place.is_empty() { "<document>".to_owned() } else { place };
+fn type_error<T: DeserializeOwned>(manifest: &Value, message: &str) -> Invalid {
+    let path =
+        if count_fields(manifest) > MAX_SEARCHED_FIELDS { String::new() } else { locate_type_error::<T>(manifest) };
+    let field = if path.is_empty() { "<document>".to_owned() } else { path };
     Invalid::of_type(field, message)
 }
 
 /// Returns the path of the field that has the wrong type, which serde_json does not report. It is the field whose
 /// removal lets the document decode. If several fields are wrong, returns their common ancestor, which is empty for the
 /// root.
-fn place<T: DeserializeOwned>(manifest: &Value) -> String {
+fn locate_type_error<T: DeserializeOwned>(manifest: &Value) -> String {
     let decodes = |value: Value| T::deserialize(value).is_ok();
     let (mut path, mut pointer) = (String::new(), String::new());
     while let Some(inner) = manifest.pointer(&pointer) {
@@ -76,16 +77,16 @@ fn place<T: DeserializeOwned>(manifest: &Value) -> String {
             Value::Array(list) => (0..list.len()).map(|index| index.to_string()).collect(),
             _ => Vec::new(),
         };
-        let guilty = names.into_iter().find(|name| {
-            let mut rest = manifest.clone();
-            match rest.pointer_mut(&pointer) {
+        let culprit = names.into_iter().find(|name| {
+            let mut candidate = manifest.clone();
+            match candidate.pointer_mut(&pointer) {
                 Some(Value::Object(map)) => drop(map.remove(name)),
                 Some(Value::Array(list)) => drop(name.parse::<usize>().map(|index| list.remove(index))),
                 _ => {}
             }
-            decodes(rest)
+            decodes(candidate)
         });
-        let Some(name) = guilty else { break };
+        let Some(name) = culprit else { break };
         match inner {
             Value::Array(_) => path.push_str(&format!("[{name}]")),
             _ if path.is_empty() => path.push_str(&name),
@@ -96,10 +97,10 @@ fn place<T: DeserializeOwned>(manifest: &Value) -> String {
     path
 }
 
-fn fields(value: &Value) -> usize {
+fn count_fields(value: &Value) -> usize {
     match value {
-        Value::Object(map) => map.values().map(fields).sum::<usize>() + map.len(),
-        Value::Array(list) => list.iter().map(fields).sum::<usize>() + list.len(),
+        Value::Object(map) => map.values().map(count_fields).sum::<usize>() + map.len(),
+        Value::Array(list) => list.iter().map(count_fields).sum::<usize>() + list.len(),
         _ => 0,
     }
 }

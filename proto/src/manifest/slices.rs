@@ -1,19 +1,19 @@
 //! Generates EndpointSlices (discovery.k8s.io/v1) from an [`Endpoints`] record. Endpoints that come from client-written
 //! slices are not included.
 
-use crate::manifest::endpoints::{Port, family_of, to_port};
+use crate::manifest::endpoints::{Port, ip_family, to_port};
 use crate::v1::{Endpoint, Endpoints};
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 
 /// Maximum number of endpoints in a generated slice (Kubernetes' default).
-const SLICE: usize = 100;
+const MAX_ENDPOINTS_PER_SLICE: usize = 100;
 /// Separates the record's name from the suffix in a generated slice's name. Clients may not use names of this form, so
 /// generated and client-written slices never collide.
-const MARK: &str = "-fl-";
+const NAME_SEPARATOR: &str = "-fl-";
 /// Length of the suffix in a generated slice's name.
-const LETTERS: usize = 5;
+const SUFFIX_LEN: usize = 5;
 /// The label that, if set to "true" on v1 Endpoints, disables their generated slices.
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The characters that Kubernetes uses in generated names.
@@ -26,16 +26,16 @@ const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// no slices if it exists only for client-written ones or if its writer set the skip-mirror label.
 #[must_use]
 pub fn render_slices(record: &Endpoints) -> Vec<Value> {
-    if record.from_slices || is_unmirrored(record) {
+    if record.from_slices || skips_mirroring(record) {
         return Vec::new();
     }
     let mut groups: BTreeMap<(&str, Vec<Port>), Vec<&Endpoint>> = BTreeMap::new();
     for endpoint in record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty()) {
         let ports = endpoint.ports.iter().map(to_port).collect();
-        groups.entry((family_of(endpoint), ports)).or_default().push(endpoint);
+        groups.entry((ip_family(endpoint), ports)).or_default().push(endpoint);
     }
     for family in &record.ip_families {
-        if !groups.keys().any(|(shown, _)| shown == family) {
+        if !groups.keys().any(|(group_family, _)| group_family == family) {
             groups.insert((family, Vec::new()), Vec::new());
         }
     }
@@ -45,9 +45,9 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
     let mut slices = Vec::new();
     for ((family, ports), endpoints) in &groups {
         let chunks: Vec<&[&Endpoint]> =
-            if endpoints.is_empty() { vec![&[]] } else { endpoints.chunks(SLICE).collect() };
+            if endpoints.is_empty() { vec![&[]] } else { endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).collect() };
         for (number, chunk) in chunks.into_iter().enumerate() {
-            slices.push(slice(record, (family, ports), (number, chunk)));
+            slices.push(render_slice(record, (family, ports), (number, chunk)));
         }
     }
     slices
@@ -55,12 +55,12 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
 
 /// Returns whether the skip-mirror label applies. Derived records inherit their labels from the Service and, as in
 /// Kubernetes, get slices regardless.
-fn is_unmirrored(record: &Endpoints) -> bool {
+fn skips_mirroring(record: &Endpoints) -> bool {
     let labels = record.metadata.as_ref().map(|metadata| &metadata.labels);
     !record.derived && labels.and_then(|labels| labels.get(SKIP_MIRROR)).is_some_and(|value| value == "true")
 }
 
-fn slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])) -> Value {
+fn render_slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])) -> Value {
     let ((family, ports), (number, endpoints)) = (group, part);
     let metadata = record.metadata.clone().unwrap_or_default();
     let seed = format!("{}/{}/{family}/{ports:?}/{number}", metadata.namespace, metadata.name);
@@ -69,12 +69,13 @@ fn slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])
     let manager =
         if record.derived { "endpointslice-controller.k8s.io" } else { "endpointslicemirroring-controller.k8s.io" };
     labels.insert("endpointslice.kubernetes.io/managed-by".into(), manager.into());
-    let rendered: Vec<Value> = endpoints.iter().map(|endpoint| slice_endpoint(endpoint, &metadata.namespace)).collect();
+    let rendered: Vec<Value> =
+        endpoints.iter().map(|endpoint| render_endpoint(endpoint, &metadata.namespace)).collect();
     json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {
-            "name": format!("{}{MARK}{}", metadata.name, suffix(&seed)),
+            "name": format!("{}{NAME_SEPARATOR}{}", metadata.name, suffix(&seed)),
             "namespace": metadata.namespace,
             "uid": metadata.uid,
             "resourceVersion": metadata.revision.to_string(),
@@ -83,12 +84,12 @@ fn slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])
         },
         "addressType": family,
         "endpoints": rendered,
-        "ports": ports.iter().map(slice_port).collect::<Vec<_>>(),
+        "ports": ports.iter().map(render_port).collect::<Vec<_>>(),
     })
 }
 
 /// Renders a port. Unlike in v1 Endpoints, the name is present even if it is empty.
-fn slice_port(port: &Port) -> Value {
+fn render_port(port: &Port) -> Value {
     let mut value = json!({"name": port.name, "port": port.port, "protocol": port.protocol});
     if let Some(protocol) = &port.app_protocol {
         value["appProtocol"] = protocol.clone().into();
@@ -96,7 +97,7 @@ fn slice_port(port: &Port) -> Value {
     value
 }
 
-fn slice_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
+fn render_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
     let mut value = json!({
         "addresses": [endpoint.address],
         "conditions": {"ready": endpoint.ready, "serving": endpoint.serving, "terminating": endpoint.terminating},
@@ -117,14 +118,14 @@ fn slice_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
 /// Derives a name suffix from the hash of `seed`.
 fn suffix(seed: &str) -> String {
     let bytes = Sha256::digest(seed.as_bytes());
-    bytes.iter().take(LETTERS).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
+    bytes.iter().take(SUFFIX_LEN).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
 }
 
 /// Returns the record's name if `name` has the form of a generated slice's name, or `None` if clients may use it.
 #[must_use]
 pub fn record_of_slice(name: &str) -> Option<&str> {
-    let (record, letters) = name.rsplit_once(MARK)?;
-    (letters.len() == LETTERS && letters.bytes().all(|letter| ALPHABET.contains(&letter))).then_some(record)
+    let (record, letters) = name.rsplit_once(NAME_SEPARATOR)?;
+    (letters.len() == SUFFIX_LEN && letters.bytes().all(|letter| ALPHABET.contains(&letter))).then_some(record)
 }
 
 /// Silently removes the `deprecatedTopology` field of each endpoint, as Kubernetes does.

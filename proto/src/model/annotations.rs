@@ -6,6 +6,9 @@
 use crate::model::Invalid;
 use crate::v1::{Kind, ObjectMeta};
 
+#[doc(hidden)]
+pub use crate::compat::model::annotations::*;
+
 /// The prefix of these annotations.
 pub const DOMAIN: &str = "fairlead.io/";
 /// Pod annotation: its relative share of new connections, from 0 to 1000. The default is 1. With 0, the pod gets no new
@@ -21,9 +24,9 @@ pub const SCHEDULER: &str = "fairlead.io/scheduler";
 pub const DRAIN: &str = "fairlead.io/drain";
 
 /// Maximum value of [`WEIGHT`].
-pub const MOST_WEIGHT: u32 = 1_000;
+pub const MAX_WEIGHT: u32 = 1_000;
 /// Maximum value of [`SLOW_START`], in seconds.
-pub const LONGEST_SLOW_START: u32 = 3_600;
+pub const MAX_SLOW_START_SECONDS: u32 = 3_600;
 
 /// A load-balancing algorithm. A data plane that does not support the requested one balances by weight. Consistent
 /// hashing (`mh`) is supported by IPVS and nftables.
@@ -80,20 +83,20 @@ impl Scheduler {
     /// Returns the scheduler's IPVS name.
     #[must_use]
     pub fn name(self) -> &'static str {
-        Self::ALL.iter().find(|(one, _)| *one == self).map_or("rr", |(_, name)| name)
+        Self::ALL.iter().find(|(candidate, _)| *candidate == self).map_or("rr", |(_, name)| name)
     }
 
     /// Returns the scheduler with the given IPVS name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, one)| *one == name).map(|(scheduler, _)| *scheduler)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.iter().find(|(_, candidate)| *candidate == name).map(|(scheduler, _)| *scheduler)
     }
 }
 
 /// Parses the value of [`WEIGHT`]. Returns `None` if it is malformed or out of range.
 #[must_use]
 pub fn parse_weight(text: &str) -> Option<u32> {
-    text.parse().ok().filter(|weight| *weight <= MOST_WEIGHT)
+    text.parse().ok().filter(|weight| *weight <= MAX_WEIGHT)
 }
 
 /// Parses the value of [`SLOW_START`] into seconds. Returns `None` if it is malformed or out of range.
@@ -104,12 +107,12 @@ pub fn parse_slow_start(text: &str) -> Option<u32> {
         (_, Some(number)) => (number, 60),
         _ => return None,
     };
-    number.parse::<u32>().ok()?.checked_mul(unit).filter(|seconds| *seconds <= LONGEST_SLOW_START)
+    number.parse::<u32>().ok()?.checked_mul(unit).filter(|seconds| *seconds <= MAX_SLOW_START_SECONDS)
 }
 
 /// Validates an object's `fairlead.io/` annotations.
 pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) {
-    let known: &[&str] = match kind {
+    let supported: &[&str] = match kind {
         Kind::Pod => &[WEIGHT],
         Kind::Service => &[SLOW_START, SCHEDULER],
         Kind::Node => &[DRAIN],
@@ -118,15 +121,15 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
     for (key, value) in metadata.annotations.iter().filter(|(key, _)| key.starts_with(DOMAIN)) {
         let field = format!("metadata.annotations[{key}]");
         let problem = match key.as_str() {
-            other if !known.contains(&other) => {
-                problems.push(Invalid::not_supported("metadata.annotations", key, known));
+            other if !supported.contains(&other) => {
+                problems.push(Invalid::not_supported("metadata.annotations", key, supported));
                 continue;
             }
             WEIGHT if parse_weight(value).is_none() => "must be a whole number between 0 and 1000".to_owned(),
             SLOW_START if parse_slow_start(value).is_none() => {
                 "must be a duration such as 30s or 2m, at most 60m".to_owned()
             }
-            SCHEDULER if Scheduler::named(value).is_none() => {
+            SCHEDULER if Scheduler::from_name(value).is_none() => {
                 let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
                 format!("must be one of {}", names.join(", "))
             }
@@ -182,7 +185,7 @@ mod tests {
     #[test]
     fn scheduler_names_round_trip() {
         for (scheduler, name) in Scheduler::ALL {
-            assert_eq!((Scheduler::named(name), scheduler.name()), (Some(scheduler), name));
+            assert_eq!((Scheduler::from_name(name), scheduler.name()), (Some(scheduler), name));
         }
     }
 }

@@ -42,7 +42,8 @@ pub fn affects(condition: &HostCondition, service: &str) -> bool {
 /// Returns the valid entries of a report, sorted, without duplicates and within the limits.
 #[must_use]
 pub fn normalize(report: &HostReport) -> HostReport {
-    let conditions = report.conditions.iter().filter_map(condition).map(|one| (one.r#type.clone(), one));
+    let conditions =
+        report.conditions.iter().filter_map(normalize_condition).map(|entry| (entry.r#type.clone(), entry));
     let addresses = report.addresses.iter().filter_map(|text| parse_ip(text)).filter(is_node_address);
     HostReport {
         conditions: first_distinct(conditions, MAX_CONDITIONS),
@@ -54,10 +55,13 @@ pub fn normalize(report: &HostReport) -> HostReport {
 /// Does the same as [`normalize`] for a list of networks.
 #[must_use]
 pub fn normalize_overlaps(overlaps: &[HostNetwork]) -> Vec<HostNetwork> {
-    let valid = overlaps.iter().filter_map(|one| {
-        let network = network(one)?;
-        let description = single_line(&one.description, MAX_NAME);
-        Some(((network, one.resolver), HostNetwork { cidr: network.to_string(), description, resolver: one.resolver }))
+    let valid = overlaps.iter().filter_map(|entry| {
+        let network = network(entry)?;
+        let description = single_line(&entry.description, MAX_NAME);
+        Some((
+            (network, entry.resolver),
+            HostNetwork { cidr: network.to_string(), description, resolver: entry.resolver },
+        ))
     });
     first_distinct(valid, MAX_OVERLAPS)
 }
@@ -81,20 +85,20 @@ fn first_distinct<K: Ord, V>(entries: impl Iterator<Item = (K, V)>, limit: usize
     kept.into_values().collect()
 }
 
-fn condition(given: &HostCondition) -> Option<HostCondition> {
-    if !is_identifier(&given.r#type) || RESERVED_TYPES.contains(&given.r#type.as_str()) {
+fn normalize_condition(condition: &HostCondition) -> Option<HostCondition> {
+    if !is_identifier(&condition.r#type) || RESERVED_TYPES.contains(&condition.r#type.as_str()) {
         return None;
     }
     // No name is dropped, because a full list means that any Service may be affected.
     let mut services: Vec<String> =
-        given.services.iter().take(MAX_SERVICES).map(|name| single_line(name, MAX_NAME)).collect();
+        condition.services.iter().take(MAX_SERVICES).map(|name| single_line(name, MAX_NAME)).collect();
     services.sort();
     Some(HostCondition {
-        r#type: given.r#type.clone(),
-        state: HostConditionState::try_from(given.state).unwrap_or(HostConditionState::Unknown).into(),
-        reason: if is_identifier(&given.reason) { given.reason.clone() } else { String::new() },
-        message: single_line(&given.message, MAX_TEXT),
-        fix: single_line(&given.fix, MAX_TEXT),
+        r#type: condition.r#type.clone(),
+        state: HostConditionState::try_from(condition.state).unwrap_or(HostConditionState::Unknown).into(),
+        reason: if is_identifier(&condition.reason) { condition.reason.clone() } else { String::new() },
+        message: single_line(&condition.message, MAX_TEXT),
+        fix: single_line(&condition.fix, MAX_TEXT),
         services,
     })
 }
@@ -113,7 +117,7 @@ fn is_node_address(address: &IpAddr) -> bool {
 
 /// Truncates text to `limit` bytes and replaces control characters, because it is printed on operators' terminals.
 fn single_line(text: &str, limit: usize) -> String {
-    let fitting = text.char_indices().take_while(|(at, letter)| at + letter.len_utf8() <= limit);
+    let fitting = text.char_indices().take_while(|(offset, letter)| offset + letter.len_utf8() <= limit);
     fitting.map(|(_, letter)| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
@@ -121,7 +125,7 @@ fn single_line(text: &str, limit: usize) -> String {
 mod tests {
     use super::*;
 
-    fn named(name: &str) -> HostCondition {
+    fn condition_with_type(name: &str) -> HostCondition {
         HostCondition { r#type: name.into(), ..HostCondition::default() }
     }
 
@@ -131,15 +135,30 @@ mod tests {
 
     #[test]
     fn drops_invalid_entries_and_keeps_valid_ones() {
-        let odd = HostCondition { state: 77, reason: "two words".into(), message: "a\n\x1b[2J".into(), ..named("A") };
+        let malformed = HostCondition {
+            state: 77,
+            reason: "two words".into(),
+            message: "a\n\x1b[2J".into(),
+            ..condition_with_type("A")
+        };
         let addresses =
             ["fd00:0::1", "x", "127.0.0.1", "fe80::1", "0.0.0.0", "224.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"];
         let report = normalize(&HostReport {
-            conditions: vec![named("B"), named("Ready"), named("PodCIDRConflict"), named(""), odd, named("A")],
+            conditions: vec![
+                condition_with_type("B"),
+                condition_with_type("Ready"),
+                condition_with_type("PodCIDRConflict"),
+                condition_with_type(""),
+                malformed,
+                condition_with_type("A"),
+            ],
             overlaps: ["10.100.0.9/24", "10.100.0.0/24", "10.0.0.0/33", "10.97.0.1"].map(overlap).into(),
             addresses: addresses.map(String::from).into(),
         });
-        assert_eq!(report.conditions, [HostCondition { message: "a  [2J".into(), ..named("A") }, named("B")]);
+        assert_eq!(
+            report.conditions,
+            [HostCondition { message: "a  [2J".into(), ..condition_with_type("A") }, condition_with_type("B")]
+        );
         assert_eq!(report.overlaps, ["10.97.0.1/32", "10.100.0.0/24"].map(overlap));
         assert_eq!(report.addresses, ["10.0.0.2", "fd00::1"]);
         assert_eq!(normalize(&report), report);
@@ -152,7 +171,7 @@ mod tests {
             message: long.clone(),
             fix: long.clone(),
             services: vec![long.clone(); 150],
-            ..named(&format!("Type{index}"))
+            ..condition_with_type(&format!("Type{index}"))
         };
         let network = |index| HostNetwork { description: long.clone(), ..overlap(&format!("fd00::{index}/128")) };
         let report = normalize(&HostReport {

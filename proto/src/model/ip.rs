@@ -37,27 +37,27 @@ pub fn check_cidr(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Optio
 /// Checks that an address can receive traffic (Kubernetes' ValidateEndpointIP).
 pub fn check_endpoint(field: &str, text: &str, problems: &mut Vec<Invalid>) {
     if let Some(address) = check(field, text, problems) {
-        check_special(field, (text, address), problems);
+        check_not_special(field, text, address, problems);
     }
 }
 
 /// Rejects unspecified, loopback, link-local and link-local multicast addresses.
-pub fn check_special(field: &str, (text, address): (&str, IpAddr), problems: &mut Vec<Invalid>) {
-    let mut refuse = |detail: &str| problems.push(Invalid::invalid(field, text, detail));
+pub fn check_not_special(field: &str, text: &str, address: IpAddr, problems: &mut Vec<Invalid>) {
+    let mut reject = |detail: &str| problems.push(Invalid::invalid(field, text, detail));
     if address.is_unspecified() {
-        refuse(&format!("may not be unspecified ({text})"));
+        reject(&format!("may not be unspecified ({text})"));
     }
     if address.is_loopback() {
-        refuse("may not be in the loopback range (127.0.0.0/8, ::1/128)");
+        reject("may not be in the loopback range (127.0.0.0/8, ::1/128)");
     }
     let (link_local, multicast) = match address {
         IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(address) => (address.segments()[0] & 0xffc0 == 0xfe80, address.segments()[0] & 0xff0f == 0xff02),
     };
     if link_local {
-        refuse("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+        reject("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
     }
     if multicast {
-        refuse("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+        reject("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
     }
 }

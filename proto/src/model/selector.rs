@@ -16,11 +16,11 @@ pub struct LabelSelector(Vec<Requirement>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Requirement {
     key: String,
-    test: Test,
+    operator: Operator,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Test {
+enum Operator {
     In(Vec<String>),
     NotIn(Vec<String>),
     Exists,
@@ -30,11 +30,11 @@ enum Test {
 }
 
 impl Requirement {
-    fn texts(&self) -> [Option<&String>; 2] {
-        match &self.test {
-            Test::In(values) if values.len() == 1 => [Some(&self.key), values.first()],
-            Test::In(_) | Test::Exists | Test::Greater(_) | Test::Less(_) => [Some(&self.key), None],
-            Test::NotIn(_) | Test::Absent => [None, None],
+    fn required_strings(&self) -> [Option<&String>; 2] {
+        match &self.operator {
+            Operator::In(values) if values.len() == 1 => [Some(&self.key), values.first()],
+            Operator::In(_) | Operator::Exists | Operator::Greater(_) | Operator::Less(_) => [Some(&self.key), None],
+            Operator::NotIn(_) | Operator::Absent => [None, None],
         }
     }
 }
@@ -65,8 +65,8 @@ impl LabelSelector {
 
     /// Returns strings that every matching object must contain, so that encoded objects can be filtered without
     /// decoding.
-    pub fn texts(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().flat_map(Requirement::texts).flatten().map(String::as_str)
+    pub fn required_strings(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().flat_map(Requirement::required_strings).flatten().map(String::as_str)
     }
 
     /// Returns whether `labels` satisfy every requirement.
@@ -78,8 +78,8 @@ impl LabelSelector {
 
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, requirement) in self.0.iter().enumerate() {
-            write!(f, "{}{requirement}", if at > 0 { "," } else { "" })?;
+        for (index, requirement) in self.0.iter().enumerate() {
+            write!(f, "{}{requirement}", if index > 0 { "," } else { "" })?;
         }
         Ok(())
     }
@@ -88,15 +88,15 @@ impl fmt::Display for LabelSelector {
 impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = &self.key;
-        match &self.test {
-            Test::In(values) if values.len() == 1 => write!(f, "{key}={}", values.concat()),
-            Test::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values.concat()),
-            Test::In(values) => write!(f, "{key} in ({})", values.join(",")),
-            Test::NotIn(values) => write!(f, "{key} notin ({})", values.join(",")),
-            Test::Exists => f.write_str(key),
-            Test::Absent => write!(f, "!{key}"),
-            Test::Greater(than) => write!(f, "{key}>{than}"),
-            Test::Less(than) => write!(f, "{key}<{than}"),
+        match &self.operator {
+            Operator::In(values) if values.len() == 1 => write!(f, "{key}={}", values.concat()),
+            Operator::NotIn(values) if values.len() == 1 => write!(f, "{key}!={}", values.concat()),
+            Operator::In(values) => write!(f, "{key} in ({})", values.join(",")),
+            Operator::NotIn(values) => write!(f, "{key} notin ({})", values.join(",")),
+            Operator::Exists => f.write_str(key),
+            Operator::Absent => write!(f, "!{key}"),
+            Operator::Greater(threshold) => write!(f, "{key}>{threshold}"),
+            Operator::Less(threshold) => write!(f, "{key}<{threshold}"),
         }
     }
 }
@@ -104,13 +104,13 @@ impl fmt::Display for Requirement {
 impl Requirement {
     fn matches(&self, value: Option<&String>) -> bool {
         let number = || value.and_then(|value| value.parse::<i64>().ok());
-        match &self.test {
-            Test::In(values) => value.is_some_and(|value| values.contains(value)),
-            Test::NotIn(values) => value.is_none_or(|value| !values.contains(value)),
-            Test::Exists => value.is_some(),
-            Test::Absent => value.is_none(),
-            Test::Greater(than) => number().is_some_and(|number| number > *than),
-            Test::Less(than) => number().is_some_and(|number| number < *than),
+        match &self.operator {
+            Operator::In(values) => value.is_some_and(|value| values.contains(value)),
+            Operator::NotIn(values) => value.is_none_or(|value| !values.contains(value)),
+            Operator::Exists => value.is_some(),
+            Operator::Absent => value.is_none(),
+            Operator::Greater(threshold) => number().is_some_and(|number| number > *threshold),
+            Operator::Less(threshold) => number().is_some_and(|number| number < *threshold),
         }
     }
 }
@@ -124,7 +124,7 @@ impl Parser<'_> {
         self.rest = self.rest.trim_start_matches([' ', '\t', '\r', '\n']);
     }
 
-    fn take(&mut self, symbol: &str) -> bool {
+    fn consume(&mut self, symbol: &str) -> bool {
         self.skip_space();
         let found = self.rest.strip_prefix(symbol);
         self.rest = found.unwrap_or(self.rest);
@@ -142,44 +142,44 @@ impl Parser<'_> {
         }
     }
 
-    fn word(&mut self) -> String {
+    fn identifier(&mut self) -> String {
         self.skip_space();
         let end = self.rest.find(|letter: char| " \t\r\n,()=!<>".contains(letter)).unwrap_or(self.rest.len());
-        let (word, rest) = self.rest.split_at(end);
+        let (token, rest) = self.rest.split_at(end);
         self.rest = rest;
-        word.to_owned()
+        token.to_owned()
     }
 
     fn requirement(&mut self) -> Result<Requirement, String> {
-        if self.take("!") {
-            return Ok(Requirement { key: self.key()?, test: Test::Absent });
+        if self.consume("!") {
+            return Ok(Requirement { key: self.key()?, operator: Operator::Absent });
         }
         let key = self.key()?;
-        let test = if self.take("!=") {
-            Test::NotIn(vec![self.value()?])
-        } else if self.take("==") || self.take("=") {
-            Test::In(vec![self.value()?])
-        } else if self.take(">") {
-            Test::Greater(self.number()?)
-        } else if self.take("<") {
-            Test::Less(self.number()?)
+        let operator = if self.consume("!=") {
+            Operator::NotIn(vec![self.value()?])
+        } else if self.consume("==") || self.consume("=") {
+            Operator::In(vec![self.value()?])
+        } else if self.consume(">") {
+            Operator::Greater(self.number()?)
+        } else if self.consume("<") {
+            Operator::Less(self.number()?)
         } else {
             self.skip_space();
             if self.rest.is_empty() || self.rest.starts_with(',') {
-                Test::Exists
+                Operator::Exists
             } else {
-                match self.word().as_str() {
-                    "in" => Test::In(self.values()?),
-                    "notin" => Test::NotIn(self.values()?),
+                match self.identifier().as_str() {
+                    "in" => Operator::In(self.values()?),
+                    "notin" => Operator::NotIn(self.values()?),
                     other => return Err(format!("found '{other}', expected: in, notin, =, ==, !=, gt, lt")),
                 }
             }
         };
-        Ok(Requirement { key, test })
+        Ok(Requirement { key, operator })
     }
 
     fn key(&mut self) -> Result<String, String> {
-        let key = self.word();
+        let key = self.identifier();
         if key.is_empty() {
             return Err(format!(
                 "found '{}', expected: !, identifier, or 'end of string'",
@@ -194,7 +194,7 @@ impl Parser<'_> {
     }
 
     fn value(&mut self) -> Result<String, String> {
-        let value = self.word();
+        let value = self.identifier();
         match crate::convert::label_value_problem(&value) {
             Some(problem) => Err(format!("values[0]: Invalid value: {value:?}: {problem}")),
             None => Ok(value),
@@ -202,9 +202,9 @@ impl Parser<'_> {
     }
 
     fn number(&mut self) -> Result<i64, String> {
-        let word = self.word();
-        word.parse().map_err(|_| {
-            format!("values[0]: Invalid value: {word:?}: for 'Gt', 'Lt' operators, the value must be an integer")
+        let token = self.identifier();
+        token.parse().map_err(|_| {
+            format!("values[0]: Invalid value: {token:?}: for 'Gt', 'Lt' operators, the value must be an integer")
         })
     }
 
@@ -213,7 +213,7 @@ impl Parser<'_> {
         let mut values = vec![self.value()?];
         loop {
             self.skip_space();
-            if self.take(",") {
+            if self.consume(",") {
                 values.push(self.value()?);
             } else {
                 self.expect(')')?;
@@ -230,10 +230,11 @@ pub struct FieldSelector(Vec<(String, bool, String)>);
 impl FieldSelector {
     /// Returns strings that every matching object must contain, so that encoded objects can be filtered without
     /// decoding.
-    pub fn texts(&self) -> impl Iterator<Item = &str> {
+    pub fn required_strings(&self) -> impl Iterator<Item = &str> {
         // Other fields may match through a value that is not stored literally, such as a default.
-        let written = |term: &&(String, bool, String)| term.1 && ["metadata.name", "spec.nodeName"].contains(&&*term.0);
-        self.0.iter().filter(written).map(|(_, _, value)| value.as_str())
+        let is_stored_literally =
+            |term: &&(String, bool, String)| term.1 && ["metadata.name", "spec.nodeName"].contains(&&*term.0);
+        self.0.iter().filter(is_stored_literally).map(|(_, _, value)| value.as_str())
     }
 
     /// Parses a field selector for objects of `kind`.
@@ -262,20 +263,20 @@ impl FieldSelector {
     /// Returns whether `object` satisfies every term.
     #[must_use]
     pub fn matches(&self, object: &Object) -> bool {
-        self.0.iter().all(|(field, equal, value)| (field_of(object, field) == *value) == *equal)
+        self.0.iter().all(|(field, equal, value)| (field_value(object, field) == *value) == *equal)
     }
 }
 
 impl fmt::Display for FieldSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, (field, equal, value)) in self.0.iter().enumerate() {
-            write!(f, "{}{field}{}{value}", if at > 0 { "," } else { "" }, if *equal { "==" } else { "!=" })?;
+        for (index, (field, equal, value)) in self.0.iter().enumerate() {
+            write!(f, "{}{field}{}{value}", if index > 0 { "," } else { "" }, if *equal { "==" } else { "!=" })?;
         }
         Ok(())
     }
 }
 
-fn field_of(object: &Object, field: &str) -> String {
+fn field_value(object: &Object, field: &str) -> String {
     let metadata = object.metadata();
     let pod_status = || object.as_pod().and_then(|pod| pod.status.clone()).unwrap_or_default();
     let pod_spec = || object.as_pod().and_then(|pod| pod.spec.clone()).unwrap_or_default();
@@ -300,35 +301,35 @@ fn field_of(object: &Object, field: &str) -> String {
         }
         "spec.clusterIP" => service_spec().cluster_ip,
         "spec.type" => service_spec().r#type,
-        "spec.restartPolicy" => kept(object, field, "Always"),
-        "spec.schedulerName" => kept(object, field, "default-scheduler"),
-        _ => kept(object, field, ""),
+        "spec.restartPolicy" => extra_field(object, field, "Always"),
+        "spec.schedulerName" => extra_field(object, field, "default-scheduler"),
+        _ => extra_field(object, field, ""),
     }
 }
 
 /// Returns the value of an Event's selectable field, as defined in Kubernetes' pkg/registry/core/event.
 fn event_field(object: &Object, event: &Event, field: &str) -> String {
-    let about = event.involved_object.clone().unwrap_or_default();
+    let involved = event.involved_object.clone().unwrap_or_default();
     match field {
-        "involvedObject.kind" => about.kind,
-        "involvedObject.namespace" => about.namespace,
-        "involvedObject.name" => about.name,
-        "involvedObject.uid" => about.uid,
-        "involvedObject.apiVersion" => about.api_version,
-        "involvedObject.resourceVersion" => about.resource_version,
-        "involvedObject.fieldPath" => about.field_path,
+        "involvedObject.kind" => involved.kind,
+        "involvedObject.namespace" => involved.namespace,
+        "involvedObject.name" => involved.name,
+        "involvedObject.uid" => involved.uid,
+        "involvedObject.apiVersion" => involved.api_version,
+        "involvedObject.resourceVersion" => involved.resource_version,
+        "involvedObject.fieldPath" => involved.field_path,
         "reason" => event.reason.clone(),
         "type" => event.r#type.clone(),
         // Events from the events.k8s.io API have `reportingComponent` instead of a source.
-        "source" => Some(kept(object, "source.component", ""))
+        "source" => Some(extra_field(object, "source.component", ""))
             .filter(|source| !source.is_empty())
-            .unwrap_or_else(|| kept(object, "reportingComponent", "")),
-        _ => kept(object, field, ""),
+            .unwrap_or_else(|| extra_field(object, "reportingComponent", "")),
+        _ => extra_field(object, field, ""),
     }
 }
 
 /// Returns a string field from the object's `extra_json`, or `default` if it is absent.
-fn kept(object: &Object, field: &str, default: &str) -> String {
+fn extra_field(object: &Object, field: &str, default: &str) -> String {
     let extra: serde_json::Value = serde_json::from_str(object.extra_json()).unwrap_or_default();
     let found = extra.pointer(&format!("/{}", field.replace('.', "/")));
     found.and_then(serde_json::Value::as_str).unwrap_or(default).to_owned()

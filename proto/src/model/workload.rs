@@ -6,6 +6,9 @@
 use crate::v1::Pod;
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::model::workload::*;
+
 /// Kubernetes' annotation for the source of a static pod. Holds a [`Source`] name.
 pub const SOURCE: &str = "kubernetes.io/config.source";
 /// Kubernetes' annotation for the hash of a static pod's definition.
@@ -18,9 +21,9 @@ pub const ORIGIN: &str = "workload.fairlead.io/origin";
 /// such ID.
 pub const RUN: &str = "workload.fairlead.io/run";
 /// All workload annotations.
-pub const MARKS: [&str; 5] = [SOURCE, HASH, MIRROR, ORIGIN, RUN];
+pub const ANNOTATION_KEYS: [&str; 5] = [SOURCE, HASH, MIRROR, ORIGIN, RUN];
 /// Maximum length of a workload annotation's value, in bytes.
-pub const MAX_MARK: usize = 512;
+pub const MAX_ANNOTATION_BYTES: usize = 512;
 
 /// A source of workloads. If two workloads have the same name, the earlier source wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,8 +55,8 @@ impl Source {
 
     /// Returns the source with the given name.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|source| source.name() == name)
     }
 }
 
@@ -65,7 +68,7 @@ impl std::fmt::Display for Source {
 
 /// The parsed workload annotations of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Mark<'a> {
+pub struct WorkloadAnnotations<'a> {
     /// The source in which the workload was discovered.
     pub source: Source,
     /// The name of the file, unit or container.
@@ -76,14 +79,14 @@ pub struct Mark<'a> {
     pub run: &'a str,
 }
 
-impl<'a> Mark<'a> {
+impl<'a> WorkloadAnnotations<'a> {
     /// Parses a pod's annotations. Returns `None` if the pod is not a workload.
     #[must_use]
-    pub fn read(annotations: &'a BTreeMap<String, String>) -> Option<Self> {
+    pub fn parse(annotations: &'a BTreeMap<String, String>) -> Option<Self> {
         let get = |key: &str| annotations.get(key).map(String::as_str).filter(|value| !value.is_empty());
         get(MIRROR)?;
         Some(Self {
-            source: Source::named(get(SOURCE)?)?,
+            source: Source::from_name(get(SOURCE)?)?,
             origin: get(ORIGIN)?,
             hash: get(HASH)?,
             run: get(RUN).unwrap_or_default(),
@@ -92,48 +95,51 @@ impl<'a> Mark<'a> {
 
     /// Parses the annotations of `pod`. Returns `None` unless it is a workload bound to `node`.
     #[must_use]
-    pub fn of(pod: &'a Pod, node: &str) -> Option<Self> {
-        let bound = pod.spec.as_ref().is_some_and(|spec| spec.node_name == node);
-        Self::read(&pod.metadata.as_ref()?.annotations).filter(|_| bound && !node.is_empty())
+    pub fn from_pod(pod: &'a Pod, node: &str) -> Option<Self> {
+        let is_bound = pod.spec.as_ref().is_some_and(|spec| spec.node_name == node);
+        Self::parse(&pod.metadata.as_ref()?.annotations).filter(|_| is_bound && !node.is_empty())
     }
 }
 
 /// Returns only the workload annotations, which are the ones sent to the pod's node. The result is empty if the pod is
 /// not a workload.
 #[must_use]
-pub fn marks(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    if Mark::read(annotations).is_none() {
+pub fn filter_annotations(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    if WorkloadAnnotations::parse(annotations).is_none() {
         return BTreeMap::new();
     }
     annotations
         .iter()
-        .filter(|(key, _)| MARKS.contains(&key.as_str()))
+        .filter(|(key, _)| ANNOTATION_KEYS.contains(&key.as_str()))
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect()
 }
 
 /// Returns why `node` may not write `pod` as one of its workloads, or `None` if it may.
 #[must_use]
-pub fn refusal(pod: &Pod, node: &str) -> Option<String> {
+pub fn rejection_reason(pod: &Pod, node: &str) -> Option<String> {
     let metadata = pod.metadata.clone().unwrap_or_default();
-    let bound = pod.spec.as_ref().map(|spec| spec.node_name.as_str()).unwrap_or_default();
-    if node.is_empty() || bound != node {
-        return Some(format!("spec.nodeName is {bound:?}, but node {node:?} may only write its own pods"));
+    let bound_node = pod.spec.as_ref().map(|spec| spec.node_name.as_str()).unwrap_or_default();
+    if node.is_empty() || bound_node != node {
+        return Some(format!("spec.nodeName is {bound_node:?}, but node {node:?} may only write its own pods"));
     }
     if !metadata.name.ends_with(&format!("-{node}")) {
         return Some(format!("the name of a workload's pod must end with its node's name: NAME-{node}"));
     }
-    if Mark::read(&metadata.annotations).is_none() {
+    if WorkloadAnnotations::parse(&metadata.annotations).is_none() {
         return Some(format!(
             "a node may only write pods that are marked as its workloads by these annotations: {}",
-            MARKS[..4].join(", ")
+            ANNOTATION_KEYS[..4].join(", ")
         ));
     }
-    if MARKS.iter().any(|key| metadata.annotations.get(*key).is_some_and(|value| value.len() > MAX_MARK)) {
-        return Some(format!("workload annotations must be at most {MAX_MARK} bytes long"));
+    if ANNOTATION_KEYS
+        .iter()
+        .any(|key| metadata.annotations.get(*key).is_some_and(|value| value.len() > MAX_ANNOTATION_BYTES))
+    {
+        return Some(format!("workload annotations must be at most {MAX_ANNOTATION_BYTES} bytes long"));
     }
-    let more = !metadata.finalizers.is_empty() || !metadata.owner_references.is_empty();
-    more.then(|| "a workload's pod must not have finalizers or owner references".to_owned())
+    let has_forbidden_metadata = !metadata.finalizers.is_empty() || !metadata.owner_references.is_empty();
+    has_forbidden_metadata.then(|| "a workload's pod must not have finalizers or owner references".to_owned())
 }
 
 #[cfg(test)]
@@ -152,31 +158,39 @@ mod tests {
 
     #[test]
     fn node_may_write_only_its_own_workload_pods() {
-        assert_eq!(refusal(&pod("web-n1", "n1", |_| {}), "n1"), None);
-        for (pod, node, part) in [
+        assert_eq!(rejection_reason(&pod("web-n1", "n1", |_| {}), "n1"), None);
+        for (pod, node, expected) in [
             (pod("web-n1", "n2", |_| {}), "n1", "nodeName"),
             (pod("web-n1", "", |_| {}), "", "nodeName"),
             (pod("web", "n1", |_| {}), "n1", "NAME-n1"),
-            (pod("web-n1", "n1", |it| drop(it.annotations.remove(MIRROR))), "n1", "marked"),
-            (pod("web-n1", "n1", |it| drop(it.annotations.insert(SOURCE.into(), "api".into()))), "n1", "marked"),
-            (pod("web-n1", "n1", |it| drop(it.annotations.insert(RUN.into(), "x".repeat(513)))), "n1", "512"),
-            (pod("web-n1", "n1", |it| it.finalizers.push("a/b".into())), "n1", "finalizers"),
+            (pod("web-n1", "n1", |metadata| drop(metadata.annotations.remove(MIRROR))), "n1", "marked"),
+            (
+                pod("web-n1", "n1", |metadata| drop(metadata.annotations.insert(SOURCE.into(), "api".into()))),
+                "n1",
+                "marked",
+            ),
+            (
+                pod("web-n1", "n1", |metadata| drop(metadata.annotations.insert(RUN.into(), "x".repeat(513)))),
+                "n1",
+                "512",
+            ),
+            (pod("web-n1", "n1", |metadata| metadata.finalizers.push("a/b".into())), "n1", "finalizers"),
         ] {
-            let said = refusal(&pod, node).unwrap_or_default();
-            assert!(said.contains(part), "{part}: {said}");
+            let reason = rejection_reason(&pod, node).unwrap_or_default();
+            assert!(reason.contains(expected), "{expected}: {reason}");
         }
     }
 
     #[test]
     fn parses_annotations_of_own_pods_only() {
-        let own = pod("web-n1", "n1", |_| {});
-        let mark = Mark::of(&own, "n1").unwrap();
-        assert_eq!((mark.source, mark.origin, mark.run), (Source::File, "web.yaml", ""));
-        assert_eq!(Mark::of(&own, "n2"), None);
-        assert_eq!(marks(&own.metadata.clone().unwrap().annotations).len(), 4);
-        assert_eq!(marks(&[(ORIGIN.to_owned(), "x".to_owned())].into()), BTreeMap::new());
+        let own_pod = pod("web-n1", "n1", |_| {});
+        let parsed = WorkloadAnnotations::from_pod(&own_pod, "n1").unwrap();
+        assert_eq!((parsed.source, parsed.origin, parsed.run), (Source::File, "web.yaml", ""));
+        assert_eq!(WorkloadAnnotations::from_pod(&own_pod, "n2"), None);
+        assert_eq!(filter_annotations(&own_pod.metadata.clone().unwrap().annotations).len(), 4);
+        assert_eq!(filter_annotations(&[(ORIGIN.to_owned(), "x".to_owned())].into()), BTreeMap::new());
         for source in Source::ALL {
-            assert_eq!(Source::named(source.name()), Some(source));
+            assert_eq!(Source::from_name(source.name()), Some(source));
         }
     }
 }

@@ -16,7 +16,7 @@ pub const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 /// The object path of systemd's manager.
 pub const ROOT: &str = "/org/freedesktop/systemd1";
 
-type Listed = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
+type UnitListEntry = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
 /// A `dbus-daemon` process that is stopped when dropped.
 pub struct Daemon {
@@ -38,7 +38,7 @@ impl Daemon {
         );
         std::fs::write(dir.path().join("bus.conf"), config).unwrap();
         let mut daemon = Self { child: Self::spawn(dir.path()), dir };
-        daemon.wait();
+        daemon.wait_until_listening();
         daemon
     }
 
@@ -49,7 +49,7 @@ impl Daemon {
         spawned.expect("failed to start dbus-daemon; install it with `deploy/build/packages.sh test`")
     }
 
-    fn wait(&mut self) {
+    fn wait_until_listening(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(10);
         // The socket file exists before the daemon listens on it.
         while UnixStream::connect(self.dir.path().join("bus")).is_err() {
@@ -64,9 +64,9 @@ impl Daemon {
     }
 
     /// Starts a stopped daemon again at the same address.
-    pub fn start_again(&mut self) {
+    pub fn restart(&mut self) {
         self.child = Self::spawn(self.dir.path());
-        self.wait();
+        self.wait_until_listening();
     }
 
     /// Kills the daemon, which closes all connections to it.
@@ -85,7 +85,7 @@ impl Drop for Daemon {
 
 /// The state of one unit in the fake systemd.
 #[derive(Clone, Default)]
-pub struct Fact {
+pub struct UnitState {
     /// The `ActiveState` property.
     pub active: String,
     /// The byte that is repeated to form the `InvocationID` property.
@@ -97,10 +97,10 @@ pub struct Fact {
 }
 
 /// Unit states by name, shared between a test and the fake systemd.
-pub type Facts = Arc<Mutex<BTreeMap<String, Fact>>>;
+pub type SharedUnits = Arc<Mutex<BTreeMap<String, UnitState>>>;
 
 /// Returns the object path of a unit.
-pub fn path(name: &str) -> OwnedObjectPath {
+pub fn unit_path(name: &str) -> OwnedObjectPath {
     let escaped: String = name
         .bytes()
         .map(|byte| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("_{byte:02x}") })
@@ -108,33 +108,33 @@ pub fn path(name: &str) -> OwnedObjectPath {
     OwnedObjectPath::try_from(format!("{ROOT}/unit/{escaped}")).unwrap()
 }
 
-struct Root(Facts);
+struct Root(SharedUnits);
 
 #[interface(name = "org.freedesktop.systemd1.Manager")]
 impl Root {
     fn subscribe(&self) {}
 
-    fn list_units_by_patterns(&self, _states: Vec<String>, patterns: Vec<String>) -> Vec<Listed> {
+    fn list_units_by_patterns(&self, _states: Vec<String>, patterns: Vec<String>) -> Vec<UnitListEntry> {
         assert_eq!(patterns, ["*.service"]);
-        let facts = self.0.lock().unwrap();
-        let listed = |(name, fact): (&String, &Fact)| {
-            let (name, active) = (name.clone(), fact.active.clone());
-            let (load, none, root) = ("loaded".to_owned(), String::new(), OwnedObjectPath::try_from("/").unwrap());
-            (name.clone(), none.clone(), load, active.clone(), active, none.clone(), path(&name), 0, none, root)
+        let units = self.0.lock().unwrap();
+        let to_entry = |(name, unit): (&String, &UnitState)| {
+            let (name, active) = (name.clone(), unit.active.clone());
+            let (load, empty, root) = ("loaded".to_owned(), String::new(), OwnedObjectPath::try_from("/").unwrap());
+            (name.clone(), empty.clone(), load, active.clone(), active, empty.clone(), unit_path(&name), 0, empty, root)
         };
-        facts.iter().map(listed).collect()
+        units.iter().map(to_entry).collect()
     }
 
     fn get_unit_file_state(&self, name: String) -> zbus::fdo::Result<String> {
-        let is_there = self.0.lock().unwrap().contains_key(&name);
-        is_there.then(|| "enabled".to_owned()).ok_or_else(|| zbus::fdo::Error::FileNotFound(name))
+        let exists = self.0.lock().unwrap().contains_key(&name);
+        exists.then(|| "enabled".to_owned()).ok_or_else(|| zbus::fdo::Error::FileNotFound(name))
     }
 }
 
-struct Unit(Facts, String);
+struct Unit(SharedUnits, String);
 
 impl Unit {
-    fn fact(&self) -> Fact {
+    fn state(&self) -> UnitState {
         self.0.lock().unwrap().get(&self.1).cloned().unwrap_or_default()
     }
 }
@@ -143,17 +143,17 @@ impl Unit {
 impl Unit {
     #[zbus(property)]
     fn fragment_path(&self) -> String {
-        self.fact().files.first().map(|path| path.display().to_string()).unwrap_or_default()
+        self.state().files.first().map(|path| path.display().to_string()).unwrap_or_default()
     }
 
     #[zbus(property)]
     fn drop_in_paths(&self) -> Vec<String> {
-        self.fact().files.iter().skip(1).map(|path| path.display().to_string()).collect()
+        self.state().files.iter().skip(1).map(|path| path.display().to_string()).collect()
     }
 
     #[zbus(property, name = "InvocationID")]
     fn invocation_id(&self) -> Vec<u8> {
-        vec![self.fact().invocation; 16]
+        vec![self.state().invocation; 16]
     }
 }
 
@@ -163,7 +163,7 @@ struct Service(Unit);
 impl Service {
     #[zbus(property)]
     fn user(&self) -> String {
-        self.0.fact().user
+        self.0.state().user
     }
 
     #[zbus(property, name = "TimeoutStopUSec")]
@@ -175,16 +175,16 @@ impl Service {
 /// A fake systemd.
 pub struct Systemd {
     connection: Connection,
-    facts: Facts,
+    units: SharedUnits,
 }
 
 impl Systemd {
     /// Connects to the bus and serves `units`.
-    pub async fn start(daemon: &Daemon, facts: Facts) -> Self {
+    pub async fn start(daemon: &Daemon, units: SharedUnits) -> Self {
         let builder = Builder::address(daemon.address().as_str()).unwrap();
-        let builder = builder.serve_at(ROOT, Root(facts.clone())).unwrap();
-        let systemd = Self { connection: builder.build().await.unwrap(), facts };
-        let names: Vec<String> = systemd.facts.lock().unwrap().keys().cloned().collect();
+        let builder = builder.serve_at(ROOT, Root(units.clone())).unwrap();
+        let systemd = Self { connection: builder.build().await.unwrap(), units };
+        let names: Vec<String> = systemd.units.lock().unwrap().keys().cloned().collect();
         for name in names {
             systemd.serve(&name).await;
         }
@@ -195,40 +195,42 @@ impl Systemd {
 
     async fn serve(&self, name: &str) {
         let server = self.connection.object_server();
-        server.at(path(name), Unit(self.facts.clone(), name.to_owned())).await.unwrap();
-        server.at(path(name), Service(Unit(self.facts.clone(), name.to_owned()))).await.unwrap();
+        server.at(unit_path(name), Unit(self.units.clone(), name.to_owned())).await.unwrap();
+        server.at(unit_path(name), Service(Unit(self.units.clone(), name.to_owned()))).await.unwrap();
     }
 
     /// Adds or modifies a unit and emits the corresponding signal.
-    pub async fn change(&self, name: &str, change: impl FnOnce(&mut Fact)) {
-        let is_new = !self.facts.lock().unwrap().contains_key(name);
+    pub async fn update_unit(&self, name: &str, update: impl FnOnce(&mut UnitState)) {
+        let is_new = !self.units.lock().unwrap().contains_key(name);
         if is_new {
             self.serve(name).await;
         }
-        let fact = {
-            let mut facts = self.facts.lock().unwrap();
-            let fact = facts.entry(name.to_owned()).or_default();
-            change(fact);
-            fact.clone()
+        let unit = {
+            let mut units = self.units.lock().unwrap();
+            let unit = units.entry(name.to_owned()).or_default();
+            update(unit);
+            unit.clone()
         };
         if is_new {
-            self.signal(ROOT, (MANAGER, "UnitNew"), &(name, path(name))).await;
+            self.signal(ROOT, MANAGER, "UnitNew", &(name, unit_path(name))).await;
             return;
         }
         let changed: BTreeMap<&str, Value<'_>> = [
-            ("ActiveState", Value::from(fact.active.as_str())),
-            ("SubState", Value::from(fact.active.as_str())),
-            ("InvocationID", Value::from(vec![fact.invocation; 16])),
+            ("ActiveState", Value::from(unit.active.as_str())),
+            ("SubState", Value::from(unit.active.as_str())),
+            ("InvocationID", Value::from(vec![unit.invocation; 16])),
         ]
         .into();
-        self.signal(path(name).as_str(), (PROPERTIES, "PropertiesChanged"), &(UNIT, changed, Vec::<&str>::new())).await;
+        self.signal(unit_path(name).as_str(), PROPERTIES, "PropertiesChanged", &(UNIT, changed, Vec::<&str>::new()))
+            .await;
     }
 
     /// Emits a D-Bus signal.
     pub async fn signal<B: serde::Serialize + zbus::zvariant::DynamicType>(
         &self,
         path: &str,
-        (interface, member): (&str, &str),
+        interface: &str,
+        member: &str,
         body: &B,
     ) {
         self.connection.emit_signal(None::<zbus::names::BusName<'_>>, path, interface, member, body).await.unwrap();

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 /// How long to wait before treating a connection attempt as dropped. Longer than any response takes in this network,
 /// but shorter than TCP's first SYN retransmission.
-pub const SILENCE: Duration = Duration::from_millis(900);
+pub const DROP_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long to wait for a response that is expected to arrive.
-pub const PATIENCE: Duration = Duration::from_secs(3);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The network namespaces of the node, its pods and the client. They are deleted on drop.
 pub struct Net {
@@ -25,7 +25,7 @@ impl Net {
     pub fn build(tag: &str) -> Self {
         // `cargo test` runs many tests in one process, and their tags may repeat.
         static CREATED: AtomicU32 = AtomicU32::new(0);
-        require();
+        assert_prerequisites();
         let net = Self { prefix: format!("fl{}-{}{tag}", std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed)) };
         for name in ["node", "pod1", "pod2", "out"] {
             sh(&format!("ip netns add {}", net.name(name)));
@@ -35,9 +35,9 @@ impl Net {
         }
         // Tests wait for ICMP errors that reject consecutive datagrams, so disable ICMP rate limiting, and the
         // redirects that would count against the limit.
-        let quiet = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.default.send_redirects=0";
+        let icmp_settings = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.default.send_redirects=0";
         sh(&format!(
-            "ip netns exec {} sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 {quiet}",
+            "ip netns exec {} sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 {icmp_settings}",
             net.name("node")
         ));
         for (index, name, v4, gateway, v6, gateway6) in [
@@ -121,34 +121,40 @@ impl Net {
     pub fn wait_for_conntrack_cleanup(&self, socket: &UdpSocket) {
         let port = socket.local_addr().unwrap().port();
         let list = format!("ip netns exec {} conntrack -L -p udp --orig-port-src {port}", self.name("node"));
-        soon("the flow's conntrack entry is deleted", || sh(&list), String::is_empty);
+        poll_until("the flow's conntrack entry is deleted", || sh(&list), String::is_empty);
     }
 
     /// Opens `times` TCP connections from the namespace `from` to the address `to`, and counts each distinct response.
     /// A rejected connection counts as "refused", and a timeout as "silence".
-    pub fn ask(&self, from: &str, to: &str, times: usize) -> BTreeMap<String, usize> {
-        self.ask_within(SILENCE, (from, to), times)
+    pub fn count_responses(&self, from: &str, to: &str, times: usize) -> BTreeMap<String, usize> {
+        self.count_responses_within(DROP_TIMEOUT, from, to, times)
     }
 
     /// Like [`Self::count_responses`], with a custom connect timeout.
-    pub fn ask_within(&self, limit: Duration, (from, to): (&str, &str), times: usize) -> BTreeMap<String, usize> {
+    pub fn count_responses_within(
+        &self,
+        connect_timeout: Duration,
+        from: &str,
+        to: &str,
+        times: usize,
+    ) -> BTreeMap<String, usize> {
         let to: SocketAddr = to.parse().unwrap();
         self.inside(from, || {
-            let mut answers = BTreeMap::new();
+            let mut responses = BTreeMap::new();
             for _ in 0..times {
-                let answer = match TcpStream::connect_timeout(&to, limit) {
+                let response = match TcpStream::connect_timeout(&to, connect_timeout) {
                     Ok(mut stream) => {
                         let mut text = String::new();
-                        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                        stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
                         stream.read_to_string(&mut text).map(|_| text).unwrap_or_else(|error| error.to_string())
                     }
                     Err(error) if error.kind() == ErrorKind::ConnectionRefused => "refused".to_owned(),
                     Err(error) if error.kind() == ErrorKind::TimedOut => "silence".to_owned(),
                     Err(error) => error.to_string(),
                 };
-                *answers.entry(answer).or_default() += 1;
+                *responses.entry(response).or_default() += 1;
             }
-            answers
+            responses
         })
     }
 }
@@ -161,7 +167,7 @@ impl Drop for Net {
     }
 }
 
-fn require() {
+fn assert_prerequisites() {
     assert!(nix::unistd::geteuid().is_root(), "the kernel tests need root: run them as root (sudo make test)");
     for (program, package) in [
         ("ip", "iproute2"),
@@ -178,24 +184,28 @@ fn require() {
     }
 }
 
-/// Polls until `is_expected` accepts the result, and returns it. Panics after [`PATIENCE`]. Needed because conntrack
+/// Polls until `is_expected` accepts the result, and returns it. Panics after [`RESPONSE_TIMEOUT`]. Needed because conntrack
 /// entries are deleted shortly after a rule change, not before it.
-pub fn soon<T: std::fmt::Debug>(what: &str, mut ask: impl FnMut() -> T, wanted: impl Fn(&T) -> bool) -> T {
-    let begun = std::time::Instant::now();
+pub fn poll_until<T: std::fmt::Debug>(
+    description: &str,
+    mut poll: impl FnMut() -> T,
+    is_expected: impl Fn(&T) -> bool,
+) -> T {
+    let start = std::time::Instant::now();
     loop {
-        let answer = ask();
-        if wanted(&answer) {
-            return answer;
+        let result = poll();
+        if is_expected(&result) {
+            return result;
         }
-        assert!(begun.elapsed() < PATIENCE, "{what}: {answer:?}");
+        assert!(start.elapsed() < RESPONSE_TIMEOUT, "{description}: {result:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 /// Runs a command line, split at spaces, and returns its output. Panics if the command fails.
 pub fn sh(line: &str) -> String {
-    let words: Vec<&str> = line.split(' ').collect();
-    let output = Command::new(words[0]).args(&words[1..]).output().unwrap_or_else(|error| panic!("{line}: {error}"));
+    let args: Vec<&str> = line.split(' ').collect();
+    let output = Command::new(args[0]).args(&args[1..]).output().unwrap_or_else(|error| panic!("{line}: {error}"));
     assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

@@ -14,8 +14,8 @@ const RANGE: std::ops::Range<u16> = 10_240..32_240;
 pub fn free_port() -> u16 {
     use std::hash::{BuildHasher as _, RandomState};
     loop {
-        let place = RandomState::new().hash_one(0) % u64::from(RANGE.end - RANGE.start);
-        let port = RANGE.start + u16::try_from(place).unwrap();
+        let offset = RandomState::new().hash_one(0) % u64::from(RANGE.end - RANGE.start);
+        let port = RANGE.start + u16::try_from(offset).unwrap();
         // An abstract socket acts as the lock: like a port, it is scoped to the network namespace and released when the
         // process exits.
         let name = SocketAddr::from_abstract_name(format!("fairlead-test-port-{port}")).unwrap();

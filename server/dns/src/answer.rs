@@ -10,10 +10,10 @@
 //! Behaviour beyond the specification (kubernetes/dns 1.1.0) follows CoreDNS: SRV records at a Service's bare name,
 //! endpoint names for Services with a ClusterIP, and SRV weights of floor(100 / records).
 
-use crate::backends::{Backend, Behind, Port};
+use crate::backends::{Backend, PortFilter, ServiceLookup};
 use crate::reverse;
 use crate::source::ZoneSource;
-use crate::zone::{Place, Zone};
+use crate::zone::{Zone, ZoneName};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use hickory_proto::op::ResponseCode;
@@ -25,10 +25,10 @@ use std::net::IpAddr;
 /// The schema version published in the TXT record of `dns-version.<zone>`.
 pub const SCHEMA_VERSION: &str = "1.1.0";
 /// Maximum number of A, AAAA or SRV records in an answer, and of glue records.
-pub const MOST_RECORDS: usize = 4096;
+pub const MAX_RECORDS: usize = 4096;
 const VERSION_TTL_SECONDS: u32 = 28_800;
 /// Maximum length of a CNAME chain within the zone. A longer chain is treated as a loop.
-const LONGEST_CHAIN: usize = 8;
+const MAX_CNAME_CHAIN: usize = 8;
 const REFRESH_SECONDS: i32 = 7200;
 const RETRY_SECONDS: i32 = 1800;
 const EXPIRE_SECONDS: i32 = 86_400;
@@ -63,7 +63,7 @@ pub struct Answer {
 impl Answer {
     /// Creates an answer with a response code and no records.
     #[must_use]
-    pub fn code(code: ResponseCode) -> Self {
+    pub fn from_code(code: ResponseCode) -> Self {
         Self { code, answers: Vec::new(), authority: Vec::new(), additionals: Vec::new() }
     }
 
@@ -83,53 +83,53 @@ impl Answer {
 #[must_use]
 pub fn answer(zone: &Zone, state: &dyn ZoneSource, query: &Query) -> Answer {
     if matches!(query.kind, RecordType::AXFR | RecordType::IXFR) {
-        return Answer::code(ResponseCode::Refused);
+        return Answer::from_code(ResponseCode::Refused);
     }
     let lookup = Lookup { zone, state, query };
-    if let Some(address) = reverse::address(&query.name) {
-        return lookup.name_of(address);
+    if let Some(address) = reverse::parse_address(&query.name) {
+        return lookup.reverse_lookup(address);
     }
-    let mut whole = Answer::code(ResponseCode::NoError);
+    let mut response = Answer::from_code(ResponseCode::NoError);
     let mut name = query.name.clone();
-    for _ in 0..LONGEST_CHAIN {
-        let Some(place) = zone.place(&name) else {
+    for _ in 0..MAX_CNAME_CHAIN {
+        let Some(zone_name) = zone.parse_name(&name) else {
             // If a CNAME chain leaves the zone, the client's resolver continues from there.
-            if whole.answers.is_empty() {
-                whole.code = ResponseCode::Refused;
+            if response.answers.is_empty() {
+                response.code = ResponseCode::Refused;
             }
-            return whole;
+            return response;
         };
-        match lookup.at(&place, &name) {
-            Found::Nothing => {
-                whole.code = ResponseCode::NXDomain;
-                whole.authority.push(lookup.soa(zone.apex.clone()));
-                return whole;
+        match lookup.resolve(&zone_name, &name) {
+            LookupResult::NoSuchName => {
+                response.code = ResponseCode::NXDomain;
+                response.authority.push(lookup.soa_record(zone.apex.clone()));
+                return response;
             }
-            Found::Records(records) => {
+            LookupResult::Records(records) => {
                 if records.answers.is_empty() {
-                    whole.authority.push(lookup.soa(zone.apex.clone()));
+                    response.authority.push(lookup.soa_record(zone.apex.clone()));
                 }
-                whole.answers.extend(records.answers);
-                whole.additionals = records.additionals;
-                return whole;
+                response.answers.extend(records.answers);
+                response.additionals = records.additionals;
+                return response;
             }
-            Found::Alias(target) => {
+            LookupResult::Alias(target) => {
                 let alias = RData::CNAME(CNAME(target.clone()));
-                whole.answers.push(lookup.record(name, alias));
+                response.answers.push(lookup.record(name, alias));
                 if matches!(query.kind, RecordType::CNAME | RecordType::ANY) {
-                    return whole;
+                    return response;
                 }
                 name = target;
             }
         }
     }
-    Answer::code(ResponseCode::ServFail)
+    Answer::from_code(ResponseCode::ServFail)
 }
 
 /// The result of looking up one name.
-enum Found {
+enum LookupResult {
     /// The name does not exist.
-    Nothing,
+    NoSuchName,
     /// The name exists. `answers` is empty if it has no record of the queried type.
     Records(Records),
     /// The name is a CNAME for this target.
@@ -143,8 +143,8 @@ struct Records {
 }
 
 /// Returns NODATA: the name exists but has no record of the queried type.
-fn no_records() -> Found {
-    Found::Records(Records::default())
+fn no_data() -> LookupResult {
+    LookupResult::Records(Records::default())
 }
 
 struct Lookup<'a> {
@@ -154,38 +154,40 @@ struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    fn at(&self, place: &Place, name: &Name) -> Found {
-        match place {
-            Place::Apex => self.of_types(name, &[RecordType::SOA, RecordType::NS]),
-            Place::Version => self.of_types(name, &[RecordType::TXT]),
-            Place::NameServer => self.of_types(name, &[RecordType::A, RecordType::AAAA]),
-            Place::NameServers | Place::Services | Place::Pods => no_records(),
-            Place::Namespace(namespace) => {
+    fn resolve(&self, zone_name: &ZoneName, name: &Name) -> LookupResult {
+        match zone_name {
+            ZoneName::Apex => self.zone_records(name, &[RecordType::SOA, RecordType::NS]),
+            ZoneName::Version => self.zone_records(name, &[RecordType::TXT]),
+            ZoneName::NameServer => self.zone_records(name, &[RecordType::A, RecordType::AAAA]),
+            ZoneName::NameServers | ZoneName::Services | ZoneName::Pods => no_data(),
+            ZoneName::Namespace(namespace) => {
                 let key = Key::new(Kind::Namespace, "", namespace);
-                if self.state.get(&key).is_some() { no_records() } else { Found::Nothing }
+                if self.state.get(&key).is_some() { no_data() } else { LookupResult::NoSuchName }
             }
-            Place::Service(key) => self.behind(key).map_or(Found::Nothing, |found| self.service(&found, name)),
-            Place::Endpoint(key, label) => {
-                let named = self.behind(key).map_or_else(Vec::new, |found| found.named(label));
-                self.endpoints(name, &named)
+            ZoneName::Service(key) => {
+                self.find_service(key).map_or(LookupResult::NoSuchName, |service| self.resolve_service(&service, name))
             }
-            Place::Protocol(key, protocol) => {
-                let any = Port { protocol, name: None };
-                self.ports(name, &self.backends_with(key, any), false)
+            ZoneName::Endpoint(key, label) => {
+                let named = self.find_service(key).map_or_else(Vec::new, |service| service.backends_named(label));
+                self.resolve_endpoints(name, &named)
             }
-            Place::Port(key, protocol, port) => {
-                let one = Port { protocol, name: Some(port) };
-                self.ports(name, &self.backends_with(key, one), true)
+            ZoneName::Protocol(key, protocol) => {
+                let any_port = PortFilter { protocol, name: None };
+                self.resolve_ports(name, &self.backends_with(key, any_port), false)
             }
-            Place::Nowhere => Found::Nothing,
+            ZoneName::Port(key, protocol, port) => {
+                let named_port = PortFilter { protocol, name: Some(port) };
+                self.resolve_ports(name, &self.backends_with(key, named_port), true)
+            }
+            ZoneName::Nowhere => LookupResult::NoSuchName,
         }
     }
 
     /// Returns the zone's own records of the queried type, if it is in `types`. For ANY, returns the first non-empty
     /// record set (RFC 8482 4.1).
-    fn of_types(&self, name: &Name, types: &[RecordType]) -> Found {
-        let of_type = |kind: &RecordType| match kind {
-            RecordType::SOA => vec![self.soa(name.clone())],
+    fn zone_records(&self, name: &Name, types: &[RecordType]) -> LookupResult {
+        let records_of = |kind: &RecordType| match kind {
+            RecordType::SOA => vec![self.soa_record(name.clone())],
             RecordType::NS => {
                 vec![self.record(name.clone(), RData::NS(NS(self.zone.name_server())))]
             }
@@ -195,8 +197,8 @@ impl Lookup<'_> {
             }
             kind => self.name_server_address(name, *kind),
         };
-        let asked = |kind: &&RecordType| [**kind, RecordType::ANY].contains(&self.query.kind);
-        let sets = types.iter().filter(asked).map(of_type);
+        let is_queried = |kind: &&RecordType| [**kind, RecordType::ANY].contains(&self.query.kind);
+        let sets = types.iter().filter(is_queried).map(records_of);
         let answers = sets.into_iter().find(|set| !set.is_empty()).unwrap_or_default();
         let additionals = match answers.first().map(Record::record_type) {
             Some(RecordType::NS) => [RecordType::A, RecordType::AAAA]
@@ -205,23 +207,23 @@ impl Lookup<'_> {
                 .collect(),
             _ => Vec::new(),
         };
-        Found::Records(Records { answers, additionals })
+        LookupResult::Records(Records { answers, additionals })
     }
 
     /// Answers a reverse lookup of a ClusterIP. Addresses outside the Service ranges, including pod IPs, get REFUSED.
-    fn name_of(&self, address: IpAddr) -> Answer {
+    fn reverse_lookup(&self, address: IpAddr) -> Answer {
         let Some(range) = self.state.service_range(address) else {
-            return Answer::code(ResponseCode::Refused);
+            return Answer::from_code(ResponseCode::Refused);
         };
-        let mut answer = Answer::code(ResponseCode::NoError);
+        let mut answer = Answer::from_code(ResponseCode::NoError);
         match self.state.service_at(address) {
             Some(service) if matches!(self.query.kind, RecordType::PTR | RecordType::ANY) => {
                 let name = RData::PTR(PTR(self.zone.service(service)));
                 answer.answers.push(self.record(self.query.name.clone(), name));
             }
-            found => {
-                answer.code = if found.is_none() { ResponseCode::NXDomain } else { ResponseCode::NoError };
-                answer.authority.push(self.soa(reverse::zone(range, address)));
+            existing => {
+                answer.code = if existing.is_none() { ResponseCode::NXDomain } else { ResponseCode::NoError };
+                answer.authority.push(self.soa_record(reverse::zone(range, address)));
             }
         }
         answer
@@ -229,69 +231,69 @@ impl Lookup<'_> {
 
     fn name_server_address(&self, name: &Name, kind: RecordType) -> Vec<Record> {
         let address = self.query.server.map(|address| address.to_canonical());
-        let address = address.filter(|address| is_of(*address, kind));
-        address.map(|address| self.address(name.clone(), address)).into_iter().collect()
+        let address = address.filter(|address| matches_record_type(*address, kind));
+        address.map(|address| self.address_record(name.clone(), address)).into_iter().collect()
     }
 
-    fn behind<'a>(&'a self, key: &'a Key) -> Option<Behind<'a>> {
-        Behind::find(self.zone, self.state, key)
+    fn find_service<'a>(&'a self, key: &'a Key) -> Option<ServiceLookup<'a>> {
+        ServiceLookup::find(self.zone, self.state, key)
     }
 
-    fn backends_with(&self, key: &Key, port: Port<'_>) -> Vec<Backend> {
-        self.behind(key).map_or_else(Vec::new, |found| found.backends_with(port))
+    fn backends_with(&self, key: &Key, port: PortFilter<'_>) -> Vec<Backend> {
+        self.find_service(key).map_or_else(Vec::new, |service| service.backends_with(port))
     }
 
-    fn service(&self, found: &Behind<'_>, name: &Name) -> Found {
-        if let Some(external) = found.alias() {
-            return alias(external);
+    fn resolve_service(&self, service: &ServiceLookup<'_>, name: &Name) -> LookupResult {
+        if let Some(external) = service.external_name() {
+            return resolve_external_name(external);
         }
-        let addresses = found.addresses();
-        if addresses.is_empty() && found.is_headless() {
-            return Found::Nothing;
+        let addresses = service.addresses();
+        if addresses.is_empty() && service.is_headless() {
+            return LookupResult::NoSuchName;
         }
-        Found::Records(match self.query.kind {
-            RecordType::SRV => self.srv(name, &found.backends()),
-            _ => self.addresses(name, &addresses),
+        LookupResult::Records(match self.query.kind {
+            RecordType::SRV => self.srv_records(name, &service.backends()),
+            _ => self.address_records(name, &addresses),
         })
     }
 
-    fn endpoints(&self, name: &Name, named: &[Backend]) -> Found {
+    fn resolve_endpoints(&self, name: &Name, named: &[Backend]) -> LookupResult {
         if named.is_empty() {
-            return Found::Nothing;
+            return LookupResult::NoSuchName;
         }
-        Found::Records(match self.query.kind {
-            RecordType::SRV => self.srv(name, named),
-            _ => self.addresses(name, &named.iter().map(|backend| backend.address).collect()),
+        LookupResult::Records(match self.query.kind {
+            RecordType::SRV => self.srv_records(name, named),
+            _ => self.address_records(name, &named.iter().map(|backend| backend.address).collect()),
         })
     }
 
     /// Looks up a `_<protocol>` or `_<port>._<protocol>` name. It exists if some backend has a matching port, but only
     /// the form with a port name has records.
-    fn ports(&self, name: &Name, backends: &[Backend], whole: bool) -> Found {
-        let asked = matches!(self.query.kind, RecordType::SRV | RecordType::ANY);
-        match (backends.is_empty(), whole && asked) {
-            (true, _) => Found::Nothing,
-            (false, true) => Found::Records(self.srv(name, backends)),
-            (false, false) => no_records(),
+    fn resolve_ports(&self, name: &Name, backends: &[Backend], has_port_name: bool) -> LookupResult {
+        let wants_srv = matches!(self.query.kind, RecordType::SRV | RecordType::ANY);
+        match (backends.is_empty(), has_port_name && wants_srv) {
+            (true, _) => LookupResult::NoSuchName,
+            (false, true) => LookupResult::Records(self.srv_records(name, backends)),
+            (false, false) => no_data(),
         }
     }
 
-    fn addresses(&self, name: &Name, all: &BTreeSet<IpAddr>) -> Records {
-        let of = |kind: RecordType| {
-            let found = all.iter().copied().filter(|address| is_of(*address, kind));
-            let mut found: Vec<IpAddr> = found.collect();
-            rotate(&mut found, self.query.turn);
-            let found = found.into_iter().take(MOST_RECORDS);
-            found.map(|address| self.address(name.clone(), address)).collect::<Vec<_>>()
+    fn address_records(&self, name: &Name, addresses: &BTreeSet<IpAddr>) -> Records {
+        let records_of = |kind: RecordType| {
+            let matching = addresses.iter().copied().filter(|address| matches_record_type(*address, kind));
+            let mut matching: Vec<IpAddr> = matching.collect();
+            rotate(&mut matching, self.query.turn);
+            let matching = matching.into_iter().take(MAX_RECORDS);
+            matching.map(|address| self.address_record(name.clone(), address)).collect::<Vec<_>>()
         };
         let answers = match self.query.kind {
-            RecordType::ANY => [of(RecordType::A), of(RecordType::AAAA)].concat(),
-            kind => of(kind),
+            RecordType::ANY => [records_of(RecordType::A), records_of(RecordType::AAAA)].concat(),
+            kind => records_of(kind),
         };
         Records { answers, additionals: Vec::new() }
     }
 
-    fn srv(&self, name: &Name, backends: &[Backend]) -> Records {
+    fn srv_records(&self, name: &Name, backends: &[Backend]) -> Records {
         let mut seen = BTreeSet::new();
         let mut targets = Vec::new();
         for backend in backends {
@@ -303,22 +305,22 @@ impl Lookup<'_> {
         }
         let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or(1).max(1);
         rotate(&mut targets, self.query.turn);
-        targets.truncate(MOST_RECORDS);
-        let shown: BTreeSet<&Name> = targets.iter().map(|(target, _)| target).collect();
+        targets.truncate(MAX_RECORDS);
+        let target_names: BTreeSet<&Name> = targets.iter().map(|(target, _)| target).collect();
         let glue: BTreeSet<(&Name, IpAddr)> = backends
             .iter()
-            .filter(|backend| shown.contains(&backend.name))
+            .filter(|backend| target_names.contains(&backend.name))
             .map(|backend| (&backend.name, backend.address))
             .collect();
-        let additionals = glue.into_iter().take(MOST_RECORDS);
-        let additionals = additionals.map(|(target, address)| self.address(target.clone(), address)).collect();
+        let additionals = glue.into_iter().take(MAX_RECORDS);
+        let additionals = additionals.map(|(target, address)| self.address_record(target.clone(), address)).collect();
         let answers = targets
             .into_iter()
             .map(|(target, port)| self.record(name.clone(), RData::SRV(SRV::new(0, weight, port, target))));
         Records { answers: answers.collect(), additionals }
     }
 
-    fn soa(&self, owner: Name) -> Record {
+    fn soa_record(&self, owner: Name) -> Record {
         // The serial is the revision modulo 2^32, so that a client can see how fresh an answer is.
         let serial = (self.state.revision() & u64::from(u32::MAX)) as u32;
         let soa = SOA::new(
@@ -333,7 +335,7 @@ impl Lookup<'_> {
         self.record(owner, RData::SOA(soa))
     }
 
-    fn address(&self, owner: Name, address: IpAddr) -> Record {
+    fn address_record(&self, owner: Name, address: IpAddr) -> Record {
         self.record(owner, RData::from(address))
     }
 
@@ -343,34 +345,34 @@ impl Lookup<'_> {
 }
 
 /// Resolves the target of an ExternalName Service. As in CoreDNS, an IP address is not a valid target.
-fn alias(external: &str) -> Found {
+fn resolve_external_name(external: &str) -> LookupResult {
     if external.parse::<IpAddr>().is_ok() {
-        return Found::Nothing;
+        return LookupResult::NoSuchName;
     }
     let absolute = external.strip_suffix('.').unwrap_or(external);
     match Name::from_labels(absolute.split('.').map(str::as_bytes)) {
-        Ok(target) if !absolute.is_empty() => Found::Alias(target),
-        _ => Found::Nothing,
+        Ok(target) if !absolute.is_empty() => LookupResult::Alias(target),
+        _ => LookupResult::NoSuchName,
     }
 }
 
-fn is_of(address: IpAddr, kind: RecordType) -> bool {
+fn matches_record_type(address: IpAddr, kind: RecordType) -> bool {
     match address {
         IpAddr::V4(_) => kind == RecordType::A,
         IpAddr::V6(_) => kind == RecordType::AAAA,
     }
 }
 
-fn rotate<T>(list: &mut [T], turn: usize) {
+fn rotate<T>(list: &mut [T], offset: usize) {
     if !list.is_empty() {
-        list.rotate_left(turn % list.len());
+        list.rotate_left(offset % list.len());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample;
+    use crate::fixtures;
     use proptest::prelude::*;
 
     fn zone() -> Zone {
@@ -382,17 +384,17 @@ mod tests {
         Query { name: Name::from_ascii(name).unwrap(), kind, turn: 0, server: None }
     }
 
-    fn ask(name: &str, kind: RecordType) -> Answer {
-        answer(&zone(), &sample::state(), &query(name, kind))
+    fn resolve_sample(name: &str, kind: RecordType) -> Answer {
+        answer(&zone(), &fixtures::state(), &query(name, kind))
     }
 
     /// Renders an answer as text: the code, then one `name type data` line per record. Additional records are prefixed
     /// with `+` and authority records with `~`.
-    fn shown(answer: &Answer) -> String {
-        let lines = |mark: &str, records: &[Record]| {
+    fn render(answer: &Answer) -> String {
+        let lines = |prefix: &str, records: &[Record]| {
             let mut lines: Vec<String> = records
                 .iter()
-                .map(|record| format!("{mark}{} {} {}", record.name, record.record_type(), record.data))
+                .map(|record| format!("{prefix}{} {} {}", record.name, record.record_type(), record.data))
                 .collect();
             lines.sort();
             lines
@@ -404,23 +406,23 @@ mod tests {
             ResponseCode::Refused => "REFUSED",
             _ => "?",
         };
-        let mut all = vec![code.to_owned()];
-        all.extend(lines("", &answer.answers));
-        all.extend(lines("~", &answer.authority));
-        all.extend(lines("+", &answer.additionals));
-        all.join("\n").replace("cluster.local.", "$")
+        let mut output = vec![code.to_owned()];
+        output.extend(lines("", &answer.answers));
+        output.extend(lines("~", &answer.authority));
+        output.extend(lines("+", &answer.additionals));
+        output.join("\n").replace("cluster.local.", "$")
     }
 
     const SOA: &str = "~$ SOA ns.dns.$ hostmaster.$ 77 7200 1800 86400 5";
 
     #[track_caller]
-    fn check(name: &str, kind: RecordType, expect: &[&str]) {
-        let expect = match expect {
+    fn check(name: &str, kind: RecordType, expected: &[&str]) {
+        let expected = match expected {
             ["NODATA"] => format!("NOERROR\n{SOA}"),
             ["NXDOMAIN"] => format!("NXDOMAIN\n{SOA}"),
             lines => lines.join("\n"),
         };
-        assert_eq!(shown(&ask(name, kind)), expect, "{name} {kind}");
+        assert_eq!(render(&resolve_sample(name, kind)), expected, "{name} {kind}");
     }
 
     #[test]
@@ -458,25 +460,28 @@ mod tests {
 
     #[test]
     fn ipv6_cluster() {
-        let ask = |name, kind| shown(&answer(&zone(), &sample::state_v6(), &query(name, kind)));
+        let resolve_text = |name, kind| render(&answer(&zone(), &fixtures::state_v6(), &query(name, kind)));
         let address = "six.shop.svc.$ AAAA fd00:96::12";
-        assert_eq!(ask("six.shop.svc", RecordType::AAAA), format!("NOERROR\n{address}"));
-        assert_eq!(ask("six.shop.svc", RecordType::A), format!("NOERROR\n{SOA}"));
+        assert_eq!(resolve_text("six.shop.svc", RecordType::AAAA), format!("NOERROR\n{address}"));
+        assert_eq!(resolve_text("six.shop.svc", RecordType::A), format!("NOERROR\n{SOA}"));
         let srv = "_https._tcp.six.shop.svc.$ SRV 0 100 443 six.shop.svc.$";
-        assert_eq!(ask("_https._tcp.six.shop.svc", RecordType::SRV), format!("NOERROR\n{srv}\n+{address}"));
+        assert_eq!(resolve_text("_https._tcp.six.shop.svc", RecordType::SRV), format!("NOERROR\n{srv}\n+{address}"));
     }
 
     #[test]
     fn dual_stack_cluster() {
-        let ask = |name, kind| shown(&answer(&zone(), &sample::state_dual(), &query(name, kind)));
-        let [four, six] = ["both.shop.svc.$ A 10.96.0.12", "both.shop.svc.$ AAAA fd00:96::12"];
-        assert_eq!(ask("both.shop.svc", RecordType::A), format!("NOERROR\n{four}"));
-        assert_eq!(ask("both.shop.svc", RecordType::AAAA), format!("NOERROR\n{six}"));
+        let resolve_text = |name, kind| render(&answer(&zone(), &fixtures::state_dual(), &query(name, kind)));
+        let [ipv4, ipv6] = ["both.shop.svc.$ A 10.96.0.12", "both.shop.svc.$ AAAA fd00:96::12"];
+        assert_eq!(resolve_text("both.shop.svc", RecordType::A), format!("NOERROR\n{ipv4}"));
+        assert_eq!(resolve_text("both.shop.svc", RecordType::AAAA), format!("NOERROR\n{ipv6}"));
         let srv = "_https._tcp.both.shop.svc.$ SRV 0 100 443 both.shop.svc.$";
-        assert_eq!(ask("_https._tcp.both.shop.svc", RecordType::SRV), format!("NOERROR\n{srv}\n+{four}\n+{six}"));
+        assert_eq!(
+            resolve_text("_https._tcp.both.shop.svc", RecordType::SRV),
+            format!("NOERROR\n{srv}\n+{ipv4}\n+{ipv6}")
+        );
         let nibbles = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
         for name in ["12.0.96.10.in-addr.arpa.", nibbles] {
-            assert_eq!(ask(name, RecordType::PTR), format!("NOERROR\n{name} PTR both.shop.svc.$"));
+            assert_eq!(resolve_text(name, RecordType::PTR), format!("NOERROR\n{name} PTR both.shop.svc.$"));
         }
     }
 
@@ -517,7 +522,7 @@ mod tests {
                 "+db-0.db.shop.svc.$ AAAA fd00:244::3",
             ],
         );
-        let all = ask("db.shop.svc", SRV);
+        let all = resolve_sample("db.shop.svc", SRV);
         assert_eq!(all.answers.len(), 5, "two names with two ports each, and one name with one port");
         let weight = |record: &Record| matches!(&record.data, RData::SRV(srv) if srv.weight == 20 && srv.priority == 0);
         assert!(all.answers.iter().all(weight));
@@ -546,15 +551,15 @@ mod tests {
         check("dns-version", TXT, &["NOERROR", "dns-version.$ TXT 1.1.0"]);
         check("dns-version", A, &["NODATA"]);
         check("cluster.local.", RecordType::AXFR, &["REFUSED"]);
-        let mut own = query("ns.dns", A);
-        own.server = Some("10.0.0.11".parse().unwrap());
-        let found = answer(&zone(), &sample::state(), &own);
-        assert_eq!(shown(&found), "NOERROR\nns.dns.$ A 10.0.0.11");
-        own.kind = AAAA;
-        assert_eq!(shown(&answer(&zone(), &sample::state(), &own)), format!("NOERROR\n{SOA}"));
-        own = Query { server: own.server, ..query("cluster.local.", NS) };
-        let found = answer(&zone(), &sample::state(), &own);
-        assert_eq!(shown(&found), "NOERROR\n$ NS ns.dns.$\n+ns.dns.$ A 10.0.0.11");
+        let mut ns_query = query("ns.dns", A);
+        ns_query.server = Some("10.0.0.11".parse().unwrap());
+        let response = answer(&zone(), &fixtures::state(), &ns_query);
+        assert_eq!(render(&response), "NOERROR\nns.dns.$ A 10.0.0.11");
+        ns_query.kind = AAAA;
+        assert_eq!(render(&answer(&zone(), &fixtures::state(), &ns_query)), format!("NOERROR\n{SOA}"));
+        ns_query = Query { server: ns_query.server, ..query("cluster.local.", NS) };
+        let response = answer(&zone(), &fixtures::state(), &ns_query);
+        assert_eq!(render(&response), "NOERROR\n$ NS ns.dns.$\n+ns.dns.$ A 10.0.0.11");
     }
 
     #[test]
@@ -570,9 +575,9 @@ mod tests {
         check("2.1.244.10.in-addr.arpa.", PTR, &["REFUSED"]);
         check("1.2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
         check("0.96.10.in-addr.arpa.", PTR, &["REFUSED"]);
-        let six = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
-        let found = shown(&answer(&zone(), &sample::state_v6(), &query(six, PTR)));
-        assert_eq!(found, format!("NOERROR\n{six} PTR six.shop.svc.$"));
+        let ipv6_name = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
+        let response = render(&answer(&zone(), &fixtures::state_v6(), &query(ipv6_name, PTR)));
+        assert_eq!(response, format!("NOERROR\n{ipv6_name} PTR six.shop.svc.$"));
     }
 
     #[test]
@@ -594,22 +599,22 @@ mod tests {
 
     #[test]
     fn preserves_query_case_and_uses_zone_ttl() {
-        let found = ask("WeB.Shop.SVC.Cluster.LOCAL.", RecordType::A);
-        assert_eq!(found.answers[0].name.to_ascii(), "WeB.Shop.SVC.Cluster.LOCAL.");
-        assert_eq!(found.answers[0].ttl, 5);
-        let mut kept = ask("none", RecordType::A);
-        kept.forbid_caching();
-        assert_eq!(kept.authority[0].ttl, 0);
-        assert!(matches!(&kept.authority[0].data, RData::SOA(soa) if soa.minimum == 0));
+        let response = resolve_sample("WeB.Shop.SVC.Cluster.LOCAL.", RecordType::A);
+        assert_eq!(response.answers[0].name.to_ascii(), "WeB.Shop.SVC.Cluster.LOCAL.");
+        assert_eq!(response.answers[0].ttl, 5);
+        let mut negative = resolve_sample("none", RecordType::A);
+        negative.forbid_caching();
+        assert_eq!(negative.authority[0].ttl, 0);
+        assert!(matches!(&negative.authority[0].data, RData::SOA(soa) if soa.minimum == 0));
     }
 
     #[test]
     fn rotates_record_sets() {
         let first = |turn| {
-            let asked = Query { turn, ..query("many.shop.svc", RecordType::A) };
-            let found = answer(&zone(), &sample::many(5), &asked).answers;
-            assert_eq!(found.len(), 5);
-            found[0].data.to_string()
+            let rotated = Query { turn, ..query("many.shop.svc", RecordType::A) };
+            let answers = answer(&zone(), &fixtures::state_with_endpoints(5), &rotated).answers;
+            assert_eq!(answers.len(), 5);
+            answers[0].data.to_string()
         };
         let all: BTreeSet<String> = (0..5).map(first).collect();
         assert_eq!(all.len(), 5);
@@ -618,19 +623,19 @@ mod tests {
 
     #[test]
     fn limits_record_count() {
-        let state = sample::many(6000);
+        let state = fixtures::state_with_endpoints(6000);
         for (kind, weight) in [(RecordType::A, None), (RecordType::SRV, Some(1))] {
-            let found = answer(&zone(), &state, &query("many.shop.svc", kind));
-            assert_eq!(found.answers.len(), MOST_RECORDS);
-            assert!(found.additionals.len() <= MOST_RECORDS);
-            if let (Some(weight), RData::SRV(srv)) = (weight, &found.answers[0].data) {
+            let response = answer(&zone(), &state, &query("many.shop.svc", kind));
+            assert_eq!(response.answers.len(), MAX_RECORDS);
+            assert!(response.additionals.len() <= MAX_RECORDS);
+            if let (Some(weight), RData::SRV(srv)) = (weight, &response.answers[0].data) {
                 assert_eq!(srv.weight, weight);
             }
         }
     }
 
     /// Generates labels that exist in the schema or the sample state, and a few that do not.
-    fn some_label() -> impl Strategy<Value = String> {
+    fn arb_label() -> impl Strategy<Value = String> {
         prop::sample::select(vec![
             "web",
             "WEB",
@@ -662,16 +667,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn answers_satisfy_invariants(labels in prop::collection::vec(some_label(), 0..7), kind in any::<u16>(), common in 0_usize..9, turn in any::<usize>()) {
+        fn answers_satisfy_invariants(labels in prop::collection::vec(arb_label(), 0..7), kind in any::<u16>(), common in 0_usize..9, turn in any::<usize>()) {
             use RecordType::{A, AAAA, ANY, CNAME, NS, SOA, SRV, TXT};
             let kind = [A, AAAA, ANY, CNAME, NS, SOA, SRV, TXT].get(common).copied().unwrap_or(RecordType::from(kind));
             let name = labels.iter().map(String::as_str).chain(["cluster", "LOCAL"]).map(str::as_bytes);
             let request = Query { name: Name::from_labels(name).unwrap(), kind, turn, server: None };
-            let state = sample::state();
+            let state = fixtures::state();
             let response = answer(&zone(), &state, &request);
             prop_assert_eq!(&response, &answer(&zone(), &state, &request));
             let negative = response.answers.last().is_none_or(|last| last.record_type() == CNAME && kind != CNAME && kind != ANY);
-            let leaves_zone = response.answers.last().is_some_and(|last| matches!(&last.data, RData::CNAME(to) if zone().place(to).is_none()));
+            let leaves_zone = response.answers.last().is_some_and(|last| matches!(&last.data, RData::CNAME(to) if zone().parse_name(to).is_none()));
             match response.code {
                 ResponseCode::NoError | ResponseCode::NXDomain => prop_assert_eq!(response.authority.len(), usize::from(negative && !leaves_zone)),
                 ResponseCode::ServFail | ResponseCode::Refused => prop_assert!(response.answers.is_empty()),

@@ -37,28 +37,28 @@ impl NamedPort {
 
 /// Selects the ports of a Service that an SRV query refers to.
 #[derive(Clone, Copy)]
-pub(super) struct Port<'a> {
+pub(super) struct PortFilter<'a> {
     pub protocol: &'a str,
     /// The port name, or `None` to match any named port.
     pub name: Option<&'a str>,
 }
 
-impl Port<'_> {
+impl PortFilter<'_> {
     /// Returns whether `port` is selected. Unnamed ports never match, because they have no SRV names.
-    fn is(self, port: &NamedPort) -> bool {
+    fn matches(self, port: &NamedPort) -> bool {
         port.protocol == self.protocol && !port.name.is_empty() && self.name.is_none_or(|name| name == port.name)
     }
 }
 
 /// Looks up the addresses and backends of one Service.
-pub(super) struct Behind<'a> {
+pub(super) struct ServiceLookup<'a> {
     zone: &'a Zone,
     state: &'a dyn ZoneSource,
     key: &'a Key,
     service: ObjectRef,
 }
 
-impl<'a> Behind<'a> {
+impl<'a> ServiceLookup<'a> {
     /// Returns the lookup for the Service at `key`, or `None` if it does not exist.
     pub fn find(zone: &'a Zone, state: &'a dyn ZoneSource, key: &'a Key) -> Option<Self> {
         let service = state.get(key)?;
@@ -76,24 +76,24 @@ impl<'a> Behind<'a> {
     }
 
     /// Returns the CNAME target of an ExternalName Service.
-    pub fn alias(&self) -> Option<&str> {
+    pub fn external_name(&self) -> Option<&str> {
         self.spec().filter(|spec| spec.r#type == "ExternalName").map(|spec| spec.external_name.as_str())
     }
 
     /// Returns the addresses of the Service's name: its ClusterIPs, or the ready endpoints if it is headless.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         if self.is_headless() {
-            return self.ready(|_, address| Some(address)).into_iter().collect();
+            return self.map_ready(|_, address| Some(address)).into_iter().collect();
         }
         let Some(spec) = self.spec() else { return BTreeSet::new() };
-        let listed = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));
-        listed.filter_map(|address| address.parse().ok()).collect()
+        let cluster_ips = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));
+        cluster_ips.filter_map(|address| address.parse().ok()).collect()
     }
 
     /// Returns the same addresses as [`Self::addresses`], with their names and ports.
     pub fn backends(&self) -> Vec<Backend> {
         if self.is_headless() {
-            return self.ready(|endpoint, at| Some(self.backend(endpoint, at)));
+            return self.map_ready(|endpoint, ip| Some(self.backend(endpoint, ip)));
         }
         let ports = self.spec().into_iter().flat_map(|spec| &spec.ports);
         let ports = ports.filter_map(|port| NamedPort::new(&port.name, &port.protocol, port.port));
@@ -103,41 +103,41 @@ impl<'a> Behind<'a> {
     }
 
     /// Returns the backends that have a port matching `filter`, each with only its matching ports.
-    pub fn backends_with(&self, port: Port<'_>) -> Vec<Backend> {
-        let mut backends = if self.alias().is_some() { Vec::new() } else { self.backends() };
+    pub fn backends_with(&self, filter: PortFilter<'_>) -> Vec<Backend> {
+        let mut backends = if self.external_name().is_some() { Vec::new() } else { self.backends() };
         for backend in &mut backends {
-            backend.ports.retain(|found| port.is(found));
+            backend.ports.retain(|candidate| filter.matches(candidate));
         }
         backends.retain(|backend| !backend.ports.is_empty());
         backends
     }
 
     /// Returns the ready endpoints whose hostname or dashed address is `label`.
-    pub fn named(&self, label: &str) -> Vec<Backend> {
-        if self.alias().is_some() {
+    pub fn backends_named(&self, label: &str) -> Vec<Backend> {
+        if self.external_name().is_some() {
             return Vec::new();
         }
-        let address = dashed_address(label);
-        self.ready(|endpoint, at| {
+        let address = parse_dashed_label(label);
+        self.map_ready(|endpoint, ip| {
             let is_named = match endpoint.hostname.as_str() {
-                "" => Some(at) == address && dashed(at) == label,
+                "" => Some(ip) == address && dashed_label(ip) == label,
                 hostname => hostname.eq_ignore_ascii_case(label),
             };
-            is_named.then(|| self.backend(endpoint, at))
+            is_named.then(|| self.backend(endpoint, ip))
         })
     }
 
     /// Applies `map` to each ready endpoint and collects the results that are `Some`.
-    fn ready<T>(&self, of: impl Fn(&Endpoint, IpAddr) -> Option<T>) -> Vec<T> {
+    fn map_ready<T>(&self, map: impl Fn(&Endpoint, IpAddr) -> Option<T>) -> Vec<T> {
         let record = self.state.get(&Key::new(Kind::Endpoints, &*self.key.namespace, &*self.key.name));
         let record = record.as_ref().and_then(|object| object.as_endpoints());
         let ready = record.into_iter().flat_map(|record| &record.endpoints).filter(|endpoint| endpoint.ready);
-        ready.filter_map(|endpoint| of(endpoint, endpoint.address.parse().ok()?)).collect()
+        ready.filter_map(|endpoint| map(endpoint, endpoint.address.parse().ok()?)).collect()
     }
 
     fn backend(&self, endpoint: &Endpoint, address: IpAddr) -> Backend {
         let label = match endpoint.hostname.as_str() {
-            "" => dashed(address),
+            "" => dashed_label(address),
             hostname => hostname.to_ascii_lowercase(),
         };
         let ports = endpoint.ports.iter();
@@ -148,7 +148,7 @@ impl<'a> Behind<'a> {
 
 /// Returns the DNS label of an endpoint without a hostname: its address with dashes as separators. A `0` is appended if
 /// necessary, because a label must not end in a dash.
-fn dashed(address: IpAddr) -> String {
+fn dashed_label(address: IpAddr) -> String {
     let mut label = address.to_string().replace(['.', ':'], "-");
     if label.ends_with('-') {
         label.push('0');
@@ -157,7 +157,7 @@ fn dashed(address: IpAddr) -> String {
 }
 
 /// Parses a dashed label back into an IP address.
-fn dashed_address(label: &str) -> Option<IpAddr> {
+fn parse_dashed_label(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse().ok();
     v4.or_else(|| label.replace('-', ":").parse::<Ipv6Addr>().ok().map(IpAddr::V6))
 }
@@ -168,13 +168,13 @@ mod tests {
 
     #[test]
     fn dashed_labels_round_trip() {
-        for (address, expect) in
+        for (address, expected) in
             [("10.0.0.1", "10-0-0-1"), ("5678:abcd::1", "5678-abcd--1"), ("fd00::", "fd00--0"), ("::1", "--1")]
         {
             let address: IpAddr = address.parse().unwrap();
-            assert_eq!(dashed(address), expect);
-            assert_eq!(dashed_address(expect), Some(address));
+            assert_eq!(dashed_label(address), expected);
+            assert_eq!(parse_dashed_label(expected), Some(address));
         }
-        assert_eq!(dashed_address("web-0"), None);
+        assert_eq!(parse_dashed_label("web-0"), None);
     }
 }

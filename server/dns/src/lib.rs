@@ -13,11 +13,12 @@
 
 pub mod answer;
 mod backends;
+mod compat;
+#[cfg(test)]
+mod fixtures;
 mod listen;
 pub mod message;
 mod reverse;
-#[cfg(test)]
-mod sample;
 mod serve;
 mod source;
 pub mod zone;

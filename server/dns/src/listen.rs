@@ -7,8 +7,8 @@
 //! Invariants: a reply is sent from the address that received the query. At most [`MAX_PENDING_QUERIES`] queries per
 //! socket and [`MAX_TCP_CONNECTIONS`] connections are in flight.
 
-use crate::message::{Question, Received, Via};
-use crate::serve::{Answerer, DnsError};
+use crate::message::{Origin, Question, Received};
+use crate::serve::{DnsError, Responder};
 use hickory_server::net::xfer::Protocol;
 use nix::errno::Errno;
 use nix::sys::socket::{
@@ -26,22 +26,22 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Maximum number of sockets that share the UDP port.
-const MOST_SOCKETS: usize = 8;
+const MAX_UDP_SOCKETS: usize = 8;
 /// Maximum number of queries answered from one linearizable read.
-const BATCH: usize = 64;
+const MAX_BATCH: usize = 64;
 /// Maximum number of queries per socket that wait for a read. Further queries get SERVFAIL, so that clients try another
 /// server.
-const WAITING: usize = 8192;
+const MAX_PENDING_QUERIES: usize = 8192;
 /// Maximum request size in bytes. It exceeds the size of a query with every option set.
-const LARGEST_REQUEST: usize = 4096;
+const MAX_REQUEST_BYTES: usize = 4096;
 /// Size of a UDP socket's kernel buffers in bytes, large enough to absorb a burst.
 const KERNEL_BUFFER: usize = 1 << 20;
 /// Maximum number of open TCP connections.
-const CONNECTIONS: usize = 256;
+const MAX_TCP_CONNECTIONS: usize = 256;
 /// A TCP connection is closed if it sends no query, or does not read its reply, for this long (RFC 7766 6.2.3).
-const IDLE: Duration = Duration::from_secs(5);
+const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
-const BREATH: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The bound UDP and TCP sockets.
 pub(super) struct Listeners {
@@ -54,11 +54,11 @@ impl Listeners {
     /// Binds all sockets, or none if any of them fails.
     pub(super) fn open(listen: SocketAddr) -> Result<Self, DnsError> {
         // Bind TCP first and exclusively, so that a second server gets an error instead of sharing the UDP port.
-        let tcp = tcp_socket(listen).map_err(|error| refused(listen, "TCP", error))?;
-        let address = tcp.local_addr().map_err(|error| refused(listen, "TCP", error))?;
+        let tcp = tcp_socket(listen).map_err(|error| bind_error(listen, "TCP", error))?;
+        let address = tcp.local_addr().map_err(|error| bind_error(listen, "TCP", error))?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        let udp = (0..cores.min(MOST_SOCKETS)).map(|_| udp_socket(address)).collect::<io::Result<_>>();
-        let udp = udp.map_err(|error| refused(address, "UDP", error))?;
+        let udp = (0..cores.min(MAX_UDP_SOCKETS)).map(|_| udp_socket(address)).collect::<io::Result<_>>();
+        let udp = udp.map_err(|error| bind_error(address, "UDP", error))?;
         Ok(Self { address, tcp, udp })
     }
 
@@ -69,12 +69,12 @@ impl Listeners {
     }
 
     /// Serves until a socket fails. Dropping the future aborts all of its tasks.
-    pub(super) async fn serve(self, answerer: Arc<Answerer>) -> Result<(), DnsError> {
+    pub(super) async fn serve(self, responder: Arc<Responder>) -> Result<(), DnsError> {
         let mut tasks = JoinSet::new();
         for socket in self.udp {
-            tasks.spawn(serve_udp(socket, answerer.clone()));
+            tasks.spawn(serve_udp(socket, responder.clone()));
         }
-        tasks.spawn(serve_tcp(self.tcp, answerer));
+        tasks.spawn(serve_tcp(self.tcp, responder));
         match tasks.join_next().await {
             Some(Ok(Err(error))) => Err(DnsError::Socket { address: self.address, error }),
             Some(Err(error)) => Err(DnsError::Socket { address: self.address, error: io::Error::other(error) }),
@@ -83,7 +83,7 @@ impl Listeners {
     }
 }
 
-fn refused(address: SocketAddr, transport: &'static str, error: io::Error) -> DnsError {
+fn bind_error(address: SocketAddr, transport: &'static str, error: io::Error) -> DnsError {
     let hint = match error.kind() {
         io::ErrorKind::AddrInUse => {
             "; another DNS server, such as systemd-resolved or another fairlead, is using the port; stop it \
@@ -124,20 +124,20 @@ fn udp_socket(listen: SocketAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket.into())
 }
 
-async fn serve_udp(socket: UdpSocket, answerer: Arc<Answerer>) -> io::Result<()> {
+async fn serve_udp(socket: UdpSocket, responder: Arc<Responder>) -> io::Result<()> {
     let socket = Arc::new(socket);
-    let waiting = Arc::new(Semaphore::new(WAITING));
-    let mut buffer = vec![0; LARGEST_REQUEST];
-    let mut replying = JoinSet::new();
+    let pending = Arc::new(Semaphore::new(MAX_PENDING_QUERIES));
+    let mut buffer = vec![0; MAX_REQUEST_BYTES];
+    let mut reply_tasks = JoinSet::new();
     loop {
-        while replying.try_join_next().is_some() {}
-        let arrived = socket.async_io(Interest::READABLE, || receive_some(&socket, &mut buffer)).await?;
+        while reply_tasks.try_join_next().is_some() {}
+        let datagrams = socket.async_io(Interest::READABLE, || receive_batch(&socket, &mut buffer)).await?;
         let mut batch = Vec::new();
-        for (bytes, client, server) in arrived {
-            let via = Via { client, protocol: Protocol::Udp, server };
-            match answerer.receive(bytes, via) {
+        for (bytes, client, server) in datagrams {
+            let origin = Origin { client, protocol: Protocol::Udp, server };
+            match responder.receive(bytes, origin) {
                 Received::Ignore => {}
-                Received::Reply(reply) => send(&socket, &reply, (client, server)).await,
+                Received::Reply(reply) => send_reply(&socket, &reply, (client, server)).await,
                 Received::Question(question) => batch.push((*question, (client, server))),
             }
         }
@@ -146,16 +146,16 @@ async fn serve_udp(socket: UdpSocket, answerer: Arc<Answerer>) -> io::Result<()>
         }
         let (questions, paths): (Vec<Question>, Vec<_>) = batch.into_iter().unzip();
         let count = u32::try_from(questions.len()).unwrap_or(u32::MAX);
-        let Ok(permit) = waiting.clone().try_acquire_many_owned(count) else {
-            for (reply, path) in answerer.overloaded(&questions).iter().zip(paths) {
-                send(&socket, reply, path).await;
+        let Ok(permit) = pending.clone().try_acquire_many_owned(count) else {
+            for (reply, path) in responder.reject_overloaded(&questions).iter().zip(paths) {
+                send_reply(&socket, reply, path).await;
             }
             continue;
         };
-        let (socket, answerer) = (socket.clone(), answerer.clone());
-        replying.spawn(async move {
-            for (reply, path) in answerer.replies(&questions).await.iter().zip(paths) {
-                send(&socket, reply, path).await;
+        let (socket, responder) = (socket.clone(), responder.clone());
+        reply_tasks.spawn(async move {
+            for (reply, path) in responder.answer_batch(&questions).await.iter().zip(paths) {
+                send_reply(&socket, reply, path).await;
             }
             drop(permit);
         });
@@ -165,14 +165,14 @@ async fn serve_udp(socket: UdpSocket, answerer: Arc<Answerer>) -> io::Result<()>
 type Datagram = (Vec<u8>, SocketAddr, Option<IpAddr>);
 
 /// Receives up to [`MAX_BATCH`] queued datagrams, skipping invalid datagrams and ICMP errors.
-fn receive_some(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagram>> {
-    let mut arrived = Vec::new();
+fn receive_batch(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagram>> {
+    let mut datagrams = Vec::new();
     // Allow more attempts than datagrams, because errors caused by earlier replies are also delivered here.
-    for _ in 0..2 * BATCH {
+    for _ in 0..2 * MAX_BATCH {
         match receive_one(socket, buffer) {
-            Ok(Some(datagram)) => arrived.push(datagram),
+            Ok(Some(datagram)) => datagrams.push(datagram),
             Ok(None) => {}
-            Err(Errno::EAGAIN) if arrived.is_empty() => {
+            Err(Errno::EAGAIN) if datagrams.is_empty() => {
                 return Err(io::ErrorKind::WouldBlock.into());
             }
             Err(Errno::EAGAIN) => break,
@@ -186,11 +186,11 @@ fn receive_some(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagra
             ) => {}
             Err(error) => return Err(error.into()),
         }
-        if arrived.len() == BATCH {
+        if datagrams.len() == MAX_BATCH {
             break;
         }
     }
-    Ok(arrived)
+    Ok(datagrams)
 }
 
 fn receive_one(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<Datagram>, Errno> {
@@ -200,11 +200,11 @@ fn receive_one(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<Datagram>
     let message =
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, Some(&mut control), MsgFlags::MSG_DONTWAIT)?;
     let client = message.address.as_ref().and_then(socket_address);
-    let server = message.cmsgs().ok().and_then(|mut all| all.find_map(|one| local_address(&one)));
-    let whole = !message.flags.contains(MsgFlags::MSG_TRUNC);
+    let server = message.cmsgs().ok().and_then(|mut messages| messages.find_map(|cmsg| local_address(&cmsg)));
+    let is_complete = !message.flags.contains(MsgFlags::MSG_TRUNC);
     let length = message.bytes;
     // A reply cannot be sent to port 0.
-    let client = client.filter(|client| whole && client.port() != 0);
+    let client = client.filter(|client| is_complete && client.port() != 0);
     Ok(client.and_then(|client| Some((buffer.get(..length)?.to_vec(), client, server))))
 }
 
@@ -224,7 +224,7 @@ fn local_address(message: &ControlMessageOwned) -> Option<IpAddr> {
 }
 
 /// Sends a reply from the address that received the query. On failure the reply is dropped, which UDP permits.
-async fn send(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, Option<IpAddr>)) {
+async fn send_reply(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, Option<IpAddr>)) {
     let sent = socket.async_io(Interest::WRITABLE, || {
         let to = SockaddrStorage::from(client);
         let slices = [IoSlice::new(reply)];
@@ -250,11 +250,11 @@ async fn send(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, O
     }
 }
 
-async fn serve_tcp(listener: TcpListener, answerer: Arc<Answerer>) -> io::Result<()> {
-    let connections = Arc::new(Semaphore::new(CONNECTIONS));
-    let mut conversations = JoinSet::new();
+async fn serve_tcp(listener: TcpListener, responder: Arc<Responder>) -> io::Result<()> {
+    let connections = Arc::new(Semaphore::new(MAX_TCP_CONNECTIONS));
+    let mut connection_tasks = JoinSet::new();
     loop {
-        while conversations.try_join_next().is_some() {}
+        while connection_tasks.try_join_next().is_some() {}
         let Ok(permit) = connections.clone().acquire_owned().await else {
             return Ok(());
         };
@@ -262,13 +262,13 @@ async fn serve_tcp(listener: TcpListener, answerer: Arc<Answerer>) -> io::Result
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a DNS connection");
-                tokio::time::sleep(BREATH).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
-        let answerer = answerer.clone();
-        conversations.spawn(async move {
-            if let Err(error) = converse(stream, client, &answerer).await {
+        let responder = responder.clone();
+        connection_tasks.spawn(async move {
+            if let Err(error) = serve_connection(stream, client, &responder).await {
                 tracing::debug!(%client, %error, "DNS connection failed");
             }
             drop(permit);
@@ -277,37 +277,37 @@ async fn serve_tcp(listener: TcpListener, answerer: Arc<Answerer>) -> io::Result
 }
 
 /// Answers the queries of one TCP connection in order, until it is idle or closed.
-async fn converse(mut stream: TcpStream, client: SocketAddr, answerer: &Answerer) -> io::Result<()> {
+async fn serve_connection(mut stream: TcpStream, client: SocketAddr, responder: &Responder) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let server = stream.local_addr().ok().map(|address| address.ip());
     loop {
-        let bytes = match tokio::time::timeout(IDLE, framed(&mut stream)).await {
+        let bytes = match tokio::time::timeout(TCP_IDLE_TIMEOUT, read_message(&mut stream)).await {
             Ok(Ok(Some(bytes))) => bytes,
             Ok(Ok(None)) | Err(_) => return Ok(()),
             Ok(Err(error)) => return Err(error),
         };
-        let via = Via { client, protocol: Protocol::Tcp, server };
-        let reply = match answerer.receive(bytes, via) {
+        let origin = Origin { client, protocol: Protocol::Tcp, server };
+        let reply = match responder.receive(bytes, origin) {
             Received::Ignore => continue,
             Received::Reply(reply) => Some(reply),
-            Received::Question(question) => answerer.replies(&[*question]).await.pop(),
+            Received::Question(question) => responder.answer_batch(&[*question]).await.pop(),
         };
         let Some(reply) = reply else { continue };
         let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
         let frame = [&length.to_be_bytes()[..], &reply].concat();
-        tokio::time::timeout(IDLE, stream.write_all(&frame)).await??;
+        tokio::time::timeout(TCP_IDLE_TIMEOUT, stream.write_all(&frame)).await??;
     }
 }
 
 /// Reads one length-prefixed message. Returns `None` if the connection closed between messages or the message exceeds
 /// [`MAX_REQUEST_BYTES`].
-async fn framed(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
+async fn read_message(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     let mut length = [0; 2];
     if let Err(error) = stream.read_exact(&mut length).await {
         return if error.kind() == io::ErrorKind::UnexpectedEof { Ok(None) } else { Err(error) };
     }
     let length = usize::from(u16::from_be_bytes(length));
-    if length > LARGEST_REQUEST {
+    if length > MAX_REQUEST_BYTES {
         return Ok(None);
     }
     let mut bytes = vec![0; length];

@@ -22,9 +22,9 @@ use hickory_server::zone_handler::MessageResponseBuilder;
 use std::net::{IpAddr, SocketAddr};
 
 /// Maximum size of a UDP reply in bytes, chosen to avoid IP fragmentation (DNS flag day 2020).
-pub const LARGEST_UDP: u16 = 1232;
+pub const MAX_UDP_BYTES: u16 = 1232;
 /// Maximum size of a UDP reply to a client without EDNS, in bytes (RFC 1035 4.2.1).
-const LARGEST_PLAIN_UDP: u16 = 512;
+const MAX_PLAIN_UDP_BYTES: u16 = 512;
 /// The EDNS option code of extended DNS errors (RFC 8914).
 const EXTENDED_ERROR: u16 = 15;
 const STALE_ANSWER: u16 = 3;
@@ -34,7 +34,7 @@ const NO_REACHABLE_AUTHORITY: u16 = 22;
 
 /// The addresses and transport over which a message arrived.
 #[derive(Clone, Copy, Debug)]
-pub struct Via {
+pub struct Origin {
     /// The client's address.
     pub client: SocketAddr,
     /// UDP or TCP.
@@ -69,12 +69,12 @@ pub enum View<'a> {
     /// A state that may be out of date because there is no quorum.
     Stale(&'a dyn ZoneSource),
     /// No state is available.
-    Nothing(Lack),
+    Nothing(UnavailableReason),
 }
 
 /// The reason why no state is available to answer from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum UnavailableReason {
     /// There is no quorum, and stale answers are disabled or the local state is too old.
     NoQuorum,
     /// Too many queries are pending.
@@ -83,7 +83,7 @@ pub enum Lack {
 
 /// Decodes a message and decides how to respond to it.
 #[must_use]
-pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
+pub fn receive(zone: &Zone, bytes: Vec<u8>, origin: Origin) -> Received {
     let Ok(header) = Header::read(&mut BinDecoder::new(&bytes)) else {
         return Received::Ignore;
     };
@@ -92,32 +92,33 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
         return Received::Ignore;
     }
     if metadata.op_code != OpCode::Query {
-        return Received::Reply(bare_reply(&metadata, ResponseCode::NotImp));
+        return Received::Reply(header_only_reply(&metadata, ResponseCode::NotImp));
     }
     // Check this before decoding, because the decoder allocates space for as many questions as the header claims.
     if header.counts.queries != 1 {
-        return Received::Reply(bare_reply(&metadata, ResponseCode::FormErr));
+        return Received::Reply(header_only_reply(&metadata, ResponseCode::FormErr));
     }
-    let Ok(request) = Request::from_bytes(bytes, via.client, via.protocol) else {
-        return Received::Reply(bare_reply(&metadata, ResponseCode::FormErr));
+    let Ok(request) = Request::from_bytes(bytes, origin.client, origin.protocol) else {
+        return Received::Reply(header_only_reply(&metadata, ResponseCode::FormErr));
     };
-    let Some(asked) = request.queries.queries().first().map(|asked| asked.original().clone()) else {
-        return Received::Reply(bare_reply(&metadata, ResponseCode::FormErr));
+    let Some(question) = request.queries.queries().first().map(|question| question.original().clone()) else {
+        return Received::Reply(header_only_reply(&metadata, ResponseCode::FormErr));
     };
     if request.version() > 0 {
-        return Received::Reply(write(&request, &Answer::code(ResponseCode::BADVERS), None));
+        return Received::Reply(encode_reply(&request, &Answer::from_code(ResponseCode::BADVERS), None));
     }
     // Accept every reverse name here: the Service ranges are only known from the state.
-    let known = zone.place(asked.name()).is_some() || reverse::address(asked.name()).is_some();
-    let ours = known && asked.query_class() == DNSClass::IN;
-    if !ours {
-        return Received::Reply(write(&request, &Answer::code(ResponseCode::Refused), None));
+    let is_served_name =
+        zone.parse_name(question.name()).is_some() || reverse::parse_address(question.name()).is_some();
+    let is_authoritative = is_served_name && question.query_class() == DNSClass::IN;
+    if !is_authoritative {
+        return Received::Reply(encode_reply(&request, &Answer::from_code(ResponseCode::Refused), None));
     }
     let query = Query {
-        name: asked.name().clone(),
-        kind: asked.query_type(),
+        name: question.name().clone(),
+        kind: question.query_type(),
         turn: usize::from(metadata.id),
-        server: via.server,
+        server: origin.server,
     };
     Received::Question(Box::new(Question { request, query }))
 }
@@ -128,7 +129,7 @@ pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, Resp
     let (answer, error) = match view {
         // Before the cluster is initialized, NXDOMAIN would wrongly claim that a name does not exist.
         View::Fresh(state) | View::Stale(state) if !state.is_initialized() => {
-            (Answer::code(ResponseCode::ServFail), Some(NOT_READY))
+            (Answer::from_code(ResponseCode::ServFail), Some(NOT_READY))
         }
         View::Fresh(state) => (answer(zone, state, &question.query), None),
         View::Stale(state) => {
@@ -140,14 +141,16 @@ pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, Resp
             };
             (answer, Some(stale))
         }
-        View::Nothing(Lack::NoQuorum) => (Answer::code(ResponseCode::ServFail), Some(NO_REACHABLE_AUTHORITY)),
-        View::Nothing(Lack::Overload) => (Answer::code(ResponseCode::ServFail), None),
+        View::Nothing(UnavailableReason::NoQuorum) => {
+            (Answer::from_code(ResponseCode::ServFail), Some(NO_REACHABLE_AUTHORITY))
+        }
+        View::Nothing(UnavailableReason::Overload) => (Answer::from_code(ResponseCode::ServFail), None),
     };
-    (write(&question.request, &answer, error), answer.code)
+    (encode_reply(&question.request, &answer, error), answer.code)
 }
 
 /// Encodes a header-only reply, for a request that cannot be processed.
-fn bare_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
+fn header_only_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
     let mut metadata = Metadata::response_from_request(request);
     metadata.response_code = code;
     let header = Header { metadata, counts: HeaderCounts::default() };
@@ -158,52 +161,53 @@ fn bare_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
 }
 
 /// Encodes a reply within the client's size limit.
-fn write(request: &Request, answer: &Answer, error: Option<u16>) -> Vec<u8> {
-    let edns = request.edns.as_ref().map(|asked| reply_edns(asked, error));
+fn encode_reply(request: &Request, answer: &Answer, error: Option<u16>) -> Vec<u8> {
+    let edns = request.edns.as_ref().map(|client_edns| reply_edns(client_edns, error));
     let limit = match (request.protocol(), &request.edns) {
-        (Protocol::Udp, Some(asked)) => asked.max_payload().clamp(LARGEST_PLAIN_UDP, LARGEST_UDP),
-        (Protocol::Udp, None) => LARGEST_PLAIN_UDP,
+        (Protocol::Udp, Some(client_edns)) => client_edns.max_payload().clamp(MAX_PLAIN_UDP_BYTES, MAX_UDP_BYTES),
+        (Protocol::Udp, None) => MAX_PLAIN_UDP_BYTES,
         _ => u16::MAX,
     };
     let mut metadata = Metadata::response_from_request(&request.metadata);
     metadata.response_code = answer.code;
     metadata.authoritative = matches!(answer.code, ResponseCode::NoError | ResponseCode::NXDomain);
-    let mut parts = Parts { answers: &answer.answers, authority: &answer.authority, additionals: &answer.additionals };
-    if parts.len() > 1 {
+    let mut sections =
+        Sections { answers: &answer.answers, authority: &answer.authority, additionals: &answer.additionals };
+    if sections.len() > 1 {
         // Reserve space for the OPT record: it is encoded last and must not be truncated.
-        let room = limit.saturating_sub(edns.as_ref().map_or(0, encoded_len));
-        let Some((_, fit)) = encode(request, &metadata, &parts, (None, room)) else {
-            return bare_reply(&request.metadata, ResponseCode::ServFail);
+        let available = limit.saturating_sub(edns.as_ref().map_or(0, encoded_len));
+        let Some((_, counts)) = encode(request, &metadata, &sections, None, available) else {
+            return header_only_reply(&request.metadata, ResponseCode::ServFail);
         };
         // Omitting glue records does not count as truncation (RFC 2181 9).
-        metadata.truncation =
-            usize::from(fit.answers) < parts.answers.len() || usize::from(fit.authorities) < parts.authority.len();
-        parts = parts.first(fit);
+        metadata.truncation = usize::from(counts.answers) < sections.answers.len()
+            || usize::from(counts.authorities) < sections.authority.len();
+        sections = sections.truncate_to(counts);
     }
-    match encode(request, &metadata, &parts, (edns.as_ref(), limit)) {
+    match encode(request, &metadata, &sections, edns.as_ref(), limit) {
         Some((bytes, _)) => bytes,
-        None => bare_reply(&request.metadata, ResponseCode::ServFail),
+        None => header_only_reply(&request.metadata, ResponseCode::ServFail),
     }
 }
 
 #[derive(Clone, Copy)]
-struct Parts<'a> {
+struct Sections<'a> {
     answers: &'a [Record],
     authority: &'a [Record],
     additionals: &'a [Record],
 }
 
-impl<'a> Parts<'a> {
+impl<'a> Sections<'a> {
     fn len(&self) -> usize {
         self.answers.len() + self.authority.len() + self.additionals.len()
     }
 
-    fn first(self, fit: HeaderCounts) -> Self {
-        let some = |records: &'a [Record], count: u16| &records[..usize::from(count).min(records.len())];
+    fn truncate_to(self, counts: HeaderCounts) -> Self {
+        let prefix = |records: &'a [Record], count: u16| &records[..usize::from(count).min(records.len())];
         Self {
-            answers: some(self.answers, fit.answers),
-            authority: some(self.authority, fit.authorities),
-            additionals: some(self.additionals, fit.additionals),
+            answers: prefix(self.answers, counts.answers),
+            authority: prefix(self.authority, counts.authorities),
+            additionals: prefix(self.additionals, counts.additionals),
         }
     }
 }
@@ -212,11 +216,12 @@ impl<'a> Parts<'a> {
 fn encode(
     request: &Request,
     metadata: &Metadata,
-    parts: &Parts<'_>,
-    (edns, limit): (Option<&Edns>, u16),
+    sections: &Sections<'_>,
+    edns: Option<&Edns>,
+    limit: u16,
 ) -> Option<(Vec<u8>, HeaderCounts)> {
     let response = MessageResponseBuilder::new(&request.queries, edns);
-    let response = response.build(*metadata, parts.answers, parts.authority, &[][..], parts.additionals);
+    let response = response.build(*metadata, sections.answers, sections.authority, &[][..], sections.additionals);
     let mut bytes = Vec::with_capacity(512);
     let mut encoder = BinEncoder::new(&mut bytes);
     encoder.set_max_size(limit);
@@ -224,10 +229,10 @@ fn encode(
     Some((bytes, counts))
 }
 
-fn reply_edns(asked: &Edns, error: Option<u16>) -> Edns {
+fn reply_edns(client_edns: &Edns, error: Option<u16>) -> Edns {
     let mut edns = Edns::new();
-    edns.set_max_payload(LARGEST_UDP);
-    edns.set_dnssec_ok(asked.flags().dnssec_ok); // The DO bit is copied from the request (RFC 3225 3).
+    edns.set_max_payload(MAX_UDP_BYTES);
+    edns.set_dnssec_ok(client_edns.flags().dnssec_ok); // The DO bit is copied from the request (RFC 3225 3).
     if let Some(code) = error {
         let option = EdnsOption::Unknown(EXTENDED_ERROR, code.to_be_bytes().to_vec());
         edns.options_mut().insert(option);
@@ -247,7 +252,7 @@ fn encoded_len(edns: &Edns) -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample;
+    use crate::fixtures;
     use hickory_proto::op::{Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RData, RecordType};
     use proptest::prelude::*;
@@ -256,8 +261,8 @@ mod tests {
         Zone::new("cluster.local", 5).unwrap()
     }
 
-    fn via(protocol: Protocol) -> Via {
-        Via { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None }
+    fn origin(protocol: Protocol) -> Origin {
+        Origin { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None }
     }
 
     fn request(name: &str, kind: RecordType) -> Message {
@@ -268,7 +273,7 @@ mod tests {
         message
     }
 
-    fn edns(mut message: Message, payload: u16) -> Message {
+    fn add_edns(mut message: Message, payload: u16) -> Message {
         let mut edns = Edns::new();
         edns.set_max_payload(payload);
         edns.set_dnssec_ok(true);
@@ -277,7 +282,7 @@ mod tests {
     }
 
     fn exchange_bytes(bytes: Vec<u8>, view: View<'_>, protocol: Protocol) -> Option<Vec<u8>> {
-        match receive(&zone(), bytes, via(protocol)) {
+        match receive(&zone(), bytes, origin(protocol)) {
             Received::Ignore => None,
             Received::Reply(bytes) => Some(bytes),
             Received::Question(question) => Some(reply(&zone(), &question, view).0),
@@ -300,20 +305,20 @@ mod tests {
 
     #[test]
     fn reply_echoes_question_and_is_authoritative() {
-        let asked = request("Web.SHOP.svc.Cluster.local.", RecordType::A);
-        let (reply, _) = exchange(&asked, View::Fresh(&sample::state()), Protocol::Udp);
+        let query = request("Web.SHOP.svc.Cluster.local.", RecordType::A);
+        let (reply, _) = exchange(&query, View::Fresh(&fixtures::state()), Protocol::Udp);
         assert_eq!(reply.metadata.id, 4711);
         assert_eq!(reply.metadata.message_type, MessageType::Response);
         assert!(reply.metadata.authoritative && reply.metadata.recursion_desired);
         assert!(!reply.metadata.recursion_available && !reply.metadata.truncation);
-        assert!(reply.queries[0].name().eq_case(asked.queries[0].name()));
+        assert!(reply.queries[0].name().eq_case(query.queries[0].name()));
         assert_eq!(reply.answers[0].data, RData::A("10.96.0.10".parse().unwrap()));
         assert!(reply.edns.is_none());
     }
 
     #[test]
     fn rejects_foreign_and_unsupported_queries() {
-        let state = sample::state();
+        let state = fixtures::state();
         let code = |message: &Message| exchange(message, View::Fresh(&state), Protocol::Udp).0.metadata.response_code;
         assert_eq!(code(&request("example.com.", RecordType::A)), ResponseCode::Refused);
         let mut chaos = request("web.shop.svc.cluster.local.", RecordType::TXT);
@@ -328,7 +333,7 @@ mod tests {
         let mut two = request("cluster.local.", RecordType::A);
         two.add_query(two.queries[0].clone());
         assert_eq!(code(&two), ResponseCode::FormErr);
-        let mut newer = edns(request("cluster.local.", RecordType::A), 1232);
+        let mut newer = add_edns(request("cluster.local.", RecordType::A), 1232);
         newer.edns.as_mut().unwrap().set_version(1);
         // BADVERS and BADSIG share a number.
         assert_eq!(u16::from(code(&newer)), u16::from(ResponseCode::BADVERS));
@@ -336,7 +341,7 @@ mod tests {
 
     #[test]
     fn ignores_non_requests_and_rejects_bad_counts() {
-        let state = sample::state();
+        let state = fixtures::state();
         let mut response = request("web.shop.svc.cluster.local.", RecordType::A);
         response.metadata.message_type = MessageType::Response;
         for bytes in [vec![], vec![0; 11], response.to_vec().unwrap()] {
@@ -352,26 +357,26 @@ mod tests {
 
     #[test]
     fn truncates_reply_to_size_limit() {
-        let state = sample::many(300);
+        let state = fixtures::state_with_endpoints(300);
         let view = View::Fresh(&state);
-        let asked = request("many.shop.svc.cluster.local.", RecordType::A);
-        let (plain, size) = exchange(&asked, view, Protocol::Udp);
+        let query = request("many.shop.svc.cluster.local.", RecordType::A);
+        let (plain, size) = exchange(&query, view, Protocol::Udp);
         assert!(
             plain.metadata.truncation && size <= 512 && plain.answers.len() >= 25,
             "{size} {}",
             plain.answers.len()
         );
         for (payload, limit) in [(0, 512), (512, 512), (1000, 1000), (1232, 1232), (65535, 1232)] {
-            let (reply, size) = exchange(&edns(asked.clone(), payload), view, Protocol::Udp);
+            let (reply, size) = exchange(&add_edns(query.clone(), payload), view, Protocol::Udp);
             assert!(reply.metadata.truncation && size <= limit && size > limit - 32, "{payload}: {size}");
             assert!(reply.edns.as_ref().unwrap().flags().dnssec_ok);
-            assert_eq!(reply.edns.unwrap().max_payload(), LARGEST_UDP);
+            assert_eq!(reply.edns.unwrap().max_payload(), MAX_UDP_BYTES);
         }
-        let (whole, _) = exchange(&edns(asked, 1232), view, Protocol::Tcp);
-        assert!(!whole.metadata.truncation);
-        assert_eq!(whole.answers.len(), 300);
+        let (complete, _) = exchange(&add_edns(query, 1232), view, Protocol::Tcp);
+        assert!(!complete.metadata.truncation);
+        assert_eq!(complete.answers.len(), 300);
         // Glue that does not fit is omitted without setting TC.
-        let few = sample::many(4);
+        let few = fixtures::state_with_endpoints(4);
         let (srv, size) = exchange(
             &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
             View::Fresh(&few),
@@ -380,10 +385,10 @@ mod tests {
         assert_eq!((srv.answers.len(), srv.metadata.truncation), (4, false));
         assert!(size <= 512);
         // More records than fit in a TCP message.
-        let most = sample::many(6000);
+        let huge = fixtures::state_with_endpoints(6000);
         let (reply, size) = exchange(
             &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
-            View::Fresh(&most),
+            View::Fresh(&huge),
             Protocol::Tcp,
         );
         assert!(
@@ -395,20 +400,20 @@ mod tests {
 
     #[test]
     fn stale_or_missing_state_sets_extended_error() {
-        let (state, nobody) = (sample::state(), sample::Cluster::default());
-        let web = || edns(request("web.shop.svc.cluster.local.", RecordType::A), 1232);
-        let none = || edns(request("none.shop.svc.cluster.local.", RecordType::A), 1232);
+        let (state, uninitialized) = (fixtures::state(), fixtures::Cluster::default());
+        let web = || add_edns(request("web.shop.svc.cluster.local.", RecordType::A), 1232);
+        let none = || add_edns(request("none.shop.svc.cluster.local.", RecordType::A), 1232);
         let table = [
             (web(), View::Stale(&state), ResponseCode::NoError, Some(STALE_ANSWER)),
             (none(), View::Stale(&state), ResponseCode::NXDomain, Some(STALE_NXDOMAIN)),
             (none(), View::Fresh(&state), ResponseCode::NXDomain, None),
-            (none(), View::Fresh(&nobody), ResponseCode::ServFail, Some(NOT_READY)),
-            (none(), View::Stale(&nobody), ResponseCode::ServFail, Some(NOT_READY)),
-            (web(), View::Nothing(Lack::NoQuorum), ResponseCode::ServFail, Some(NO_REACHABLE_AUTHORITY)),
-            (web(), View::Nothing(Lack::Overload), ResponseCode::ServFail, None),
+            (none(), View::Fresh(&uninitialized), ResponseCode::ServFail, Some(NOT_READY)),
+            (none(), View::Stale(&uninitialized), ResponseCode::ServFail, Some(NOT_READY)),
+            (web(), View::Nothing(UnavailableReason::NoQuorum), ResponseCode::ServFail, Some(NO_REACHABLE_AUTHORITY)),
+            (web(), View::Nothing(UnavailableReason::Overload), ResponseCode::ServFail, None),
         ];
-        for (asked, view, code, error) in table {
-            let (reply, _) = exchange(&asked, view, Protocol::Udp);
+        for (query, view, code, error) in table {
+            let (reply, _) = exchange(&query, view, Protocol::Udp);
             assert_eq!((reply.metadata.response_code, extended_error(&reply)), (code, error), "{view:?}");
             let stale = matches!(view, View::Stale(_));
             let records = reply.answers.iter().chain(&reply.authorities);
@@ -423,10 +428,10 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_get_valid_reply_or_none(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let state = sample::state();
+            let state = fixtures::state();
             if let Some(reply) = exchange_bytes(bytes.clone(), View::Fresh(&state), Protocol::Udp) {
                 prop_assert_eq!(&reply[..2], &bytes[..2]);
-                prop_assert!(reply[2] & 0x80 != 0 && reply.len() <= usize::from(LARGEST_UDP));
+                prop_assert!(reply[2] & 0x80 != 0 && reply.len() <= usize::from(MAX_UDP_BYTES));
             }
         }
 
@@ -438,7 +443,7 @@ mod tests {
             full_length in any::<bool>(),
         ) {
             let message = request("_stats._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
-            let message = if with_edns { edns(message, 1232) } else { message };
+            let message = if with_edns { add_edns(message, 1232) } else { message };
             let mut bytes = message.to_vec().unwrap();
             for (at, byte) in damage {
                 let at = at.index(bytes.len());
@@ -447,9 +452,9 @@ mod tests {
             if !full_length {
                 bytes.truncate(cut.index(bytes.len()));
             }
-            let state = sample::state();
+            let state = fixtures::state();
             for protocol in [Protocol::Udp, Protocol::Tcp] {
-                for view in [View::Fresh(&state), View::Stale(&state), View::Nothing(Lack::NoQuorum)] {
+                for view in [View::Fresh(&state), View::Stale(&state), View::Nothing(UnavailableReason::NoQuorum)] {
                     if let Some(reply) = exchange_bytes(bytes.clone(), view, protocol) {
                         prop_assert_eq!(&reply[..2], &bytes[..2]);
                     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 /// Returns the address whose reverse name is `name`, if there is one.
 #[must_use]
-pub fn address(name: &Name) -> Option<IpAddr> {
+pub fn parse_address(name: &Name) -> Option<IpAddr> {
     let address = name.parse_arpa_name().ok()?.addr();
     (Name::from(address) == *name).then_some(address)
 }
@@ -20,27 +20,27 @@ pub fn address(name: &Name) -> Option<IpAddr> {
 #[must_use]
 pub fn zone(range: IpNet, address: IpAddr) -> Name {
     let name = Name::from(address);
-    let bits = if address.is_ipv4() { 8 } else { 4 };
-    name.trim_to(usize::from(range.prefix_len().div_ceil(bits)) + 2)
+    let bits_per_label = if address.is_ipv4() { 8 } else { 4 };
+    name.trim_to(usize::from(range.prefix_len().div_ceil(bits_per_label)) + 2)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn named(text: &str) -> Option<String> {
+    fn parse_text(text: &str) -> Option<String> {
         // Build the name from raw labels, as in a decoded query, so that no label is rejected as malformed.
         let labels = text.split('.').filter(|label| !label.is_empty()).map(str::as_bytes);
-        address(&Name::from_labels(labels).unwrap()).map(|address| address.to_string())
+        parse_address(&Name::from_labels(labels).unwrap()).map(|address| address.to_string())
     }
 
     #[test]
     fn parses_only_complete_canonical_names() {
-        let six = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
+        let ipv6_name = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
         for (name, address) in [
             ("10.0.96.10.in-addr.arpa.", Some("10.96.0.10")),
             ("10.0.96.10.IN-ADDR.arpa.", Some("10.96.0.10")),
-            (six, Some("fd00:96::12")),
+            (ipv6_name, Some("fd00:96::12")),
             ("0.96.10.in-addr.arpa.", None),
             ("1.10.0.96.10.in-addr.arpa.", None),
             ("010.0.96.10.in-addr.arpa.", None),
@@ -51,19 +51,19 @@ mod tests {
             ("web.shop.svc.cluster.local.", None),
             (".", None),
         ] {
-            assert_eq!(named(name).as_deref(), address, "{name}");
+            assert_eq!(parse_text(name).as_deref(), address, "{name}");
         }
     }
 
     #[test]
     fn zone_rounds_prefix_up_to_label_boundary() {
-        for (range, address, expect) in [
+        for (range, address, expected) in [
             ("10.96.0.0/12", "10.97.0.10", "97.10.in-addr.arpa."),
             ("10.96.0.0/16", "10.96.0.10", "96.10.in-addr.arpa."),
             ("10.96.0.0/28", "10.96.0.10", "10.0.96.10.in-addr.arpa."),
             ("fd00::/8", "fd00:96::12", "d.f.ip6.arpa."),
         ] {
-            assert_eq!(zone(range.parse().unwrap(), address.parse().unwrap()).to_ascii(), expect, "{range}");
+            assert_eq!(zone(range.parse().unwrap(), address.parse().unwrap()).to_ascii(), expected, "{range}");
         }
     }
 }

@@ -5,7 +5,7 @@
 //! is never treated as an empty one.
 
 use crate::listen::Listeners;
-use crate::message::{Lack, Question, Received, Via, View, receive, reply};
+use crate::message::{Origin, Question, Received, UnavailableReason, View, receive, reply};
 use crate::source::ZoneSource;
 use crate::zone::{BadZone, Zone};
 use fairlead_proto::mutant::{self, Mutant};
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 /// How long queries wait for a linearizable read.
 pub const READ_WAIT: Duration = Duration::from_millis(500);
 /// Interval of the background reads that confirm the local snapshot even when there are no queries.
-const MEASURE_EVERY: Duration = Duration::from_secs(5);
+const FRESHNESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Performs a linearizable read, returning a snapshot that includes every write acknowledged before the call.
 pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ZoneSource>, ReadFailed>> + Send + Sync>;
@@ -100,7 +100,7 @@ pub enum DnsError {
 /// A DNS server with bound sockets.
 pub struct Server {
     listeners: Listeners,
-    answerer: Arc<Answerer>,
+    responder: Arc<Responder>,
 }
 
 impl Server {
@@ -110,7 +110,7 @@ impl Server {
     /// Returns a [`DnsError`] if the zone is invalid or the address cannot be bound.
     pub fn open(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, DnsError> {
         let listeners = Listeners::open(config.listen)?;
-        Ok(Self { listeners, answerer: Arc::new(Answerer::new(config, read, local)?) })
+        Ok(Self { listeners, responder: Arc::new(Responder::new(config, read, local)?) })
     }
 
     /// Serves until cancelled.
@@ -118,17 +118,17 @@ impl Server {
     /// # Errors
     /// Returns [`DnsError::Socket`] if a socket fails.
     pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
-        let measured = self.answerer.clone().measure();
+        let freshness_checks = self.responder.clone().check_freshness();
         tokio::select! {
             () = cancel.cancelled() => Ok(()),
-            () = measured => Ok(()),
-            ended = self.listeners.serve(self.answerer) => ended,
+            () = freshness_checks => Ok(()),
+            result = self.listeners.serve(self.responder) => result,
         }
     }
 }
 
 /// Answers DNS messages, independently of the transport.
-pub(super) struct Answerer {
+pub(super) struct Responder {
     zone: Zone,
     stale: StalePolicy,
     max_stale: Duration,
@@ -139,23 +139,23 @@ pub(super) struct Answerer {
 }
 
 /// A snapshot and its freshness. This is the owned form of [`View`].
-enum Seen {
+enum SnapshotRead {
     Fresh(Arc<dyn ZoneSource>),
     Stale(Arc<dyn ZoneSource>),
-    Nothing(Lack),
+    Unavailable(UnavailableReason),
 }
 
-impl Seen {
+impl SnapshotRead {
     fn view(&self) -> View<'_> {
         match self {
             Self::Fresh(snapshot) => View::Fresh(snapshot.as_ref()),
             Self::Stale(snapshot) => View::Stale(snapshot.as_ref()),
-            Self::Nothing(lack) => View::Nothing(*lack),
+            Self::Unavailable(reason) => View::Nothing(*reason),
         }
     }
 }
 
-impl Answerer {
+impl Responder {
     pub(super) fn new(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, BadZone> {
         Ok(Self {
             zone: Zone::new(&config.zone, config.ttl_seconds)?,
@@ -169,53 +169,53 @@ impl Answerer {
     }
 
     /// Decodes a received message.
-    pub(super) fn receive(&self, bytes: Vec<u8>, via: Via) -> Received {
-        receive(&self.zone, bytes, via)
+    pub(super) fn receive(&self, bytes: Vec<u8>, origin: Origin) -> Received {
+        receive(&self.zone, bytes, origin)
     }
 
     /// Answers a batch of queries from one snapshot. All of them must have arrived before the call.
-    pub(super) async fn replies(&self, questions: &[Question]) -> Vec<Vec<u8>> {
-        let begun = Instant::now();
-        let seen = self.see().await;
-        let replies = self.write(questions, &seen);
-        metrics::histogram!("fairlead_dns_reply_seconds").record(begun.elapsed().as_secs_f64());
+    pub(super) async fn answer_batch(&self, questions: &[Question]) -> Vec<Vec<u8>> {
+        let start = Instant::now();
+        let snapshot_read = self.read_snapshot().await;
+        let replies = self.encode_replies(questions, &snapshot_read);
+        metrics::histogram!("fairlead_dns_reply_seconds").record(start.elapsed().as_secs_f64());
         replies
     }
 
     /// Answers a batch of queries with SERVFAIL, so that the clients try another server.
-    pub(super) fn overloaded(&self, questions: &[Question]) -> Vec<Vec<u8>> {
+    pub(super) fn reject_overloaded(&self, questions: &[Question]) -> Vec<Vec<u8>> {
         metrics::counter!("fairlead_dns_overload_total").increment(questions.len() as u64);
-        self.write(questions, &Seen::Nothing(Lack::Overload))
+        self.encode_replies(questions, &SnapshotRead::Unavailable(UnavailableReason::Overload))
     }
 
-    fn write(&self, questions: &[Question], seen: &Seen) -> Vec<Vec<u8>> {
-        let view = seen.view();
-        let one = |question| {
+    fn encode_replies(&self, questions: &[Question], snapshot_read: &SnapshotRead) -> Vec<Vec<u8>> {
+        let view = snapshot_read.view();
+        let encode_reply = |question| {
             let (bytes, code) = reply(&self.zone, question, view);
             metrics::counter!("fairlead_dns_replies_total", "code" => code_name(code)).increment(1);
             bytes
         };
-        questions.iter().map(one).collect()
+        questions.iter().map(encode_reply).collect()
     }
 
-    async fn see(&self) -> Seen {
-        let asked_at = Instant::now();
+    async fn read_snapshot(&self) -> SnapshotRead {
+        let read_start = Instant::now();
         if mutant::is_on(Mutant::DnsFromMemory)
             && let Some(snapshot) = (self.local)()
         {
-            return Seen::Fresh(snapshot);
+            return SnapshotRead::Fresh(snapshot);
         }
         if let Ok(Ok(snapshot)) = tokio::time::timeout(READ_WAIT, (self.read)()).await {
-            self.measured(asked_at);
-            return Seen::Fresh(snapshot);
+            self.mark_fresh(read_start);
+            return SnapshotRead::Fresh(snapshot);
         }
-        let bounded = self.stale == StalePolicy::ServeStale && self.age() <= self.max_stale;
-        let Some(snapshot) = (self.local)().filter(|_| bounded) else {
+        let may_serve_stale = self.stale == StalePolicy::ServeStale && self.age() <= self.max_stale;
+        let Some(snapshot) = (self.local)().filter(|_| may_serve_stale) else {
             metrics::counter!("fairlead_dns_unavailable_total").increment(1);
-            return Seen::Nothing(Lack::NoQuorum);
+            return SnapshotRead::Unavailable(UnavailableReason::NoQuorum);
         };
         metrics::counter!("fairlead_dns_stale_reads_total").increment(1);
-        if mutant::is_on(Mutant::DnsUnmarked) { Seen::Fresh(snapshot) } else { Seen::Stale(snapshot) }
+        if mutant::is_on(Mutant::DnsUnmarked) { SnapshotRead::Fresh(snapshot) } else { SnapshotRead::Stale(snapshot) }
     }
 
     /// Returns the time since the local snapshot was last known to be current.
@@ -224,21 +224,21 @@ impl Answerer {
         fresh_at.elapsed()
     }
 
-    fn measured(&self, fresh: Instant) {
+    fn mark_fresh(&self, confirmed_at: Instant) {
         let mut fresh_at = self.fresh_at.lock().unwrap_or_else(PoisonError::into_inner);
-        *fresh_at = fresh.max(*fresh_at);
+        *fresh_at = confirmed_at.max(*fresh_at);
     }
 
     /// Reads periodically to confirm the local snapshot, so that an idle server does not consider it too old.
-    async fn measure(self: Arc<Self>) {
-        let every = MEASURE_EVERY.min(self.max_stale / 4).max(Duration::from_millis(100));
+    async fn check_freshness(self: Arc<Self>) {
+        let interval = FRESHNESS_CHECK_INTERVAL.min(self.max_stale / 4).max(Duration::from_millis(100));
         loop {
-            let asked_at = Instant::now();
+            let read_start = Instant::now();
             if let Ok(Ok(_)) = tokio::time::timeout(READ_WAIT, (self.read)()).await {
-                self.measured(asked_at);
+                self.mark_fresh(read_start);
             }
             metrics::gauge!("fairlead_dns_snapshot_age_seconds").set(self.age().as_secs_f64());
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
         }
     }
 }
@@ -256,7 +256,7 @@ fn code_name(code: ResponseCode) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sample;
+    use crate::fixtures;
     use hickory_proto::op::{Edns, Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RecordType};
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -264,7 +264,7 @@ mod tests {
     use tokio::net::{TcpStream, UdpSocket};
 
     /// A DNS server backed by a fake cluster whose quorum can be switched off.
-    struct Served {
+    struct TestServer {
         address: SocketAddr,
         quorum: Arc<AtomicBool>,
         reads: Arc<AtomicU32>,
@@ -272,17 +272,17 @@ mod tests {
         task: tokio::task::JoinHandle<Result<(), DnsError>>,
     }
 
-    impl Served {
-        async fn start(config: Config, state: sample::Cluster) -> Self {
+    impl TestServer {
+        async fn start(config: Config, state: fixtures::Cluster) -> Self {
             let quorum = Arc::new(AtomicBool::new(true));
             let reads = Arc::new(AtomicU32::new(0));
-            let snapshot = sample::snapshot(state);
-            let (local, asked, counted) = (snapshot.clone(), quorum.clone(), reads.clone());
+            let snapshot = fixtures::snapshot(state);
+            let (local, quorum_flag, read_count) = (snapshot.clone(), quorum.clone(), reads.clone());
             let read: ReadFn = Arc::new(move || {
-                counted.fetch_add(1, Ordering::Relaxed);
-                let (snapshot, there) = (snapshot.clone(), asked.load(Ordering::Relaxed));
+                read_count.fetch_add(1, Ordering::Relaxed);
+                let (snapshot, has_quorum) = (snapshot.clone(), quorum_flag.load(Ordering::Relaxed));
                 Box::pin(async move {
-                    if !there {
+                    if !has_quorum {
                         tokio::time::sleep(Duration::from_secs(3600)).await;
                     }
                     Ok(snapshot)
@@ -312,7 +312,7 @@ mod tests {
             Message::from_vec(&buffer[..length]).unwrap()
         }
 
-        async fn end(self) {
+        async fn stop(self) {
             self.cancel.cancel();
             self.task.await.unwrap().unwrap();
         }
@@ -346,7 +346,7 @@ mod tests {
 
     #[tokio::test]
     async fn udp_and_tcp_return_same_answers() {
-        let served = Served::start(loopback(), sample::state()).await;
+        let served = TestServer::start(loopback(), fixtures::state()).await;
         let udp = served.udp(WEB).await;
         assert_eq!(udp.answers.len(), 1);
         let mut stream = TcpStream::connect(served.address).await.unwrap();
@@ -358,36 +358,36 @@ mod tests {
         assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
         let foreign = served.udp("example.com.").await;
         assert_eq!(foreign.metadata.response_code, ResponseCode::Refused);
-        served.end().await;
+        served.stop().await;
     }
 
     #[tokio::test]
     async fn wildcard_listener_replies_from_queried_address() {
-        for (listen, asked) in [("0.0.0.0:0", "127.0.0.77"), ("[::]:0", "::1")] {
+        for (listen, destination) in [("0.0.0.0:0", "127.0.0.77"), ("[::]:0", "::1")] {
             let listen = listen.parse().unwrap();
-            let served = Served::start(Config { listen, ..Config::default() }, sample::state()).await;
-            let server = SocketAddr::new(asked.parse().unwrap(), served.address.port());
+            let served = TestServer::start(Config { listen, ..Config::default() }, fixtures::state()).await;
+            let server = SocketAddr::new(destination.parse().unwrap(), served.address.port());
             assert_eq!(served.udp_at(server, WEB).await.answers.len(), 1);
-            let own = served.udp_at(server, "ns.dns.cluster.local.").await;
-            let v4 = asked.parse::<std::net::Ipv4Addr>().is_ok();
-            assert_eq!(own.answers.len(), usize::from(v4));
-            served.end().await;
+            let ns_reply = served.udp_at(server, "ns.dns.cluster.local.").await;
+            let v4 = destination.parse::<std::net::Ipv4Addr>().is_ok();
+            assert_eq!(ns_reply.answers.len(), usize::from(v4));
+            served.stop().await;
         }
     }
 
     #[tokio::test]
     async fn serves_marked_stale_answers_without_quorum() {
-        let served = Served::start(loopback(), sample::state()).await;
+        let served = TestServer::start(loopback(), fixtures::state()).await;
         assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
         served.quorum.store(false, Ordering::Relaxed);
-        let begun = Instant::now();
+        let start = Instant::now();
         let reply = served.udp(WEB).await;
-        assert!(begun.elapsed() >= READ_WAIT && begun.elapsed() < 8 * READ_WAIT, "{:?}", begun.elapsed());
+        assert!(start.elapsed() >= READ_WAIT && start.elapsed() < 8 * READ_WAIT, "{:?}", start.elapsed());
         assert_eq!((reply.metadata.response_code, reply.answers[0].ttl), (ResponseCode::NoError, 0));
         assert!(!reply.edns.unwrap().options().options.is_empty());
         served.quorum.store(true, Ordering::Relaxed);
         assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
-        served.end().await;
+        served.stop().await;
     }
 
     #[tokio::test]
@@ -395,25 +395,25 @@ mod tests {
         let strict = Config { stale: StalePolicy::Strict, ..loopback() };
         let old = Config { max_stale: Duration::from_millis(200), ..loopback() };
         for config in [strict, old] {
-            let served = Served::start(config, sample::state()).await;
+            let served = TestServer::start(config, fixtures::state()).await;
             served.quorum.store(false, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(250)).await;
             let reply = served.udp(WEB).await;
             assert_eq!((reply.metadata.response_code, reply.answers.len()), (ResponseCode::ServFail, 0));
-            served.end().await;
+            served.stop().await;
         }
     }
 
     #[tokio::test]
     async fn servfail_before_cluster_is_initialized() {
-        let served = Served::start(loopback(), sample::Cluster::default()).await;
+        let served = TestServer::start(loopback(), fixtures::Cluster::default()).await;
         assert_eq!(served.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
-        served.end().await;
+        served.stop().await;
     }
 
     #[tokio::test]
     async fn burst_of_queries_shares_reads() {
-        let served = Served::start(loopback(), sample::state()).await;
+        let served = TestServer::start(loopback(), fixtures::state()).await;
         let before = served.reads.load(Ordering::Relaxed);
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         socket.connect(served.address).await.unwrap();
@@ -423,17 +423,17 @@ mod tests {
         }
         let mut buffer = [0; 2048];
         for _ in 0..200 {
-            let one = tokio::time::timeout(Duration::from_secs(5), socket.recv(&mut buffer)).await;
-            assert!(one.unwrap().unwrap() > 12);
+            let received = tokio::time::timeout(Duration::from_secs(5), socket.recv(&mut buffer)).await;
+            assert!(received.unwrap().unwrap() > 12);
         }
         let reads = served.reads.load(Ordering::Relaxed) - before;
         assert!(reads < 200, "{reads} reads");
-        served.end().await;
+        served.stop().await;
     }
 
     #[tokio::test]
     async fn survives_malformed_input() {
-        let served = Served::start(loopback(), sample::state()).await;
+        let served = TestServer::start(loopback(), fixtures::state()).await;
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         for length in [0, 1, 11, 12, 13, 40, 500, 5000] {
             socket.send_to(&vec![0x5a; length], served.address).await.unwrap();
@@ -445,16 +445,16 @@ mod tests {
             stream.write_all(bytes).await.unwrap();
         }
         assert_eq!(served.udp(WEB).await.answers.len(), 1);
-        served.end().await;
+        served.stop().await;
     }
 
     #[tokio::test]
     async fn bind_errors_name_address_and_remedy() {
-        let served = Served::start(loopback(), sample::state()).await;
+        let served = TestServer::start(loopback(), fixtures::state()).await;
         let message = Listeners::open(served.address).err().unwrap().to_string();
         assert!(message.starts_with(&format!("can't listen on {} for DNS (TCP): ", served.address)), "{message}");
         assert!(message.contains("--listen-dns"), "{message}");
-        served.end().await;
+        served.stop().await;
         // Use a separate loopback address, because another test may hold this TCP port on 127.0.0.1.
         let taken = std::net::UdpSocket::bind("127.53.0.1:0").unwrap();
         let message = Listeners::open(taken.local_addr().unwrap()).err().unwrap().to_string();
@@ -467,7 +467,7 @@ mod tests {
     async fn rejects_invalid_zone() {
         let (read, local): (ReadFn, LocalFn) = (
             Arc::new(|| Box::pin(std::future::pending())),
-            Arc::new(|| Some(sample::snapshot(sample::Cluster::default()))),
+            Arc::new(|| Some(fixtures::snapshot(fixtures::Cluster::default()))),
         );
         let config = Config { zone: "no zone".into(), ..loopback() };
         assert!(matches!(Server::open(&config, read, local), Err(DnsError::Zone(_))));
@@ -480,12 +480,12 @@ mod tests {
         let (address, cancel) = (server.listeners.address(), CancellationToken::new());
         let task = tokio::spawn(server.serve(cancel.clone()));
         let (quorum, reads) = (Arc::default(), Arc::default());
-        let served = Served { address, quorum, reads, cancel, task };
-        let begun = Instant::now();
+        let served = TestServer { address, quorum, reads, cancel, task };
+        let start = Instant::now();
         for name in [WEB, "nothing.default.svc.cluster.local."] {
             assert_eq!(served.udp(name).await.metadata.response_code, ResponseCode::ServFail, "{name}");
         }
-        assert!(begun.elapsed() < READ_WAIT, "{:?}", begun.elapsed());
-        served.end().await;
+        assert!(start.elapsed() < READ_WAIT, "{:?}", start.elapsed());
+        served.stop().await;
     }
 }

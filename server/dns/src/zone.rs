@@ -26,7 +26,7 @@ pub struct BadZone(pub String);
 
 /// A parsed name in the cluster zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ZoneName {
     /// The zone apex.
     Apex,
     /// `dns-version`: the schema version.
@@ -55,9 +55,9 @@ pub enum Place {
 
 /// Maximum length of the apex in bytes. Whether a full SRV name fits below it depends on the lengths of the port,
 /// Service and namespace names.
-const LONGEST_APEX: usize = 180;
+const MAX_APEX_BYTES: usize = 180;
 /// Maximum number of labels below the apex in any name of the schema.
-const DEEPEST: usize = 5;
+const MAX_DEPTH: usize = 5;
 
 impl Zone {
     /// Creates a zone. Letter case and a trailing dot in `domain` are ignored.
@@ -65,54 +65,54 @@ impl Zone {
     /// # Errors
     /// Returns [`BadZone`] if `domain` is not a valid name with at least one label.
     pub fn new(domain: &str, ttl_seconds: u32) -> Result<Self, BadZone> {
-        let bad = || BadZone(domain.to_owned());
+        let invalid = || BadZone(domain.to_owned());
         let text = domain.strip_suffix('.').unwrap_or(domain);
-        let letters =
+        let has_valid_chars =
             |label: &str| label.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'));
         let labels = || text.split('.');
-        if text.len() > LONGEST_APEX || labels().any(|label| label.is_empty() || !letters(label)) {
-            return Err(bad());
+        if text.len() > MAX_APEX_BYTES || labels().any(|label| label.is_empty() || !has_valid_chars(label)) {
+            return Err(invalid());
         }
-        let apex = Name::from_labels(labels().map(str::as_bytes)).map_err(|_| bad())?;
+        let apex = Name::from_labels(labels().map(str::as_bytes)).map_err(|_| invalid())?;
         Ok(Self { apex: apex.to_lowercase(), ttl_seconds })
     }
 
     /// Parses `name`, or returns `None` if it is outside the zone.
     #[must_use]
-    pub fn place(&self, name: &Name) -> Option<Place> {
+    pub fn parse_name(&self, name: &Name) -> Option<ZoneName> {
         if !self.apex.zone_of(name) {
             return None;
         }
         let depth = usize::from(name.num_labels()).saturating_sub(self.depth());
-        if depth > DEEPEST {
-            return Some(Place::Nowhere);
+        if depth > MAX_DEPTH {
+            return Some(ZoneName::Nowhere);
         }
-        let below = name.iter().take(depth).map(label).collect::<Option<Vec<_>>>();
-        Some(below.map_or(Place::Nowhere, |below| below_apex(&below)))
+        let relative_labels = name.iter().take(depth).map(lowercase_label).collect::<Option<Vec<_>>>();
+        Some(relative_labels.map_or(ZoneName::Nowhere, |relative_labels| parse_relative_labels(&relative_labels)))
     }
 
     /// Returns the name server's name, as used in the SOA and NS records.
     #[must_use]
     pub fn name_server(&self) -> Name {
-        self.below(&["ns", "dns"])
+        self.subdomain(&["ns", "dns"])
     }
 
     /// Returns the mailbox name for the SOA record.
     #[must_use]
     pub fn mailbox(&self) -> Name {
-        self.below(&["hostmaster"])
+        self.subdomain(&["hostmaster"])
     }
 
     /// Returns `<service>.<namespace>.svc.<zone>`.
     #[must_use]
     pub fn service(&self, service: &Key) -> Name {
-        self.below(&[&service.name, &service.namespace, "svc"])
+        self.subdomain(&[&service.name, &service.namespace, "svc"])
     }
 
     /// Returns `<endpoint>.<service>.<namespace>.svc.<zone>`.
     #[must_use]
     pub fn endpoint(&self, service: &Key, endpoint: &str) -> Name {
-        self.below(&[endpoint, &service.name, &service.namespace, "svc"])
+        self.subdomain(&[endpoint, &service.name, &service.namespace, "svc"])
     }
 
     fn depth(&self) -> usize {
@@ -121,47 +121,47 @@ impl Zone {
 
     /// Prepends `labels` to the apex. Falls back to the apex if the result is not a valid name, e.g. because it is too
     /// long.
-    fn below(&self, labels: &[&str]) -> Name {
+    fn subdomain(&self, labels: &[&str]) -> Name {
         let labels = labels.iter().map(|label| label.as_bytes());
         Name::from_labels(labels.chain(self.apex.iter())).unwrap_or_else(|_| self.apex.clone())
     }
 }
 
 /// Returns the label in lower case, or `None` if it is not UTF-8 and so cannot match the schema.
-fn label(bytes: &[u8]) -> Option<String> {
+fn lowercase_label(bytes: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(bytes).ok()?;
     Some(text.to_ascii_lowercase())
 }
 
-fn below_apex(labels: &[String]) -> Place {
+fn parse_relative_labels(labels: &[String]) -> ZoneName {
     let texts: Vec<&str> = labels.iter().map(String::as_str).collect();
     let service = |namespace: &str, name: &str| Key::new(Kind::Service, namespace, name);
     match texts.as_slice() {
-        [] => Place::Apex,
-        ["dns-version"] => Place::Version,
-        ["dns"] => Place::NameServers,
-        ["ns", "dns"] => Place::NameServer,
-        ["svc"] => Place::Services,
-        ["pod"] => Place::Pods,
-        [namespace, "svc"] => Place::Namespace((*namespace).to_owned()),
-        [name, namespace, "svc"] => Place::Service(service(namespace, name)),
-        [first, name, namespace, "svc"] => match protocol(first) {
-            Some(protocol) => Place::Protocol(service(namespace, name), protocol),
-            None if first.starts_with('_') => Place::Nowhere,
-            None => Place::Endpoint(service(namespace, name), (*first).to_owned()),
+        [] => ZoneName::Apex,
+        ["dns-version"] => ZoneName::Version,
+        ["dns"] => ZoneName::NameServers,
+        ["ns", "dns"] => ZoneName::NameServer,
+        ["svc"] => ZoneName::Services,
+        ["pod"] => ZoneName::Pods,
+        [namespace, "svc"] => ZoneName::Namespace((*namespace).to_owned()),
+        [name, namespace, "svc"] => ZoneName::Service(service(namespace, name)),
+        [first, name, namespace, "svc"] => match parse_protocol(first) {
+            Some(protocol) => ZoneName::Protocol(service(namespace, name), protocol),
+            None if first.starts_with('_') => ZoneName::Nowhere,
+            None => ZoneName::Endpoint(service(namespace, name), (*first).to_owned()),
         },
-        [port, proto, name, namespace, "svc"] => match (port.strip_prefix('_'), protocol(proto)) {
+        [port, proto, name, namespace, "svc"] => match (port.strip_prefix('_'), parse_protocol(proto)) {
             (Some(port), Some(protocol)) if !port.is_empty() => {
-                Place::Port(service(namespace, name), protocol, port.to_owned())
+                ZoneName::Port(service(namespace, name), protocol, port.to_owned())
             }
-            _ => Place::Nowhere,
+            _ => ZoneName::Nowhere,
         },
-        _ => Place::Nowhere,
+        _ => ZoneName::Nowhere,
     }
 }
 
 /// Maps a protocol label such as `_tcp` to the Kubernetes protocol name.
-fn protocol(label: &str) -> Option<&'static str> {
+fn parse_protocol(label: &str) -> Option<&'static str> {
     match label {
         "_tcp" => Some("TCP"),
         "_udp" => Some("UDP"),
@@ -187,34 +187,34 @@ mod tests {
     fn parses_schema_names() {
         let web = || key("shop", "web");
         let table = [
-            ("cluster.local.", Some(Place::Apex)),
-            ("CLUSTER.local.", Some(Place::Apex)),
-            ("dns-version.cluster.local.", Some(Place::Version)),
-            ("dns.cluster.local.", Some(Place::NameServers)),
-            ("ns.dns.cluster.local.", Some(Place::NameServer)),
-            ("svc.cluster.local.", Some(Place::Services)),
-            ("pod.cluster.local.", Some(Place::Pods)),
-            ("10-0-0-1.shop.pod.cluster.local.", Some(Place::Nowhere)),
-            ("shop.svc.cluster.local.", Some(Place::Namespace("shop".into()))),
-            ("web.shop.svc.cluster.local.", Some(Place::Service(web()))),
-            ("WEB.Shop.SVC.cluster.LOCAL.", Some(Place::Service(web()))),
-            ("db-0.web.shop.svc.cluster.local.", Some(Place::Endpoint(web(), "db-0".into()))),
-            ("_tcp.web.shop.svc.cluster.local.", Some(Place::Protocol(web(), "TCP"))),
-            ("_http._TCP.web.shop.svc.cluster.local.", Some(Place::Port(web(), "TCP", "http".into()))),
-            ("_dns._sctp.web.shop.svc.cluster.local.", Some(Place::Port(web(), "SCTP", "dns".into()))),
-            ("http._tcp.web.shop.svc.cluster.local.", Some(Place::Nowhere)),
-            ("_._tcp.web.shop.svc.cluster.local.", Some(Place::Nowhere)),
-            ("_http._icmp.web.shop.svc.cluster.local.", Some(Place::Nowhere)),
-            ("_http.web.shop.svc.cluster.local.", Some(Place::Nowhere)),
-            ("a.b.c.d.e.svc.cluster.local.", Some(Place::Nowhere)),
+            ("cluster.local.", Some(ZoneName::Apex)),
+            ("CLUSTER.local.", Some(ZoneName::Apex)),
+            ("dns-version.cluster.local.", Some(ZoneName::Version)),
+            ("dns.cluster.local.", Some(ZoneName::NameServers)),
+            ("ns.dns.cluster.local.", Some(ZoneName::NameServer)),
+            ("svc.cluster.local.", Some(ZoneName::Services)),
+            ("pod.cluster.local.", Some(ZoneName::Pods)),
+            ("10-0-0-1.shop.pod.cluster.local.", Some(ZoneName::Nowhere)),
+            ("shop.svc.cluster.local.", Some(ZoneName::Namespace("shop".into()))),
+            ("web.shop.svc.cluster.local.", Some(ZoneName::Service(web()))),
+            ("WEB.Shop.SVC.cluster.LOCAL.", Some(ZoneName::Service(web()))),
+            ("db-0.web.shop.svc.cluster.local.", Some(ZoneName::Endpoint(web(), "db-0".into()))),
+            ("_tcp.web.shop.svc.cluster.local.", Some(ZoneName::Protocol(web(), "TCP"))),
+            ("_http._TCP.web.shop.svc.cluster.local.", Some(ZoneName::Port(web(), "TCP", "http".into()))),
+            ("_dns._sctp.web.shop.svc.cluster.local.", Some(ZoneName::Port(web(), "SCTP", "dns".into()))),
+            ("http._tcp.web.shop.svc.cluster.local.", Some(ZoneName::Nowhere)),
+            ("_._tcp.web.shop.svc.cluster.local.", Some(ZoneName::Nowhere)),
+            ("_http._icmp.web.shop.svc.cluster.local.", Some(ZoneName::Nowhere)),
+            ("_http.web.shop.svc.cluster.local.", Some(ZoneName::Nowhere)),
+            ("a.b.c.d.e.svc.cluster.local.", Some(ZoneName::Nowhere)),
             ("example.com.", None),
             ("local.", None),
             (".", None),
             ("notcluster.local.", None),
             ("web.shop.svc.cluster.local.example.com.", None),
         ];
-        for (name, expect) in table {
-            assert_eq!(zone().place(&Name::from_ascii(name).unwrap()), expect, "{name}");
+        for (name, expected) in table {
+            assert_eq!(zone().parse_name(&Name::from_ascii(name).unwrap()), expected, "{name}");
         }
     }
 
@@ -231,17 +231,17 @@ mod tests {
     #[test]
     fn non_utf8_label_matches_nothing() {
         let name = Name::from_labels(vec![&b"\xff\xfe"[..], b"shop", b"svc", b"cluster", b"local"]);
-        assert_eq!(zone().place(&name.unwrap()), Some(Place::Nowhere));
+        assert_eq!(zone().parse_name(&name.unwrap()), Some(ZoneName::Nowhere));
     }
 
     proptest! {
         #[test]
         fn parsing_is_total_and_case_insensitive(labels in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..20), 0..9)) {
-            let below = labels.iter().map(Vec::as_slice);
-            let name = Name::from_labels(below.chain([&b"cluster"[..], b"local"])).unwrap();
-            let lower = zone().place(&name.to_lowercase());
+            let relative_labels = labels.iter().map(Vec::as_slice);
+            let name = Name::from_labels(relative_labels.chain([&b"cluster"[..], b"local"])).unwrap();
+            let lower = zone().parse_name(&name.to_lowercase());
             prop_assert!(lower.is_some());
-            prop_assert_eq!(zone().place(&name), lower);
+            prop_assert_eq!(zone().parse_name(&name), lower);
         }
     }
 }

@@ -10,9 +10,9 @@ use std::fmt;
 use std::marker::PhantomData;
 
 /// Number of buckets per power of two.
-const GROUP: usize = 4;
+const BUCKETS_PER_POWER: usize = 4;
 /// Total number of buckets, enough for any `u64`.
-const BUCKETS: usize = GROUP * 63;
+const BUCKETS: usize = BUCKETS_PER_POWER * 63;
 
 /// A histogram of `u64` values. The type parameter exists only to match the API that openraft expects.
 #[derive(Clone, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl<T> Histogram<T> {
 
     /// Records `times` occurrences of `value`.
     pub fn record_n(&mut self, value: u64, times: u64) {
-        if let Some(count) = self.counts.get_mut(bucket(value)) {
+        if let Some(count) = self.counts.get_mut(bucket_index(value)) {
             *count = count.saturating_add(times);
             self.total = self.total.saturating_add(times);
         }
@@ -90,14 +90,14 @@ impl<T> Histogram<T> {
         clippy::cast_sign_loss,
         reason = "an approximate rank is sufficient"
     )]
-    pub fn percentile(&self, share: f64) -> u64 {
-        let rank = (self.total as f64 * share).ceil().max(1.0) as u64;
-        let mut seen = 0_u64;
+    pub fn percentile(&self, quantile: f64) -> u64 {
+        let rank = (self.total as f64 * quantile).ceil().max(1.0) as u64;
+        let mut cumulative = 0_u64;
         for (index, count) in self.counts.iter().enumerate() {
-            seen = seen.saturating_add(*count);
-            if seen >= rank {
-                let (first, next) = (least(index), least(index + 1));
-                return first + (next - first) / 2;
+            cumulative = cumulative.saturating_add(*count);
+            if cumulative >= rank {
+                let (lower, upper) = (lower_bound(index), lower_bound(index + 1));
+                return lower + (upper - lower) / 2;
             }
         }
         0
@@ -121,18 +121,18 @@ impl<T> Histogram<T> {
 }
 
 /// Returns the bucket index of `value`, derived from its three highest bits and their position.
-fn bucket(value: u64) -> usize {
+fn bucket_index(value: u64) -> usize {
     let bits = (u64::BITS - value.leading_zeros()) as usize;
     match bits.checked_sub(3) {
-        Some(shift) => GROUP * (shift + 1) + ((value >> shift) as usize & (GROUP - 1)),
+        Some(shift) => BUCKETS_PER_POWER * (shift + 1) + ((value >> shift) as usize & (BUCKETS_PER_POWER - 1)),
         None => usize::try_from(value).unwrap_or_default(),
     }
 }
 
 /// Returns the smallest value in bucket `index`, or `u64::MAX` if `index` is past the last bucket.
-fn least(index: usize) -> u64 {
-    match (index / GROUP).checked_sub(1) {
-        Some(shift) if index < BUCKETS => ((index % GROUP + GROUP) as u64) << shift,
+fn lower_bound(index: usize) -> u64 {
+    match (index / BUCKETS_PER_POWER).checked_sub(1) {
+        Some(shift) if index < BUCKETS => ((index % BUCKETS_PER_POWER + BUCKETS_PER_POWER) as u64) << shift,
         Some(_) => u64::MAX,
         None => index as u64,
     }
@@ -177,7 +177,7 @@ impl<T> fmt::Display for AsciiChart<T> {
             for (index, count) in histogram.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
                 // One character per two percent, so at most fifty.
                 let bar = usize::try_from(count.saturating_mul(50) / histogram.total.max(1)).unwrap_or_default();
-                writeln!(f, "{:>20} {count:>12} {}", least(index), "#".repeat(bar))?;
+                writeln!(f, "{:>20} {count:>12} {}", lower_bound(index), "#".repeat(bar))?;
             }
         }
         Ok(())
@@ -193,9 +193,9 @@ mod tests {
         for value in
             (0..5_000).chain((3..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1 << bit) + 1])).chain([u64::MAX])
         {
-            let index = bucket(value);
-            assert!(index < BUCKETS && least(index) <= value, "{value} in {index}");
-            assert!(value < least(index + 1) || (index + 1 == BUCKETS), "{value} in {index}");
+            let index = bucket_index(value);
+            assert!(index < BUCKETS && lower_bound(index) <= value, "{value} in {index}");
+            assert!(value < lower_bound(index + 1) || (index + 1 == BUCKETS), "{value} in {index}");
         }
     }
 
@@ -205,8 +205,8 @@ mod tests {
         assert_eq!(histogram.percentile(0.5), 0);
         (1..=10_000).for_each(|value| histogram.record(value));
         let stats = histogram.percentile_stats();
-        for (found, exact) in [(stats.p1, 100), (stats.p50, 5_000), (stats.p99, 9_900), (stats.p99_9, 9_990)] {
-            assert!(found.abs_diff(exact) <= exact / 8, "{found} for {exact}");
+        for (estimate, exact) in [(stats.p1, 100), (stats.p50, 5_000), (stats.p99, 9_900), (stats.p99_9, 9_990)] {
+            assert!(estimate.abs_diff(exact) <= exact / 8, "{estimate} for {exact}");
         }
         assert_eq!(stats.samples, 10_000);
         let text = AsciiChart::new().add("all", histogram).detailed().to_string();

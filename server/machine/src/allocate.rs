@@ -9,13 +9,16 @@ use ipnet::IpNet;
 use rpds::RedBlackTreeMapSync;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+#[doc(hidden)]
+pub use crate::compat::allocate::*;
+
 /// A range of numbers, each either free or allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     first: u128,
     last: u128,
     /// The first number of the dynamic band. The static band lies below it.
-    dynamic: u128,
+    dynamic_start: u128,
     /// The maximal free intervals, as a map from each interval's last number to its first.
     free: RedBlackTreeMapSync<u128, u128>,
 }
@@ -24,7 +27,7 @@ impl Pool {
     /// Creates a pool that contains no numbers.
     #[must_use]
     pub fn empty() -> Self {
-        Self { first: 1, last: 0, dynamic: 1, free: RedBlackTreeMapSync::new_sync() }
+        Self { first: 1, last: 0, dynamic_start: 1, free: RedBlackTreeMapSync::new_sync() }
     }
 
     /// Creates a pool with all of `first..=last` free. The lowest `static_band` numbers form the static band.
@@ -36,12 +39,12 @@ impl Pool {
         let dynamic = first.saturating_add(static_band).min(last);
         let mut free = RedBlackTreeMapSync::new_sync();
         free.insert_mut(last, first);
-        Self { first, last, dynamic, free }
+        Self { first, last, dynamic_start: dynamic, free }
     }
 
     /// Creates a pool of the ports `first..=last`.
     #[must_use]
-    pub fn of_ports(first: u16, last: u16) -> Self {
+    pub fn for_ports(first: u16, last: u16) -> Self {
         let size = (u128::from(last) + 1).saturating_sub(u128::from(first));
         Self::new(first.into(), last.into(), port_band(size))
     }
@@ -55,7 +58,7 @@ impl Pool {
     /// Returns true if `number` is in the pool's range and not allocated.
     #[must_use]
     pub fn is_free(&self, number: u128) -> bool {
-        self.free_from(number) == Some(number)
+        self.first_free_from(number) == Some(number)
     }
 
     /// Allocates `number`. Returns false if it is not free.
@@ -111,7 +114,7 @@ impl Pool {
             return None;
         }
         let mut first_between = |mut from: u128, to: u128| loop {
-            let number = self.free_from(from).filter(|number| *number <= to)?;
+            let number = self.first_free_from(from).filter(|number| *number <= to)?;
             match excluded(number) {
                 Some(last) => from = last.max(number).checked_add(1)?,
                 None => return Some(number),
@@ -121,13 +124,15 @@ impl Pool {
             let hint = low + u128::from(seed) % (high - low + 1);
             first_between(hint, high).or_else(|| first_between(low, hint.checked_sub(1)?))
         };
-        let upper = next_within(self.dynamic, self.last);
-        upper.or_else(|| (self.first < self.dynamic).then(|| next_within(self.first, self.dynamic - 1)).flatten())
+        let upper = next_within(self.dynamic_start, self.last);
+        upper.or_else(|| {
+            (self.first < self.dynamic_start).then(|| next_within(self.first, self.dynamic_start - 1)).flatten()
+        })
     }
 
     /// Returns how many numbers are allocated.
     #[must_use]
-    pub fn taken(&self) -> u128 {
+    pub fn allocated_count(&self) -> u128 {
         if self.first > self.last {
             return 0;
         }
@@ -136,21 +141,21 @@ impl Pool {
     }
 
     /// Returns the smallest free number that is at least `number`.
-    fn free_from(&self, number: u128) -> Option<u128> {
+    fn first_free_from(&self, number: u128) -> Option<u128> {
         self.free.range(number..).next().map(|(_, start)| number.max(*start))
     }
 }
 
 /// The pool of ClusterIPs in one CIDR. The network address and the IPv4 broadcast address are never allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
+pub struct AddressPool {
     net: Option<IpNet>,
     pool: Pool,
 }
 
 /// Why a requested ClusterIP cannot be allocated. The messages match Kubernetes'.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum AddressError {
     /// Another Service holds the address.
     #[error("provided IP is already allocated")]
     Taken,
@@ -164,7 +169,7 @@ pub enum Refused {
     },
 }
 
-impl Addresses {
+impl AddressPool {
     /// Creates a pool without a range, from which nothing can be allocated.
     #[must_use]
     pub fn empty() -> Self {
@@ -173,9 +178,9 @@ impl Addresses {
 
     /// Creates a pool of all usable addresses in `net`.
     #[must_use]
-    pub fn of_cidr(net: IpNet) -> Self {
+    pub fn for_cidr(net: IpNet) -> Self {
         let net = net.trunc();
-        let (base, top) = (number(net.network()), number(net.broadcast()));
+        let (base, top) = (to_number(net.network()), to_number(net.broadcast()));
         let last = if net.addr().is_ipv4() { top.saturating_sub(1) } else { top };
         let size = (top - base).saturating_add(1);
         let pool = if base == top { Pool::empty() } else { Pool::new(base + 1, last, address_band(size)) };
@@ -196,7 +201,7 @@ impl Addresses {
 
     /// Returns the CIDR as a string, which is empty before the cluster is initialized.
     #[must_use]
-    pub fn range(&self) -> String {
+    pub fn cidr_string(&self) -> String {
         self.net.map(|net| net.to_string()).unwrap_or_default()
     }
 
@@ -204,22 +209,22 @@ impl Addresses {
     ///
     /// # Errors
     /// Returns [`AddressError`] if it is out of range or already allocated.
-    pub fn check(&self, address: IpAddr) -> Result<(), Refused> {
-        let ours = self.net.is_some_and(|net| net.contains(&address)) && self.pool.contains(number(address));
-        if !ours {
-            return Err(Refused::OutOfRange { address: address.to_string(), range: self.range() });
+    pub fn check(&self, address: IpAddr) -> Result<(), AddressError> {
+        let in_range = self.net.is_some_and(|net| net.contains(&address)) && self.pool.contains(to_number(address));
+        if !in_range {
+            return Err(AddressError::OutOfRange { address: address.to_string(), range: self.cidr_string() });
         }
-        if self.pool.is_free(number(address)) { Ok(()) } else { Err(Refused::Taken) }
+        if self.pool.is_free(to_number(address)) { Ok(()) } else { Err(AddressError::Taken) }
     }
 
     /// Allocates `address`. Returns false if it is not free.
     pub fn take(&mut self, address: IpAddr) -> bool {
-        self.check(address).is_ok() && self.pool.take(number(address))
+        self.check(address).is_ok() && self.pool.take(to_number(address))
     }
 
     /// Releases `address`. Returns false if it is not allocated.
     pub fn release(&mut self, address: IpAddr) -> bool {
-        self.net.is_some_and(|net| net.contains(&address)) && self.pool.release(number(address))
+        self.net.is_some_and(|net| net.contains(&address)) && self.pool.release(to_number(address))
     }
 
     /// Returns the address that a dynamic allocation would get, or `None` if the range is full.
@@ -230,7 +235,7 @@ impl Addresses {
 
     /// Like [`Self::next`], but skips the networks that `excluded` returns for an address, each in one step.
     pub fn next_except(&self, seed: u64, mut excluded: impl FnMut(IpAddr) -> Option<IpNet>) -> Option<IpAddr> {
-        let last_excluded = |at: u128| Some(number(excluded(self.address(at)?)?.broadcast()));
+        let last_excluded = |candidate: u128| Some(to_number(excluded(self.address(candidate)?)?.broadcast()));
         self.address(self.pool.next_except(seed, last_excluded)?)
     }
 
@@ -243,8 +248,8 @@ impl Addresses {
 
     /// Returns how many addresses are allocated.
     #[must_use]
-    pub fn taken(&self) -> u128 {
-        self.pool.taken()
+    pub fn allocated_count(&self) -> u128 {
+        self.pool.allocated_count()
     }
 }
 
@@ -276,7 +281,7 @@ pub fn port_band(size: u128) -> u128 {
     if size <= 16 { 0 } else { (size / 32).clamp(16, 128) }
 }
 
-fn number(address: IpAddr) -> u128 {
+fn to_number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
@@ -313,21 +318,21 @@ mod tests {
     #[test]
     fn allocates_each_usable_address_once_dynamic_band_first() {
         for length in 0..=32_u8 {
-            every_address_once(&format!("10.96.0.0/{length}"), (32 - length, 2));
+            check_allocation_order(&format!("10.96.0.0/{length}"), 32 - length, 2);
         }
         for length in (0..=128_u8).step_by(3).chain(120..=128) {
-            every_address_once(&format!("fd00::/{length}"), (128 - length, 1));
+            check_allocation_order(&format!("fd00::/{length}"), 128 - length, 1);
         }
     }
 
     /// Allocates and releases up to 600 addresses of a range that has `bits` host bits and `reserved` unusable
     /// addresses.
-    fn every_address_once(cidr: &str, (bits, reserved): (u8, u128)) {
+    fn check_allocation_order(cidr: &str, bits: u8, reserved: u128) {
         let net: IpNet = cidr.parse().unwrap();
-        let mut addresses = Addresses::of_cidr(net);
+        let mut addresses = AddressPool::for_cidr(net);
         let size = 1_u128.checked_shl(bits.into()).unwrap_or(u128::MAX);
         let usable = size.saturating_sub(reserved);
-        let (base, band) = (number(net.trunc().addr()), address_band(size));
+        let (base, band) = (to_number(net.trunc().addr()), address_band(size));
         let mut seen = BTreeSet::new();
         for count in 0..usable.min(600) {
             let address = addresses.next(seed(&[cidr, &count.to_string()])).unwrap();
@@ -335,7 +340,7 @@ mod tests {
             assert!(net.contains(&address) && address != net.network(), "{address} of {cidr}");
             assert!(address.is_ipv6() || address != net.broadcast(), "{address} of {cidr}");
             assert!(seen.insert(address));
-            let offset = number(address) - base;
+            let offset = to_number(address) - base;
             assert_eq!(
                 offset > band,
                 count < usable - band.min(usable),
@@ -343,17 +348,17 @@ mod tests {
             );
         }
         assert_eq!(addresses.next(1).is_none(), usable <= 600, "{cidr}");
-        assert_eq!(addresses.taken(), usable.min(600));
+        assert_eq!(addresses.allocated_count(), usable.min(600));
         for address in seen {
             assert!(addresses.release(address) && !addresses.release(address));
         }
-        assert_eq!(addresses, Addresses::of_cidr(net), "{cidr}");
+        assert_eq!(addresses, AddressPool::for_cidr(net), "{cidr}");
     }
 
     #[test]
     fn rejects_addresses_outside_range() {
-        let addresses = Addresses::of_cidr("10.96.0.0/28".parse().unwrap());
-        for (address, ours) in [
+        let addresses = AddressPool::for_cidr("10.96.0.0/28".parse().unwrap());
+        for (address, in_range) in [
             ("10.96.0.0", false),
             ("10.96.0.1", true),
             ("10.96.0.14", true),
@@ -361,20 +366,20 @@ mod tests {
             ("10.96.0.16", false),
             ("::1", false),
         ] {
-            assert_eq!(addresses.check(address.parse().unwrap()).is_ok(), ours, "{address}");
+            assert_eq!(addresses.check(address.parse().unwrap()).is_ok(), in_range, "{address}");
         }
-        assert!(Addresses::empty().next(7).is_none());
-        assert!(!Addresses::empty().clone().release("10.96.0.1".parse().unwrap()));
+        assert!(AddressPool::empty().next(7).is_none());
+        assert!(!AddressPool::empty().clone().release("10.96.0.1".parse().unwrap()));
     }
 
     #[test]
     fn seeds_spread_over_range() {
-        let mut first = BTreeSet::new();
-        let addresses = Addresses::of_cidr("10.96.0.0/20".parse().unwrap());
+        let mut starts = BTreeSet::new();
+        let addresses = AddressPool::for_cidr("10.96.0.0/20".parse().unwrap());
         for index in 0..200 {
-            first.insert(addresses.next(seed(&["0b4d-uid", &index.to_string()])));
+            starts.insert(addresses.next(seed(&["0b4d-uid", &index.to_string()])));
         }
-        assert!(first.len() > 180, "only {} of 200 start positions are distinct", first.len());
+        assert!(starts.len() > 180, "only {} of 200 start positions are distinct", starts.len());
     }
 
     proptest! {
@@ -383,7 +388,7 @@ mod tests {
         /// Compares the pool with a `BTreeSet` model.
         #[test]
         fn pool_matches_set_model(first in 0_u16..40, size in 1_u16..60, steps in prop::collection::vec((any::<bool>(), 0_u16..110), 0..120)) {
-            let mut pool = Pool::of_ports(first, first + size - 1);
+            let mut pool = Pool::for_ports(first, first + size - 1);
             let range = u128::from(first)..u128::from(first + size);
             let mut taken = BTreeSet::new();
             for (take, number) in steps {
@@ -393,7 +398,7 @@ mod tests {
                 } else {
                     prop_assert_eq!(pool.release(number), taken.remove(&number));
                 }
-                prop_assert_eq!(pool.taken(), taken.len() as u128);
+                prop_assert_eq!(pool.allocated_count(), taken.len() as u128);
                 for number in 0..110 {
                     prop_assert_eq!(pool.is_free(number), range.contains(&number) && !taken.contains(&number));
                 }

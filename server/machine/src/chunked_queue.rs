@@ -6,65 +6,65 @@ use rpds::RedBlackTreeMapSync;
 use std::ops::Range;
 
 /// The number of items per chunk. The first write to a chunk after a clone copies the whole chunk.
-const CHUNK: u64 = 32;
+const CHUNK_SIZE: u64 = 32;
 
 /// A queue of items with consecutive `u64` indexes.
 #[derive(Clone, Debug)]
-pub(super) struct Dense<T> {
-    chunks: RedBlackTreeMapSync<u64, [Option<T>; CHUNK as usize]>,
-    numbers: Range<u64>,
+pub(super) struct ChunkedQueue<T> {
+    chunks: RedBlackTreeMapSync<u64, [Option<T>; CHUNK_SIZE as usize]>,
+    indexes: Range<u64>,
 }
 
-impl<T> Default for Dense<T> {
+impl<T> Default for ChunkedQueue<T> {
     fn default() -> Self {
-        Self { chunks: RedBlackTreeMapSync::new_sync(), numbers: 0..0 }
+        Self { chunks: RedBlackTreeMapSync::new_sync(), indexes: 0..0 }
     }
 }
 
-impl<T: Clone> Dense<T> {
+impl<T: Clone> ChunkedQueue<T> {
     /// Returns the range of indexes in the queue.
-    pub(super) fn numbers(&self) -> Range<u64> {
-        self.numbers.clone()
+    pub(super) fn indexes(&self) -> Range<u64> {
+        self.indexes.clone()
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<&T> {
-        self.chunks.get(&(number / CHUNK))?[place(number)].as_ref()
+    pub(super) fn get(&self, index: u64) -> Option<&T> {
+        self.chunks.get(&(index / CHUNK_SIZE))?[offset_in_chunk(index)].as_ref()
     }
 
     /// Returns the items and their indexes, starting at `index`.
-    pub(super) fn from(&self, number: u64) -> impl Iterator<Item = (u64, &T)> {
-        (number.max(self.numbers.start)..self.numbers.end).filter_map(|number| Some((number, self.get(number)?)))
+    pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = (u64, &T)> {
+        (index.max(self.indexes.start)..self.indexes.end).filter_map(|index| Some((index, self.get(index)?)))
     }
 
     /// Replaces an item or appends the next one. The first item of an empty queue may have any index.
-    pub(super) fn put(&mut self, number: u64, item: T) {
-        if self.numbers.is_empty() {
-            *self = Self { numbers: number..number, ..Self::default() };
+    pub(super) fn insert(&mut self, index: u64, item: T) {
+        if self.indexes.is_empty() {
+            *self = Self { indexes: index..index, ..Self::default() };
         }
-        debug_assert!((self.numbers.start..=self.numbers.end).contains(&number), "index {number} would leave a gap");
-        self.numbers.end = self.numbers.end.max(number.saturating_add(1));
-        if let Some(chunk) = self.chunks.get_mut(&(number / CHUNK)) {
-            chunk[place(number)] = Some(item);
+        debug_assert!((self.indexes.start..=self.indexes.end).contains(&index), "index {index} would leave a gap");
+        self.indexes.end = self.indexes.end.max(index.saturating_add(1));
+        if let Some(chunk) = self.chunks.get_mut(&(index / CHUNK_SIZE)) {
+            chunk[offset_in_chunk(index)] = Some(item);
         } else {
-            let mut chunk = [const { None }; CHUNK as usize];
-            chunk[place(number)] = Some(item);
-            self.chunks.insert_mut(number / CHUNK, chunk);
+            let mut chunk = [const { None }; CHUNK_SIZE as usize];
+            chunk[offset_in_chunk(index)] = Some(item);
+            self.chunks.insert_mut(index / CHUNK_SIZE, chunk);
         }
     }
 
     /// Removes and returns the first item and its index.
-    pub(super) fn pop(&mut self) -> Option<(u64, T)> {
-        let number = self.numbers.next()?;
-        let item = self.chunks.get_mut(&(number / CHUNK))?[place(number)].take()?;
-        if place(self.numbers.start) == 0 {
-            self.chunks.remove_mut(&(number / CHUNK));
+    pub(super) fn pop_front(&mut self) -> Option<(u64, T)> {
+        let index = self.indexes.next()?;
+        let item = self.chunks.get_mut(&(index / CHUNK_SIZE))?[offset_in_chunk(index)].take()?;
+        if offset_in_chunk(self.indexes.start) == 0 {
+            self.chunks.remove_mut(&(index / CHUNK_SIZE));
         }
-        Some((number, item))
+        Some((index, item))
     }
 }
 
-fn place(number: u64) -> usize {
-    (number % CHUNK) as usize
+fn offset_in_chunk(index: u64) -> usize {
+    (index % CHUNK_SIZE) as usize
 }
 
 #[cfg(test)]
@@ -79,21 +79,21 @@ mod tests {
             first in 0_u64..100,
             steps in proptest::collection::vec((0_usize..70, 0..70), 0..10),
         ) {
-            let (mut dense, mut map, mut numbers, mut clones) = (Dense::default(), BTreeMap::new(), first.., Vec::new());
-            for (added, taken) in steps {
-                for number in numbers.by_ref().take(added) {
-                    dense.put(number, !number);
-                    map.insert(number, !number);
+            let (mut queue, mut map, mut indexes, mut clones) = (ChunkedQueue::default(), BTreeMap::new(), first.., Vec::new());
+            for (added, popped) in steps {
+                for index in indexes.by_ref().take(added) {
+                    queue.insert(index, !index);
+                    map.insert(index, !index);
                 }
-                for _ in 0..taken {
-                    prop_assert_eq!(dense.pop(), map.pop_first());
+                for _ in 0..popped {
+                    prop_assert_eq!(queue.pop_front(), map.pop_first());
                 }
-                prop_assert!(dense.chunks.size() <= map.len() / CHUNK as usize + 2);
-                clones.push((dense.clone(), map.clone()));
+                prop_assert!(queue.chunks.size() <= map.len() / CHUNK_SIZE as usize + 2);
+                clones.push((queue.clone(), map.clone()));
             }
-            for (dense, map) in clones {
-                prop_assert!(dense.numbers().eq(map.keys().copied()));
-                prop_assert!(dense.from(120).eq(map.range(120..).map(|(number, item)| (*number, item))));
+            for (queue, map) in clones {
+                prop_assert!(queue.indexes().eq(map.keys().copied()));
+                prop_assert!(queue.iter_from(120).eq(map.range(120..).map(|(index, item)| (*index, item))));
             }
         }
     }

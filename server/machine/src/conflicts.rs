@@ -26,70 +26,74 @@ pub const ADDRESS_CONFLICT: &str = "PodIPConflict";
 pub const IPV6_CONFLICT: &str = "PodIPv6Conflict";
 
 /// Returns the type of the pod condition that reports a conflict on `address`.
-pub(super) fn address_conflict(address: IpAddr, stack: Stack) -> &'static str {
+pub(super) fn address_conflict_type(address: IpAddr, stack: Stack) -> &'static str {
     if stack == Stack::Dual && address.is_ipv6() { IPV6_CONFLICT } else { ADDRESS_CONFLICT }
 }
 
 /// Sets or removes the conflict conditions of a pod that is about to be written.
-pub(super) fn mark_pod(state: &State, pod: &mut Pod, now: &str) {
+pub(super) fn update_pod_conditions(state: &State, pod: &mut Pod, now: &str) {
     let stack = state.stack();
     let claimed = claimed_addresses(pod, stack);
-    let conditions = [Some(ADDRESS_CONFLICT), (stack == Stack::Dual).then_some(IPV6_CONFLICT)];
-    for condition in conditions.into_iter().flatten() {
-        let address = claimed.iter().find(|address| address_conflict(**address, stack) == condition);
-        let rival = address.and_then(|address| rival(state, pod, *address));
-        set_pod(pod, condition, (rival, now));
+    let condition_types = [Some(ADDRESS_CONFLICT), (stack == Stack::Dual).then_some(IPV6_CONFLICT)];
+    for condition_type in condition_types.into_iter().flatten() {
+        let address = claimed.iter().find(|address| address_conflict_type(**address, stack) == condition_type);
+        let message = address.and_then(|address| find_address_conflict(state, pod, *address));
+        set_pod_conflict(pod, condition_type, message, now);
     }
 }
 
 /// Sets or removes the conflict condition of a node that is about to be written. While the node's pod CIDRs are
 /// unchanged, the stored condition is preserved.
-pub(super) fn mark_node(state: &State, node: &mut Node, now: &str) {
+pub(super) fn update_node_condition(state: &State, node: &mut Node, now: &str) {
     let name = node_name(node).to_owned();
     let old = state.peek(&Key::new(Kind::Node, "", &name)).and_then(|object| object.as_node());
-    let was = old.and_then(|old| old.status.as_ref()).map(|status| status.conditions.as_slice()).unwrap_or_default();
-    let message = if old.is_some_and(|old| networks(old) == networks(node)) {
-        was.iter().find(|one| one.r#type == CIDR_CONFLICT && one.status == "True").map(|one| one.message.clone())
+    let old_conditions =
+        old.and_then(|old| old.status.as_ref()).map(|status| status.conditions.as_slice()).unwrap_or_default();
+    let message = if old.is_some_and(|old| pod_cidrs(old) == pod_cidrs(node)) {
+        old_conditions
+            .iter()
+            .find(|condition| condition.r#type == CIDR_CONFLICT && condition.status == "True")
+            .map(|condition| condition.message.clone())
     } else {
-        overlap(state, node)
+        find_cidr_conflict(state, node)
     };
-    set_node(node, message, now);
+    set_node_conflict(node, message, now);
 }
 
 /// Finds a node whose conflict condition is out of date, and returns it with the condition removed or naming a
 /// different node. Returns `None` if all conditions are current.
-pub(super) fn solved_node(state: &State, now: &str) -> Option<Node> {
+pub(super) fn next_node_to_update(state: &State, now: &str) -> Option<Node> {
     let conflicted = state.nodes().filter(|node| derive::is_conflicted(node));
     for node in conflicted {
-        let mut solved = node.clone();
-        set_node(&mut solved, overlap(state, node), now);
-        if solved != *node {
-            return Some(solved);
+        let mut updated = node.clone();
+        set_node_conflict(&mut updated, find_cidr_conflict(state, node), now);
+        if updated != *node {
+            return Some(updated);
         }
     }
     None
 }
 
 /// Returns updated copies of the pods at `address` whose conflict condition is out of date.
-pub(super) fn solved_pods(state: &State, address: IpAddr, now: &str) -> Vec<Pod> {
-    let condition = address_conflict(address, state.stack());
+pub(super) fn pods_to_update(state: &State, address: IpAddr, now: &str) -> Vec<Pod> {
+    let condition_type = address_conflict_type(address, state.stack());
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let pods: Vec<&Pod> = claimants.iter().filter_map(|object| object.as_pod()).collect();
-    let claims = || pods.iter().copied().filter(|pod| exists(state, pod));
-    let oldest = claims()
-        .filter(|pod| !is_blocked(pod, condition))
-        .min_by_key(|pod| age(pod))
-        .or_else(|| claims().min_by_key(|pod| age(pod)));
-    let holder = oldest.and_then(node_of);
-    let first = claims().find(|pod| node_of(pod) == holder);
+    let claiming_pods = || pods.iter().copied().filter(|pod| node_exists(state, pod));
+    let oldest = claiming_pods()
+        .filter(|pod| !is_blocked(pod, condition_type))
+        .min_by_key(|pod| creation_order(pod))
+        .or_else(|| claiming_pods().min_by_key(|pod| creation_order(pod)));
+    let holder_node = oldest.and_then(node_of);
+    let holder_pod = claiming_pods().find(|pod| node_of(pod) == holder_node);
     let mut changed = Vec::new();
     for pod in &pods {
-        let blocked = exists(state, pod) && node_of(pod) != holder;
-        let mut solved = (*pod).clone();
-        let message = first.filter(|_| blocked).map(|first| conflict_message(pod, first, address));
-        set_pod(&mut solved, condition, (message, now));
-        if solved != **pod {
-            changed.push(solved);
+        let blocked = node_exists(state, pod) && node_of(pod) != holder_node;
+        let mut updated = (*pod).clone();
+        let message = holder_pod.filter(|_| blocked).map(|holder_pod| conflict_message(pod, holder_pod, address));
+        set_pod_conflict(&mut updated, condition_type, message, now);
+        if updated != **pod {
+            changed.push(updated);
         }
     }
     changed
@@ -97,7 +101,7 @@ pub(super) fn solved_pods(state: &State, address: IpAddr, now: &str) -> Vec<Pod>
 
 /// Adds a condition or replaces the one of the same type. Preserves the transition time if the status is unchanged.
 pub(super) fn set_condition(conditions: &mut Vec<Condition>, mut new: Condition) {
-    match conditions.iter_mut().find(|one| one.r#type == new.r#type) {
+    match conditions.iter_mut().find(|condition| condition.r#type == new.r#type) {
         Some(old) => {
             if old.status == new.status && !old.last_transition_time.is_empty() {
                 new.last_transition_time.clone_from(&old.last_transition_time);
@@ -108,33 +112,38 @@ pub(super) fn set_condition(conditions: &mut Vec<Condition>, mut new: Condition)
     }
 }
 
-fn set_pod(pod: &mut Pod, condition_type: &str, (message, now): (Option<String>, &str)) {
-    let is_set = pod.status.iter().flat_map(|status| &status.conditions).any(|one| one.r#type == condition_type);
+fn set_pod_conflict(pod: &mut Pod, condition_type: &str, message: Option<String>, now: &str) {
+    let is_set =
+        pod.status.iter().flat_map(|status| &status.conditions).any(|condition| condition.r#type == condition_type);
     if message.is_none() && !is_set {
         return;
     }
     let status = pod.status.get_or_insert_default();
-    set_or_remove(&mut status.conditions, (condition_type, "AddressInUse"), (message, now));
+    set_or_remove_condition(&mut status.conditions, condition_type, "AddressInUse", message, now);
 }
 
-fn set_node(node: &mut Node, message: Option<String>, now: &str) {
-    let holds =
-        node.status.as_ref().is_some_and(|status| status.conditions.iter().any(|one| one.r#type == CIDR_CONFLICT));
-    if message.is_none() && !holds {
+fn set_node_conflict(node: &mut Node, message: Option<String>, now: &str) {
+    let is_set = node
+        .status
+        .as_ref()
+        .is_some_and(|status| status.conditions.iter().any(|condition| condition.r#type == CIDR_CONFLICT));
+    if message.is_none() && !is_set {
         return;
     }
     let status = node.status.get_or_insert_default();
-    set_or_remove(&mut status.conditions, (CIDR_CONFLICT, "OverlappingPodCIDR"), (message, now));
+    set_or_remove_condition(&mut status.conditions, CIDR_CONFLICT, "OverlappingPodCIDR", message, now);
 }
 
 /// Sets a condition to True with `message`, or removes it if there is no message.
-fn set_or_remove(
+fn set_or_remove_condition(
     conditions: &mut Vec<Condition>,
-    (name, reason): (&str, &str),
-    (message, now): (Option<String>, &str),
+    name: &str,
+    reason: &str,
+    message: Option<String>,
+    now: &str,
 ) {
     let Some(message) = message else {
-        conditions.retain(|one| one.r#type != name);
+        conditions.retain(|condition| condition.r#type != name);
         return;
     };
     set_condition(
@@ -151,39 +160,43 @@ fn set_or_remove(
 }
 
 /// Returns the conflict message if a pod on another node already holds `address`.
-fn rival(state: &State, pod: &Pod, address: IpAddr) -> Option<String> {
-    if !exists(state, pod) {
+fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<String> {
+    if !node_exists(state, pod) {
         return None;
     }
-    let condition = address_conflict(address, state.stack());
+    let condition_type = address_conflict_type(address, state.stack());
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let others = claimants.iter().filter_map(|object| object.as_pod());
-    let mut rivals =
-        others.filter(|other| node_of(other) != node_of(pod) && !is_blocked(other, condition) && exists(state, other));
-    rivals.next().map(|other| conflict_message(pod, other, address))
+    let mut candidates = others.filter(|other| {
+        node_of(other) != node_of(pod) && !is_blocked(other, condition_type) && node_exists(state, other)
+    });
+    candidates.next().map(|other| conflict_message(pod, other, address))
 }
 
-fn conflict_message(pod: &Pod, first: &Pod, address: IpAddr) -> String {
+fn conflict_message(pod: &Pod, holder_pod: &Pod, address: IpAddr) -> String {
     format!(
         "address {address} on node {:?} is also that of pod \"{}\" on node {:?}: give the nodes pod networks that don't overlap, or publish a hostPort",
         node_of(pod).unwrap_or_default(),
-        path(first),
-        node_of(first).unwrap_or_default(),
+        namespaced_name(holder_pod),
+        node_of(holder_pod).unwrap_or_default(),
     )
 }
 
 /// Returns the conflict message if the node's pod CIDR overlaps that of a node that has no conflict itself.
-fn overlap(state: &State, node: &Node) -> Option<String> {
-    let own = networks(node);
+fn find_cidr_conflict(state: &State, node: &Node) -> Option<String> {
+    let own_cidrs = pod_cidrs(node);
     let name = node_name(node);
     let others = state.nodes();
-    let rivals = others.filter(|other| node_name(other) != name && !derive::is_conflicted(other));
-    for other in rivals {
-        for (one, two) in own.iter().flat_map(|one| networks(other).into_iter().map(move |two| (one, two))) {
-            if one.contains(&two) || two.contains(one) {
-                let who = node_name(other);
+    let candidates = others.filter(|other| node_name(other) != name && !derive::is_conflicted(other));
+    for other in candidates {
+        for (own_cidr, other_cidr) in own_cidrs
+            .iter()
+            .flat_map(|own_cidr| pod_cidrs(other).into_iter().map(move |other_cidr| (own_cidr, other_cidr)))
+        {
+            if own_cidr.contains(&other_cidr) || other_cidr.contains(own_cidr) {
+                let other_name = node_name(other);
                 return Some(format!(
-                    "pod CIDR {one} of node {name:?} overlaps {two} of node {who:?}: pods of {name:?} are not served until one of them changes"
+                    "pod CIDR {own_cidr} of node {name:?} overlaps {other_cidr} of node {other_name:?}: pods of {name:?} are not served until one of them changes"
                 ));
             }
         }
@@ -191,39 +204,42 @@ fn overlap(state: &State, node: &Node) -> Option<String> {
     None
 }
 
-fn networks(node: &Node) -> Vec<IpNet> {
+fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else {
         return Vec::new();
     };
-    let mut networks: Vec<IpNet> = std::iter::once(&spec.pod_cidr)
+    let mut cidrs: Vec<IpNet> = std::iter::once(&spec.pod_cidr)
         .chain(&spec.pod_cidrs)
         .filter_map(|text| text.parse::<IpNet>().ok())
         .map(|net| net.trunc())
         .collect();
-    networks.sort();
-    networks.dedup();
-    networks
+    cidrs.sort();
+    cidrs.dedup();
+    cidrs
 }
 
 /// Returns true if a node's pod CIDRs changed, which may have resolved a conflict.
-pub(super) fn networks_differ(old: Option<&Node>, new: Option<&Node>) -> bool {
-    old.map(networks).unwrap_or_default() != new.map(networks).unwrap_or_default()
+pub(super) fn pod_cidrs_differ(old: Option<&Node>, new: Option<&Node>) -> bool {
+    old.map(pod_cidrs).unwrap_or_default() != new.map(pod_cidrs).unwrap_or_default()
 }
 
 fn is_blocked(pod: &Pod, condition: &str) -> bool {
     pod.status.as_ref().is_some_and(|status| has_condition(&status.conditions, condition))
 }
 
-fn exists(state: &State, pod: &Pod) -> bool {
+fn node_exists(state: &State, pod: &Pod) -> bool {
     node_of(pod).is_some_and(|node| state.has(&Key::new(Kind::Node, "", node)))
 }
 
 /// Returns a sort key that puts older pods first and breaks ties by name.
-fn age(pod: &Pod) -> (String, String) {
-    (pod.metadata.as_ref().map(|metadata| metadata.creation_timestamp.clone()).unwrap_or_default(), path(pod))
+fn creation_order(pod: &Pod) -> (String, String) {
+    (
+        pod.metadata.as_ref().map(|metadata| metadata.creation_timestamp.clone()).unwrap_or_default(),
+        namespaced_name(pod),
+    )
 }
 
-fn path(pod: &Pod) -> String {
+fn namespaced_name(pod: &Pod) -> String {
     pod.metadata.as_ref().map(|metadata| format!("{}/{}", metadata.namespace, metadata.name)).unwrap_or_default()
 }
 

@@ -4,9 +4,9 @@
 //! pod, while its node's agent still has to stop it. Deleting a namespace deletes its contents in the same entry.
 
 use crate::derive;
-use crate::put::check_hand_written;
-use crate::transaction::Draft;
-use crate::{Done, STANDING_NAMESPACES, State, outcome};
+use crate::put::check_endpoints_writable;
+use crate::transaction::Transaction;
+use crate::{BUILTIN_NAMESPACES, CommandResult, State, outcome};
 use fairlead_proto::internal::v1::{Delete, Rejection};
 use fairlead_proto::manifest;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
@@ -14,10 +14,10 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{Kind, NamespaceStatus, Object, WriteEffect, object};
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
-const GRACE_SECONDS: i64 = 30;
+const DEFAULT_GRACE_SECONDS: i64 = 30;
 
 /// Maximum number of EndpointSlices that a rejection message lists.
-const NAMED: usize = 3;
+const MAX_LISTED_SLICES: usize = 3;
 
 /// Whether an object that is marked for deletion can be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,39 +25,39 @@ pub(super) enum Removable {
     /// It can be removed immediately.
     Now,
     /// It has finalizers, or is a namespace that still contains objects.
-    Held,
+    Blocked,
     /// It is a pod that its agent has to stop first.
-    Graceful,
+    AwaitingAgent,
 }
 
 /// Executes a Delete command.
-pub(super) fn delete(draft: &mut Draft<'_>, delete: &Delete) -> Result<Done, Rejection> {
+pub(super) fn delete(txn: &mut Transaction<'_>, delete: &Delete) -> Result<CommandResult, Rejection> {
     let key = delete.key.as_ref().map(Key::from_wire).filter(|key| key.kind != Kind::Unspecified);
     let Some(key) = key else {
         return Err(outcome::invalid_command(&[Invalid::required("key", "")]));
     };
-    let current = draft.state.get(&key).ok_or_else(|| missing(draft.state, &key))?;
-    check_expected((&delete.expect_uid, delete.expect_revision), &key, &current)?;
-    if mutant::is_on(Mutant::SilentDelete) && draft.state.applied_entries().is_multiple_of(16) {
-        return Ok(Done::effect(WriteEffect::Deleted));
+    let current = txn.state.get(&key).ok_or_else(|| missing_object_rejection(txn.state, &key))?;
+    check_delete_preconditions(&delete.expect_uid, delete.expect_revision, &key, &current)?;
+    if mutant::is_on(Mutant::SilentDelete) && txn.state.applied_entries().is_multiple_of(16) {
+        return Ok(CommandResult::effect(WriteEffect::Deleted));
     }
     match key.kind {
-        Kind::Namespace if STANDING_NAMESPACES.contains(&key.name.as_str()) => {
+        Kind::Namespace if BUILTIN_NAMESPACES.contains(&key.name.as_str()) => {
             Err(outcome::forbidden(&key, "this namespace may not be deleted"))
         }
-        Kind::Namespace => Ok(delete_namespace(draft, &current)),
+        Kind::Namespace => Ok(delete_namespace(txn, &current)),
         Kind::Endpoints => {
-            check_hand_written(draft, &key)?;
-            check_not_from_slices(draft, &current)?;
-            Ok(begin(draft, &current, delete.grace_period_seconds))
+            check_endpoints_writable(txn, &key)?;
+            check_not_from_slices(txn, &current)?;
+            Ok(remove_or_mark(txn, &current, delete.grace_period_seconds))
         }
-        _ => Ok(begin(draft, &current, delete.grace_period_seconds)),
+        _ => Ok(remove_or_mark(txn, &current, delete.grace_period_seconds)),
     }
 }
 
 /// Returns the rejection for a key that is not in the state. Clients can also see EndpointSlices that are rendered from
 /// an Endpoints object; deleting one of those is Forbidden rather than NotFound.
-fn missing(state: &State, key: &Key) -> Rejection {
+fn missing_object_rejection(state: &State, key: &Key) -> Rejection {
     let record = manifest::record_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice);
     match record.filter(|record| state.has(&Key::new(Kind::Endpoints, &key.namespace, *record))) {
         Some(record) => outcome::forbidden(
@@ -71,46 +71,47 @@ fn missing(state: &State, key: &Key) -> Rejection {
 }
 
 /// Checks the UID and revision preconditions of a deletion. An empty UID and revision 0 match any object.
-pub fn check_expected((uid, revision): (&str, u64), key: &Key, current: &ObjectRef) -> Result<(), Rejection> {
+pub fn check_delete_preconditions(uid: &str, revision: u64, key: &Key, current: &ObjectRef) -> Result<(), Rejection> {
     let metadata = current.metadata();
     if !uid.is_empty() && uid != metadata.uid {
-        let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", metadata.uid);
-        return Err(outcome::conflict(key, &why));
+        let message = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", metadata.uid);
+        return Err(outcome::conflict(key, &message));
     }
     if revision != 0 && revision != metadata.revision {
-        let why = format!(
+        let message = format!(
             "Precondition failed: ResourceVersion in precondition: {revision}, ResourceVersion in object meta: {}",
             metadata.revision
         );
-        return Err(outcome::conflict(key, &why));
+        return Err(outcome::conflict(key, &message));
     }
     Ok(())
 }
 
 /// Rejects deleting an Endpoints object that exists only for its Service's EndpointSlices, because it would be
 /// recreated immediately.
-fn check_not_from_slices(draft: &Draft<'_>, current: &ObjectRef) -> Result<(), Rejection> {
+fn check_not_from_slices(txn: &Transaction<'_>, current: &ObjectRef) -> Result<(), Rejection> {
     if !current.as_endpoints().is_some_and(|record| record.from_slices) {
         return Ok(());
     }
     let key = current.key();
-    let slices = draft.state.slice_keys_of(&key.namespace, &key.name);
-    let names: Vec<String> = slices.map(|slice| slice.name).take(NAMED).collect();
-    let why = format!("they are generated from EndpointSlices; delete or change those instead ({})", names.join(", "));
-    Err(outcome::forbidden(&key, &why))
+    let slices = txn.state.slice_keys_of(&key.namespace, &key.name);
+    let names: Vec<String> = slices.map(|slice| slice.name).take(MAX_LISTED_SLICES).collect();
+    let message =
+        format!("they are generated from EndpointSlices; delete or change those instead ({})", names.join(", "));
+    Err(outcome::forbidden(&key, &message))
 }
 
 /// Removes an object if possible, and otherwise marks it as terminating.
-fn begin(draft: &mut Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Done {
-    let marked = mark(draft, current, grace);
-    if removable(draft.state, &marked) == Removable::Now {
-        return match draft.remove(&current.key()) {
-            Some(last) => Done::object(WriteEffect::Deleted, last),
-            None => Done::effect(WriteEffect::Unchanged),
+fn remove_or_mark(txn: &mut Transaction<'_>, current: &ObjectRef, grace: Option<i64>) -> CommandResult {
+    let marked = marked_for_deletion(txn, current, grace);
+    if removable(txn.state, &marked) == Removable::Now {
+        return match txn.remove(&current.key()) {
+            Some(removed) => CommandResult::object(WriteEffect::Deleted, removed),
+            None => CommandResult::effect(WriteEffect::Unchanged),
         };
     }
-    let object = draft.write(marked).unwrap_or_else(|| current.clone());
-    Done::object(WriteEffect::Terminating, object)
+    let object = txn.write(marked).unwrap_or_else(|| current.clone());
+    CommandResult::object(WriteEffect::Terminating, object)
 }
 
 /// Returns whether an object that is marked for deletion can be removed. A pod waits for its agent only while its node
@@ -119,32 +120,36 @@ pub(super) fn removable(state: &State, object: &Object) -> Removable {
     let metadata = object.metadata();
     if !metadata.finalizers.is_empty() || (object.as_namespace().is_some() && !state.is_empty_namespace(&metadata.name))
     {
-        return Removable::Held;
+        return Removable::Blocked;
     }
-    let bound = object.as_pod().filter(|pod| !derive::is_finished(pod)).and_then(derive::node_of);
+    let node_name = object.as_pod().filter(|pod| !derive::is_finished(pod)).and_then(derive::node_of);
     let graceful = metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
-    if graceful && bound.is_some_and(|node| state.is_live(node)) { Removable::Graceful } else { Removable::Now }
+    if graceful && node_name.is_some_and(|node| state.is_live(node)) {
+        Removable::AwaitingAgent
+    } else {
+        Removable::Now
+    }
 }
 
 /// Returns a copy of the object that is marked for deletion. An existing grace period can be shortened but not
 /// extended.
-fn mark(draft: &Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Object {
+fn marked_for_deletion(txn: &Transaction<'_>, current: &ObjectRef, grace: Option<i64>) -> Object {
     let mut object = (**current).clone();
     let seconds = match current.as_pod() {
         Some(pod) => {
-            let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
-            let asked = grace.or(own).unwrap_or(GRACE_SECONDS);
+            let pod_grace = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
+            let requested = grace.or(pod_grace).unwrap_or(DEFAULT_GRACE_SECONDS);
             // Kubernetes treats a negative grace period as one second.
-            if asked < 0 { 1 } else { asked }
+            if requested < 0 { 1 } else { requested }
         }
         None => 0,
     };
-    let timestamp = draft.after_seconds(seconds);
+    let timestamp = txn.after_seconds(seconds);
     let Some(metadata) = object.metadata_mut() else {
         return object;
     };
-    let sooner = metadata.deletion_grace_period_seconds.is_none_or(|old| seconds < old);
-    if metadata.deletion_timestamp.is_empty() || sooner {
+    let is_shorter = metadata.deletion_grace_period_seconds.is_none_or(|old| seconds < old);
+    if metadata.deletion_timestamp.is_empty() || is_shorter {
         metadata.deletion_timestamp = timestamp;
         metadata.deletion_grace_period_seconds = Some(seconds);
     }
@@ -155,48 +160,49 @@ fn mark(draft: &Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Object {
 }
 
 /// The kinds that are deleted after Pods and Services when their namespace is deleted.
-const WRITTEN: [Kind; 3] = [Kind::EndpointSlice, Kind::Endpoints, Kind::Event];
+const REMAINING_KINDS: [Kind; 3] = [Kind::EndpointSlice, Kind::Endpoints, Kind::Event];
 
 /// Deletes all objects in a namespace. The namespace itself is removed with the last of them.
-fn delete_namespace(draft: &mut Draft<'_>, current: &ObjectRef) -> Done {
+fn delete_namespace(txn: &mut Transaction<'_>, current: &ObjectRef) -> CommandResult {
     let name = current.metadata().name.clone();
     let objects: Vec<ObjectRef> = [Kind::Pod, Kind::Service]
         .into_iter()
-        .flat_map(|kind| draft.state.list(kind, &name).collect::<Vec<_>>())
+        .flat_map(|kind| txn.state.list(kind, &name).collect::<Vec<_>>())
         .collect();
-    let remain = objects.iter().any(|object| removable(draft.state, &mark(draft, object, None)) != Removable::Now);
-    let held = remain || !current.metadata().finalizers.is_empty() || has_held_others(draft, &name);
-    let terminating = held.then(|| {
-        let marked = mark(draft, current, None);
-        draft.write(marked).unwrap_or_else(|| current.clone())
+    let some_remain =
+        objects.iter().any(|object| removable(txn.state, &marked_for_deletion(txn, object, None)) != Removable::Now);
+    let is_blocked = some_remain || !current.metadata().finalizers.is_empty() || has_remaining_finalizers(txn, &name);
+    let terminating = is_blocked.then(|| {
+        let marked = marked_for_deletion(txn, current, None);
+        txn.write(marked).unwrap_or_else(|| current.clone())
     });
     for object in objects {
-        begin(draft, &object, None);
+        remove_or_mark(txn, &object, None);
     }
     // This removes the Endpoints of the deleted Services. What remains to delete was written by clients.
-    draft.settle();
-    let by_servers =
+    txn.reconcile();
+    let is_generated =
         |object: &ObjectRef| object.as_endpoints().is_some_and(|record| record.derived || record.from_slices);
-    let written: Vec<ObjectRef> =
-        WRITTEN.into_iter().flat_map(|kind| draft.state.list(kind, &name).collect::<Vec<_>>()).collect();
-    for object in written.iter().filter(|object| !by_servers(object)) {
-        begin(draft, object, None);
+    let remaining: Vec<ObjectRef> =
+        REMAINING_KINDS.into_iter().flat_map(|kind| txn.state.list(kind, &name).collect::<Vec<_>>()).collect();
+    for object in remaining.iter().filter(|object| !is_generated(object)) {
+        remove_or_mark(txn, object, None);
     }
     match terminating {
-        Some(terminating) => Done::object(WriteEffect::Terminating, terminating),
-        None => match draft.remove(&current.key()) {
-            Some(last) => Done::object(WriteEffect::Deleted, last),
-            None => Done::effect(WriteEffect::Unchanged),
+        Some(terminating) => CommandResult::object(WriteEffect::Terminating, terminating),
+        None => match txn.remove(&current.key()) {
+            Some(removed) => CommandResult::object(WriteEffect::Deleted, removed),
+            None => CommandResult::effect(WriteEffect::Unchanged),
         },
     }
 }
 
 /// Returns true if an object of [`REMAINING_KINDS`] has finalizers. Endpoints that belong to a Service do not count,
 /// because they are removed with it.
-fn has_held_others(draft: &Draft<'_>, namespace: &str) -> bool {
-    WRITTEN.into_iter().flat_map(|kind| draft.state.list(kind, namespace)).any(|object| {
+fn has_remaining_finalizers(txn: &Transaction<'_>, namespace: &str) -> bool {
+    REMAINING_KINDS.into_iter().flat_map(|kind| txn.state.list(kind, namespace)).any(|object| {
         let service = Key::new(Kind::Service, namespace, &object.metadata().name);
-        let taken = object.as_endpoints().is_some() && draft.state.has(&service);
-        !object.metadata().finalizers.is_empty() && !taken
+        let removed_with_service = object.as_endpoints().is_some() && txn.state.has(&service);
+        !object.metadata().finalizers.is_empty() && !removed_with_service
     })
 }

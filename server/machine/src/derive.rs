@@ -9,7 +9,7 @@
 //! The rules are those of the Kubernetes EndpointSlice controller, with one addition: an address is excluded if it is
 //! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.
 
-use crate::conflicts::{CIDR_CONFLICT, address_conflict};
+use crate::conflicts::{CIDR_CONFLICT, address_conflict_type};
 use crate::ranges::{Stack, family_of};
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::{
@@ -47,14 +47,14 @@ pub fn derive<'a>(
     rules: impl Into<Rules>,
 ) -> Endpoints {
     let rules = rules.into();
-    let of_pod = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
-    record(service, pods.flat_map(of_pod).collect(), rules.stack)
+    let pod_endpoints = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
+    build_endpoints_object(service, pods.flat_map(pod_endpoints).collect(), rules.stack)
 }
 
 /// Builds a Service's Endpoints object from the endpoints of its pods, sorted by address and pod name.
-pub(super) fn record(service: &Service, mut endpoints: Vec<Endpoint>, stack: Stack) -> Endpoints {
+pub(super) fn build_endpoints_object(service: &Service, mut endpoints: Vec<Endpoint>, stack: Stack) -> Endpoints {
     endpoints.shrink_to_fit();
-    endpoints.sort_by(|one, other| (&one.address, &one.pod_name).cmp(&(&other.address, &other.pod_name)));
+    endpoints.sort_by(|left, right| (&left.address, &left.pod_name).cmp(&(&right.address, &right.pod_name)));
     let families = service.spec.as_ref().filter(|_| stack == Stack::Dual).map(|spec| spec.ip_families.clone());
     Endpoints {
         metadata: Some(metadata(service)),
@@ -74,11 +74,11 @@ pub fn is_derived(service: &Service) -> bool {
 /// Returns true if the pod is in the Service's namespace and matches its selector.
 #[must_use]
 pub fn selects(service: &Service, pod: &Pod) -> bool {
-    let (Some(of), Some(pod)) = (&service.metadata, &pod.metadata) else {
+    let (Some(service_metadata), Some(pod)) = (&service.metadata, &pod.metadata) else {
         return false;
     };
     let selector = service.spec.as_ref().filter(|_| is_derived(service)).map(|spec| &spec.selector);
-    of.namespace == pod.namespace
+    service_metadata.namespace == pod.namespace
         && selector.is_some_and(|selector| selector.iter().all(|(label, value)| pod.labels.get(label) == Some(value)))
 }
 
@@ -90,17 +90,17 @@ pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl 
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
-    let without_node = node_of(pod).is_some() && node.is_none() && !spec.publish_not_ready_addresses;
-    if !selects(service, pod) || is_finished(pod) || without_node {
+    let node_is_missing = node_of(pod).is_some() && node.is_none() && !spec.publish_not_ready_addresses;
+    if !selects(service, pod) || is_finished(pod) || node_is_missing {
         return Vec::new();
     }
     let has_family = |address: IpAddr| spec.ip_families.iter().any(|family| family == family_of(address));
-    let served = |address: &IpAddr| {
+    let is_served = |address: &IpAddr| {
         (stack == Stack::Single || has_family(*address))
-            && !has_condition(pod_conditions(pod), address_conflict(*address, stack))
+            && !has_condition(pod_conditions(pod), address_conflict_type(*address, stack))
     };
-    let addresses = pod_addresses(pod, stack).into_iter().filter(served);
-    addresses.filter_map(|address| endpoint(service, pod, node, Location::of(pod, node, address, rules))).collect()
+    let addresses = pod_addresses(pod, stack).into_iter().filter(is_served);
+    addresses.filter_map(|address| endpoint(service, pod, node, Location::new(pod, node, address, rules))).collect()
 }
 
 /// One of a pod's addresses, and how its ports are reached there.
@@ -114,9 +114,9 @@ struct Location {
 }
 
 impl Location {
-    fn of(pod: &Pod, node: Option<&Node>, address: IpAddr, rules: Rules) -> Self {
-        let is_nodes = node.is_some_and(|node| has_address(node, address));
-        let at_node = is_nodes || (rules.host_ips && is_published_at(pod, address));
+    fn new(pod: &Pod, node: Option<&Node>, address: IpAddr, rules: Rules) -> Self {
+        let is_node_address = node.is_some_and(|node| has_address(node, address));
+        let at_node = is_node_address || (rules.host_ips && is_published_at(pod, address));
         Self { address, at_node, host_ips: rules.host_ips }
     }
 
@@ -133,7 +133,7 @@ impl Location {
 
 /// Returns the pod's endpoint at one of its addresses, or `None` if a pod CIDR conflict excludes it.
 fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location) -> Option<Endpoint> {
-    let publish = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
+    let publish_not_ready = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
     if !location.at_node && node.is_some_and(is_conflicted) {
         return None;
     }
@@ -142,7 +142,7 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
     let service_metadata = service.metadata.as_ref()?;
     let serving = has_condition(pod_conditions(pod), "Ready");
     let terminating = !metadata.deletion_timestamp.is_empty() || node.is_some_and(is_draining);
-    let named =
+    let spec_in_subdomain =
         spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
     let ports = service.spec.iter().flat_map(|spec| &spec.ports);
     let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, location)).collect();
@@ -152,15 +152,15 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
         address: location.address.to_string(),
         node_name: node_of(pod).unwrap_or_default().to_owned(),
         zone: node.and_then(|node| node.metadata.as_ref()?.labels.get(ZONE_LABEL).cloned()).unwrap_or_default(),
-        hostname: named.map(|spec| spec.hostname.clone()).unwrap_or_default(),
+        hostname: spec_in_subdomain.map(|spec| spec.hostname.clone()).unwrap_or_default(),
         pod_name: metadata.name.clone(),
         pod_uid: metadata.uid.clone(),
-        ready: publish || (serving && !terminating),
+        ready: publish_not_ready || (serving && !terminating),
         serving,
         terminating,
         ports,
         weight: weight(metadata),
-        lost: node.is_some_and(is_silent),
+        lost: node.is_some_and(is_lost),
         slice: String::new(),
     })
 }
@@ -172,15 +172,20 @@ fn weight(metadata: &ObjectMeta) -> Option<u32> {
 
 /// Returns the metadata that a derived Endpoints object inherits from its Service.
 pub(super) fn metadata(service: &Service) -> ObjectMeta {
-    let none = ObjectMeta::default();
-    let of = service.metadata.as_ref().unwrap_or(&none);
-    let mut labels = of.labels.clone();
+    let empty = ObjectMeta::default();
+    let service_metadata = service.metadata.as_ref().unwrap_or(&empty);
+    let mut labels = service_metadata.labels.clone();
     if service.spec.as_ref().is_some_and(|spec| spec.cluster_ip == "None") {
         labels.insert(HEADLESS_LABEL.to_owned(), String::new());
     } else {
         labels.remove(HEADLESS_LABEL);
     }
-    ObjectMeta { name: of.name.clone(), namespace: of.namespace.clone(), labels, ..ObjectMeta::default() }
+    ObjectMeta {
+        name: service_metadata.name.clone(),
+        namespace: service_metadata.namespace.clone(),
+        labels,
+        ..ObjectMeta::default()
+    }
 }
 
 /// Returns the name of the node that a pod is bound to, whether or not that node exists.
@@ -196,14 +201,14 @@ pub fn pod_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
     let Some(status) = &pod.status else {
         return Vec::new();
     };
-    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
+    let address_strings = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
     let mut addresses: Vec<IpAddr> = Vec::new();
-    for address in listed.filter_map(|text| text.parse::<IpAddr>().ok()) {
-        let is_more = match stack {
+    for address in address_strings.filter_map(|text| text.parse::<IpAddr>().ok()) {
+        let is_needed = match stack {
             Stack::Single => addresses.is_empty(),
             Stack::Dual => addresses.iter().all(|chosen| chosen.is_ipv4() != address.is_ipv4()),
         };
-        addresses.extend(is_more.then_some(address));
+        addresses.extend(is_needed.then_some(address));
     }
     addresses
 }
@@ -235,7 +240,7 @@ pub(super) fn is_conflicted(node: &Node) -> bool {
 }
 
 /// Returns true if the node's Ready condition is Unknown, which means that its lease expired.
-fn is_silent(node: &Node) -> bool {
+fn is_lost(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "Unknown")
 }
@@ -246,8 +251,8 @@ fn is_draining(node: &Node) -> bool {
 }
 
 fn has_address(node: &Node, address: IpAddr) -> bool {
-    let listed = node.status.iter().flat_map(|status| &status.addresses);
-    listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok()).any(|parsed| parsed == address)
+    let entries = node.status.iter().flat_map(|status| &status.addresses);
+    entries.filter_map(|entry| entry.address.parse::<IpAddr>().ok()).any(|parsed| parsed == address)
 }
 
 /// Resolves a Service port for one pod. Returns `None` if the target is a named port that the pod does not have.
@@ -258,7 +263,7 @@ fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<En
         Some(int_or_string::Value::Str(name)) if !name.is_empty() => {
             containers(pod)
                 .flat_map(|container| &container.ports)
-                .find(|one| one.name == *name && self::protocol(&one.protocol) == protocol)?
+                .find(|candidate| candidate.name == *name && self::protocol(&candidate.protocol) == protocol)?
                 .container_port
         }
         Some(int_or_string::Value::Int(number)) if *number != 0 => *number,
@@ -266,8 +271,8 @@ fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<En
     };
     let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
     let published = host_ports(pod)
-        .filter(|one| one.container_port == number && self::protocol(&one.protocol) == protocol)
-        .min_by_key(|one| location.rank(one))
+        .filter(|candidate| candidate.container_port == number && self::protocol(&candidate.protocol) == protocol)
+        .min_by_key(|candidate| location.rank(candidate))
         .filter(|_| location.at_node && !host_network);
     Some(EndpointPort {
         name: port.name.clone(),
@@ -279,7 +284,7 @@ fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<En
 
 /// Returns the container ports that are published on the host.
 pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
-    containers(pod).flat_map(|one| &one.ports).filter(|port| port.host_port != 0)
+    containers(pod).flat_map(|container| &container.ports).filter(|port| port.host_port != 0)
 }
 
 /// Returns true if the pod publishes a port with this address as its `hostIP`.
@@ -290,21 +295,22 @@ pub(super) fn is_published_at(pod: &Pod, address: IpAddr) -> bool {
 /// Returns the containers whose ports can be targets: regular containers and sidecars (restartable init containers).
 fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.iter();
-    let sidecars = spec.clone().flat_map(|spec| &spec.init_containers).filter(|one| one.restart_policy == "Always");
+    let sidecars =
+        spec.clone().flat_map(|spec| &spec.init_containers).filter(|container| container.restart_policy == "Always");
     spec.flat_map(|spec| &spec.containers).chain(sidecars)
 }
 
-fn protocol(written: &str) -> &str {
-    if written.is_empty() { "TCP" } else { written }
+fn protocol(declared: &str) -> &str {
+    if declared.is_empty() { "TCP" } else { declared }
 }
 
 /// Returns true if two versions of a node produce the same endpoints.
 pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>) -> bool {
-    let facts = |node: &Node| {
+    let relevant_fields = |node: &Node| {
         let zone = node.metadata.as_ref().and_then(|metadata| metadata.labels.get(ZONE_LABEL).cloned());
         let addresses: Vec<String> =
-            node.status.iter().flat_map(|status| &status.addresses).map(|one| one.address.clone()).collect();
-        (zone, addresses, is_conflicted(node), is_silent(node), is_draining(node))
+            node.status.iter().flat_map(|status| &status.addresses).map(|entry| entry.address.clone()).collect();
+        (zone, addresses, is_conflicted(node), is_lost(node), is_draining(node))
     };
-    old.map(facts) == new.map(facts)
+    old.map(relevant_fields) == new.map(relevant_fields)
 }

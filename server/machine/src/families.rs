@@ -3,12 +3,12 @@
 
 use crate::State;
 use crate::ranges::{Ranges, Stack, family_of};
-use crate::service::{is_headless, shown};
+use crate::service::{format_list, is_headless};
 use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::ServiceSpec;
 use std::net::IpAddr;
 
-const POLICY: &str = "spec.ipFamilyPolicy";
+const POLICY_FIELD: &str = "spec.ipFamilyPolicy";
 const SINGLE_STACK: &str = "SingleStack";
 
 /// Fills in `ipFamilyPolicy` and `ipFamilies`. `old` is the stored spec, if any. A headless Service needs no address,
@@ -19,25 +19,25 @@ const SINGLE_STACK: &str = "SingleStack";
 pub(super) fn fill(state: &State, spec: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), Vec<Invalid>> {
     let ranges = state.addresses();
     let headless = is_headless(spec);
-    let given = spec.ip_family_policy.as_deref();
-    let kept = old.and_then(|old| old.ip_family_policy.as_deref());
-    let policy = match given.or(kept) {
+    let requested_policy = spec.ip_family_policy.as_deref();
+    let stored_policy = old.and_then(|old| old.ip_family_policy.as_deref());
+    let policy = match requested_policy.or(stored_policy) {
         Some(policy) => policy.to_owned(),
         None if headless && spec.selector.is_empty() => "RequireDualStack".to_owned(),
         None => SINGLE_STACK.to_owned(),
     };
-    let mut problems = contradictions(spec, &policy);
-    problems.extend(foreign_addresses(spec, ranges));
+    let mut problems = check_single_stack(spec, &policy);
+    problems.extend(check_address_families(spec, ranges));
     if !headless {
-        problems.extend(unavailable(spec, &policy, ranges));
+        problems.extend(check_cluster_support(spec, &policy, ranges));
     }
     if !problems.is_empty() {
         return Err(problems);
     }
     // Requested ClusterIPs imply their families.
-    let unnamed = spec.cluster_ips.iter().skip(spec.ip_families.len());
-    for family in unnamed.filter_map(|address| address.parse().ok()).map(family_of) {
-        if !spec.ip_families.iter().any(|named| named == family) {
+    let addresses_without_family = spec.cluster_ips.iter().skip(spec.ip_families.len());
+    for family in addresses_without_family.filter_map(|address| address.parse().ok()).map(family_of) {
+        if !spec.ip_families.iter().any(|declared| declared == family) {
             spec.ip_families.push(family.to_owned());
         }
     }
@@ -69,31 +69,32 @@ pub(super) fn downgrade(spec: &mut ServiceSpec, old: &ServiceSpec) {
 }
 
 /// Reports a SingleStack policy that is combined with multiple ClusterIPs or families.
-fn contradictions(spec: &ServiceSpec, policy: &str) -> Vec<Invalid> {
+fn check_single_stack(spec: &ServiceSpec, policy: &str) -> Vec<Invalid> {
     let counts = [(spec.cluster_ips.len(), "cluster IPs"), (spec.ip_families.len(), "IP families")];
-    let twice = counts.into_iter().filter(|(count, _)| policy == SINGLE_STACK && *count > 1);
-    twice
-        .map(|(_, what)| {
-            let detail = format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified");
-            Invalid::invalid(POLICY, policy, &detail)
+    let conflicting = counts.into_iter().filter(|(count, _)| policy == SINGLE_STACK && *count > 1);
+    conflicting
+        .map(|(_, description)| {
+            let detail =
+                format!("must be 'RequireDualStack' or 'PreferDualStack' when multiple {description} are specified");
+            Invalid::invalid(POLICY_FIELD, policy, &detail)
         })
         .collect()
 }
 
 /// Reports ClusterIPs of a family that the cluster does not have. Those that contradict their `ipFamilies` entry are
 /// skipped because validation reports them.
-fn foreign_addresses(spec: &ServiceSpec, ranges: &Ranges) -> Vec<Invalid> {
+fn check_address_families(spec: &ServiceSpec, ranges: &Ranges) -> Vec<Invalid> {
     let mut problems = Vec::new();
     for (index, address) in spec.cluster_ips.iter().enumerate() {
         let Ok(address) = address.parse::<IpAddr>() else {
             continue;
         };
         let family = family_of(address);
-        let named = spec.ip_families.get(index);
-        if ranges.of(family).is_none() && named.is_none_or(|named| named == family) {
+        let declared = spec.ip_families.get(index);
+        if ranges.pool(family).is_none() && declared.is_none_or(|declared| declared == family) {
             problems.push(Invalid::invalid(
                 format!("spec.clusterIPs[{index}]"),
-                shown(&spec.cluster_ips),
+                format_list(&spec.cluster_ips),
                 &format!("{family} is not configured on this cluster"),
             ));
         }
@@ -102,14 +103,14 @@ fn foreign_addresses(spec: &ServiceSpec, ranges: &Ranges) -> Vec<Invalid> {
 }
 
 /// Reports a policy or family that the cluster is not configured for.
-fn unavailable(spec: &ServiceSpec, policy: &str, ranges: &Ranges) -> Vec<Invalid> {
+fn check_cluster_support(spec: &ServiceSpec, policy: &str, ranges: &Ranges) -> Vec<Invalid> {
     let mut problems = Vec::new();
     if policy == "RequireDualStack" && ranges.stack() == Stack::Single {
         let detail = "this cluster is not configured for dual-stack services";
-        problems.push(Invalid::invalid(POLICY, policy, detail));
+        problems.push(Invalid::invalid(POLICY_FIELD, policy, detail));
     }
     for (index, family) in spec.ip_families.iter().enumerate() {
-        if ranges.of(family).is_none() {
+        if ranges.pool(family).is_none() {
             let field = format!("spec.ipFamilies[{index}]");
             problems.push(Invalid::invalid(field, family, "not configured on this cluster"));
         }

@@ -9,8 +9,8 @@
 //!
 //! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
 
-use crate::chunked_queue::Dense;
-use crate::{Change, Encoded, Packed, encode_event, is_kept_whole};
+use crate::chunked_queue::ChunkedQueue;
+use crate::{Change, Encoded, Packed, encode_event, is_stored_decoded};
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
@@ -19,22 +19,22 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of events in the history.
-pub const WINDOW: u64 = 16_384;
+pub const MAX_HISTORY_EVENTS: u64 = 16_384;
 /// Maximum encoded size of the objects in the history, in bytes. Without it, large Endpoints objects could exhaust the
 /// memory long before [`MAX_HISTORY_EVENTS`] is reached.
-pub const WINDOW_BYTES: usize = 256 << 20;
+pub const MAX_HISTORY_BYTES: usize = 256 << 20;
 /// The number of newest events that are cached decoded. Thousands of up-to-date watchers and nodes read these, and
 /// would otherwise each decode them.
-const RECENT: u64 = 1_024;
+const DECODED_EVENTS: u64 = 1_024;
 
 /// The recent changes of a cluster, in revision order.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    events: Dense<Arc<Event>>,
+    events: ChunkedQueue<Arc<Event>>,
     compacted: u64,
     bytes: usize,
     /// The revision of the latest deletion of each namespace that was deleted within the history.
-    ended: RedBlackTreeMapSync<String, u64>,
+    deleted_namespaces: RedBlackTreeMapSync<String, u64>,
 }
 
 /// One encoded change. `old` shares its allocation with `new` of the object's previous event.
@@ -46,14 +46,14 @@ struct Event {
     new: Option<Packed>,
     by: Arc<str>,
     /// The decoded change, while it is among the newest [`DECODED_EVENTS`].
-    recent: Mutex<Option<Arc<Change>>>,
+    decoded: Mutex<Option<Arc<Change>>>,
 }
 
 impl Event {
     fn change(&self, revision: u64) -> Arc<Change> {
-        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        recent.unwrap_or_else(|| {
-            let [old, new] = [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::object));
+        let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        cached.unwrap_or_else(|| {
+            let [old, new] = [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::decode));
             let encoded = Encoded { old: self.old.clone(), new: self.new.clone() };
             let (at_ms, key, by) = (self.at_ms, self.key.clone(), self.by.clone());
             Arc::new(Change { revision, at_ms, key, old, new, by, encoded })
@@ -61,20 +61,20 @@ impl Event {
     }
 
     /// Returns the object as it was before this event.
-    fn before(&self) -> Option<ObjectRef> {
-        match &*self.recent.lock().unwrap_or_else(PoisonError::into_inner) {
+    fn old_object(&self) -> Option<ObjectRef> {
+        match &*self.decoded.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(change) => change.old.clone(),
-            None => self.old.as_ref().map(Packed::object),
+            None => self.old.as_ref().map(Packed::decode),
         }
     }
 
     /// Returns true if this event deleted a namespace.
-    fn is_end(&self) -> bool {
+    fn is_namespace_deletion(&self) -> bool {
         self.key.kind == Kind::Namespace && self.new.is_none()
     }
 
     /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
-    fn cost(&self) -> usize {
+    fn size_bytes(&self) -> usize {
         self.new.as_ref().or(self.old.as_ref()).map_or(0, |packed| packed.bytes().len())
     }
 }
@@ -108,44 +108,45 @@ impl History {
     ///
     /// Returns the new compaction revision if any were evicted. A large event can evict several.
     pub fn push(&mut self, change: &Arc<Change>) -> Option<u64> {
-        let recent = Mutex::new(Some(change.clone()));
+        let decoded = Mutex::new(Some(change.clone()));
         let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
         // For kinds that the state stores encoded, `old` already shares its bytes with the event that wrote it.
-        let old = if is_kept_whole(key.kind) { self.once(old, change.old.as_deref()) } else { old };
-        self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), recent })
+        let old = if is_stored_decoded(key.kind) { self.share_old_encoding(old, change.old.as_deref()) } else { old };
+        self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), decoded })
     }
 
     /// Returns the encoding of `old` held by the event that wrote it, so that both share one allocation. Falls back to
     /// `encoded`.
-    fn once(&self, encoded: Option<Packed>, old: Option<&Object>) -> Option<Packed> {
-        let written = old.and_then(|old| self.events.get(old.metadata().revision));
-        let same = written.and_then(|event| event.new.as_ref()).filter(|same| encoded.as_ref() == Some(same));
-        same.cloned().or(encoded)
+    fn share_old_encoding(&self, encoded: Option<Packed>, old: Option<&Object>) -> Option<Packed> {
+        let previous_event = old.and_then(|old| self.events.get(old.metadata().revision));
+        let existing =
+            previous_event.and_then(|event| event.new.as_ref()).filter(|existing| encoded.as_ref() == Some(existing));
+        existing.cloned().or(encoded)
     }
 
     fn add(&mut self, revision: u64, event: Event) -> Option<u64> {
         let before = self.compacted;
         self.insert(revision, event);
-        if let Some(event) = revision.checked_sub(RECENT).and_then(|left| self.events.get(left)) {
-            event.recent.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(event) = revision.checked_sub(DECODED_EVENTS).and_then(|aged_out| self.events.get(aged_out)) {
+            event.decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
         }
-        while self.len() > WINDOW || (self.bytes > WINDOW_BYTES && self.len() > 1) {
-            let Some((revision, event)) = self.events.pop() else { break };
-            self.bytes = self.bytes.saturating_sub(event.cost());
+        while self.len() > MAX_HISTORY_EVENTS || (self.bytes > MAX_HISTORY_BYTES && self.len() > 1) {
+            let Some((revision, event)) = self.events.pop_front() else { break };
+            self.bytes = self.bytes.saturating_sub(event.size_bytes());
             self.compacted = revision;
-            if event.is_end() && self.ended(&event.key.name) == revision {
-                self.ended.remove_mut(&event.key.name);
+            if event.is_namespace_deletion() && self.namespace_deleted_at(&event.key.name) == revision {
+                self.deleted_namespaces.remove_mut(&event.key.name);
             }
         }
         (self.compacted > before).then_some(self.compacted)
     }
 
     fn insert(&mut self, revision: u64, event: Event) {
-        self.bytes = self.bytes.saturating_add(event.cost());
-        if event.is_end() {
-            self.ended.insert_mut(event.key.name.clone(), revision);
+        self.bytes = self.bytes.saturating_add(event.size_bytes());
+        if event.is_namespace_deletion() {
+            self.deleted_namespaces.insert_mut(event.key.name.clone(), revision);
         }
-        self.events.put(revision, Arc::new(event));
+        self.events.insert(revision, Arc::new(event));
     }
 
     /// Returns the compaction revision. Events at or below it have been evicted.
@@ -157,8 +158,8 @@ impl History {
     /// Returns the revision at which a namespace with this name was last deleted, or 0 if the history has no such
     /// deletion.
     #[must_use]
-    pub fn ended(&self, namespace: &str) -> u64 {
-        self.ended.get(namespace).copied().unwrap_or_default()
+    pub fn namespace_deleted_at(&self, namespace: &str) -> u64 {
+        self.deleted_namespaces.get(namespace).copied().unwrap_or_default()
     }
 
     /// Returns all changes after `revision`, in order. There are none if it is the newest or a future revision.
@@ -173,9 +174,13 @@ impl History {
     ///
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
-    pub fn of<'a>(&'a self, key: &'a Key, after: u64) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
-        let own = self.events_after(after)?.filter(|(_, event)| event.key == *key);
-        Ok(own.map(|(revision, event)| event.change(revision)))
+    pub fn object_changes<'a>(
+        &'a self,
+        key: &'a Key,
+        after: u64,
+    ) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
+        let matching = self.events_after(after)?.filter(|(_, event)| event.key == *key);
+        Ok(matching.map(|(revision, event)| event.change(revision)))
     }
 
     /// Returns each object that changed after `revision`, as it was at that revision, or `None` for one that did not
@@ -183,53 +188,53 @@ impl History {
     ///
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
-    pub fn before(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
-        let mut before = BTreeMap::new();
+    pub fn objects_at(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
+        let mut objects = BTreeMap::new();
         for (_, event) in self.events_after(revision)? {
-            if !before.contains_key(&event.key) {
-                before.insert(event.key.clone(), event.before());
+            if !objects.contains_key(&event.key) {
+                objects.insert(event.key.clone(), event.old_object());
             }
         }
-        Ok(before)
+        Ok(objects)
     }
 
     fn events_after(&self, revision: u64) -> Result<impl Iterator<Item = (u64, &Arc<Event>)>, Compacted> {
         if revision < self.compacted {
             return Err(Compacted { oldest: self.compacted });
         }
-        Ok(self.events.from(revision.saturating_add(1)))
+        Ok(self.events.iter_from(revision.saturating_add(1)))
     }
 
     /// Returns the number of events.
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.events.numbers().count() as u64
+        self.events.indexes().count() as u64
     }
 
     /// Returns true if there are no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.events.numbers().is_empty()
+        self.events.indexes().is_empty()
     }
 
     /// Returns all events as snapshot records, oldest first.
     pub fn records(&self) -> impl Iterator<Item = StoredEvent> + '_ {
-        self.events.from(0).map(|(revision, event)| event.change(revision).to_stored())
+        self.events.iter_from(0).map(|(revision, event)| event.change(revision).to_stored())
     }
 
     /// Like [`Self::records`], but returns each record encoded.
     pub fn encoded(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let event = |(revision, event): (u64, &Arc<Event>)| {
             let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
-            encode_event(&head, &event.by, (&event.old, &event.new))
+            encode_event(&head, &event.by, &event.old, &event.new)
         };
-        self.events.from(0).map(event)
+        self.events.iter_from(0).map(event)
     }
 
     /// Returns the revision of the newest event, or the compaction revision if there are no events.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.events.numbers().next_back().unwrap_or(self.compacted)
+        self.events.indexes().next_back().unwrap_or(self.compacted)
     }
 
     /// Builds a history from records in revision order. Records at or below `compacted` are skipped.
@@ -238,11 +243,11 @@ impl History {
     /// Returns [`HistoryError`] unless the records follow `compacted` without a gap and each has an object.
     #[cfg(any(test, feature = "fixtures"))]
     pub fn from_records(compacted: u64, records: impl IntoIterator<Item = StoredEvent>) -> Result<Self, HistoryError> {
-        let mut restoring = Restoring::new(compacted);
+        let mut loader = HistoryLoader::new(compacted);
         for record in records {
-            restoring.add(record, |_| None)?;
+            loader.add(record, |_| None)?;
         }
-        restoring.finish(|_| None)
+        loader.finish(|_| None)
     }
 }
 
@@ -250,24 +255,24 @@ impl History {
 ///
 /// The `lookup` parameter of its methods returns the current encoding of an object. Equal encodings share one
 /// allocation.
-pub struct Restoring {
+pub struct HistoryLoader {
     history: History,
     /// The revision of each object's newest event, if that event was stored without the new object.
-    unfinished: BTreeMap<Key, u64>,
+    incomplete: BTreeMap<Key, u64>,
 }
 
-impl Restoring {
+impl HistoryLoader {
     /// Creates an empty loader that skips records at or below `compacted`.
     #[must_use]
     pub fn new(compacted: u64) -> Self {
-        Self { history: History { compacted, ..History::default() }, unfinished: BTreeMap::new() }
+        Self { history: History { compacted, ..History::default() }, incomplete: BTreeMap::new() }
     }
 
     /// Adds the next stored event.
     ///
     /// # Errors
     /// Returns [`HistoryError`] if it does not directly follow the newest event or has no object.
-    pub fn add(&mut self, record: StoredEvent, held: impl Fn(&Key) -> Option<Packed>) -> Result<(), HistoryError> {
+    pub fn add(&mut self, record: StoredEvent, lookup: impl Fn(&Key) -> Option<Packed>) -> Result<(), HistoryError> {
         let (after, found) = (self.history.newest(), record.revision);
         if found <= self.history.compacted {
             return Ok(());
@@ -276,21 +281,21 @@ impl Restoring {
             return Err(HistoryError::Gap { after, found });
         }
         let (old, new) = (record.old.as_ref(), record.new.as_ref());
-        let known = new.or(old).filter(|object| object.kind.is_some());
-        let key = known.ok_or(HistoryError::Empty(found))?.key();
-        let old = self.history.once(old.map(Packed::new), old);
-        if let (Some(before), Some(old)) = (self.unfinished.remove(&key), &old) {
-            self.complete(before, old.clone());
+        let identifying_object = new.or(old).filter(|object| object.kind.is_some());
+        let key = identifying_object.ok_or(HistoryError::Empty(found))?.key();
+        let old = self.history.share_old_encoding(old.map(Packed::new), old);
+        if let (Some(previous_revision), Some(old)) = (self.incomplete.remove(&key), &old) {
+            self.complete(previous_revision, old.clone());
         }
         if record.new_follows {
-            self.unfinished.insert(key.clone(), found);
+            self.incomplete.insert(key.clone(), found);
         }
         let new = new.map(Packed::new);
-        let new = new.map(|new| held(&key).filter(|same| *same == new).unwrap_or(new));
+        let new = new.map(|new| lookup(&key).filter(|existing| *existing == new).unwrap_or(new));
         // Use the old object as a placeholder until the new one is known. `None` would mean a deletion.
         let new = if record.new_follows { old.clone() } else { new };
         let (at_ms, by) = (record.at_ms, record.by.into());
-        self.history.insert(found, Event { at_ms, key, old, new, by, recent: Mutex::default() });
+        self.history.insert(found, Event { at_ms, key, old, new, by, decoded: Mutex::default() });
         Ok(())
     }
 
@@ -298,8 +303,8 @@ impl Restoring {
     fn complete(&mut self, revision: u64, new: Packed) {
         let Some(event) = self.history.events.get(revision).cloned() else { return };
         let (key, old, by) = (event.key.clone(), event.old.clone(), event.by.clone());
-        self.history.bytes = self.history.bytes.saturating_sub(event.cost());
-        let event = Event { at_ms: event.at_ms, key, old, new: Some(new), by, recent: Mutex::default() };
+        self.history.bytes = self.history.bytes.saturating_sub(event.size_bytes());
+        let event = Event { at_ms: event.at_ms, key, old, new: Some(new), by, decoded: Mutex::default() };
         self.history.insert(revision, event);
     }
 
@@ -313,9 +318,9 @@ impl Restoring {
     ///
     /// # Errors
     /// Returns [`HistoryError::Empty`] if such an object is missing from the state.
-    pub fn finish(mut self, held: impl Fn(&Key) -> Option<Packed>) -> Result<History, HistoryError> {
-        for (key, revision) in std::mem::take(&mut self.unfinished) {
-            let new = held(&key).ok_or(HistoryError::Empty(revision))?;
+    pub fn finish(mut self, lookup: impl Fn(&Key) -> Option<Packed>) -> Result<History, HistoryError> {
+        for (key, revision) in std::mem::take(&mut self.incomplete) {
+            let new = lookup(&key).ok_or(HistoryError::Empty(revision))?;
             self.complete(revision, new);
         }
         Ok(self.history)
@@ -347,7 +352,7 @@ mod tests {
         history.push(&Arc::new(change))
     }
 
-    fn of(count: u64) -> History {
+    fn history_with(count: u64) -> History {
         let mut history = History::default();
         for revision in 1..=count {
             add(&mut history, change(revision, 0));
@@ -357,56 +362,57 @@ mod tests {
 
     #[test]
     fn retains_newest_events_and_reports_compaction() {
-        let mut history = of(WINDOW);
-        assert_eq!((history.compacted(), history.len()), (0, WINDOW));
-        assert_eq!(add(&mut history, change(WINDOW + 1, 0)), Some(1));
-        for revision in WINDOW + 2..=WINDOW + 10 {
-            assert_eq!(add(&mut history, change(revision, 0)), Some(revision - WINDOW));
+        let mut history = history_with(MAX_HISTORY_EVENTS);
+        assert_eq!((history.compacted(), history.len()), (0, MAX_HISTORY_EVENTS));
+        assert_eq!(add(&mut history, change(MAX_HISTORY_EVENTS + 1, 0)), Some(1));
+        for revision in MAX_HISTORY_EVENTS + 2..=MAX_HISTORY_EVENTS + 10 {
+            assert_eq!(add(&mut history, change(revision, 0)), Some(revision - MAX_HISTORY_EVENTS));
         }
         assert_eq!(history.after(9).err(), Some(Compacted { oldest: 10 }));
-        assert_eq!(history.after(10).unwrap().count() as u64, WINDOW);
-        let last: Vec<_> = history.after(WINDOW + 8).unwrap().map(|change| change.revision).collect();
-        assert_eq!(last, [WINDOW + 9, WINDOW + 10]);
+        assert_eq!(history.after(10).unwrap().count() as u64, MAX_HISTORY_EVENTS);
+        let last: Vec<_> = history.after(MAX_HISTORY_EVENTS + 8).unwrap().map(|change| change.revision).collect();
+        assert_eq!(last, [MAX_HISTORY_EVENTS + 9, MAX_HISTORY_EVENTS + 10]);
         assert_eq!(history.after(u64::MAX).unwrap().count(), 0);
     }
 
     #[test]
     fn events_are_unchanged_after_leaving_decoded_cache() {
-        let count = RECENT + 10;
-        let history = of(count);
+        let count = DECODED_EVENTS + 10;
+        let history = history_with(count);
         for (revision, event) in (1..).zip(history.after(0).unwrap()) {
             assert_eq!(*event, change(revision, 0));
         }
-        let is_recent = |revision: u64| history.events.get(revision).unwrap().recent.lock().unwrap().is_some();
-        assert!(!is_recent(count - RECENT) && is_recent(count - RECENT + 1));
+        let is_recent = |revision: u64| history.events.get(revision).unwrap().decoded.lock().unwrap().is_some();
+        assert!(!is_recent(count - DECODED_EVENTS) && is_recent(count - DECODED_EVENTS + 1));
         let (key, other) = (Key::new(Kind::Namespace, "", "x"), Key::new(Kind::Namespace, "", "y"));
-        let found = |key: &Key| history.of(key, 7).unwrap().map(|change| change.revision).collect::<Vec<_>>();
+        let found =
+            |key: &Key| history.object_changes(key, 7).unwrap().map(|change| change.revision).collect::<Vec<_>>();
         assert_eq!((found(&key).first(), found(&key).len() as u64, found(&other).len()), (Some(&8), count - 7, 0));
-        assert_eq!(history.of(&key, 0).unwrap().count() as u64, count);
-        assert_eq!(history.before(7).unwrap(), BTreeMap::from([(key.clone(), Some(object(7, 0)))]));
-        assert_eq!(history.before(0).unwrap(), BTreeMap::from([(key, None)]));
+        assert_eq!(history.object_changes(&key, 0).unwrap().count() as u64, count);
+        assert_eq!(history.objects_at(7).unwrap(), BTreeMap::from([(key.clone(), Some(object(7, 0)))]));
+        assert_eq!(history.objects_at(0).unwrap(), BTreeMap::from([(key, None)]));
     }
 
     #[test]
     fn consecutive_events_share_encoded_objects() {
-        let now = Packed::new(&object(10, 0));
-        let mut restoring = Restoring::new(0);
-        for record in of(10).records() {
-            restoring.add(record, |_| Some(now.clone())).unwrap();
+        let current = Packed::new(&object(10, 0));
+        let mut loader = HistoryLoader::new(0);
+        for record in history_with(10).records() {
+            loader.add(record, |_| Some(current.clone())).unwrap();
         }
-        let history = restoring.finish(|_| None).unwrap();
-        let place = |packed: &Option<Packed>| packed.as_ref().unwrap().bytes().as_ptr();
-        for history in [&of(10), &history] {
+        let history = loader.finish(|_| None).unwrap();
+        let pointer = |packed: &Option<Packed>| packed.as_ref().unwrap().bytes().as_ptr();
+        for history in [&history_with(10), &history] {
             let event = |revision: u64| history.events.get(revision).unwrap();
-            assert!((1..10).all(|revision| place(&event(revision).new) == place(&event(revision + 1).old)));
+            assert!((1..10).all(|revision| pointer(&event(revision).new) == pointer(&event(revision + 1).old)));
         }
-        assert_eq!(place(&history.events.get(10).unwrap().new), now.bytes().as_ptr());
+        assert_eq!(pointer(&history.events.get(10).unwrap().new), current.bytes().as_ptr());
     }
 
     #[test]
     fn oversized_event_evicts_others_but_not_itself() {
-        let mut history = of(10);
-        assert_eq!(add(&mut history, change(11, WINDOW_BYTES)), Some(10));
+        let mut history = history_with(10);
+        assert_eq!(add(&mut history, change(11, MAX_HISTORY_BYTES)), Some(10));
         assert_eq!((history.len(), history.compacted()), (1, 10));
         assert_eq!(add(&mut history, change(12, 0)), Some(11));
         assert_eq!(history.after(11).unwrap().count(), 1);
@@ -414,7 +420,7 @@ mod tests {
 
     #[test]
     fn loading_rejects_gaps_and_skips_compacted_records() {
-        let mut records: Vec<_> = of(10).records().collect();
+        let mut records: Vec<_> = history_with(10).records().collect();
         assert_eq!(History::from_records(4, records.clone()).unwrap().len(), 6);
         records.remove(6);
         assert_eq!(History::from_records(0, records.clone()).err(), Some(HistoryError::Gap { after: 6, found: 8 }));
@@ -429,34 +435,34 @@ mod tests {
 
         #[test]
         fn resume_yields_each_later_event_once(count in 0_u64..200, from in 0_u64..210) {
-            let history = of(count);
+            let history = history_with(count);
             let seen: Vec<u64> = history.after(from).unwrap().map(|change| change.revision).collect();
             prop_assert_eq!(seen, (from + 1..=count).collect::<Vec<_>>());
         }
 
         #[test]
         fn restores_events_stored_without_new_object(count in 0_u64..100, cut in any::<u64>()) {
-            let history = of(count);
-            let last = history.events.from(0).last().and_then(|(_, event)| event.new.clone());
+            let history = history_with(count);
+            let last = history.events.iter_from(0).last().and_then(|(_, event)| event.new.clone());
             // Simulate compaction at an arbitrary revision.
-            let mut restoring = Restoring::new(cut % (count + 1));
+            let mut loader = HistoryLoader::new(cut % (count + 1));
             for change in history.after(0).unwrap() {
-                restoring.add(StoredEvent::decode(&*change.encode_stored()).unwrap(), |_| None).unwrap();
+                loader.add(StoredEvent::decode(&*change.encode_stored()).unwrap(), |_| None).unwrap();
             }
-            let again = restoring.finish(|_| last.clone()).unwrap();
-            let kept = history.after(again.compacted()).unwrap().collect::<Vec<_>>();
-            prop_assert_eq!(again.after(again.compacted()).unwrap().collect::<Vec<_>>(), kept);
-            prop_assert_eq!(again.ended("x"), 0, "the namespace was updated, not deleted");
-            prop_assert_eq!(again.bytes, again.events.from(0).map(|(_, event)| event.cost()).sum::<usize>());
+            let restored = loader.finish(|_| last.clone()).unwrap();
+            let expected = history.after(restored.compacted()).unwrap().collect::<Vec<_>>();
+            prop_assert_eq!(restored.after(restored.compacted()).unwrap().collect::<Vec<_>>(), expected);
+            prop_assert_eq!(restored.namespace_deleted_at("x"), 0, "the namespace was updated, not deleted");
+            prop_assert_eq!(restored.bytes, restored.events.iter_from(0).map(|(_, event)| event.size_bytes()).sum::<usize>());
         }
 
         #[test]
         fn records_round_trip(count in 0_u64..100) {
-            let history = of(count);
-            let again = History::from_records(history.compacted(), history.records()).unwrap();
-            prop_assert_eq!(again.compacted(), history.compacted());
-            prop_assert_eq!(again.bytes, history.bytes);
-            prop_assert_eq!(again.after(0).unwrap().collect::<Vec<_>>(), history.after(0).unwrap().collect::<Vec<_>>());
+            let history = history_with(count);
+            let restored = History::from_records(history.compacted(), history.records()).unwrap();
+            prop_assert_eq!(restored.compacted(), history.compacted());
+            prop_assert_eq!(restored.bytes, history.bytes);
+            prop_assert_eq!(restored.after(0).unwrap().collect::<Vec<_>>(), history.after(0).unwrap().collect::<Vec<_>>());
         }
     }
 }

@@ -4,8 +4,8 @@
 //! therefore the `InternalIP`s that the report does not list.
 
 use crate::conflicts::set_condition;
-use crate::transaction::Draft;
-use crate::{Done, State, outcome};
+use crate::transaction::Transaction;
+use crate::{CommandResult, State, outcome};
 use fairlead_proto::internal::v1::{Rejection, ReportHost};
 use fairlead_proto::model::{Key, host};
 use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
@@ -15,10 +15,10 @@ use std::net::IpAddr;
 const INTERNAL_IP: &str = "InternalIP";
 
 /// Stores a report, unless a newer stream of the node has replaced the one that carried it.
-pub(super) fn report_host(draft: &mut Draft<'_>, command: &ReportHost) -> Result<Done, Rejection> {
+pub(super) fn report_host(txn: &mut Transaction<'_>, command: &ReportHost) -> Result<CommandResult, Rejection> {
     let key = Key::new(Kind::Node, "", &command.node);
-    let lease = draft.state.lease(&command.node).filter(|lease| !lease.expired);
-    let (Some(lease), Some(node)) = (lease, draft.state.node(&command.node)) else {
+    let lease = txn.state.lease(&command.node).filter(|lease| !lease.expired);
+    let (Some(lease), Some(node)) = (lease, txn.state.node(&command.node)) else {
         return Err(outcome::conflict(
             &key,
             "it has no live lease; its agent must reconnect before it reports its host",
@@ -28,8 +28,8 @@ pub(super) fn report_host(draft: &mut Draft<'_>, command: &ReportHost) -> Result
         return Err(outcome::conflict(&key, "the host report is from a stream that a newer one has replaced"));
     }
     let report = command.report.as_ref().map(host::normalize).unwrap_or_default();
-    let node = with_report(node, report, &draft.now());
-    Ok(Done::configured(draft.write(node.into()).is_some()))
+    let node = with_report(node, report, &txn.now());
+    Ok(CommandResult::configured(txn.write(node.into()).is_some()))
 }
 
 /// Returns true if storing a normalized report would not change the node.
@@ -41,9 +41,9 @@ pub fn is_stored(state: &State, node: &str, report: &HostReport) -> bool {
 /// Returns the addresses of the node's latest Hello.
 pub(super) fn primary_addresses(node: &Node) -> Vec<String> {
     let secondary = host::stored_report(node).addresses;
-    let listed = node.status.iter().flat_map(|status| &status.addresses);
-    let primary = listed.filter(|one| one.r#type == INTERNAL_IP && !secondary.contains(&one.address));
-    primary.map(|one| one.address.clone()).collect()
+    let entries = node.status.iter().flat_map(|status| &status.addresses);
+    let primary = entries.filter(|entry| entry.r#type == INTERNAL_IP && !secondary.contains(&entry.address));
+    primary.map(|entry| entry.address.clone()).collect()
 }
 
 /// Replaces a node's primary addresses. The secondary ones stay until the next report.
@@ -62,12 +62,15 @@ fn with_report(node: &Node, mut report: HostReport, now: &str) -> Node {
     let mut node = node.clone();
     let status = node.status.get_or_insert_default();
 
-    status.addresses.retain(|one| one.r#type != INTERNAL_IP || !old.addresses.contains(&one.address));
-    let end = status.addresses.iter().rposition(|one| one.r#type == INTERNAL_IP).map_or(0, |last| last + 1);
+    status.addresses.retain(|entry| entry.r#type != INTERNAL_IP || !old.addresses.contains(&entry.address));
+    let end = status.addresses.iter().rposition(|entry| entry.r#type == INTERNAL_IP).map_or(0, |last| last + 1);
     status.addresses.splice(end..end, report.addresses.iter().map(|address| internal_ip(address)));
 
-    let lists = |report: &HostReport, name: &str| report.conditions.iter().any(|condition| condition.r#type == name);
-    status.conditions.retain(|existing| lists(&report, &existing.r#type) || !lists(&old, &existing.r#type));
+    let has_condition =
+        |report: &HostReport, name: &str| report.conditions.iter().any(|condition| condition.r#type == name);
+    status
+        .conditions
+        .retain(|existing| has_condition(&report, &existing.r#type) || !has_condition(&old, &existing.r#type));
     for condition in &report.conditions {
         set_condition(&mut status.conditions, node_condition(condition, now));
     }

@@ -36,6 +36,7 @@ mod state;
 mod transaction;
 pub mod version;
 
+mod compat;
 #[cfg(any(test, feature = "fixtures"))]
 #[allow(missing_docs, clippy::expect_used, clippy::new_without_default, clippy::panic, clippy::unwrap_used)]
 pub mod fixtures;
@@ -43,10 +44,10 @@ pub mod fixtures;
 mod tests;
 
 pub use conflicts::{ADDRESS_CONFLICT, CIDR_CONFLICT, IPV6_CONFLICT};
-pub use delete::check_expected;
+pub use delete::check_delete_preconditions;
 pub use outcome::modified;
-pub use packed::{Held, Packed, is_kept_whole};
-use records::Loading;
+pub use packed::{Packed, StoredObject, is_stored_decoded};
+use records::SnapshotLoader;
 pub use records::{DecodeError, FORMAT_VERSION};
 pub use service::is_headless;
 pub use state::{Settings, State};
@@ -62,10 +63,13 @@ use fairlead_proto::wire::begin_field;
 use prost::Message as _;
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use transaction::Draft;
+use transaction::Transaction;
+
+#[doc(hidden)]
+pub use crate::compat::*;
 
 /// Namespaces that every cluster has and that cannot be deleted.
-pub const STANDING_NAMESPACES: [&str; 2] = ["default", "kube-system"];
+pub const BUILTIN_NAMESPACES: [&str; 2] = ["default", "kube-system"];
 
 /// One change that a log entry made to one object. Each change has its own revision.
 #[derive(Clone, Debug, PartialEq)]
@@ -87,13 +91,13 @@ pub struct Change {
 }
 
 /// Protobuf field tags of the [`StateRecord`] variants.
-const META_RECORD: u32 = 1;
-const OBJECT_RECORD: u32 = 2;
-const EVENT_RECORD: u32 = 3;
+const META_RECORD_TAG: u32 = 1;
+const OBJECT_RECORD_TAG: u32 = 2;
+const EVENT_RECORD_TAG: u32 = 3;
 /// Protobuf field tags of `old`, `new` and `by` in [`StoredEvent`].
-const OLD: u32 = 3;
-const NEW: u32 = 4;
-const BY: u32 = 5;
+const OLD_TAG: u32 = 3;
+const NEW_TAG: u32 = 4;
+const BY_TAG: u32 = 5;
 
 impl Change {
     /// Converts the change to a complete [`StoredEvent`], as used in snapshots.
@@ -116,34 +120,34 @@ impl Change {
     #[must_use]
     pub fn encode_stored(&self) -> Vec<u8> {
         let Encoded { old, new } = &self.encoded;
-        let head = StoredEvent { revision: self.revision, at_ms: self.at_ms, ..StoredEvent::default() };
+        let header = StoredEvent { revision: self.revision, at_ms: self.at_ms, ..StoredEvent::default() };
         if old.is_some() && new.is_some() {
-            return encode_event(&StoredEvent { new_follows: true, ..head }, &self.by, (old, &None));
+            return encode_event(&StoredEvent { new_follows: true, ..header }, &self.by, old, &None);
         }
-        encode_event(&head, &self.by, (old, new))
+        encode_event(&header, &self.by, old, new)
     }
 }
 
 /// Encodes a [`StoredEvent`] from its scalar fields, its author and the already encoded old and new objects.
-pub(crate) fn encode_event(head: &StoredEvent, by: &str, (old, new): (&Option<Packed>, &Option<Packed>)) -> Vec<u8> {
+pub(crate) fn encode_event(header: &StoredEvent, by: &str, old: &Option<Packed>, new: &Option<Packed>) -> Vec<u8> {
     let length = |packed: &Option<Packed>| packed.as_ref().map_or(0, |packed| packed.bytes().len());
     let mut bytes = Vec::with_capacity(length(old) + length(new) + by.len() + 40);
     // Encoding into a `Vec` cannot fail.
-    let _ = head.encode(&mut bytes);
-    for (tag, object) in [(OLD, old), (NEW, new)] {
+    let _ = header.encode(&mut bytes);
+    for (tag, object) in [(OLD_TAG, old), (NEW_TAG, new)] {
         if let Some(object) = object {
-            put_message(tag, object.bytes(), &mut bytes);
+            append_field(tag, object.bytes(), &mut bytes);
         }
     }
     if !by.is_empty() {
-        put_message(BY, by.as_bytes(), &mut bytes);
+        append_field(BY_TAG, by.as_bytes(), &mut bytes);
     }
     bytes
 }
 
-fn put_message(tag: u32, message: &[u8], to: &mut Vec<u8>) {
-    begin_field(tag, message.len(), to);
-    to.extend_from_slice(message);
+fn append_field(tag: u32, message: &[u8], buffer: &mut Vec<u8>) {
+    begin_field(tag, message.len(), buffer);
+    buffer.extend_from_slice(message);
 }
 
 /// The encoded old and new object of a [`Change`].
@@ -190,11 +194,11 @@ pub struct Applied {
 impl Applied {
     /// Returns the response for the proposer, including the encoded object.
     #[must_use]
-    pub fn answer(&self) -> Outcome {
+    pub fn full_outcome(&self) -> Outcome {
         let Some(object) = &self.object else { return self.outcome.clone() };
         let is_written = |change: &&Arc<Change>| change.new.as_ref().is_some_and(|new| Arc::ptr_eq(new, object));
         let written = self.changes.iter().find(is_written).and_then(|change| change.encoded.new.as_ref());
-        let object = written.map_or_else(|| object.encode_to_vec().into(), Packed::shared);
+        let object = written.map_or_else(|| object.encode_to_vec().into(), Packed::to_shared_bytes);
         Outcome { object, ..self.outcome.clone() }
     }
 }
@@ -238,13 +242,13 @@ impl Snapshot {
     pub fn encoded_records(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let record = |tag, message: &[u8]| {
             let mut bytes = Vec::with_capacity(message.len() + 8);
-            put_message(tag, message, &mut bytes);
+            append_field(tag, message, &mut bytes);
             bytes
         };
-        let meta = record(META_RECORD, &self.meta().encode_to_vec());
-        let objects = self.state.encoded_objects().map(move |object| record(OBJECT_RECORD, object.bytes()));
+        let meta = record(META_RECORD_TAG, &self.meta().encode_to_vec());
+        let objects = self.state.encoded_objects().map(move |object| record(OBJECT_RECORD_TAG, object.bytes()));
         let others = self.state.other_records().map(|record| record.encode_to_vec());
-        let events = self.history.encoded().map(move |event| record(EVENT_RECORD, &event));
+        let events = self.history.encoded().map(move |event| record(EVENT_RECORD_TAG, &event));
         std::iter::once(meta).chain(objects).chain(others).chain(events)
     }
 
@@ -257,17 +261,17 @@ impl Snapshot {
     /// Returns [`DecodeError`] if the records do not form a complete, consistent snapshot.
     pub fn from_records(records: impl IntoIterator<Item = StateRecord>) -> Result<Self, DecodeError> {
         let mut records = records.into_iter().map(|record| record.kind.ok_or(DecodeError::UnknownRecord));
-        let mut early = Vec::new();
-        let mut loading = loop {
+        let mut before_meta = Vec::new();
+        let mut loader = loop {
             match records.next().ok_or(DecodeError::NoMeta)?? {
-                state_record::Kind::Meta(meta) => break Loading::new(&meta)?,
-                other => early.push(other),
+                state_record::Kind::Meta(meta) => break SnapshotLoader::new(&meta)?,
+                other => before_meta.push(other),
             }
         };
-        for record in early.into_iter().map(Ok).chain(records) {
-            loading.add(record?)?;
+        for record in before_meta.into_iter().map(Ok).chain(records) {
+            loader.add(record?)?;
         }
-        loading.finish()
+        loader.finish()
     }
 }
 
@@ -278,7 +282,7 @@ impl Snapshot {
 pub fn apply(state: &mut State, entry: Entry) -> Applied {
     let Entry { at_ms, request_id, by, command, .. } = entry;
     state.count_entry(at_ms);
-    if let Some((outcome, object)) = dedupe::recall(state, request_id.as_ref()) {
+    if let Some((outcome, object)) = dedupe::check_request_id(state, request_id.as_ref()) {
         return Applied { outcome, object, ..Applied::default() };
     }
     let command = command.and_then(|command| command.kind);
@@ -286,37 +290,37 @@ pub fn apply(state: &mut State, entry: Entry) -> Applied {
     // needs no copy because it is rejected before it writes anything.
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
     let used_host_ips = state.rules().host_ips;
-    let mut draft = Draft::new(state);
-    let mut applied = match execute(&mut draft, command) {
-        Ok(done) => {
-            if draft.state.rules().host_ips != used_host_ips {
-                draft.mark_pods_at_host_ips();
+    let mut txn = Transaction::new(state);
+    let mut applied = match execute(&mut txn, command) {
+        Ok(result) => {
+            if txn.state.rules().host_ips != used_host_ips {
+                txn.mark_pods_at_host_ips();
             }
-            draft.settle();
-            let applied = draft.finish(&by.into());
-            Applied { outcome: done.outcome(state.revision()), object: done.object, ..applied }
+            txn.reconcile();
+            let applied = txn.finish(&by.into());
+            Applied { outcome: result.to_outcome(state.revision()), object: result.object, ..applied }
         }
         Err(rejection) => {
-            debug_assert!(before.is_some() || draft.is_untouched(), "a put wrote before it was rejected");
+            debug_assert!(before.is_some() || txn.is_empty(), "a put wrote before it was rejected");
             if let Some(before) = before {
                 *state = before;
             }
             Applied { outcome: outcome::rejected(state.revision(), rejection), ..Applied::default() }
         }
     };
-    dedupe::remember(state, (request_id.as_ref(), &applied.outcome), &mut applied.touched);
+    dedupe::cache_outcome(state, request_id.as_ref(), &applied.outcome, &mut applied.touched);
     applied
 }
 
 /// The result of a successful command, from which the [`Outcome`] is built.
 #[derive(Clone, Debug, Default)]
-struct Done {
+struct CommandResult {
     effect: WriteEffect,
     key: Option<Key>,
     object: Option<ObjectRef>,
 }
 
-impl Done {
+impl CommandResult {
     fn effect(effect: WriteEffect) -> Self {
         Self { effect, ..Self::default() }
     }
@@ -330,61 +334,64 @@ impl Done {
         Self::effect(if changed { WriteEffect::Configured } else { WriteEffect::Unchanged })
     }
 
-    fn outcome(&self, revision: u64) -> Outcome {
+    fn to_outcome(&self, revision: u64) -> Outcome {
         let key = self.key.as_ref().map(Key::to_wire);
         Outcome { revision, effect: self.effect as i32, key, ..Outcome::default() }
     }
 }
 
-fn execute(draft: &mut Draft<'_>, command: Option<command::Kind>) -> Result<Done, Rejection> {
-    let (in_force, needed) = (draft.state.machine_version(), command.as_ref().map_or(1, version::needed));
-    if needed > in_force {
-        let why = format!(
-            "this request requires machine version {needed}, but the cluster is at version {in_force}; \
+fn execute(txn: &mut Transaction<'_>, command: Option<command::Kind>) -> Result<CommandResult, Rejection> {
+    let (active_version, required_version) =
+        (txn.state.machine_version(), command.as_ref().map_or(1, version::required_version));
+    if required_version > active_version {
+        let message = format!(
+            "this request requires machine version {required_version}, but the cluster is at version {active_version}; \
                  upgrade fairlead on every member, and the version is raised automatically"
         );
-        return Err(outcome::unsupported(&why));
+        return Err(outcome::unsupported(&message));
     }
     let Some(command) = command else {
         return Err(outcome::unsupported("the command is empty or requires a newer version of fairlead"));
     };
     match command {
-        command::Kind::Put(put) => put::put(draft, put),
-        command::Kind::Delete(delete) => delete::delete(draft, &delete),
-        command::Kind::ReportPods(report) => nodes::report_pods(draft, &report),
-        command::Kind::ReportHost(report) => hosts::report_host(draft, &report),
-        command::Kind::NodeUp(up) => nodes::node_up(draft, &up),
-        command::Kind::ExpireNode(expire) => Ok(nodes::expire_node(draft, &expire)),
-        command::Kind::SetMember(set) => members::set(draft, &set),
-        command::Kind::RemoveMember(remove) => members::remove(draft, &remove),
-        command::Kind::SetDrained(set) => members::set_drained(draft, &set),
-        command::Kind::SetMemberOverlaps(set) => members::set_overlaps(draft, &set),
-        command::Kind::SetMachineVersion(set) => Ok(Done::configured(draft.state.raise_machine_version(set.version))),
-        command::Kind::InitCluster(init) => init_cluster(draft, &init),
-        command::Kind::PutAccess(put) => access::put(draft, &put),
-        command::Kind::DeleteAccess(delete) => access::delete(draft, &delete),
-        command::Kind::UseToken(using) => access::use_token(draft, &using),
+        command::Kind::Put(put) => put::put(txn, put),
+        command::Kind::Delete(delete) => delete::delete(txn, &delete),
+        command::Kind::ReportPods(report) => nodes::report_pods(txn, &report),
+        command::Kind::ReportHost(report) => hosts::report_host(txn, &report),
+        command::Kind::NodeUp(node_up) => nodes::node_up(txn, &node_up),
+        command::Kind::ExpireNode(expire) => Ok(nodes::expire_node(txn, &expire)),
+        command::Kind::SetMember(set) => members::set(txn, &set),
+        command::Kind::RemoveMember(remove) => members::remove(txn, &remove),
+        command::Kind::SetDrained(set) => members::set_drained(txn, &set),
+        command::Kind::SetMemberOverlaps(set) => members::set_overlaps(txn, &set),
+        command::Kind::SetMachineVersion(set) => {
+            Ok(CommandResult::configured(txn.state.raise_machine_version(set.version)))
+        }
+        command::Kind::InitCluster(init) => init_cluster(txn, &init),
+        command::Kind::PutAccess(put) => access::put(txn, &put),
+        command::Kind::DeleteAccess(delete) => access::delete(txn, &delete),
+        command::Kind::UseToken(use_token) => access::use_token(txn, &use_token),
     }
 }
 
 /// Initializes the cluster. Only the first successful call has an effect: the cluster ID and ranges never change.
-fn init_cluster(draft: &mut Draft<'_>, init: &InitCluster) -> Result<Done, Rejection> {
-    if !draft.state.settings().cluster_id.is_empty() {
-        return Ok(Done::effect(WriteEffect::Unchanged));
+fn init_cluster(txn: &mut Transaction<'_>, init: &InitCluster) -> Result<CommandResult, Rejection> {
+    if !txn.state.settings().cluster_id.is_empty() {
+        return Ok(CommandResult::effect(WriteEffect::Unchanged));
     }
-    draft.state.init(init).map_err(|causes| outcome::invalid_command(&causes))?;
-    for (index, name) in STANDING_NAMESPACES.iter().enumerate() {
-        if draft.state.has(&Key::new(Kind::Namespace, "", *name)) {
+    txn.state.init(init).map_err(|causes| outcome::invalid_command(&causes))?;
+    for (index, name) in BUILTIN_NAMESPACES.iter().enumerate() {
+        if txn.state.has(&Key::new(Kind::Namespace, "", *name)) {
             continue;
         }
         let metadata = ObjectMeta {
             name: (*name).to_owned(),
             uid: init.uids.get(index).cloned().unwrap_or_default(),
-            creation_timestamp: draft.now(),
+            creation_timestamp: txn.now(),
             ..ObjectMeta::default()
         };
         let status = NamespaceStatus { phase: "Active".to_owned() };
-        draft.write(Namespace { metadata: Some(metadata), status: Some(status), extra_json: String::new() }.into());
+        txn.write(Namespace { metadata: Some(metadata), status: Some(status), extra_json: String::new() }.into());
     }
-    Ok(Done::effect(WriteEffect::Created))
+    Ok(CommandResult::effect(WriteEffect::Created))
 }

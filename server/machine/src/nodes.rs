@@ -10,9 +10,9 @@ use crate::conflicts::set_condition;
 use crate::delete::{Removable, removable};
 use crate::derive;
 use crate::ranges::{Stack, family_of};
-use crate::transaction::Draft;
-use crate::version::HOST_NETWORKS;
-use crate::{Done, State, hosts, outcome, readdress};
+use crate::transaction::Transaction;
+use crate::version::HOST_NETWORKS_VERSION;
+use crate::{CommandResult, State, hosts, outcome, readdress};
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
@@ -21,27 +21,27 @@ use ipnet::IpNet;
 use std::net::IpAddr;
 
 /// The default lease duration, which equals Kubernetes' `node-monitor-grace-period`.
-const GRACE_SECONDS: u32 = 50;
+const DEFAULT_GRACE_SECONDS: u32 = 50;
 /// Maximum number of bytes of a probe's output that are stored.
-const MESSAGE_BYTES: usize = 4096;
+const MAX_MESSAGE_BYTES: usize = 4096;
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// Creates or updates a Node and opens its lease, when its agent connects or resumes heartbeats.
-pub(super) fn node_up(draft: &mut Draft<'_>, up: &NodeUp) -> Result<Done, Rejection> {
-    check(up)?;
-    let key = Key::new(Kind::Node, "", &up.node);
-    let current = draft.state.get(&key);
-    let now = draft.now();
+pub(super) fn node_up(txn: &mut Transaction<'_>, command: &NodeUp) -> Result<CommandResult, Rejection> {
+    validate_node_up(command)?;
+    let key = Key::new(Kind::Node, "", &command.node);
+    let current = txn.state.get(&key);
+    let now = txn.now();
     let mut node = match current.as_ref().and_then(|object| object.as_node()) {
         Some(node) => node.clone(),
-        None => new_node(up, &now),
+        None => new_node(command, &now),
     };
     let old_addresses = hosts::primary_addresses(&node);
-    refresh(&mut node, up, &now);
-    let lease_changed = open_lease(draft, up);
-    let written = draft.write(node.into());
-    if draft.state.machine_version() >= HOST_NETWORKS {
-        readdress::follow_node(draft, &up.node, &old_addresses, &up.addresses);
+    update_node(&mut node, command, &now);
+    let lease_changed = open_lease(txn, command);
+    let written = txn.write(node.into());
+    if txn.state.machine_version() >= HOST_NETWORKS_VERSION {
+        readdress::follow_node(txn, &command.node, &old_addresses, &command.addresses);
     }
     let effect = match (&current, &written) {
         (None, _) => WriteEffect::Created,
@@ -50,73 +50,73 @@ pub(super) fn node_up(draft: &mut Draft<'_>, up: &NodeUp) -> Result<Done, Reject
         (Some(_), None) => WriteEffect::Unchanged,
     };
     let object = written.or(current);
-    Ok(object.map_or_else(|| Done::effect(effect), |object| Done::object(effect, object)))
+    Ok(object.map_or_else(|| CommandResult::effect(effect), |object| CommandResult::object(effect, object)))
 }
 
 /// Expires a lease, and marks the node as Unknown and its pods as not ready. Does nothing unless the current lease is
 /// the one whose timeout the proposer observed.
-pub(super) fn expire_node(draft: &mut Draft<'_>, expire: &ExpireNode) -> Done {
-    let lease = draft.state.lease(&expire.node).filter(|lease| !lease.expired && lease.epoch == expire.observed_lease);
+pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> CommandResult {
+    let lease = txn.state.lease(&expire.node).filter(|lease| !lease.expired && lease.epoch == expire.observed_lease);
     let Some(lease) = lease.cloned() else {
-        return Done::effect(WriteEffect::Unchanged);
+        return CommandResult::effect(WriteEffect::Unchanged);
     };
-    draft.put_lease(LeaseEpoch { expired: true, ..lease });
-    let now = draft.now();
+    txn.put_lease(LeaseEpoch { expired: true, ..lease });
+    let now = txn.now();
     let key = Key::new(Kind::Node, "", &expire.node);
-    if let Some(mut node) = draft.state.peek(&key).and_then(|object| object.as_node()).cloned() {
+    if let Some(mut node) = txn.state.peek(&key).and_then(|object| object.as_node()).cloned() {
         let status = node.status.get_or_insert_default();
         let unknown = ("Ready", "Unknown", "NodeStatusUnknown", "the node's agent stopped renewing its lease");
         set_condition(&mut status.conditions, condition(unknown, &now));
-        draft.write(node.into());
+        txn.write(node.into());
     }
     if mutant::is_on(Mutant::DeadNodeServes) {
-        return Done::effect(WriteEffect::Configured);
+        return CommandResult::effect(WriteEffect::Configured);
     }
-    let pods: Vec<ObjectRef> = draft.state.pods_on_node(&expire.node).collect();
+    let pods: Vec<ObjectRef> = txn.state.pods_on_node(&expire.node).collect();
     for pod in pods.iter().filter_map(|object| object.as_pod()).filter(|pod| !derive::is_finished(pod)) {
         let mut pod = pod.clone();
         let status = pod.status.get_or_insert_default();
-        if status.conditions.iter().any(|one| one.r#type == "Ready" && one.status == "False") {
+        if status.conditions.iter().any(|existing| existing.r#type == "Ready" && existing.status == "False") {
             continue;
         }
         let message = format!("node {:?} is silent: its pods are not known to be ready", expire.node);
         set_condition(&mut status.conditions, condition(("Ready", "False", "NodeLost", &message), &now));
-        draft.write(pod.into());
+        txn.write(pod.into());
     }
-    Done::effect(WriteEffect::Configured)
+    CommandResult::effect(WriteEffect::Configured)
 }
 
 /// Applies an agent's pod reports. Ignores reports for pods on other nodes and for pods whose UID has changed.
-pub(super) fn report_pods(draft: &mut Draft<'_>, report: &ReportPods) -> Result<Done, Rejection> {
+pub(super) fn report_pods(txn: &mut Transaction<'_>, report: &ReportPods) -> Result<CommandResult, Rejection> {
     let node = Key::new(Kind::Node, "", &report.node);
-    if !draft.state.is_live(&report.node) {
+    if !txn.state.is_live(&report.node) {
         return Err(outcome::conflict(&node, "it has no live lease; its agent must reconnect before it reports pods"));
     }
-    let host_ips = draft.state.node(&report.node).map(hosts::primary_addresses).unwrap_or_default();
+    let host_ips = txn.state.node(&report.node).map(hosts::primary_addresses).unwrap_or_default();
     let mut changed = false;
     for reported in &report.pods {
         let key = Key::new(Kind::Pod, &reported.namespace, &reported.name);
-        let current = draft.state.get(&key);
+        let current = txn.state.get(&key);
         let pod = current.as_ref().and_then(|object| object.as_pod());
-        let Some(pod) = pod.filter(|pod| is_ours(pod, report, reported)) else {
+        let Some(pod) = pod.filter(|pod| matches_report(pod, report, reported)) else {
             continue;
         };
-        changed |= report_pod(draft, pod, (reported, &host_ips));
+        changed |= report_pod(txn, pod, reported, &host_ips);
     }
-    Ok(Done::configured(changed))
+    Ok(CommandResult::configured(changed))
 }
 
-fn is_ours(pod: &Pod, report: &ReportPods, reported: &ReportedPod) -> bool {
+fn matches_report(pod: &Pod, report: &ReportPods, reported: &ReportedPod) -> bool {
     derive::node_of(pod) == Some(&report.node)
         && pod.metadata.as_ref().is_some_and(|metadata| metadata.uid == reported.uid)
 }
 
-fn report_pod(draft: &mut Draft<'_>, pod: &Pod, (reported, host_ips): (&ReportedPod, &[String])) -> bool {
+fn report_pod(txn: &mut Transaction<'_>, pod: &Pod, reported: &ReportedPod, host_ips: &[String]) -> bool {
     let mut pod = pod.clone();
-    let other = other_host_ip(draft.state, &pod, (reported, host_ips));
-    let now = draft.now();
+    let second_ip = other_family_host_ip(txn.state, &pod, reported, host_ips);
+    let now = txn.now();
     if reported.terminated && pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
-        return terminated(draft, pod, &now);
+        return finish_termination(txn, pod, &now);
     }
     if derive::is_finished(&pod) {
         return false;
@@ -131,52 +131,54 @@ fn report_pod(draft: &mut Draft<'_>, pod: &Pod, (reported, host_ips): (&Reported
         status.pod_ip.clone_from(&reported.pod_ip);
         status.pod_ips = vec![PodIp { ip: reported.pod_ip.clone() }];
     }
-    if let Some(ip) = other {
+    if let Some(ip) = second_ip {
         status.pod_ips = vec![PodIp { ip: reported.pod_ip.clone() }, PodIp { ip }];
     }
     let ready = if reported.ready && !reported.terminated { "True" } else { "False" };
-    let message = shortened(&reported.message);
+    let message = truncate_message(&reported.message);
     for name in ["ContainersReady", "Ready"] {
         set_condition(&mut status.conditions, condition((name, ready, &reported.reason, message), &now));
     }
-    draft.write(pod.into()).is_some()
+    txn.write(pod.into()).is_some()
 }
 
 /// Returns the host's address in the other family if the pod is also reachable there. This applies in a dual-stack
 /// cluster to a pod that uses the host network or publishes its ports in both families.
-fn other_host_ip(state: &State, pod: &Pod, (reported, host_ips): (&ReportedPod, &[String])) -> Option<String> {
-    let listens = reported.dual_stack_host_ports || pod.spec.as_ref().is_some_and(|spec| spec.host_network);
-    if state.stack() != Stack::Dual || !listens || !host_ips.contains(&reported.pod_ip) {
+fn other_family_host_ip(state: &State, pod: &Pod, reported: &ReportedPod, host_ips: &[String]) -> Option<String> {
+    let listens_on_both = reported.dual_stack_host_ports || pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+    if state.stack() != Stack::Dual || !listens_on_both || !host_ips.contains(&reported.pod_ip) {
         return None;
     }
-    let own = family_of(reported.pod_ip.parse().ok()?);
-    host_ips.iter().find(|ip| ip.parse().is_ok_and(|ip| family_of(ip) != own)).cloned()
+    let family = family_of(reported.pod_ip.parse().ok()?);
+    host_ips.iter().find(|ip| ip.parse().is_ok_and(|ip| family_of(ip) != family)).cloned()
 }
 
 /// Records that the agent stopped a terminating pod. The pod is removed unless it has finalizers.
-fn terminated(draft: &mut Draft<'_>, mut pod: Pod, now: &str) -> bool {
+fn finish_termination(txn: &mut Transaction<'_>, mut pod: Pod, now: &str) -> bool {
     if let Some(metadata) = &mut pod.metadata {
         metadata.deletion_grace_period_seconds = Some(0);
     }
     let status = pod.status.get_or_insert_default();
     set_condition(&mut status.conditions, condition(("Ready", "False", "PodTerminated", ""), now));
     let object = pod.into();
-    if removable(draft.state, &object) == Removable::Now {
-        draft.remove(&object.key()).is_some()
+    if removable(txn.state, &object) == Removable::Now {
+        txn.remove(&object.key()).is_some()
     } else {
-        draft.write(object).is_some()
+        txn.write(object).is_some()
     }
 }
 
-fn check(up: &NodeUp) -> Result<(), Rejection> {
+fn validate_node_up(command: &NodeUp) -> Result<(), Rejection> {
     let mut problems = Vec::new();
-    if up.node.is_empty() {
+    if command.node.is_empty() {
         problems.push(Invalid::required("node", ""));
     }
-    for (index, address) in up.addresses.iter().enumerate().filter(|(_, address)| address.parse::<IpAddr>().is_err()) {
+    for (index, address) in
+        command.addresses.iter().enumerate().filter(|(_, address)| address.parse::<IpAddr>().is_err())
+    {
         problems.push(Invalid::invalid(format!("addresses[{index}]"), address, "must be a valid IP address"));
     }
-    for (field, cidr) in [("pod_cidr", &up.pod_cidr), ("other_pod_cidr", &up.other_pod_cidr)] {
+    for (field, cidr) in [("pod_cidr", &command.pod_cidr), ("other_pod_cidr", &command.other_pod_cidr)] {
         if !cidr.is_empty() && cidr.parse::<IpNet>().is_err() {
             problems.push(Invalid::invalid(field, cidr, "must be a valid CIDR, like 10.244.1.0/24"));
         }
@@ -184,10 +186,10 @@ fn check(up: &NodeUp) -> Result<(), Rejection> {
     if problems.is_empty() { Ok(()) } else { Err(outcome::invalid_command(&problems)) }
 }
 
-fn new_node(up: &NodeUp, now: &str) -> Node {
+fn new_node(command: &NodeUp, now: &str) -> Node {
     let metadata = ObjectMeta {
-        name: up.node.clone(),
-        uid: up.uid.clone(),
+        name: command.node.clone(),
+        uid: command.uid.clone(),
         generation: 1,
         creation_timestamp: now.to_owned(),
         ..ObjectMeta::default()
@@ -195,21 +197,21 @@ fn new_node(up: &NodeUp, now: &str) -> Node {
     Node { metadata: Some(metadata), ..Node::default() }
 }
 
-fn refresh(node: &mut Node, up: &NodeUp, now: &str) {
+fn update_node(node: &mut Node, command: &NodeUp, now: &str) {
     let metadata = node.metadata.get_or_insert_default();
-    metadata.labels.insert(HOSTNAME_LABEL.to_owned(), up.node.clone());
-    metadata.labels.extend(up.labels.iter().map(|(label, value)| (label.clone(), value.clone())));
-    if !up.pod_cidr.is_empty() {
+    metadata.labels.insert(HOSTNAME_LABEL.to_owned(), command.node.clone());
+    metadata.labels.extend(command.labels.iter().map(|(label, value)| (label.clone(), value.clone())));
+    if !command.pod_cidr.is_empty() {
         let spec = node.spec.get_or_insert_default();
-        let other = Some(&up.other_pod_cidr).filter(|other| !other.is_empty());
-        let cidrs: Vec<String> = std::iter::once(&up.pod_cidr).chain(other).cloned().collect();
-        if spec.pod_cidr != up.pod_cidr || other.is_some() && spec.pod_cidrs != cidrs {
+        let other = Some(&command.other_pod_cidr).filter(|other| !other.is_empty());
+        let cidrs: Vec<String> = std::iter::once(&command.pod_cidr).chain(other).cloned().collect();
+        if spec.pod_cidr != command.pod_cidr || other.is_some() && spec.pod_cidrs != cidrs {
             metadata.generation = metadata.generation.saturating_add(1);
-            spec.pod_cidr.clone_from(&up.pod_cidr);
+            spec.pod_cidr.clone_from(&command.pod_cidr);
             spec.pod_cidrs = cidrs;
         }
     }
-    hosts::set_primary_addresses(node, &up.node, &up.addresses);
+    hosts::set_primary_addresses(node, &command.node, &command.addresses);
     let status = node.status.get_or_insert_default();
     set_condition(
         &mut status.conditions,
@@ -218,15 +220,15 @@ fn refresh(node: &mut Node, up: &NodeUp, now: &str) {
 }
 
 /// Opens or updates a node's lease, and returns true if it changed. A live lease keeps its epoch.
-fn open_lease(draft: &mut Draft<'_>, up: &NodeUp) -> bool {
-    let grace_seconds = if up.grace_seconds == 0 { GRACE_SECONDS } else { up.grace_seconds };
-    let old = draft.state.lease(&up.node).cloned();
-    let epoch = old.as_ref().filter(|lease| !lease.expired).map_or(draft.state.applied_entries(), |lease| lease.epoch);
-    let stream = if draft.state.machine_version() >= HOST_NETWORKS { up.uid.clone() } else { String::new() };
-    let lease = LeaseEpoch { node: up.node.clone(), epoch, expired: false, grace_seconds, stream };
+fn open_lease(txn: &mut Transaction<'_>, command: &NodeUp) -> bool {
+    let grace_seconds = if command.grace_seconds == 0 { DEFAULT_GRACE_SECONDS } else { command.grace_seconds };
+    let old = txn.state.lease(&command.node).cloned();
+    let epoch = old.as_ref().filter(|lease| !lease.expired).map_or(txn.state.applied_entries(), |lease| lease.epoch);
+    let stream = if txn.state.machine_version() >= HOST_NETWORKS_VERSION { command.uid.clone() } else { String::new() };
+    let lease = LeaseEpoch { node: command.node.clone(), epoch, expired: false, grace_seconds, stream };
     let changed = old.as_ref() != Some(&lease);
     if changed {
-        draft.put_lease(lease);
+        txn.put_lease(lease);
     }
     changed
 }
@@ -242,7 +244,7 @@ fn condition((name, status, reason, message): (&str, &str, &str, &str), now: &st
     }
 }
 
-fn shortened(message: &str) -> &str {
-    let end = (0..=MESSAGE_BYTES.min(message.len())).rev().find(|end| message.is_char_boundary(*end)).unwrap_or(0);
+fn truncate_message(message: &str) -> &str {
+    let end = (0..=MAX_MESSAGE_BYTES.min(message.len())).rev().find(|end| message.is_char_boundary(*end)).unwrap_or(0);
     &message[..end]
 }

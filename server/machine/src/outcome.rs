@@ -13,12 +13,12 @@ pub(super) fn rejected(revision: u64, rejection: Rejection) -> Outcome {
 
 /// Returns `services "x" not found`.
 pub(super) fn not_found(key: &Key) -> Rejection {
-    about(Code::NotFound, key, format!("{key} not found"))
+    object_rejection(Code::NotFound, key, format!("{key} not found"))
 }
 
 /// Returns `services "x" already exists`.
 pub(super) fn already_exists(key: &Key) -> Rejection {
-    about(Code::AlreadyExists, key, format!("{key} already exists"))
+    object_rejection(Code::AlreadyExists, key, format!("{key} already exists"))
 }
 
 /// Returns the conflict for an object that changed after the client read it.
@@ -27,20 +27,20 @@ pub fn modified(key: &Key) -> Rejection {
 }
 
 /// Returns `Operation cannot be fulfilled on services "x": <detail>`.
-pub(super) fn conflict(key: &Key, why: &str) -> Rejection {
-    about(Code::Conflict, key, format!("Operation cannot be fulfilled on {key}: {why}"))
+pub(super) fn conflict(key: &Key, detail: &str) -> Rejection {
+    object_rejection(Code::Conflict, key, format!("Operation cannot be fulfilled on {key}: {detail}"))
 }
 
 /// Returns `services "x" is forbidden: <detail>`.
-pub(super) fn forbidden(key: &Key, why: &str) -> Rejection {
-    about(Code::Forbidden, key, format!("{key} is forbidden: {why}"))
+pub(super) fn forbidden(key: &Key, detail: &str) -> Rejection {
+    object_rejection(Code::Forbidden, key, format!("{key} is forbidden: {detail}"))
 }
 
 /// Returns `Service "x" is invalid: spec.ports[0].port: …`, listing every problem with the object.
 pub(super) fn invalid(key: &Key, problems: &[Invalid]) -> Rejection {
-    let mut rejection = about(Code::Invalid, key, String::new());
+    let mut rejection = object_rejection(Code::Invalid, key, String::new());
     rejection.message =
-        format!("{} {:?} is invalid: {}", key.kind.qualified(key.kind.title()), key.name, listed(problems));
+        format!("{} {:?} is invalid: {}", key.kind.qualified(key.kind.title()), key.name, join_problems(problems));
     rejection.causes = problems.iter().map(Invalid::to_wire).collect();
     rejection
 }
@@ -49,7 +49,7 @@ pub(super) fn invalid(key: &Key, problems: &[Invalid]) -> Rejection {
 pub(super) fn invalid_command(problems: &[Invalid]) -> Rejection {
     Rejection {
         code: Code::Invalid as i32,
-        message: format!("the command is invalid: {}", listed(problems)),
+        message: format!("the command is invalid: {}", join_problems(problems)),
         causes: problems.iter().map(Invalid::to_wire).collect(),
         key: None,
     }
@@ -57,12 +57,12 @@ pub(super) fn invalid_command(problems: &[Invalid]) -> Rejection {
 
 /// Returns the rejection for a full pool or a reached limit. `hint` describes the remedy.
 pub(super) fn exhausted(key: &Key, message: &str, hint: FieldProblem) -> Rejection {
-    Rejection { causes: vec![hint], ..about(Code::Exhausted, key, message.to_owned()) }
+    Rejection { causes: vec![hint], ..object_rejection(Code::Exhausted, key, message.to_owned()) }
 }
 
 /// Returns the rejection for a command that the active machine version does not support.
-pub(super) fn unsupported(why: &str) -> Rejection {
-    Rejection { code: Code::Unsupported as i32, message: why.to_owned(), causes: Vec::new(), key: None }
+pub(super) fn unsupported(detail: &str) -> Rejection {
+    Rejection { code: Code::Unsupported as i32, message: detail.to_owned(), causes: Vec::new(), key: None }
 }
 
 /// Returns the rejection for a request that is not executed because it may have been executed before.
@@ -72,14 +72,14 @@ pub(super) fn unknown_outcome() -> Rejection {
     Rejection { code: Code::UnknownOutcome as i32, message: message.to_owned(), causes: Vec::new(), key: None }
 }
 
-fn about(code: Code, key: &Key, message: String) -> Rejection {
+fn object_rejection(code: Code, key: &Key, message: String) -> Rejection {
     Rejection { code: code as i32, message, causes: Vec::new(), key: Some(key.to_wire()) }
 }
 
 /// Joins problems into one message, in Kubernetes' format.
-fn listed(problems: &[Invalid]) -> String {
+fn join_problems(problems: &[Invalid]) -> String {
     match problems {
-        [one] => one.to_string(),
+        [problem] => problem.to_string(),
         _ => format!("[{}]", problems.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
     }
 }

@@ -10,13 +10,13 @@ use prost::Message as _;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of objects in a [`DecodeCache`].
-const LATELY: usize = 512;
+const CACHE_CAPACITY: usize = 512;
 /// Associativity of a [`DecodeCache`]: the number of entries in each set.
-const WAYS: usize = 4;
+const CACHE_WAYS: usize = 4;
 
 /// Returns true for the kinds that the state stores decoded, because they are few and are read constantly.
 #[must_use]
-pub const fn is_kept_whole(kind: Kind) -> bool {
+pub const fn is_stored_decoded(kind: Kind) -> bool {
     matches!(kind, Kind::Node | Kind::Namespace)
 }
 
@@ -26,7 +26,7 @@ pub struct Packed(Arc<[u8]>);
 
 impl PartialEq for Packed {
     fn eq(&self, other: &Self) -> bool {
-        self.is(other) || self.0 == other.0
+        self.ptr_eq(other) || self.0 == other.0
     }
 }
 
@@ -45,13 +45,13 @@ impl Packed {
 
     /// Returns the encoded bytes as [`Bytes`], without copying them.
     #[must_use]
-    pub fn shared(&self) -> Bytes {
+    pub fn to_shared_bytes(&self) -> Bytes {
         Bytes::from_owner(self.0.clone())
     }
 
     /// Decodes the object.
     #[must_use]
-    pub fn object(&self) -> ObjectRef {
+    pub fn decode(&self) -> ObjectRef {
         // Decoding cannot fail because the bytes come from `Self::new`.
         let decoded = Object::decode(self.bytes());
         debug_assert!(decoded.is_ok(), "{decoded:?}");
@@ -61,32 +61,32 @@ impl Packed {
     /// Returns true if the encoded bytes contain `text`. Protobuf stores strings verbatim, so this can rule out a match
     /// without decoding.
     #[must_use]
-    pub fn mentions(&self, text: &str) -> bool {
+    pub fn contains_text(&self, text: &str) -> bool {
         memmem::find(self.bytes(), text.as_bytes()).is_some()
     }
 
     /// Returns true if both values share the same allocation.
-    fn is(&self, other: &Self) -> bool {
+    fn ptr_eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
 /// A reference to an object in the form in which the state stores it.
 #[derive(Clone, Copy)]
-pub enum Held<'a> {
+pub enum StoredObject<'a> {
     /// A decoded object. See [`is_stored_decoded`].
     Whole(&'a ObjectRef),
     /// An encoded object.
     Packed(&'a Packed),
 }
 
-impl Held<'_> {
+impl StoredObject<'_> {
     /// Returns the object, decoding it if necessary.
     #[must_use]
     pub fn object(&self) -> ObjectRef {
         match self {
             Self::Whole(object) => (*object).clone(),
-            Self::Packed(packed) => packed.object(),
+            Self::Packed(packed) => packed.decode(),
         }
     }
 
@@ -101,10 +101,10 @@ impl Held<'_> {
 
     /// Returns false if the object certainly lacks one of `texts`. May return false positives.
     #[must_use]
-    pub fn may_have(&self, texts: &[&str]) -> bool {
+    pub fn may_contain(&self, texts: &[&str]) -> bool {
         match self {
             Self::Whole(_) => true,
-            Self::Packed(packed) => texts.iter().all(|text| packed.mentions(text)),
+            Self::Packed(packed) => texts.iter().all(|text| packed.contains_text(text)),
         }
     }
 }
@@ -114,57 +114,57 @@ impl Held<'_> {
 /// Entries are keyed by the address of the encoded bytes. Invariant: each entry holds a reference to those bytes, so
 /// their address cannot be reused while the entry exists.
 #[derive(Debug)]
-pub struct Decoded(Box<[Slot]>);
+pub struct DecodeCache(Box<[CacheSet]>);
 
 /// One set of cache entries, newest first.
-type Slot = Mutex<[Option<(Packed, ObjectRef)>; WAYS]>;
+type CacheSet = Mutex<[Option<(Packed, ObjectRef)>; CACHE_WAYS]>;
 
-impl Default for Decoded {
+impl Default for DecodeCache {
     fn default() -> Self {
-        Self((0..LATELY / WAYS).map(|_| Mutex::default()).collect())
+        Self((0..CACHE_CAPACITY / CACHE_WAYS).map(|_| Mutex::default()).collect())
     }
 }
 
-impl Decoded {
+impl DecodeCache {
     /// Returns the cached object for `packed`, or decodes and caches it.
-    pub fn object(&self, packed: &Packed) -> ObjectRef {
-        let Some(slot) = self.slot(packed) else { return packed.object() };
+    pub fn get_or_decode(&self, packed: &Packed) -> ObjectRef {
+        let Some(set) = self.set_for(packed) else { return packed.decode() };
         if let Some((_, object)) =
-            slot.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().find(|(bytes, _)| bytes.is(packed))
+            set.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().find(|(bytes, _)| bytes.ptr_eq(packed))
         {
             return object.clone();
         }
-        let object = packed.object();
-        self.keep(packed, &object);
+        let object = packed.decode();
+        self.insert(packed, &object);
         object
     }
 
     /// Caches `object` as the decoded form of `packed`, evicting the oldest entry if the set is full.
-    pub fn keep(&self, packed: &Packed, object: &ObjectRef) {
-        if let Some(slot) = self.slot(packed) {
-            let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
-            let free = kept.iter().position(Option::is_none).unwrap_or(WAYS - 1);
-            kept[..=free].rotate_right(1);
-            let oldest = kept[0].replace((packed.clone(), object.clone()));
+    pub fn insert(&self, packed: &Packed, object: &ObjectRef) {
+        if let Some(set) = self.set_for(packed) {
+            let mut entries = set.lock().unwrap_or_else(PoisonError::into_inner);
+            let free = entries.iter().position(Option::is_none).unwrap_or(CACHE_WAYS - 1);
+            entries[..=free].rotate_right(1);
+            let evicted = entries[0].replace((packed.clone(), object.clone()));
             // Release the lock before freeing the evicted object.
-            drop((kept, oldest));
+            drop((entries, evicted));
         }
     }
 
     /// Removes the entry of an object that was replaced or deleted, because some objects are large.
-    pub fn forget(&self, packed: &Packed) {
-        let Some(slot) = self.slot(packed) else { return };
-        let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
-        let gone = kept.each_mut().map(|one| one.take_if(|(bytes, _)| bytes.is(packed)));
-        drop(kept);
-        drop(gone);
+    pub fn remove(&self, packed: &Packed) {
+        let Some(set) = self.set_for(packed) else { return };
+        let mut entries = set.lock().unwrap_or_else(PoisonError::into_inner);
+        let removed = entries.each_mut().map(|entry| entry.take_if(|(bytes, _)| bytes.ptr_eq(packed)));
+        drop(entries);
+        drop(removed);
     }
 
-    fn slot(&self, packed: &Packed) -> Option<&Slot> {
+    fn set_for(&self, packed: &Packed) -> Option<&CacheSet> {
         // Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4). Neighbouring allocations differ by multiples
         // of their size; multiplying by 2^64 divided by the golden ratio spreads them over the upper bits.
-        let spread = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        self.0.get(usize::try_from(spread).unwrap_or_default() % (LATELY / WAYS))
+        let hash = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        self.0.get(usize::try_from(hash).unwrap_or_default() % (CACHE_CAPACITY / CACHE_WAYS))
     }
 }
 
@@ -175,23 +175,23 @@ mod tests {
 
     #[test]
     fn cache_returns_correct_objects_despite_collisions() {
-        let decoded = Decoded::default();
+        let cache = DecodeCache::default();
         let packed: Vec<Packed> =
-            (0..LATELY * 3).map(|index| Packed::new(&service(&format!("s{index}")).into())).collect();
+            (0..CACHE_CAPACITY * 3).map(|index| Packed::new(&service(&format!("s{index}")).into())).collect();
         for _ in 0..2 {
-            for (index, one) in packed.iter().enumerate() {
-                assert_eq!(decoded.object(one).metadata().name, format!("s{index}"));
+            for (index, encoded) in packed.iter().enumerate() {
+                assert_eq!(cache.get_or_decode(encoded).metadata().name, format!("s{index}"));
                 assert!(
-                    Arc::ptr_eq(&decoded.object(one), &decoded.object(one)),
+                    Arc::ptr_eq(&cache.get_or_decode(encoded), &cache.get_or_decode(encoded)),
                     "the second lookup must hit the cache"
                 );
             }
         }
         let last = packed.last().unwrap();
-        let (equal, held) = (Packed::new(&last.object()), || Arc::strong_count(&last.0) > 1);
-        decoded.forget(&equal);
-        assert!(held(), "an equal copy must not remove the entry");
-        decoded.forget(last);
-        assert!(!held());
+        let (equal, is_cached) = (Packed::new(&last.decode()), || Arc::strong_count(&last.0) > 1);
+        cache.remove(&equal);
+        assert!(is_cached(), "an equal copy must not remove the entry");
+        cache.remove(last);
+        assert!(!is_cached());
     }
 }

@@ -6,8 +6,8 @@
 
 use crate::delete::{self, Removable};
 use crate::derive;
-use crate::transaction::Draft;
-use crate::{Done, outcome, service, slices};
+use crate::transaction::Transaction;
+use crate::{CommandResult, outcome, service, slices};
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
@@ -20,14 +20,14 @@ pub const MAX_EVENTS: usize = 8_192;
 /// Maximum number of client-written EndpointSlices in the state.
 pub const MAX_SLICES: usize = 16_384;
 /// Maximum total size of one Service's EndpointSlices, counted as endpoints times ports.
-pub const MAX_FROM_SLICES: usize = 20_000;
+pub const MAX_SERVICE_SLICE_SIZE: usize = 20_000;
 
 /// The machine version from which the status part of `extra_json` is written by status updates and only by them. From
 /// this version on, status updates also write `managedFields`.
-const STATUS_IS_WHOLE: u32 = 5;
+const STATUS_EXTRAS_VERSION: u32 = 5;
 
 /// Executes a Put command.
-pub(super) fn put(draft: &mut Draft<'_>, mut put: Put) -> Result<Done, Rejection> {
+pub(super) fn put(txn: &mut Transaction<'_>, mut put: Put) -> Result<CommandResult, Rejection> {
     let object = put.object.take().filter(|object| object.kind.is_some());
     let Some(object) = object else {
         return Err(outcome::invalid_command(&[Invalid::required("object", "")]));
@@ -37,24 +37,24 @@ pub(super) fn put(draft: &mut Draft<'_>, mut put: Put) -> Result<Done, Rejection
         return Err(outcome::invalid(&key, &[Invalid::required("metadata.name", "name or generateName is required")]));
     }
     if key.kind == Kind::Endpoints {
-        check_hand_written(draft, &key)?;
+        check_endpoints_writable(txn, &key)?;
     }
-    let current = draft.state.get(&key);
+    let current = txn.state.get(&key);
     match current {
         None => {
             if matches!(put.precondition, Some(Precondition::ExpectRevision(_) | Precondition::Exists(true))) {
                 return Err(outcome::not_found(&key));
             }
-            create(draft, &key, *object)
+            create(txn, &key, *object)
         }
         Some(current) => {
-            check_preconditions(&put, &key, (&object, &current))?;
-            if put.status_only { update_status(draft, &object, &current) } else { update(draft, *object, &current) }
+            check_preconditions(&put, &key, &object, &current)?;
+            if put.status_only { update_status(txn, &object, &current) } else { update(txn, *object, &current) }
         }
     }
 }
 
-fn check_preconditions(put: &Put, key: &Key, (object, current): (&Object, &ObjectRef)) -> Result<(), Rejection> {
+fn check_preconditions(put: &Put, key: &Key, object: &Object, current: &ObjectRef) -> Result<(), Rejection> {
     match put.precondition {
         Some(Precondition::Create(true)) => return Err(outcome::already_exists(key)),
         Some(Precondition::ExpectRevision(revision))
@@ -64,45 +64,46 @@ fn check_preconditions(put: &Put, key: &Key, (object, current): (&Object, &Objec
         }
         _ => {}
     }
-    let (given, has) = (&object.metadata().uid, &current.metadata().uid);
+    let (expected_uid, stored_uid) = (&object.metadata().uid, &current.metadata().uid);
     // Without a precondition, the UID was generated in case the Put creates the object, so an update ignores it.
-    if put.precondition.is_some() && !given.is_empty() && given != has {
-        let why = format!("Precondition failed: UID in precondition: {given}, UID in object meta: {has}");
-        return Err(outcome::conflict(key, &why));
+    if put.precondition.is_some() && !expected_uid.is_empty() && expected_uid != stored_uid {
+        let message =
+            format!("Precondition failed: UID in precondition: {expected_uid}, UID in object meta: {stored_uid}");
+        return Err(outcome::conflict(key, &message));
     }
     Ok(())
 }
 
-fn create(draft: &mut Draft<'_>, key: &Key, mut object: Object) -> Result<Done, Rejection> {
-    check_namespace(draft, key)?;
+fn create(txn: &mut Transaction<'_>, key: &Key, mut object: Object) -> Result<CommandResult, Rejection> {
+    check_namespace(txn, key)?;
     match &mut object.kind {
         Some(object::Kind::Service(new)) => {
-            service::complete(draft.state, new, None).map_err(|refused| refused.about(key))?
+            service::complete(txn.state, new, None).map_err(|error| error.into_rejection(key))?
         }
-        Some(object::Kind::Endpoints(new)) => *new = draft.written_by_hand(std::mem::take(new), (key, None)),
+        Some(object::Kind::Endpoints(new)) => *new = txn.merge_manual_endpoints(std::mem::take(new), key, None),
         Some(object::Kind::Namespace(new)) => new.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
-        Some(object::Kind::Event(_)) => check_room_for_events(draft, key)?,
-        Some(object::Kind::EndpointSlice(new)) => check_room_for_slice(draft, (key, new), true)?,
+        Some(object::Kind::Event(_)) => check_event_limit(txn, key)?,
+        Some(object::Kind::EndpointSlice(new)) => check_slice_limits(txn, key, new, true)?,
         Some(object::Kind::Node(new)) => new.host_report.clear(),
         Some(object::Kind::Pod(_)) | None => {}
     }
     if let Some(metadata) = object.metadata_mut() {
         metadata.namespace.clone_from(&key.namespace);
-        metadata.creation_timestamp = draft.now();
+        metadata.creation_timestamp = txn.now();
         metadata.generation = i64::from(key.kind.info().has_generation);
         metadata.revision = 0;
         metadata.deletion_timestamp.clear();
         metadata.deletion_grace_period_seconds = None;
     }
-    Ok(written(draft.write(object), WriteEffect::Created))
+    Ok(write_result(txn.write(object), WriteEffect::Created))
 }
 
-fn update(draft: &mut Draft<'_>, mut object: Object, current: &ObjectRef) -> Result<Done, Rejection> {
+fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) -> Result<CommandResult, Rejection> {
     let key = current.key();
-    let mut problems = new_finalizers(&object, current);
-    keep_server_set(&mut object, current);
-    if draft.state.machine_version() >= STATUS_IS_WHOLE {
-        object.set_extra_json(manifest::with_part_of(object.extra_json(), current.extra_json(), "status"));
+    let mut problems = check_no_new_finalizers(&object, current);
+    preserve_server_fields(&mut object, current);
+    if txn.state.machine_version() >= STATUS_EXTRAS_VERSION {
+        object.set_extra_json(manifest::with_field_from(object.extra_json(), current.extra_json(), "status"));
     }
     match (&mut object.kind, &current.kind) {
         (Some(object::Kind::Namespace(new)), Some(object::Kind::Namespace(old))) => new.status.clone_from(&old.status),
@@ -113,12 +114,12 @@ fn update(draft: &mut Draft<'_>, mut object: Object, current: &ObjectRef) -> Res
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => new.status.clone_from(&old.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
             new.status.clone_from(&old.status);
-            service::carry_over(new, old, draft.state.stack());
+            service::carry_over(new, old, txn.state.stack());
         }
         (Some(object::Kind::Endpoints(new)), Some(object::Kind::Endpoints(old))) => {
-            *new = draft.written_by_hand(std::mem::take(new), (&key, Some(old)));
+            *new = txn.merge_manual_endpoints(std::mem::take(new), &key, Some(old));
         }
-        (Some(object::Kind::EndpointSlice(new)), Some(_)) => check_room_for_slice(draft, (&key, new), false)?,
+        (Some(object::Kind::EndpointSlice(new)), Some(_)) => check_slice_limits(txn, &key, new, false)?,
         _ => {}
     }
     problems.extend(convert::validate_update(&object, current));
@@ -126,65 +127,69 @@ fn update(draft: &mut Draft<'_>, mut object: Object, current: &ObjectRef) -> Res
         return Err(outcome::invalid(&key, &problems));
     }
     if let (Some(object::Kind::Service(new)), Some(old)) = (&mut object.kind, current.as_service()) {
-        service::complete(draft.state, new, Some(old)).map_err(|refused| refused.about(&key))?;
+        service::complete(txn.state, new, Some(old)).map_err(|error| error.into_rejection(&key))?;
     }
     if spec_changed(&object, current)
         && let Some(metadata) = object.metadata_mut()
     {
         metadata.generation = metadata.generation.saturating_add(1);
     }
-    Ok(finish(draft, object, &key))
+    Ok(write_or_remove(txn, object, &key))
 }
 
-fn update_status(draft: &mut Draft<'_>, object: &Object, current: &ObjectRef) -> Result<Done, Rejection> {
+fn update_status(txn: &mut Transaction<'_>, object: &Object, current: &ObjectRef) -> Result<CommandResult, Rejection> {
     let key = current.key();
     let mut new = (**current).clone();
     match (&mut new.kind, &object.kind) {
-        (Some(object::Kind::Node(new)), Some(object::Kind::Node(given))) => new.status.clone_from(&given.status),
-        (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(given))) => new.status.clone_from(&given.status),
-        (Some(object::Kind::Service(new)), Some(object::Kind::Service(given))) => new.status.clone_from(&given.status),
+        (Some(object::Kind::Node(new)), Some(object::Kind::Node(requested))) => {
+            new.status.clone_from(&requested.status)
+        }
+        (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(requested))) => new.status.clone_from(&requested.status),
+        (Some(object::Kind::Service(new)), Some(object::Kind::Service(requested))) => {
+            new.status.clone_from(&requested.status)
+        }
         // A namespace's phase reflects whether it is being deleted, so only the servers set it.
         (Some(object::Kind::Namespace(_)), Some(object::Kind::Namespace(_))) => {}
         _ => {
             return Err(outcome::invalid(&key, &[Invalid::forbidden("status", "objects of this kind have no status")]));
         }
     }
-    if draft.state.machine_version() >= STATUS_IS_WHOLE {
-        new.set_extra_json(manifest::with_part_of(current.extra_json(), object.extra_json(), "status"));
-        let owners = &object.metadata().managed_fields;
-        if !owners.is_empty()
+    if txn.state.machine_version() >= STATUS_EXTRAS_VERSION {
+        new.set_extra_json(manifest::with_field_from(current.extra_json(), object.extra_json(), "status"));
+        let managed_fields = &object.metadata().managed_fields;
+        if !managed_fields.is_empty()
             && let Some(metadata) = new.metadata_mut()
         {
-            metadata.managed_fields.clone_from(owners);
+            metadata.managed_fields.clone_from(managed_fields);
         }
     }
-    Ok(finish(draft, new, &key))
+    Ok(write_or_remove(txn, new, &key))
 }
 
 /// Writes an updated object, or removes it if it is terminating and nothing blocks its removal any longer.
-fn finish(draft: &mut Draft<'_>, object: Object, key: &Key) -> Done {
-    let marked = !object.metadata().deletion_timestamp.is_empty();
-    if marked && delete::removable(draft.state, &object) == Removable::Now {
-        return match draft.remove(key) {
-            Some(last) => Done::object(WriteEffect::Deleted, last),
-            None => Done::effect(WriteEffect::Unchanged),
+fn write_or_remove(txn: &mut Transaction<'_>, object: Object, key: &Key) -> CommandResult {
+    let is_terminating = !object.metadata().deletion_timestamp.is_empty();
+    if is_terminating && delete::removable(txn.state, &object) == Removable::Now {
+        return match txn.remove(key) {
+            Some(removed) => CommandResult::object(WriteEffect::Deleted, removed),
+            None => CommandResult::effect(WriteEffect::Unchanged),
         };
     }
-    match draft.write(object) {
-        Some(written) => Done::object(WriteEffect::Configured, written),
-        None => match draft.state.get(key) {
-            Some(current) => Done::object(WriteEffect::Unchanged, current),
-            None => Done::effect(WriteEffect::Unchanged),
+    match txn.write(object) {
+        Some(written) => CommandResult::object(WriteEffect::Configured, written),
+        None => match txn.state.get(key) {
+            Some(current) => CommandResult::object(WriteEffect::Unchanged, current),
+            None => CommandResult::effect(WriteEffect::Unchanged),
         },
     }
 }
 
-fn written(object: Option<ObjectRef>, effect: WriteEffect) -> Done {
-    object.map_or_else(|| Done::effect(WriteEffect::Unchanged), |object| Done::object(effect, object))
+fn write_result(object: Option<ObjectRef>, effect: WriteEffect) -> CommandResult {
+    object.map_or_else(|| CommandResult::effect(WriteEffect::Unchanged), |object| CommandResult::object(effect, object))
 }
 
 /// Checks that a new object's namespace exists and is not terminating.
-fn check_namespace(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
+fn check_namespace(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
     if !key.kind.is_namespaced() {
         return Ok(());
     }
@@ -192,70 +197,66 @@ fn check_namespace(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
         return Err(outcome::invalid(key, &[Invalid::required("metadata.namespace", "")]));
     }
     let namespace = Key::new(Kind::Namespace, "", &key.namespace);
-    let found = draft.state.peek(&namespace).ok_or_else(|| outcome::not_found(&namespace))?;
+    let found = txn.state.peek(&namespace).ok_or_else(|| outcome::not_found(&namespace))?;
     if found.metadata().deletion_timestamp.is_empty() {
         return Ok(());
     }
-    let why = format!("unable to create new content in namespace {} because it is being terminated", key.namespace);
-    Err(outcome::forbidden(key, &why))
+    let message = format!("unable to create new content in namespace {} because it is being terminated", key.namespace);
+    Err(outcome::forbidden(key, &message))
 }
 
 /// Enforces [`MAX_EVENTS`], so that a client that creates many Events cannot exhaust the memory.
-fn check_room_for_events(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
-    if draft.state.count_of(Kind::Event) < MAX_EVENTS {
+fn check_event_limit(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
+    if txn.state.count_of(Kind::Event) < MAX_EVENTS {
         return Ok(());
     }
-    let why = format!("the limit of {MAX_EVENTS} events is reached");
+    let message = format!("the limit of {MAX_EVENTS} events is reached");
     let hint = Invalid::forbidden(
         "metadata.name",
         "events expire one hour after their last occurrence; retry later or delete some",
     )
     .to_wire();
-    Err(outcome::exhausted(key, &why, hint))
+    Err(outcome::exhausted(key, &message, hint))
 }
 
 /// Enforces [`MAX_SLICES`] and [`MAX_SERVICE_SLICE_SIZE`]. The latter is needed because the endpoints of all of a
 /// Service's slices are copied into a single Endpoints object.
-fn check_room_for_slice(
-    draft: &Draft<'_>,
-    (key, slice): (&Key, &EndpointSlice),
-    is_new: bool,
-) -> Result<(), Rejection> {
-    if is_new && draft.state.slice_count() >= MAX_SLICES {
+fn check_slice_limits(txn: &Transaction<'_>, key: &Key, slice: &EndpointSlice, is_new: bool) -> Result<(), Rejection> {
+    if is_new && txn.state.slice_count() >= MAX_SLICES {
         return Err(outcome::forbidden(
             key,
             &format!("the limit of {MAX_SLICES} EndpointSlices is reached; delete some first"),
         ));
     }
     let Some(service) = slices::service_of(slice) else { return Ok(()) };
-    let others = draft.state.slices_of(&key.namespace, service);
+    let others = txn.state.slices_of(&key.namespace, service);
     let others = others.filter(|other| other.metadata().name != key.name);
     let size = others.filter_map(|other| other.as_slice().map(slices::size)).sum::<usize>() + slices::size(slice);
-    if size <= MAX_FROM_SLICES {
+    if size <= MAX_SERVICE_SLICE_SIZE {
         return Ok(());
     }
-    let why = format!(
+    let message = format!(
         "the EndpointSlices of service {service:?} would have {size} endpoints, counting each once per port; \
-             the limit is {MAX_FROM_SLICES}"
+             the limit is {MAX_SERVICE_SLICE_SIZE}"
     );
-    Err(outcome::forbidden(key, &why))
+    Err(outcome::forbidden(key, &message))
 }
 
 /// Rejects a client's write to Endpoints that the servers derive from a Service's selector.
-pub(super) fn check_hand_written(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
-    let service = draft.state.get(&Key::new(Kind::Service, &key.namespace, &key.name));
+pub(super) fn check_endpoints_writable(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
+    let service = txn.state.get(&Key::new(Kind::Service, &key.namespace, &key.name));
     if service.as_ref().and_then(|object| object.as_service()).is_some_and(derive::is_derived) {
-        let why = format!(
+        let message = format!(
             "they are derived from the selector of service {:?}: change its pods or its selector instead",
             key.name
         );
-        return Err(outcome::forbidden(key, &why));
+        return Err(outcome::forbidden(key, &message));
     }
     Ok(())
 }
 
 /// Copies the server-managed metadata from the stored object, overriding what the client sent.
-fn keep_server_set(object: &mut Object, current: &Object) {
+fn preserve_server_fields(object: &mut Object, current: &Object) {
     let old = current.metadata();
     let Some(new) = object.metadata_mut() else {
         return;
@@ -273,12 +274,13 @@ fn keep_server_set(object: &mut Object, current: &Object) {
 }
 
 /// Reports finalizers that an update adds to an object that is already being deleted.
-fn new_finalizers(object: &Object, current: &Object) -> Vec<Invalid> {
+fn check_no_new_finalizers(object: &Object, current: &Object) -> Vec<Invalid> {
     let old = current.metadata();
     if old.deletion_timestamp.is_empty() {
         return Vec::new();
     }
-    let added: Vec<&String> = object.metadata().finalizers.iter().filter(|one| !old.finalizers.contains(one)).collect();
+    let added: Vec<&String> =
+        object.metadata().finalizers.iter().filter(|finalizer| !old.finalizers.contains(finalizer)).collect();
     if added.is_empty() {
         return Vec::new();
     }
@@ -288,16 +290,16 @@ fn new_finalizers(object: &Object, current: &Object) -> Vec<Invalid> {
 }
 
 fn spec_changed(new: &Object, old: &Object) -> bool {
-    let kept_differ = new.extra_json() != old.extra_json();
+    let extras_differ = new.extra_json() != old.extra_json();
     match (&new.kind, &old.kind) {
-        (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => kept_differ || new.spec != old.spec,
-        (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => kept_differ || new.spec != old.spec,
-        (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => kept_differ || new.spec != old.spec,
+        (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => extras_differ || new.spec != old.spec,
+        (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => extras_differ || new.spec != old.spec,
+        (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => extras_differ || new.spec != old.spec,
         // An EndpointSlice has no `spec`, so all its content counts, as do the labels that select its Service.
-        (Some(object::Kind::EndpointSlice(new)), Some(object::Kind::EndpointSlice(was))) => {
-            let labels_differ =
-                new.metadata.as_ref().map(|it| &it.labels) != was.metadata.as_ref().map(|it| &it.labels);
-            kept_differ || labels_differ || new.endpoints != was.endpoints || new.ports != was.ports
+        (Some(object::Kind::EndpointSlice(new)), Some(object::Kind::EndpointSlice(old_slice))) => {
+            let labels_differ = new.metadata.as_ref().map(|metadata| &metadata.labels)
+                != old_slice.metadata.as_ref().map(|metadata| &metadata.labels);
+            extras_differ || labels_differ || new.endpoints != old_slice.endpoints || new.ports != old_slice.ports
         }
         _ => false,
     }

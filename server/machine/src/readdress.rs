@@ -3,31 +3,31 @@
 //! The agent cannot do this for every pod: it cannot distinguish a stale node address from one that a user assigned.
 
 use crate::derive;
-use crate::transaction::Draft;
+use crate::transaction::Transaction;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Pod, PodIp};
 use std::net::IpAddr;
 
 /// Moves a node's pods from the primary addresses that it lost to its new ones.
-pub(super) fn follow_node(draft: &mut Draft<'_>, node: &str, old: &[String], new: &[String]) {
+pub(super) fn follow_node(txn: &mut Transaction<'_>, node: &str, old: &[String], new: &[String]) {
     let parse = |texts: &[String]| -> Vec<IpAddr> { texts.iter().filter_map(|text| text.parse().ok()).collect() };
     let (mut lost, new) = (parse(old), parse(new));
     lost.retain(|address| !new.contains(address));
     if lost.is_empty() {
         return;
     }
-    let pods: Vec<ObjectRef> = draft.state.pods_on_node(node).collect();
-    for pod in pods.iter().filter_map(|object| moved(object.as_pod()?, &lost, &new)) {
-        draft.write(pod.into());
+    let pods: Vec<ObjectRef> = txn.state.pods_on_node(node).collect();
+    for pod in pods.iter().filter_map(|object| with_new_addresses(object.as_pod()?, &lost, &new)) {
+        txn.write(pod.into());
     }
 }
 
 /// Returns the pod at its new addresses, or `None` if it stays where it is.
-fn moved(pod: &Pod, lost: &[IpAddr], new: &[IpAddr]) -> Option<Pod> {
+fn with_new_addresses(pod: &Pod, lost: &[IpAddr], new: &[IpAddr]) -> Option<Pod> {
     let status = pod.status.as_ref().filter(|_| !derive::is_finished(pod))?;
     let primary = *new.first()?;
-    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
-    let old: Vec<IpAddr> = listed.filter_map(|text| text.parse().ok()).collect();
+    let address_strings = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
+    let old: Vec<IpAddr> = address_strings.filter_map(|text| text.parse().ok()).collect();
     let moves = |address: &IpAddr| lost.contains(address) && listens_on_any_address(pod, *address);
     if !old.iter().any(moves) {
         return None;

@@ -3,7 +3,7 @@
 //! Invariant: `from_records(records(s))` equals `s` and has the same digest. Pools and indexes are rebuilt, not stored.
 
 use crate::access::access_key;
-use crate::history::{HistoryError, Restoring};
+use crate::history::{HistoryError, HistoryLoader};
 use crate::state::{SessionHeader, cluster_addresses, node_ports};
 use crate::{Snapshot, State};
 use fairlead_proto::internal::v1::{Outcome, Session, SessionWrite, StateMeta, StateRecord, state_record};
@@ -72,8 +72,9 @@ impl State {
     /// Returns the lease, session and access records.
     pub(super) fn other_records(&self) -> impl Iterator<Item = StateRecord> + '_ {
         let leases = self.leases().map(state_record::Kind::Lease);
-        let sessions =
-            self.sessions().map(|(client, header)| state_record::Kind::Session(self.whole_session(client, *header)));
+        let sessions = self
+            .sessions()
+            .map(|(client, header)| state_record::Kind::Session(self.session_with_writes(client, *header)));
         let access = self.access("").map(|(_, record)| state_record::Kind::Access((**record).clone()));
         leases.chain(sessions).chain(access).map(|kind| StateRecord { kind: Some(kind) })
     }
@@ -98,30 +99,30 @@ impl State {
             }
         }
         let ports = object.as_service().map(node_ports).unwrap_or_default();
-        self.replace(&key, (None, Some(object)));
+        self.replace(&key, None, Some(object));
         if mutant::is_on(Mutant::PortsNotLoaded) {
-            self.forget_ports(ports);
+            self.release_ports_for_mutant(ports);
         }
         Ok(())
     }
 
-    fn whole_session(&self, client: &str, header: SessionHeader) -> Session {
+    fn session_with_writes(&self, client: &str, header: SessionHeader) -> Session {
         let write =
             |(sequence, outcome): (u64, &Arc<Outcome>)| SessionWrite { sequence, outcome: Some((**outcome).clone()) };
-        let writes = self.writes_of(client).map(write).collect();
-        Session { client: client.to_owned(), last_used: header.last_used, writes, forgotten: header.forgotten }
+        let writes = self.cached_outcomes(client).map(write).collect();
+        Session { client: client.to_owned(), last_used: header.last_used, writes, forgotten: header.evicted_through }
     }
 }
 
 /// Builds a [`Snapshot`] from one record at a time. Collecting all records first would take several times as much
 /// memory.
-pub(super) struct Loading {
+pub(super) struct SnapshotLoader {
     state: State,
-    history: Restoring,
-    sessions: Sessions,
+    history: HistoryLoader,
+    sessions: SessionMerger,
 }
 
-impl Loading {
+impl SnapshotLoader {
     /// Creates a loader from the meta record.
     pub(super) fn new(meta: &StateMeta) -> Result<Self, DecodeError> {
         if meta.format_version > FORMAT_VERSION {
@@ -131,7 +132,7 @@ impl Loading {
         state.load_meta(meta).map_err(|problems| {
             DecodeError::Settings(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
         })?;
-        Ok(Self { state, history: Restoring::new(meta.compacted), sessions: Sessions::default() })
+        Ok(Self { state, history: HistoryLoader::new(meta.compacted), sessions: SessionMerger::default() })
     }
 
     /// Adds a record. Session records of the same client are merged, because storage holds a session's header and each
@@ -141,7 +142,7 @@ impl Loading {
             state_record::Kind::Meta(_) => return Err(DecodeError::TwoMetas),
             state_record::Kind::Object(object) => self.state.load_object(object.into())?,
             state_record::Kind::Lease(lease) => self.state.put_lease(lease),
-            state_record::Kind::Session(session) => self.sessions.join(session),
+            state_record::Kind::Session(session) => self.sessions.merge(session),
             state_record::Kind::Access(record) => {
                 let key = access_key(&record).ok_or(DecodeError::UnknownRecord)?;
                 self.state.put_access(&key, Some(record));
@@ -158,26 +159,29 @@ impl Loading {
         if newest != revision {
             return Err(DecodeError::Window { newest, revision });
         }
-        let now = |key: &Key| self.state.held(key).map(|held| held.packed());
-        Ok(Snapshot { history: self.history.finish(now)?, state: self.state })
+        let current = |key: &Key| self.state.get_stored(key).map(|stored| stored.packed());
+        Ok(Snapshot { history: self.history.finish(current)?, state: self.state })
     }
 }
 
 /// Partial session records, merged by client.
 #[derive(Default)]
-struct Sessions(BTreeMap<String, Session>);
+struct SessionMerger(BTreeMap<String, Session>);
 
-impl Sessions {
-    fn join(&mut self, session: Session) {
-        let joined = self.0.entry(session.client.clone()).or_default();
-        joined.last_used = joined.last_used.max(session.last_used);
-        joined.forgotten = joined.forgotten.max(session.forgotten);
-        joined.writes.extend(session.writes);
+impl SessionMerger {
+    fn merge(&mut self, session: Session) {
+        let merged = self.0.entry(session.client.clone()).or_default();
+        merged.last_used = merged.last_used.max(session.last_used);
+        merged.forgotten = merged.forgotten.max(session.forgotten);
+        merged.writes.extend(session.writes);
     }
 
     fn load(self, state: &mut State) {
         for (client, session) in self.0 {
-            state.put_session(&client, SessionHeader { last_used: session.last_used, forgotten: session.forgotten });
+            state.put_session(
+                &client,
+                SessionHeader { last_used: session.last_used, evicted_through: session.forgotten },
+            );
             for write in session.writes {
                 state.put_session_write((client.clone(), write.sequence), Arc::new(write.outcome.unwrap_or_default()));
             }

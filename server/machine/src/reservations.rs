@@ -68,38 +68,41 @@ impl Reservations {
 }
 
 impl fmt::Display for Reservation<'_> {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}", self.network)?;
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.network)?;
         if !self.description.is_empty() {
-            write!(to, " ({})", self.description)?;
+            write!(formatter, " ({})", self.description)?;
         }
         match self.host {
-            Host::Node(name) => write!(to, " on node {name:?}"),
-            Host::Server(name, _) => write!(to, " on server {name:?}"),
+            Host::Node(name) => write!(formatter, " on node {name:?}"),
+            Host::Server(name, _) => write!(formatter, " on server {name:?}"),
         }
     }
 }
 
 /// Returns a node's reported networks and its addresses.
-pub(super) fn of_node(node: &Node) -> Networks {
-    let mut networks = of_overlaps(&host::stored_report(node).overlaps);
-    let listed = node.status.iter().flat_map(|status| &status.addresses).filter(|one| one.r#type != "Hostname");
-    for address in listed.filter_map(|one| one.address.parse::<IpAddr>().ok()) {
+pub(super) fn node_networks(node: &Node) -> Networks {
+    let mut networks = overlap_networks(&host::stored_report(node).overlaps);
+    let entries = node.status.iter().flat_map(|status| &status.addresses).filter(|entry| entry.r#type != "Hostname");
+    for address in entries.filter_map(|entry| entry.address.parse::<IpAddr>().ok()) {
         networks.entry((address.into(), false)).or_insert_with(|| "a node address".to_owned());
     }
     networks
 }
 
 /// Returns the entries for a list of reported networks.
-pub(super) fn of_overlaps(overlaps: &[HostNetwork]) -> Networks {
-    overlaps.iter().filter_map(|one| Some(((host::network(one)?, one.resolver), one.description.clone()))).collect()
+pub(super) fn overlap_networks(overlaps: &[HostNetwork]) -> Networks {
+    overlaps
+        .iter()
+        .filter_map(|overlap| Some(((host::network(overlap)?, overlap.resolver), overlap.description.clone())))
+        .collect()
 }
 
 #[cfg(any(test, feature = "fixtures"))]
 mod fixtures {
     impl super::Reservations {
         /// Lists every entry, for comparison with a rebuilt index.
-        pub(crate) fn listed(&self) -> String {
+        pub(crate) fn dump(&self) -> String {
             format!("{:?}", self.0.iter().collect::<Vec<_>>())
         }
     }

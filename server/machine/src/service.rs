@@ -7,31 +7,31 @@
 //! This module only reads the pools. `State::replace` allocates what the completed Service holds and releases what the
 //! old one held.
 
-use crate::allocate::{Addresses, Pool, seed};
+use crate::allocate::{AddressPool, Pool, seed};
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
 use crate::state::{cluster_addresses, node_ports};
 use crate::{State, families, outcome};
-use fairlead_proto::convert::needs::{drop_unneeded, needs_address, needs_health_port, needs_node_ports};
+use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::model::{Invalid, Key, Shown};
 use fairlead_proto::v1::{FieldProblem, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-const PORT_TAKEN: &str = "provided port is already allocated";
+const PORT_ALLOCATED_MESSAGE: &str = "provided port is already allocated";
 
 /// Why a Service cannot be completed.
 #[derive(Debug, PartialEq)]
-pub(super) enum Refused {
+pub(super) enum ServiceError {
     Invalid(Vec<Invalid>),
     /// A pool is full. Holds the error message, and the affected field with a suggested remedy.
     Exhausted(String, FieldProblem),
 }
 
-impl Refused {
+impl ServiceError {
     /// Converts the error to the rejection of a write to the Service `key`.
-    pub(super) fn about(self, key: &Key) -> Rejection {
+    pub(super) fn into_rejection(self, key: &Key) -> Rejection {
         match self {
             Self::Invalid(problems) => outcome::invalid(key, &problems),
             Self::Exhausted(message, hint) => outcome::exhausted(key, &message, hint),
@@ -46,7 +46,7 @@ pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
     let (Some(old), Some(spec)) = (&old.spec, &mut new.spec) else {
         return;
     };
-    if needs_address(old) && needs_address(spec) {
+    if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         carry_addresses(spec, old);
         if stack == Stack::Dual {
             families::downgrade(spec, old);
@@ -68,7 +68,7 @@ pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
 
 /// Fills in the address families and allocates missing ClusterIPs and NodePorts. `old` is the stored Service, whose
 /// addresses and ports may be reused.
-pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), Refused> {
+pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), ServiceError> {
     let metadata = service.metadata.as_ref();
     let uid = metadata.map(|metadata| metadata.uid.as_str()).unwrap_or_default();
     let name = metadata.map(|metadata| [&metadata.namespace, "/", &metadata.name].concat()).unwrap_or_default();
@@ -76,28 +76,28 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
     if spec.r#type.is_empty() {
         spec.r#type = "ClusterIP".to_owned();
     }
-    if needs_address(spec) {
+    if needs_cluster_ip(spec) {
         if spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty() {
             spec.cluster_ips = vec![spec.cluster_ip.clone()];
         }
-        families::fill(state, spec, old.and_then(|old| old.spec.as_ref())).map_err(Refused::Invalid)?;
+        families::fill(state, spec, old.and_then(|old| old.spec.as_ref())).map_err(ServiceError::Invalid)?;
     }
     let identity = [uid, name.as_str()];
     let mut problems = Vec::new();
     let mut exhausted = None;
-    let own = old.map(cluster_addresses).unwrap_or_default();
-    match allocate_addresses(state, (spec, &own), identity) {
-        Err(Refused::Invalid(found)) => problems.extend(found),
-        Err(full) => exhausted = Some(full),
+    let owned = old.map(cluster_addresses).unwrap_or_default();
+    match allocate_addresses(state, spec, &owned, identity) {
+        Err(ServiceError::Invalid(invalid)) => problems.extend(invalid),
+        Err(error) => exhausted = Some(error),
         Ok(()) => {}
     }
-    match allocate_ports(state, (spec, old.map(node_ports).unwrap_or_default()), identity) {
-        Err(Refused::Invalid(found)) => problems.extend(found),
-        Err(full) => exhausted = exhausted.or(Some(full)),
+    match allocate_ports(state, spec, old.map(node_ports).unwrap_or_default(), identity) {
+        Err(ServiceError::Invalid(invalid)) => problems.extend(invalid),
+        Err(error) => exhausted = exhausted.or(Some(error)),
         Ok(()) => {}
     }
     if !problems.is_empty() {
-        return Err(Refused::Invalid(problems));
+        return Err(ServiceError::Invalid(problems));
     }
     exhausted.map_or(Ok(()), Err)
 }
@@ -141,18 +141,21 @@ fn carry_node_ports(spec: &mut ServiceSpec, old: &ServiceSpec) {
     taken.retain(|port| used(old).contains(port));
     let by_name: BTreeMap<&str, i32> = old.ports.iter().map(|port| (port.name.as_str(), port.node_port)).collect();
     for port in spec.ports.iter_mut().filter(|port| port.node_port == 0) {
-        if let Some(had) = by_name.get(port.name.as_str()).filter(|had| !taken.contains(had)) {
-            port.node_port = *had;
+        if let Some(old_node_port) =
+            by_name.get(port.name.as_str()).filter(|old_node_port| !taken.contains(old_node_port))
+        {
+            port.node_port = *old_node_port;
         }
     }
 }
 
 fn allocate_addresses(
     state: &State,
-    (spec, own): (&mut ServiceSpec, &[IpAddr]),
+    spec: &mut ServiceSpec,
+    owned: &[IpAddr],
     identity: [&str; 2],
-) -> Result<(), Refused> {
-    if !needs_address(spec) {
+) -> Result<(), ServiceError> {
+    if !needs_cluster_ip(spec) {
         return Ok(());
     }
     if is_headless(spec) {
@@ -162,28 +165,28 @@ fn allocate_addresses(
     }
     let mut problems = Vec::new();
     for address in spec.cluster_ips.iter().filter(|address| !address.is_empty()) {
-        let refused = match address.parse::<IpAddr>() {
-            Ok(parsed) if own.contains(&parsed) => continue,
-            Ok(parsed) => why_unavailable(state, parsed),
+        let failure = match address.parse::<IpAddr>() {
+            Ok(parsed) if owned.contains(&parsed) => continue,
+            Ok(parsed) => unavailable_reason(state, parsed),
             Err(_) => Some("must be a valid IP address".to_owned()),
         };
-        problems.extend(refused.map(|why| {
+        problems.extend(failure.map(|reason| {
             Invalid::invalid(
                 "spec.clusterIPs",
-                shown(&spec.cluster_ips),
-                &format!("failed to allocate IP {address}: {why}"),
+                format_list(&spec.cluster_ips),
+                &format!("failed to allocate IP {address}: {reason}"),
             )
         }));
     }
     if !problems.is_empty() {
-        return Err(Refused::Invalid(problems));
+        return Err(ServiceError::Invalid(problems));
     }
     if spec.cluster_ips.first().is_none_or(String::is_empty) {
         spec.cluster_ips.retain(|address| state.stack() == Stack::Dual && !address.is_empty());
     }
-    for range in spec.ip_families.iter().filter_map(|family| state.addresses().of(family)) {
-        let is_of = |address: &String| address.parse().is_ok_and(|address| family_of(address) == range.family());
-        if !spec.cluster_ips.iter().any(is_of) {
+    for range in spec.ip_families.iter().filter_map(|family| state.addresses().pool(family)) {
+        let is_in_family = |address: &String| address.parse().is_ok_and(|address| family_of(address) == range.family());
+        if !spec.cluster_ips.iter().any(is_in_family) {
             spec.cluster_ips.push(next_address(state, range, identity)?.to_string());
         }
     }
@@ -192,15 +195,15 @@ fn allocate_addresses(
 }
 
 /// Returns why a Service cannot have an address that it requests.
-fn why_unavailable(state: &State, address: IpAddr) -> Option<String> {
-    if let Err(refused) = state.addresses().check(address) {
-        return Some(refused.to_string());
+fn unavailable_reason(state: &State, address: IpAddr) -> Option<String> {
+    if let Err(error) = state.addresses().check(address) {
+        return Some(error.to_string());
     }
     let reserved = state.reservations(address).find(|reserved| !reserved.resolver)?;
     Some(format!("it is in {reserved}; choose another address, or omit clusterIP to have one allocated"))
 }
 
-fn next_address(state: &State, range: &Addresses, identity: [&str; 2]) -> Result<IpAddr, Refused> {
+fn next_address(state: &State, range: &AddressPool, identity: [&str; 2]) -> Result<IpAddr, ServiceError> {
     let mut widest: Option<Reservation<'_>> = None;
     let next = range.next_except(seed(&identity), |address| {
         let reserved = state.reservations(address).next()?;
@@ -213,33 +216,34 @@ fn next_address(state: &State, range: &Addresses, identity: [&str; 2]) -> Result
         if let Some(widest) = widest {
             let message = format!(
                 "failed to allocate a serviceIP: range is full: every free address of {} is in a network that a host uses, such as {widest}",
-                range.range()
+                range.cidr_string()
             );
             let hint = "remove that network from the host, remove the host from the cluster, or delete a service";
-            return full(&message, ("spec.clusterIPs", "ServiceCIDRFull", hint.to_owned()));
+            return exhausted_error(&message, "spec.clusterIPs", "ServiceCIDRFull", hint.to_owned());
         }
         let hint = format!(
             "every address of {} is in use; delete a Service, or make this one headless (clusterIP: None)",
-            range.range()
+            range.cidr_string()
         );
-        full("failed to allocate a serviceIP: range is full", ("spec.clusterIPs", "ServiceCIDRFull", hint))
+        exhausted_error("failed to allocate a serviceIP: range is full", "spec.clusterIPs", "ServiceCIDRFull", hint)
     })
 }
 
 fn allocate_ports(
     state: &State,
-    (spec, own): (&mut ServiceSpec, BTreeSet<u16>),
+    spec: &mut ServiceSpec,
+    owned: BTreeSet<u16>,
     identity: [&str; 2],
-) -> Result<(), Refused> {
+) -> Result<(), ServiceError> {
     // Work on a copy of the pool in which this Service's NodePorts are free, so that it can swap them among its ports.
     let mut pool = state.node_ports().clone();
-    for port in &own {
+    for port in &owned {
         pool.release((*port).into());
     }
     let mut problems = Vec::new();
     let mut taken = BTreeSet::new();
-    let named = spec.ports.iter().enumerate().map(|(index, port)| (Some(index), port.node_port));
-    for (index, port) in named.chain([(None, spec.health_check_node_port)]).filter(|(_, port)| *port != 0) {
+    let requested = spec.ports.iter().enumerate().map(|(index, port)| (Some(index), port.node_port));
+    for (index, port) in requested.chain([(None, spec.health_check_node_port)]).filter(|(_, port)| *port != 0) {
         let field =
             index.map_or("spec.healthCheckNodePort".to_owned(), |index| format!("spec.ports[{index}].nodePort"));
         // Ports of one Service may share a NodePort. Validation has ensured that their protocols differ.
@@ -250,7 +254,7 @@ fn allocate_ports(
             Some(number) if pool.take(number.into()) => {
                 taken.insert(port);
             }
-            Some(_) => problems.push(Invalid::invalid(field, port, PORT_TAKEN)),
+            Some(_) => problems.push(Invalid::invalid(field, port, PORT_ALLOCATED_MESSAGE)),
             None => {
                 let (first, last) = state.settings().node_ports;
                 let detail =
@@ -260,55 +264,62 @@ fn allocate_ports(
         }
     }
     if !problems.is_empty() {
-        return Err(Refused::Invalid(problems));
+        return Err(ServiceError::Invalid(problems));
     }
     fill_ports(spec, &mut pool, identity)
 }
 
-fn fill_ports(spec: &mut ServiceSpec, pool: &mut Pool, identity: [&str; 2]) -> Result<(), Refused> {
-    let no_port = || {
+fn fill_ports(spec: &mut ServiceSpec, pool: &mut Pool, identity: [&str; 2]) -> Result<(), ServiceError> {
+    let ports_exhausted = || {
         let hint = "every NodePort is in use; delete a Service of type NodePort or LoadBalancer, or set \
              allocateLoadBalancerNodePorts: false";
-        full("failed to allocate a nodePort: range is full", ("spec.ports", "NodePortRangeFull", hint.to_owned()))
+        exhausted_error(
+            "failed to allocate a nodePort: range is full",
+            "spec.ports",
+            "NodePortRangeFull",
+            hint.to_owned(),
+        )
     };
     if allocates_node_ports(spec) {
         // Ports with the same number share a NodePort if their protocols differ. This maps port to NodePort to
         // protocols.
-        let mut given: BTreeMap<i32, BTreeMap<i32, BTreeSet<String>>> = BTreeMap::new();
+        let mut assigned: BTreeMap<i32, BTreeMap<i32, BTreeSet<String>>> = BTreeMap::new();
         for port in spec.ports.iter().filter(|port| port.node_port != 0) {
-            given.entry(port.port).or_default().entry(port.node_port).or_default().insert(port.protocol.clone());
+            assigned.entry(port.port).or_default().entry(port.node_port).or_default().insert(port.protocol.clone());
         }
         for (index, port) in spec.ports.iter_mut().enumerate().filter(|(_, port)| port.node_port == 0) {
-            let same = given.entry(port.port).or_default();
-            let shared =
-                same.iter().find(|(_, protocols)| !protocols.contains(&port.protocol)).map(|(node_port, _)| *node_port);
+            let protocols_by_node_port = assigned.entry(port.port).or_default();
+            let shared = protocols_by_node_port
+                .iter()
+                .find(|(_, protocols)| !protocols.contains(&port.protocol))
+                .map(|(node_port, _)| *node_port);
             port.node_port = match shared {
                 Some(node_port) => node_port,
-                None => next_port(pool, (identity, &index.to_string())).ok_or_else(no_port)?,
+                None => next_port(pool, identity, &index.to_string()).ok_or_else(ports_exhausted)?,
             };
-            same.entry(port.node_port).or_default().insert(port.protocol.clone());
+            protocols_by_node_port.entry(port.node_port).or_default().insert(port.protocol.clone());
         }
     }
     if needs_health_port(spec) && spec.health_check_node_port == 0 {
-        spec.health_check_node_port = next_port(pool, (identity, "health")).ok_or_else(no_port)?;
+        spec.health_check_node_port = next_port(pool, identity, "health").ok_or_else(ports_exhausted)?;
     }
     Ok(())
 }
 
-fn next_port(pool: &mut Pool, (identity, salt): ([&str; 2], &str)) -> Option<i32> {
+fn next_port(pool: &mut Pool, identity: [&str; 2], salt: &str) -> Option<i32> {
     let port = pool.next(seed(&[identity[0], identity[1], salt]))?;
     pool.take(port);
     i32::try_from(port).ok()
 }
 
-fn full(message: &str, (field, reason, hint): (&str, &str, String)) -> Refused {
-    Refused::Exhausted(
+fn exhausted_error(message: &str, field: &str, reason: &str, hint: String) -> ServiceError {
+    ServiceError::Exhausted(
         message.to_owned(),
         FieldProblem { field: field.to_owned(), reason: reason.to_owned(), message: hint },
     )
 }
 
 /// Formats a list as JSON, as Kubernetes does in error messages.
-pub(super) fn shown(list: &[String]) -> Shown {
-    Shown(format!("[{}]", list.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")))
+pub(super) fn format_list(list: &[String]) -> Shown {
+    Shown(format!("[{}]", list.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(",")))
 }

@@ -11,6 +11,9 @@ use fairlead_proto::v1::{Endpoint, EndpointPort, EndpointSlice, Endpoints, Slice
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+#[doc(hidden)]
+pub use crate::compat::slices::*;
+
 /// The EndpointSlice label that holds the name of its Service.
 pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
@@ -26,7 +29,7 @@ pub fn service_of(slice: &EndpointSlice) -> Option<&str> {
 pub fn endpoints(slice: &EndpointSlice) -> Vec<Endpoint> {
     let name = slice.metadata.as_ref().map(|metadata| metadata.name.as_str()).unwrap_or_default();
     let ports: Vec<EndpointPort> = slice.ports.iter().filter_map(port).collect();
-    slice.endpoints.iter().filter_map(|given| endpoint(given, (name, &ports))).collect()
+    slice.endpoints.iter().filter_map(|slice_endpoint| endpoint(slice_endpoint, name, &ports)).collect()
 }
 
 /// Returns the size that a slice adds to its Service's Endpoints: the number of endpoints times the number of ports.
@@ -35,15 +38,15 @@ pub fn size(slice: &EndpointSlice) -> usize {
     slice.endpoints.len() * slice.ports.len().max(1)
 }
 
-fn endpoint(given: &SliceEndpoint, (slice, ports): (&str, &[EndpointPort])) -> Option<Endpoint> {
-    let address: IpAddr = given.addresses.first()?.parse().ok()?;
-    let conditions = given.conditions.unwrap_or_default();
-    let target = given.target_ref.as_ref().filter(|target| target.kind == "Pod");
+fn endpoint(slice_endpoint: &SliceEndpoint, slice: &str, ports: &[EndpointPort]) -> Option<Endpoint> {
+    let address: IpAddr = slice_endpoint.addresses.first()?.parse().ok()?;
+    let conditions = slice_endpoint.conditions.unwrap_or_default();
+    let target = slice_endpoint.target_ref.as_ref().filter(|target| target.kind == "Pod");
     Some(Endpoint {
         address: address.to_string(),
-        node_name: given.node_name.clone().unwrap_or_default(),
-        zone: given.zone.clone().unwrap_or_default(),
-        hostname: given.hostname.clone().unwrap_or_default(),
+        node_name: slice_endpoint.node_name.clone().unwrap_or_default(),
+        zone: slice_endpoint.zone.clone().unwrap_or_default(),
+        hostname: slice_endpoint.hostname.clone().unwrap_or_default(),
         pod_name: target.map(|target| target.name.clone()).unwrap_or_default(),
         pod_uid: target.map(|target| target.uid.clone()).unwrap_or_default(),
         ready: conditions.ready.unwrap_or(true),
@@ -57,41 +60,41 @@ fn endpoint(given: &SliceEndpoint, (slice, ports): (&str, &[EndpointPort])) -> O
 }
 
 /// Converts a slice's port. Returns `None` if it has no port number.
-fn port(given: &SlicePort) -> Option<EndpointPort> {
-    let protocol = given.protocol.clone().filter(|protocol| !protocol.is_empty());
+fn port(slice_port: &SlicePort) -> Option<EndpointPort> {
+    let protocol = slice_port.protocol.clone().filter(|protocol| !protocol.is_empty());
     Some(EndpointPort {
-        name: given.name.clone().unwrap_or_default(),
-        port: given.port.filter(|number| *number != 0)?,
+        name: slice_port.name.clone().unwrap_or_default(),
+        port: slice_port.port.filter(|number| *number != 0)?,
         protocol: protocol.unwrap_or_else(|| "TCP".to_owned()),
-        app_protocol: given.app_protocol.clone(),
+        app_protocol: slice_port.app_protocol.clone(),
     })
 }
 
 /// Returns the endpoints that do not come from a slice.
-pub fn own(record: &Endpoints) -> impl Iterator<Item = &Endpoint> {
+pub fn own_endpoints(record: &Endpoints) -> impl Iterator<Item = &Endpoint> {
     record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty())
 }
 
 /// Returns `record` with its endpoints from slices replaced by `slice_endpoints`.
 #[must_use]
-pub fn joined(record: Endpoints, given: Vec<Endpoint>) -> Endpoints {
+pub fn with_slice_endpoints(record: Endpoints, slice_endpoints: Vec<Endpoint>) -> Endpoints {
     let mut endpoints = record.endpoints;
     endpoints.retain(|endpoint| endpoint.slice.is_empty());
-    endpoints.extend(given);
+    endpoints.extend(slice_endpoints);
     Endpoints { endpoints, ..record }
 }
 
 /// An address with the name, number and protocol of one of its ports, or with `None` if it has no ports.
-type Place<'a> = (&'a str, Option<(&'a str, i32, &'a str)>);
+type AddressPort<'a> = (&'a str, Option<(&'a str, i32, &'a str)>);
 
-fn places(endpoint: &Endpoint) -> impl Iterator<Item = Place<'_>> {
-    let one = |port| (endpoint.address.as_str(), port);
-    let none = endpoint.ports.is_empty().then(|| one(None));
-    let each = endpoint.ports.iter().map(move |port| one(Some(place(port))));
-    none.into_iter().chain(each)
+fn address_ports(endpoint: &Endpoint) -> impl Iterator<Item = AddressPort<'_>> {
+    let with_address = |port| (endpoint.address.as_str(), port);
+    let without_port = endpoint.ports.is_empty().then(|| with_address(None));
+    let per_port = endpoint.ports.iter().map(move |port| with_address(Some(port_key(port))));
+    without_port.into_iter().chain(per_port)
 }
 
-fn place(port: &EndpointPort) -> (&str, i32, &str) {
+fn port_key(port: &EndpointPort) -> (&str, i32, &str) {
     (port.name.as_str(), port.port, port.protocol.as_str())
 }
 
@@ -100,27 +103,32 @@ fn place(port: &EndpointPort) -> (&str, i32, &str) {
 /// Clients do not see slice tags. An address and port that a slice provides is therefore attributed to the slice,
 /// unless it was already among the own endpoints of `old`.
 #[must_use]
-pub fn written(record: Endpoints, old: Option<&Endpoints>, given: Vec<Endpoint>) -> Endpoints {
-    let had: BTreeSet<Place<'_>> = old.into_iter().flat_map(own).flat_map(places).collect();
-    let slices: BTreeSet<Place<'_>> = given.iter().flat_map(places).filter(|place| !had.contains(place)).collect();
+pub fn merge_manual_write(record: Endpoints, old: Option<&Endpoints>, slice_endpoints: Vec<Endpoint>) -> Endpoints {
+    let previously_own: BTreeSet<AddressPort<'_>> =
+        old.into_iter().flat_map(own_endpoints).flat_map(address_ports).collect();
+    let provided_by_slices: BTreeSet<AddressPort<'_>> =
+        slice_endpoints.iter().flat_map(address_ports).filter(|pair| !previously_own.contains(pair)).collect();
     let mut endpoints = Vec::new();
     for endpoint in record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty()) {
-        let is_slices = |port: Option<&EndpointPort>| slices.contains(&(endpoint.address.as_str(), port.map(place)));
-        let ports: Vec<EndpointPort> = endpoint.ports.iter().filter(|port| !is_slices(Some(port))).cloned().collect();
-        let is_own = if endpoint.ports.is_empty() { !is_slices(None) } else { !ports.is_empty() };
-        let one = Endpoint { ports, ..endpoint.clone() };
+        let is_from_slice =
+            |port: Option<&EndpointPort>| provided_by_slices.contains(&(endpoint.address.as_str(), port.map(port_key)));
+        let ports: Vec<EndpointPort> =
+            endpoint.ports.iter().filter(|port| !is_from_slice(Some(port))).cloned().collect();
+        let is_own = if endpoint.ports.is_empty() { !is_from_slice(None) } else { !ports.is_empty() };
+        let candidate = Endpoint { ports, ..endpoint.clone() };
         // An endpoint that is both an own endpoint and in a slice is read, and so written back, twice. Keep one own
         // copy.
-        let twice = places(&one).any(|place| had.contains(&place)) && endpoints.contains(&one);
-        if is_own && !twice {
-            endpoints.push(one);
+        let is_duplicate =
+            address_ports(&candidate).any(|pair| previously_own.contains(&pair)) && endpoints.contains(&candidate);
+        if is_own && !is_duplicate {
+            endpoints.push(candidate);
         }
     }
-    let written = Endpoints { endpoints, derived: false, from_slices: false, ip_families: Vec::new(), ..record };
-    let written = joined(written, given);
+    let merged = Endpoints { endpoints, derived: false, from_slices: false, ip_families: Vec::new(), ..record };
+    let merged = with_slice_endpoints(merged, slice_endpoints);
     // If the client changed nothing, the object remains generated from slices.
     match old {
-        Some(old) if old.from_slices && (Endpoints { from_slices: true, ..written.clone() }) == *old => old.clone(),
-        _ => written,
+        Some(old) if old.from_slices && (Endpoints { from_slices: true, ..merged.clone() }) == *old => old.clone(),
+        _ => merged,
     }
 }

@@ -18,45 +18,51 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The latest timestamp that jiff supports, 9999-12-30T22:00:00Z, in seconds since the Unix epoch.
-const LAST_SECOND: i64 = 253_402_207_200;
+const MAX_UNIX_SECONDS: i64 = 253_402_207_200;
 
 /// The changes that one log entry is making to a [`State`].
-pub(super) struct Draft<'a> {
+pub(super) struct Transaction<'a> {
     pub state: &'a mut State,
     changes: Vec<Change>,
     leases: BTreeSet<String>,
     access: BTreeSet<String>,
-    stale: Stale,
+    dirty: DirtySet,
 }
 
 /// What must be reconciled before the entry ends.
 #[derive(Default)]
-struct Stale {
+struct DirtySet {
     /// Services whose endpoints may have changed, by namespace and name.
-    services: BTreeMap<(String, String), Scope>,
+    services: BTreeMap<(String, String), DirtyScope>,
     /// Pod addresses whose conflict conditions may have changed.
     addresses: BTreeSet<IpAddr>,
     /// Whether the pod CIDRs of any node changed.
-    networks: bool,
+    pod_cidrs_changed: bool,
     /// Namespaces from which an object was removed.
     namespaces: BTreeSet<String>,
 }
 
 /// Which of a Service's endpoints must be recomputed.
-enum Scope {
-    Whole,
+enum DirtyScope {
+    All,
     /// Only the endpoints of these pods, and those from EndpointSlices.
     Pods(BTreeSet<String>),
 }
 
-impl<'a> Draft<'a> {
+impl<'a> Transaction<'a> {
     /// Starts a transaction for one entry.
     pub(super) fn new(state: &'a mut State) -> Self {
-        Self { state, changes: Vec::new(), leases: BTreeSet::new(), access: BTreeSet::new(), stale: Stale::default() }
+        Self {
+            state,
+            changes: Vec::new(),
+            leases: BTreeSet::new(),
+            access: BTreeSet::new(),
+            dirty: DirtySet::default(),
+        }
     }
 
     /// Returns true if nothing has been written yet.
-    pub(super) fn is_untouched(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.changes.is_empty() && self.leases.is_empty() && self.access.is_empty()
     }
 
@@ -74,8 +80,8 @@ impl<'a> Draft<'a> {
 
     /// Returns the entry's timestamp plus `seconds`, in RFC 3339 format.
     pub(super) fn after_seconds(&self, seconds: i64) -> String {
-        let now = i64::try_from(self.state.at_ms() / 1000).unwrap_or(LAST_SECOND);
-        let second = now.saturating_add(seconds.max(0)).min(LAST_SECOND);
+        let now = i64::try_from(self.state.at_ms() / 1000).unwrap_or(MAX_UNIX_SECONDS);
+        let second = now.saturating_add(seconds.max(0)).min(MAX_UNIX_SECONDS);
         jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
     }
 
@@ -83,8 +89,8 @@ impl<'a> Draft<'a> {
     /// equals the stored object.
     pub(super) fn write(&mut self, mut object: Object) -> Option<ObjectRef> {
         match &mut object.kind {
-            Some(object::Kind::Pod(pod)) => conflicts::mark_pod(self.state, pod, &self.now()),
-            Some(object::Kind::Node(node)) => conflicts::mark_node(self.state, node, &self.now()),
+            Some(object::Kind::Pod(pod)) => conflicts::update_pod_conditions(self.state, pod, &self.now()),
+            Some(object::Kind::Node(node)) => conflicts::update_node_condition(self.state, node, &self.now()),
             Some(_) => {}
             None => return None,
         }
@@ -102,9 +108,9 @@ impl<'a> Draft<'a> {
         let revision = self.state.next_revision();
         object.metadata_mut()?.revision = revision;
         let new = Arc::new(object);
-        let encoded = self.state.replace(&key, (old.as_ref(), Some(new.clone())));
+        let encoded = self.state.replace(&key, old.as_ref(), Some(new.clone()));
         let (at_ms, by) = (self.state.at_ms(), Arc::default());
-        self.record(Change { revision, at_ms, key, old, new: Some(new.clone()), by, encoded });
+        self.record_change(Change { revision, at_ms, key, old, new: Some(new.clone()), by, encoded });
         Some(new)
     }
 
@@ -112,14 +118,14 @@ impl<'a> Draft<'a> {
     pub(super) fn remove(&mut self, key: &Key) -> Option<ObjectRef> {
         let old = self.state.get(key)?;
         let revision = self.state.next_revision();
-        let encoded = self.state.replace(key, (Some(&old), None));
+        let encoded = self.state.replace(key, Some(&old), None);
         if key.kind == Kind::Node && self.state.remove_lease(&key.name) {
             self.leases.insert(key.name.clone());
         }
         if key.kind == Kind::Namespace {
-            access::end_roles(self, &key.name);
+            access::delete_namespace_bindings(self, &key.name);
         }
-        self.record(Change {
+        self.record_change(Change {
             revision,
             at_ms: self.state.at_ms(),
             key: key.clone(),
@@ -128,9 +134,9 @@ impl<'a> Draft<'a> {
             by: Arc::default(),
             encoded,
         });
-        let mut last = (*old).clone();
-        last.metadata_mut()?.revision = revision;
-        Some(Arc::new(last))
+        let mut removed = (*old).clone();
+        removed.metadata_mut()?.revision = revision;
+        Some(Arc::new(removed))
     }
 
     /// Writes a lease.
@@ -146,42 +152,46 @@ impl<'a> Draft<'a> {
     }
 
     /// Updates all state that depends on the writes so far. May be called more than once.
-    pub(super) fn settle(&mut self) {
-        if std::mem::take(&mut self.stale.networks) {
-            while let Some(node) = conflicts::solved_node(self.state, &self.now()) {
+    pub(super) fn reconcile(&mut self) {
+        if std::mem::take(&mut self.dirty.pod_cidrs_changed) {
+            while let Some(node) = conflicts::next_node_to_update(self.state, &self.now()) {
                 self.store(node.into());
             }
         }
-        for address in std::mem::take(&mut self.stale.addresses) {
-            for pod in conflicts::solved_pods(self.state, address, &self.now()) {
+        for address in std::mem::take(&mut self.dirty.addresses) {
+            for pod in conflicts::pods_to_update(self.state, address, &self.now()) {
                 self.store(pod.into());
             }
         }
-        for ((namespace, name), scope) in std::mem::take(&mut self.stale.services) {
-            self.settle_service(&namespace, &name, &scope);
+        for ((namespace, name), scope) in std::mem::take(&mut self.dirty.services) {
+            self.reconcile_service(&namespace, &name, &scope);
         }
-        for namespace in std::mem::take(&mut self.stale.namespaces) {
+        for namespace in std::mem::take(&mut self.dirty.namespaces) {
             let key = Key::new(Kind::Namespace, "", &namespace);
-            let ending = self.state.peek(&key).is_some_and(|object| {
+            let is_terminating = self.state.peek(&key).is_some_and(|object| {
                 !object.metadata().deletion_timestamp.is_empty() && object.metadata().finalizers.is_empty()
             });
-            if ending && self.state.is_empty_namespace(&namespace) {
+            if is_terminating && self.state.is_empty_namespace(&namespace) {
                 self.remove(&key);
             }
         }
     }
 
     /// Appends a change and marks the state that depends on it as dirty.
-    fn record(&mut self, change: Change) {
+    fn record_change(&mut self, change: Change) {
         let old = change.old.as_deref();
         let new = change.new.as_deref();
         match change.key.kind {
             Kind::Pod => self.mark_pod(old.and_then(Object::as_pod), new.and_then(Object::as_pod)),
-            Kind::Service => self.mark_service(&change.key, [old, new].map(|it| it.and_then(Object::as_service))),
-            Kind::Node => {
-                self.mark_node(&change.key.name, (old.and_then(Object::as_node), new.and_then(Object::as_node)))
+            Kind::Service => {
+                self.mark_service(&change.key, [old, new].map(|object| object.and_then(Object::as_service)))
             }
-            Kind::EndpointSlice => self.mark_slice(&change.key, [old, new].map(|it| it.and_then(Object::as_slice))),
+            Kind::Node => {
+                self.mark_node(&change.key.name, old.and_then(Object::as_node), new.and_then(Object::as_node))
+            }
+            Kind::EndpointSlice => {
+                self.mark_slice(&change.key, [old, new].map(|object| object.and_then(Object::as_slice)))
+            }
             // Endpoints from EndpointSlices must survive the deletion of a manually written Endpoints object.
             Kind::Endpoints if new.is_none() && self.has_slices(&change.key) => {
                 self.mark_endpoints(&change.key.namespace, &change.key.name);
@@ -189,7 +199,7 @@ impl<'a> Draft<'a> {
             _ => {}
         }
         if new.is_none() && change.key.kind.is_namespaced() {
-            self.stale.namespaces.insert(change.key.namespace.clone());
+            self.dirty.namespaces.insert(change.key.namespace.clone());
         }
         self.changes.push(change);
     }
@@ -205,7 +215,7 @@ impl<'a> Draft<'a> {
         };
         let [old, new] = [old, new].map(|pod| pod.map(claims).unwrap_or_default());
         if old != new {
-            self.stale.addresses.extend(old.into_iter().map(|(address, _)| address));
+            self.dirty.addresses.extend(old.into_iter().map(|(address, _)| address));
         }
     }
 
@@ -225,7 +235,7 @@ impl<'a> Draft<'a> {
             return;
         };
         for service in self.state.services_selecting(pod) {
-            if let Scope::Pods(pods) = self.mark_endpoints(&metadata.namespace, &service) {
+            if let DirtyScope::Pods(pods) = self.mark_endpoints(&metadata.namespace, &service) {
                 pods.insert(metadata.name.clone());
             }
         }
@@ -233,9 +243,9 @@ impl<'a> Draft<'a> {
 
     /// Marks a Service's Endpoints as dirty and returns the scope, which the caller may widen. The initial scope covers
     /// only the endpoints from EndpointSlices.
-    fn mark_endpoints(&mut self, namespace: &str, service: &str) -> &mut Scope {
-        let scope = self.stale.services.entry((namespace.to_owned(), service.to_owned()));
-        scope.or_insert_with(|| Scope::Pods(BTreeSet::new()))
+    fn mark_endpoints(&mut self, namespace: &str, service: &str) -> &mut DirtyScope {
+        let scope = self.dirty.services.entry((namespace.to_owned(), service.to_owned()));
+        scope.or_insert_with(|| DirtyScope::Pods(BTreeSet::new()))
     }
 
     /// Marks a changed Service as dirty. All its pods are rescanned unless its spec is unchanged.
@@ -245,12 +255,12 @@ impl<'a> Draft<'a> {
         {
             self.mark_endpoints(&key.namespace, &key.name);
         } else {
-            self.stale.services.insert((key.namespace.clone(), key.name.clone()), Scope::Whole);
+            self.dirty.services.insert((key.namespace.clone(), key.name.clone()), DirtyScope::All);
         }
     }
 
-    fn mark_slice(&mut self, key: &Key, states: [Option<&EndpointSlice>; 2]) {
-        for service in states.into_iter().flatten().filter_map(slices::service_of) {
+    fn mark_slice(&mut self, key: &Key, versions: [Option<&EndpointSlice>; 2]) {
+        for service in versions.into_iter().flatten().filter_map(slices::service_of) {
             // EndpointSlices do not contribute to an Endpoints object that has no Service.
             if self.state.has(&Key::new(Kind::Service, &key.namespace, service)) {
                 self.mark_endpoints(&key.namespace, service);
@@ -267,7 +277,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the endpoints that EndpointSlices contribute to the Endpoints object `key`. Empty if its Service does
     /// not exist.
-    fn given(&self, key: &Key) -> Vec<Endpoint> {
+    fn endpoints_from_slices(&self, key: &Key) -> Vec<Endpoint> {
         if !self.has_slices(key) {
             return Vec::new();
         }
@@ -277,14 +287,14 @@ impl<'a> Draft<'a> {
 
     /// Merges an Endpoints object that a client wrote with the endpoints from EndpointSlices. See
     /// [`slices::merge_manual_write`].
-    pub(super) fn written_by_hand(&self, record: Endpoints, (key, old): (&Key, Option<&Endpoints>)) -> Endpoints {
-        slices::written(record, old, self.given(key))
+    pub(super) fn merge_manual_endpoints(&self, record: Endpoints, key: &Key, old: Option<&Endpoints>) -> Endpoints {
+        slices::merge_manual_write(record, old, self.endpoints_from_slices(key))
     }
 
     /// Marks what depends on a changed node as dirty: pod CIDR conflicts and, if the change affects endpoints, the
     /// Services of its pods.
-    fn mark_node(&mut self, name: &str, (old, new): (Option<&Node>, Option<&Node>)) {
-        self.stale.networks |= conflicts::networks_differ(old, new);
+    fn mark_node(&mut self, name: &str, old: Option<&Node>, new: Option<&Node>) {
+        self.dirty.pod_cidrs_changed |= conflicts::pod_cidrs_differ(old, new);
         if derive::same_for_endpoints(old, new) {
             return;
         }
@@ -292,12 +302,12 @@ impl<'a> Draft<'a> {
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
             if old.is_some() != new.is_some() {
-                self.stale.addresses.extend(derive::claimed_addresses(pod, self.state.stack()));
+                self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.stack()));
             }
         }
     }
 
-    fn settle_service(&mut self, namespace: &str, name: &str, scope: &Scope) {
+    fn reconcile_service(&mut self, namespace: &str, name: &str, scope: &DirtyScope) {
         let key = Key::new(Kind::Endpoints, namespace, name);
         let service = self.state.get(&Key::new(Kind::Service, namespace, name));
         let Some(service) = service.as_ref().and_then(|object| object.as_service()) else {
@@ -307,8 +317,8 @@ impl<'a> Draft<'a> {
         let old = self.state.get(&key);
         let old = old.as_ref().and_then(|object| object.as_endpoints());
         let record = match (derive::is_derived(service), scope, old) {
-            (true, Scope::Pods(pods), Some(old)) if old.derived => Some(self.derive_pods(service, old, pods)),
-            (true, ..) => Some(self.derive_whole(service)),
+            (true, DirtyScope::Pods(pods), Some(old)) if old.derived => Some(self.derive_for_pods(service, old, pods)),
+            (true, ..) => Some(self.derive_all(service)),
             // When a Service loses its selector, its Endpoints object remains and is managed by the user from then on.
             (false, _, Some(old)) if !old.from_slices => {
                 Some(Endpoints { derived: false, ip_families: Vec::new(), ..old.clone() })
@@ -324,39 +334,39 @@ impl<'a> Draft<'a> {
             return;
         };
         if record.derived || record.from_slices {
-            record = self.with_metadata(record, service, old);
+            record = self.with_server_metadata(record, service, old);
         }
-        self.write(slices::joined(record, self.given(&key)).into());
+        self.write(slices::with_slice_endpoints(record, self.endpoints_from_slices(&key)).into());
     }
 
-    fn derive_whole(&self, service: &Service) -> Endpoints {
-        let pods = self.state.pods_for(service);
+    fn derive_all(&self, service: &Service) -> Endpoints {
+        let pods = self.state.candidate_pods(service);
         let pods = pods.iter().filter_map(|object| object.as_pod());
         derive::derive(service, pods, |name| self.state.node(name), self.state.rules())
     }
 
     /// Recomputes only the endpoints of `pods`. The result equals a full derivation because no endpoint depends on
     /// other pods.
-    fn derive_pods(&self, service: &Service, old: &Endpoints, pods: &BTreeSet<String>) -> Endpoints {
+    fn derive_for_pods(&self, service: &Service, old: &Endpoints, pods: &BTreeSet<String>) -> Endpoints {
         let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
         let stack = self.state.stack();
-        let anew = |name: &String| {
+        let derive_for_pod = |name: &String| {
             let pod = self.state.get(&Key::new(Kind::Pod, namespace, name));
             let Some(pod) = pod.as_ref().and_then(|object| object.as_pod()) else { return Vec::new() };
             let node = derive::node_of(pod).and_then(|name| self.state.node(name));
             derive::endpoints(service, pod, node, self.state.rules())
         };
-        let kept = slices::own(old).filter(|endpoint| !pods.contains(&endpoint.pod_name)).cloned();
-        derive::record(service, kept.chain(pods.iter().flat_map(anew)).collect(), stack)
+        let unchanged = slices::own_endpoints(old).filter(|endpoint| !pods.contains(&endpoint.pod_name)).cloned();
+        derive::build_endpoints_object(service, unchanged.chain(pods.iter().flat_map(derive_for_pod)).collect(), stack)
     }
 
     /// Sets the UID and creation timestamp of a generated Endpoints object, preserving those of `old` if it exists.
-    fn with_metadata(&self, mut record: Endpoints, service: &Service, old: Option<&Endpoints>) -> Endpoints {
+    fn with_server_metadata(&self, mut record: Endpoints, service: &Service, old: Option<&Endpoints>) -> Endpoints {
         let old = old.and_then(|old| old.metadata.as_ref());
         let derived = record.metadata.get_or_insert_default();
-        let owner = service.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default();
+        let service_uid = service.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default();
         *derived = ObjectMeta {
-            uid: old.map_or_else(|| derived_uid(owner), |old| old.uid.clone()),
+            uid: old.map_or_else(|| derived_uid(service_uid), |old| old.uid.clone()),
             creation_timestamp: old.map_or_else(|| self.now(), |old| old.creation_timestamp.clone()),
             ..std::mem::take(derived)
         };
@@ -365,8 +375,8 @@ impl<'a> Draft<'a> {
 }
 
 /// Returns the UID of a generated Endpoints object. No entry supplies one, so it is derived from the Service's UID.
-fn derived_uid(owner: &str) -> String {
-    let hash = Sha256::new().chain_update("endpoints of ").chain_update(owner).finalize();
+fn derived_uid(service_uid: &str) -> String {
+    let hash = Sha256::new().chain_update("endpoints of ").chain_update(service_uid).finalize();
     let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     // Format as an RFC 9562 version 8 (custom) UUID.
     format!("{}-{}-8{}-a{}-{}", &hex[0..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])

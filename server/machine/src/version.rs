@@ -11,6 +11,9 @@ use crate::ranges::Cidrs;
 use fairlead_proto::internal::v1::{InitCluster, command};
 use fairlead_proto::v1::{Endpoints, Object};
 
+#[doc(hidden)]
+pub use crate::compat::version::*;
+
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
 pub const MACHINE_VERSION: u32 = 9;
@@ -18,16 +21,18 @@ pub const MACHINE_VERSION: u32 = 9;
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
 /// host ports can be dual-stack.
-pub const HOST_NETWORKS: u32 = 9;
+pub const HOST_NETWORKS_VERSION: u32 = 9;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
-pub fn needed(command: &command::Kind) -> u32 {
+pub fn required_version(command: &command::Kind) -> u32 {
     match command {
-        command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS,
-        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS,
-        command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => HOST_NETWORKS,
+        command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS_VERSION,
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS_VERSION,
+        command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => {
+            HOST_NETWORKS_VERSION
+        }
         // Older binaries support only one pod CIDR per node.
         command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
         // Older binaries support only one Service CIDR.
@@ -37,9 +42,13 @@ pub fn needed(command: &command::Kind) -> u32 {
         // Version 5 also added user bearer tokens as a kind of access record.
         command::Kind::PutAccess(put) if access::is_user_token(put) => 5,
         // Version 4 added Event objects.
-        command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| it.as_event().is_some()) => 4,
+        command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.as_event().is_some()) => 4,
         // Version 3 added `managedFields`.
-        command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| !it.metadata().managed_fields.is_empty()) => 3,
+        command::Kind::Put(put)
+            if put.object.as_ref().is_some_and(|object| !object.metadata().managed_fields.is_empty()) =>
+        {
+            3
+        }
         command::Kind::SetDrained(_) => 2,
         command::Kind::Put(_)
         | command::Kind::Delete(_)
@@ -65,17 +74,20 @@ fn has_host_report(object: &Object) -> bool {
 }
 
 fn has_slices(object: &Object) -> bool {
-    let tells =
+    let refers_to_slices =
         |record: &Endpoints| record.from_slices || record.endpoints.iter().any(|endpoint| !endpoint.slice.is_empty());
-    object.as_slice().is_some() || object.as_endpoints().is_some_and(tells)
+    object.as_slice().is_some() || object.as_endpoints().is_some_and(refers_to_slices)
 }
 
 /// Returns the highest machine version that all members support, given the version that each reports.
 ///
 /// A reported 0 counts as 1. Returns `None` if a member did not respond or there are no members.
 #[must_use]
-pub fn common(members: impl IntoIterator<Item = Option<u32>>) -> Option<u32> {
-    members.into_iter().try_fold(u32::MAX, |least, one| Some(least.min(one?.max(1)))).filter(|least| *least != u32::MAX)
+pub fn common_version(members: impl IntoIterator<Item = Option<u32>>) -> Option<u32> {
+    members
+        .into_iter()
+        .try_fold(u32::MAX, |lowest, version| Some(lowest.min(version?.max(1))))
+        .filter(|lowest| *lowest != u32::MAX)
 }
 
 #[cfg(test)]
@@ -92,9 +104,9 @@ mod tests {
         world.run(command::Kind::SetMember(SetMember { member: Some(member.clone()), join: false }));
         let drain = || command::Kind::SetDrained(SetDrained { id: 1, drained: true });
         let digest = world.snapshot.state.digest_hex();
-        let refused = world.run(drain()).outcome.rejection.unwrap();
-        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
-        assert!(refused.message.contains("version 2"), "{refused:?}");
+        let rejection = world.run(drain()).outcome.rejection.unwrap();
+        assert_eq!(rejection.code(), Code::Unsupported, "{rejection:?}");
+        assert!(rejection.message.contains("version 2"), "{rejection:?}");
         assert_ne!(world.snapshot.state.digest_hex(), digest, "a rejected entry is still counted");
         assert!(world.snapshot.state.members().all(|member| !member.drained));
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 2 }));
@@ -111,16 +123,16 @@ mod tests {
     fn managed_fields_require_version_3() {
         use crate::fixtures::{put_with, service};
         let mut world = World::new();
-        let owned = || {
+        let put_with_managed_fields = || {
             let mut object: fairlead_proto::v1::Object = service("web").into();
             "[]".clone_into(&mut object.metadata_mut().unwrap().managed_fields);
             put_with(object, None)
         };
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 2 }));
-        let refused = world.run(owned()).outcome.rejection.unwrap();
-        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
+        let rejection = world.run(put_with_managed_fields()).outcome.rejection.unwrap();
+        assert_eq!(rejection.code(), Code::Unsupported, "{rejection:?}");
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 3 }));
-        assert_eq!(world.run(owned()).outcome.rejection, None);
+        assert_eq!(world.run(put_with_managed_fields()).outcome.rejection, None);
     }
 
     #[test]
@@ -149,9 +161,9 @@ mod tests {
         let mut world = World::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
         let token = || crate::fixtures::put_user_token("0123456789");
-        let refused = world.run(token()).outcome.rejection.unwrap();
-        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
-        assert!(refused.message.contains("machine version 5"), "{refused:?}");
+        let rejection = world.run(token()).outcome.rejection.unwrap();
+        assert_eq!(rejection.code(), Code::Unsupported, "{rejection:?}");
+        assert!(rejection.message.contains("machine version 5"), "{rejection:?}");
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 5 }));
         assert_eq!(world.run(token()).outcome.rejection, None);
     }
@@ -168,20 +180,20 @@ mod tests {
                 ..InitCluster::default()
             })
         };
-        let (one, two) = (init("10.96.0.0/12"), init("10.96.0.0/12,fd00:96::/112"));
-        assert_eq!((needed(&one), needed(&two)), (1, 6));
-        let mut world = World::unfounded();
-        assert_eq!(world.run(two.clone()).outcome.rejection.unwrap().code(), Code::Unsupported);
+        let (single_stack, dual_stack) = (init("10.96.0.0/12"), init("10.96.0.0/12,fd00:96::/112"));
+        assert_eq!((required_version(&single_stack), required_version(&dual_stack)), (1, 6));
+        let mut world = World::uninitialized();
+        assert_eq!(world.run(dual_stack.clone()).outcome.rejection.unwrap().code(), Code::Unsupported);
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 6 }));
-        assert_eq!(world.run(two).outcome.rejection, None);
+        assert_eq!(world.run(dual_stack).outcome.rejection, None);
         assert_eq!(world.snapshot.state.settings().service_cidr, "10.96.0.0/12,fd00:96::/112");
     }
 
     #[test]
     fn common_version_is_lowest_reported() {
-        assert_eq!(common([Some(2), Some(3), Some(2)]), Some(2));
-        assert_eq!(common([Some(2), Some(0)]), Some(1), "0 counts as version 1");
-        assert_eq!(common([Some(2), None]), None);
-        assert_eq!(common([]), None);
+        assert_eq!(common_version([Some(2), Some(3), Some(2)]), Some(2));
+        assert_eq!(common_version([Some(2), Some(0)]), Some(1), "0 counts as version 1");
+        assert_eq!(common_version([Some(2), None]), None);
+        assert_eq!(common_version([]), None);
     }
 }

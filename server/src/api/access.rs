@@ -1,19 +1,19 @@
 //! The `Access` gRPC service: tokens, certificates and role bindings.
 
 use crate::api::audit_log::Audit;
-use crate::api::authorities::issuer;
 use crate::api::authz::{self, Role, Verb};
+use crate::api::ca_rotation::caller_issuer;
 use crate::api::guard::caller;
 use crate::api::{status, user_tokens};
 use crate::cluster::Nodes;
 use crate::machine::State;
-use crate::machine::access::{BINDINGS, TOKENS, token_key, user_token_key};
-use crate::maintenance::certificates::Keeper;
+use crate::machine::access::{BINDING_PREFIX, JOIN_TOKEN_PREFIX, token_key, user_token_key};
+use crate::maintenance::certificates::MemberCertificates;
 use crate::pki::authority::authorities;
 use crate::pki::authority::{self, Purpose, SignError, Subject};
-use crate::pki::identity::{ADMINS, Identity, RESERVED, bad_name};
+use crate::pki::identity::{ADMINS_GROUP, Identity, RESERVED_PREFIXES, name_error};
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::internal::v1::{
@@ -29,17 +29,17 @@ use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 /// Default lifetime of a user certificate. The maximum is ten times this.
-const USER_LIFE: Duration = Duration::from_secs(365 * 86_400);
+const DEFAULT_USER_CERT_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 /// How long token creation waits for a new cluster to store its CAs.
-const FOUNDING: Duration = Duration::from_secs(5);
+const CA_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of groups per user.
 const MAX_GROUPS: usize = 16;
 /// Maximum length of a token description, in bytes.
-const MAX_DESCRIPTION: usize = 256;
+const MAX_DESCRIPTION_BYTES: usize = 256;
 /// Maximum number of expired tokens that one request deletes.
-const MOST_FORGOTTEN: usize = 64;
+const MAX_EXPIRED_DELETIONS: usize = 64;
 /// Maximum size of a certificate signing request (CSR), in bytes.
-const MAX_REQUEST: usize = 16 * 1024;
+const MAX_CSR_BYTES: usize = 16 * 1024;
 
 /// Implements the `Access` and `Bootstrap` gRPC services.
 #[derive(Clone)]
@@ -47,9 +47,9 @@ pub struct AccessService {
     /// This member's Raft handle.
     pub consensus: Consensus,
     /// Proposes commands to the Raft log.
-    pub writer: Writer,
+    pub writer: Proposer,
     /// This member's certificates, or `None` if it runs without TLS.
-    pub keeper: Option<Arc<Keeper>>,
+    pub keeper: Option<Arc<MemberCertificates>>,
     /// The audit log, if enabled.
     pub audit: Option<Arc<Audit>>,
     /// Node status, used to check whether an enrolling node's name is in use.
@@ -58,20 +58,20 @@ pub struct AccessService {
 
 impl AccessService {
     /// Returns the state after a linearizable read.
-    pub(super) async fn state(&self) -> Result<State, Status> {
-        Ok(self.consensus.read().await.map_err(|error| status::unreadable(&error))?.state.clone())
+    pub(super) async fn read_state(&self) -> Result<State, Status> {
+        Ok(self.consensus.read().await.map_err(|error| status::read_failed(&error))?.state.clone())
     }
 
     /// Waits up to [`CA_WAIT_TIMEOUT`] for the first leader to store the client CA, so that creating a token right
     /// after starting a cluster needs no retry.
-    async fn founded(&self) {
+    async fn wait_for_client_ca(&self) {
         let mut states = self.consensus.subscribe();
-        let there = states.wait_for(|snapshot| !authorities(&snapshot.state, Purpose::Client).is_empty());
-        let _ = tokio::time::timeout(FOUNDING, there).await;
+        let ca_stored = states.wait_for(|snapshot| !authorities(&snapshot.state, Purpose::Client).is_empty());
+        let _ = tokio::time::timeout(CA_WAIT_TIMEOUT, ca_stored).await;
     }
 
     /// Returns this member's certificates, or an error if it runs without TLS.
-    pub(super) fn keeper(&self) -> Result<&Arc<Keeper>, Status> {
+    pub(super) fn require_tls(&self) -> Result<&Arc<MemberCertificates>, Status> {
         self.keeper.as_ref().ok_or_else(|| {
             Status::failed_precondition(
                 "this server runs without TLS (--insecure), so it does not use certificates or tokens",
@@ -80,7 +80,7 @@ impl AccessService {
     }
 
     pub(super) async fn propose(&self, command: command::Kind) -> Result<(), Status> {
-        let outcome = self.writer.propose(command).await.map_err(|error| status::not_decided(&error))?;
+        let outcome = self.writer.propose(command).await.map_err(|error| status::proposal_failed(&error))?;
         match outcome.rejection {
             Some(rejection) => Err(status::rejected(rejection, outcome.revision)),
             None => Ok(()),
@@ -89,45 +89,48 @@ impl AccessService {
 
     /// Records `result` in the audit log and converts it into a response. The record is written before the response is
     /// sent.
-    pub(super) fn noted<T>(
+    pub(super) fn audit_and_respond<T>(
         &self,
-        who: (&Identity, &str),
-        about: &str,
-        done: Result<T, Status>,
+        identity: (&Identity, &str),
+        target: &str,
+        result: Result<T, Status>,
     ) -> Result<Response<T>, Status> {
         if let Some(audit) = &self.audit {
-            audit.write_outcome(who, about, done.as_ref().map(|_| 0));
+            audit.record_outcome(identity, target, result.as_ref().map(|_| 0));
         }
-        done.map(Response::new)
+        result.map(Response::new)
     }
 
     /// Returns the CAs for `purpose`, oldest first, or `UNAVAILABLE` if there are none yet. `state` must come from a
     /// linearizable read.
-    pub(super) fn signing(state: &State, purpose: Purpose) -> Result<Vec<Authority>, Status> {
-        let found = authorities(state, purpose);
-        if found.is_empty() {
+    pub(super) fn require_cas(state: &State, purpose: Purpose) -> Result<Vec<Authority>, Status> {
+        let cas = authorities(state, purpose);
+        if cas.is_empty() {
             return Err(Status::unavailable("the cluster's CAs are not initialized yet; retry in a moment"));
         }
-        Ok(found)
+        Ok(cas)
     }
 
-    async fn make_token(&self, (id, request): (&str, &CreateTokenRequest)) -> Result<CreateTokenResponse, Status> {
+    async fn create_join_token(&self, id: &str, request: &CreateTokenRequest) -> Result<CreateTokenResponse, Status> {
         if !matches!(request.role.as_str(), "agent" | "server") {
             return Err(status::bad_request("the token role must be agent or server"));
         }
-        if let Some(why) = bad_description(&request.description) {
-            return Err(status::bad_request(why));
+        if let Some(message) = description_error(&request.description) {
+            return Err(status::bad_request(message));
         }
-        self.keeper()?;
-        self.founded().await;
-        let state = self.state().await?;
-        let authorities = Self::signing(&state, Purpose::Client)?;
+        self.require_tls()?;
+        self.wait_for_client_ca().await;
+        let state = self.read_state().await?;
+        let authorities = Self::require_cas(&state, Purpose::Client)?;
         let newest = authorities.last().map(|authority| authority.certificate_pem.as_str()).unwrap_or_default();
-        let chain = tls::certificates(newest, "the CA").map_err(|error| Status::internal(error.to_string()))?;
+        let chain = tls::parse_certificates(newest, "the CA").map_err(|error| Status::internal(error.to_string()))?;
         let ca_sha256 = chain.first().map(tls::sha256).unwrap_or_default();
         let secret = random_hex(SECRET_DIGITS);
         let now = now_ms();
-        self.forget(tokens(&state).filter(|token| is_expired(token, now)).map(|token| token_key(&token.id))).await;
+        self.delete_expired(
+            join_tokens(&state).filter(|token| is_expired(token, now)).map(|token| token_key(&token.id)),
+        )
+        .await;
         let stored = StoredToken {
             id: id.to_owned(),
             secret_hash: JoinToken::hash(id, &secret).to_vec(),
@@ -149,7 +152,7 @@ impl AccessService {
     /// Deletes the token stored under `key`, which is `None` if the caller's ID was malformed.
     ///
     /// The error does not repeat the ID: the caller may have passed a whole token, whose secret must not be logged.
-    async fn delete_token_of(&self, key: Option<String>) -> Result<(), Status> {
+    async fn delete_token_record(&self, key: Option<String>) -> Result<(), Status> {
         let key = key.ok_or_else(|| {
             status::bad_request(
                 "invalid token ID; run `fairlead token list` or `fairlead user token list` to find the ID",
@@ -162,48 +165,48 @@ impl AccessService {
     ///
     /// Failures do not fail the request: a concurrent request may be deleting the same records, and a later one removes
     /// whatever is left.
-    pub(super) async fn forget(&self, keys: impl Iterator<Item = String>) {
+    pub(super) async fn delete_expired(&self, keys: impl Iterator<Item = String>) {
         let delete = |key| self.propose(command::Kind::DeleteAccess(DeleteAccess { key }));
-        for done in futures::future::join_all(keys.take(MOST_FORGOTTEN).map(delete)).await {
-            if let Err(status) = done {
+        for result in futures::future::join_all(keys.take(MAX_EXPIRED_DELETIONS).map(delete)).await {
+            if let Err(status) = result {
                 tracing::debug!("failed to delete an expired token: {}", status.message());
             }
         }
     }
 
-    async fn issue(&self, request: &IssueUserRequest) -> Result<IssueUserResponse, Status> {
-        self.keeper()?;
-        if let Some(why) = bad_user(&request.name, &request.groups) {
-            return Err(status::bad_request(why));
+    async fn issue_user_certificate(&self, request: &IssueUserRequest) -> Result<IssueUserResponse, Status> {
+        self.require_tls()?;
+        if let Some(message) = user_error(&request.name, &request.groups) {
+            return Err(status::bad_request(message));
         }
-        bounded_request(&request.certificate_request)?;
-        let life = match request.ttl_seconds {
-            0 => USER_LIFE,
-            seconds => Duration::from_secs(seconds).min(USER_LIFE * 10),
+        check_csr_size(&request.certificate_request)?;
+        let lifetime = match request.ttl_seconds {
+            0 => DEFAULT_USER_CERT_LIFETIME,
+            seconds => Duration::from_secs(seconds).min(DEFAULT_USER_CERT_LIFETIME * 10),
         };
-        let authorities = Self::signing(&self.state().await?, Purpose::Client)?;
+        let authorities = Self::require_cas(&self.read_state().await?, Purpose::Client)?;
         let subject = Subject::User(request.name.clone(), request.groups.clone());
-        let signed = authority::sign(&authorities, &subject, &request.certificate_request, (now_ms(), life));
-        Ok(IssueUserResponse { certificate: signed.map_err(unsigned)?, ca: authority::bundle(&authorities) })
+        let signed = authority::sign_request(&authorities, &subject, &request.certificate_request, now_ms(), lifetime);
+        Ok(IssueUserResponse { certificate: signed.map_err(sign_error_status)?, ca: authority::bundle(&authorities) })
     }
 
-    async fn bind_subject(&self, who: &Identity, binding: &RoleBinding) -> Result<BindResponse, Status> {
-        let known = binding.subject.strip_prefix("user:").or_else(|| binding.subject.strip_prefix("group:"));
-        let bad = match known {
+    async fn bind_subject(&self, identity: &Identity, binding: &RoleBinding) -> Result<BindResponse, Status> {
+        let subject_name = binding.subject.strip_prefix("user:").or_else(|| binding.subject.strip_prefix("group:"));
+        let problem = match subject_name {
             None => Some("the subject must be user:NAME or group:NAME".to_owned()),
-            Some(name) => bad_subject(name),
+            Some(name) => subject_name_error(name),
         };
-        if let Some(why) = bad {
-            return Err(status::bad_request(why));
+        if let Some(message) = problem {
+            return Err(status::bad_request(message));
         }
-        if Role::named(&binding.role).is_none() {
+        if Role::from_name(&binding.role).is_none() {
             return Err(status::bad_request("the role must be viewer, editor or admin"));
         }
         if !binding.namespace.is_empty() && !is_dns1123_subdomain(&binding.namespace) {
             return Err(status::bad_request(format!("{:?} is not a valid namespace name", binding.namespace)));
         }
-        let state = self.state().await?;
-        authz::may(&state, who, (Verb::Admin, &binding.namespace))?;
+        let state = self.read_state().await?;
+        authz::authorize(&state, identity, Verb::Admin, &binding.namespace)?;
         let stored = Binding {
             subject: binding.subject.clone(),
             role: binding.role.clone(),
@@ -211,9 +214,9 @@ impl AccessService {
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Binding(stored)) });
         self.propose(command::Kind::PutAccess(PutAccess { record, create: false })).await?;
-        let is_there = |name: &str| name.is_empty() || state.has(&Key::new(Kind::Namespace, "", name));
+        let namespace_exists = |name: &str| name.is_empty() || state.has(&Key::new(Kind::Namespace, "", name));
         let warning = match binding.namespace.as_str() {
-            name if is_there(name) => String::new(),
+            name if namespace_exists(name) => String::new(),
             name => format!("namespace {name:?} does not exist yet"),
         };
         Ok(BindResponse { warning })
@@ -226,15 +229,19 @@ impl access_server::Access for AccessService {
         &self,
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
-        let done = self.make_token((&id, &request)).await;
-        self.noted((&who, "CreateToken"), &format!("{} token {id}", short(&request.role)), done)
+        let result = self.create_join_token(&id, &request).await;
+        self.audit_and_respond(
+            (&identity, "CreateToken"),
+            &format!("{} token {id}", truncate_for_log(&request.role)),
+            result,
+        )
     }
 
     async fn list_tokens(&self, _: Request<ListTokensRequest>) -> Result<Response<ListTokensResponse>, Status> {
-        let (state, now) = (self.state().await?, now_ms());
-        let shown = tokens(&state).map(|token| TokenStatus {
+        let (state, now) = (self.read_state().await?, now_ms());
+        let statuses = join_tokens(&state).map(|token| TokenStatus {
             id: token.id.clone(),
             role: token.role.clone(),
             expires: if token.expires_at_ms == 0 { String::new() } else { rfc3339(token.expires_at_ms) },
@@ -245,123 +252,137 @@ impl access_server::Access for AccessService {
             uses: token.uses,
             expired: is_expired(token, now),
         });
-        Ok(Response::new(ListTokensResponse { tokens: shown.collect() }))
+        Ok(Response::new(ListTokensResponse { tokens: statuses.collect() }))
     }
 
     async fn delete_token(
         &self,
         request: Request<DeleteTokenRequest>,
     ) -> Result<Response<DeleteTokenResponse>, Status> {
-        let who = caller(&request);
-        let id = known_id(&request.get_ref().id);
-        let done = self.delete_token_of(id.map(token_key)).await;
-        self.noted((&who, "DeleteToken"), id.unwrap_or("?"), done.map(|()| DeleteTokenResponse {}))
+        let identity = caller(&request);
+        let id = parse_token_id(&request.get_ref().id);
+        let result = self.delete_token_record(id.map(token_key)).await;
+        self.audit_and_respond((&identity, "DeleteToken"), id.unwrap_or("?"), result.map(|()| DeleteTokenResponse {}))
     }
 
     async fn issue_user(&self, request: Request<IssueUserRequest>) -> Result<Response<IssueUserResponse>, Status> {
-        let who = caller(&request);
-        let done = self.issue(request.get_ref()).await;
-        let about = format!("user {:?} groups {:?}", short(&request.get_ref().name), request.get_ref().groups);
-        self.noted((&who, "IssueUser"), &about, done)
+        let identity = caller(&request);
+        let result = self.issue_user_certificate(request.get_ref()).await;
+        let target =
+            format!("user {:?} groups {:?}", truncate_for_log(&request.get_ref().name), request.get_ref().groups);
+        self.audit_and_respond((&identity, "IssueUser"), &target, result)
     }
 
     async fn create_user_token(
         &self,
         request: Request<CreateUserTokenRequest>,
     ) -> Result<Response<CreateUserTokenResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
-        let done = self.make_user_token(&who, (&id, &request)).await;
-        self.noted((&who, "CreateUserToken"), &format!("{:?} token {id}", short(&request.name)), done)
+        let result = self.issue_user_token(&identity, &id, &request).await;
+        self.audit_and_respond(
+            (&identity, "CreateUserToken"),
+            &format!("{:?} token {id}", truncate_for_log(&request.name)),
+            result,
+        )
     }
 
     async fn list_user_tokens(
         &self,
         _: Request<ListUserTokensRequest>,
     ) -> Result<Response<ListUserTokensResponse>, Status> {
-        Ok(Response::new(user_tokens::listed(&self.state().await?, now_ms())))
+        Ok(Response::new(user_tokens::list_tokens(&self.read_state().await?, now_ms())))
     }
 
     async fn delete_user_token(
         &self,
         request: Request<DeleteUserTokenRequest>,
     ) -> Result<Response<DeleteUserTokenResponse>, Status> {
-        let who = caller(&request);
-        let id = known_id(&request.get_ref().id);
-        let done = self.delete_token_of(id.map(user_token_key)).await;
-        self.noted((&who, "DeleteUserToken"), id.unwrap_or("?"), done.map(|()| DeleteUserTokenResponse {}))
+        let identity = caller(&request);
+        let id = parse_token_id(&request.get_ref().id);
+        let result = self.delete_token_record(id.map(user_token_key)).await;
+        self.audit_and_respond(
+            (&identity, "DeleteUserToken"),
+            id.unwrap_or("?"),
+            result.map(|()| DeleteUserTokenResponse {}),
+        )
     }
 
     async fn bind(&self, request: Request<BindRequest>) -> Result<Response<BindResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let binding = request.into_inner().binding.unwrap_or_default();
-        let about =
-            format!("{:?} {} in {:?}", short(&binding.subject), short(&binding.role), short(&binding.namespace));
-        let done = self.bind_subject(&who, &binding).await;
-        self.noted((&who, "Bind"), &about, done)
+        let target = format!(
+            "{:?} {} in {:?}",
+            truncate_for_log(&binding.subject),
+            truncate_for_log(&binding.role),
+            truncate_for_log(&binding.namespace)
+        );
+        let result = self.bind_subject(&identity, &binding).await;
+        self.audit_and_respond((&identity, "Bind"), &target, result)
     }
 
     async fn unbind(&self, request: Request<UnbindRequest>) -> Result<Response<UnbindResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let UnbindRequest { subject, namespace } = request.into_inner();
-        let done = match authz::may(&self.state().await?, &who, (Verb::Admin, &namespace)) {
-            Ok(()) if subject == format!("group:{ADMINS}") && namespace.is_empty() => Err(status::bad_request(
+        let result = match authz::authorize(&self.read_state().await?, &identity, Verb::Admin, &namespace) {
+            Ok(()) if subject == format!("group:{ADMINS_GROUP}") && namespace.is_empty() => Err(status::bad_request(
                 "this role binding is built in and cannot be removed; members of the group always have full \
                      access",
             )),
             Ok(()) => {
-                let key = format!("{BINDINGS}{subject}/{namespace}");
+                let key = format!("{BINDING_PREFIX}{subject}/{namespace}");
                 self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
             }
             Err(denied) => Err(denied),
         };
-        let about = format!("{:?} in {:?}", short(&subject), short(&namespace));
-        self.noted((&who, "Unbind"), &about, done.map(|()| UnbindResponse {}))
+        let target = format!("{:?} in {:?}", truncate_for_log(&subject), truncate_for_log(&namespace));
+        self.audit_and_respond((&identity, "Unbind"), &target, result.map(|()| UnbindResponse {}))
     }
 
     async fn list_bindings(
         &self,
         request: Request<ListBindingsRequest>,
     ) -> Result<Response<ListBindingsResponse>, Status> {
-        let (state, place) = (self.state().await?, &request.get_ref().namespace);
-        authz::may(&state, &caller(&request), (Verb::Read, place))?;
-        let stored = state.access(BINDINGS).filter_map(|(_, record)| match &record.kind {
+        let (state, namespace) = (self.read_state().await?, &request.get_ref().namespace);
+        authz::authorize(&state, &caller(&request), Verb::Read, namespace)?;
+        let stored = state.access(BINDING_PREFIX).filter_map(|(_, record)| match &record.kind {
             Some(access_record::Kind::Binding(binding)) => Some(binding),
             _ => None,
         });
         let built_in =
-            RoleBinding { subject: format!("group:{ADMINS}"), role: "admin".into(), ..RoleBinding::default() };
-        let counts = |binding: &&Binding| [place.as_str(), ""].contains(&binding.namespace.as_str());
-        let shown = stored.filter(|binding| place.is_empty() || counts(binding)).map(|binding| RoleBinding {
+            RoleBinding { subject: format!("group:{ADMINS_GROUP}"), role: "admin".into(), ..RoleBinding::default() };
+        let applies = |binding: &&Binding| [namespace.as_str(), ""].contains(&binding.namespace.as_str());
+        let bindings = stored.filter(|binding| namespace.is_empty() || applies(binding)).map(|binding| RoleBinding {
             subject: binding.subject.clone(),
             role: binding.role.clone(),
             namespace: binding.namespace.clone(),
         });
-        Ok(Response::new(ListBindingsResponse { bindings: std::iter::once(built_in).chain(shown).collect() }))
+        Ok(Response::new(ListBindingsResponse { bindings: std::iter::once(built_in).chain(bindings).collect() }))
     }
 
     async fn can_i(&self, request: Request<CanIRequest>) -> Result<Response<CanIResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let CanIRequest { verb, namespace } = request.into_inner();
-        let mut answer = CanIResponse {
-            identity: who.to_string(),
-            groups: who.groups().to_vec(),
-            authentication: who.authentication(),
+        let mut response = CanIResponse {
+            identity: identity.to_string(),
+            groups: identity.groups().to_vec(),
+            authentication: identity.authentication(),
             ..CanIResponse::default()
         };
         if verb.is_empty() {
-            return Ok(Response::new(answer));
+            return Ok(Response::new(response));
         }
-        let verb = Verb::named(&verb).ok_or_else(|| status::bad_request("the verb must be read, write or admin"))?;
-        match authz::may(&self.state().await?, &who, (verb, &namespace)) {
-            Ok(()) => answer.allowed = true,
-            Err(denied) => denied.message().clone_into(&mut answer.reason),
+        let verb =
+            Verb::from_name(&verb).ok_or_else(|| status::bad_request("the verb must be read, write or admin"))?;
+        match authz::authorize(&self.read_state().await?, &identity, verb, &namespace) {
+            Ok(()) => response.allowed = true,
+            Err(denied) => denied.message().clone_into(&mut response.reason),
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn certificates(&self, _: Request<CertificatesRequest>) -> Result<Response<CertificatesResponse>, Status> {
-        let certificates = self.known_certificates().await?;
+        let certificates = self.certificate_statuses().await?;
         Ok(Response::new(CertificatesResponse { certificates }))
     }
 
@@ -369,24 +390,24 @@ impl access_server::Access for AccessService {
         &self,
         request: Request<RotateAuthorityRequest>,
     ) -> Result<Response<RotateAuthorityResponse>, Status> {
-        let who = caller(&request);
-        let done = self.rotate(&request.get_ref().purpose).await;
-        self.noted((&who, "RotateAuthority"), short(&request.get_ref().purpose), done)
+        let identity = caller(&request);
+        let result = self.rotate(&request.get_ref().purpose).await;
+        self.audit_and_respond((&identity, "RotateAuthority"), truncate_for_log(&request.get_ref().purpose), result)
     }
 
     async fn retire_authority(
         &self,
         request: Request<RetireAuthorityRequest>,
     ) -> Result<Response<RetireAuthorityResponse>, Status> {
-        let who = caller(&request);
-        let done = self.retire(request.get_ref(), &issuer(&request)).await;
-        let about = format!("{} {}", short(&request.get_ref().purpose), request.get_ref().generation);
-        self.noted((&who, "RetireAuthority"), &about, done)
+        let identity = caller(&request);
+        let result = self.retire(request.get_ref(), &caller_issuer(&request)).await;
+        let target = format!("{} {}", truncate_for_log(&request.get_ref().purpose), request.get_ref().generation);
+        self.audit_and_respond((&identity, "RetireAuthority"), &target, result)
     }
 }
 
-pub(super) fn tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
-    state.access(TOKENS).filter_map(|(_, record)| match &record.kind {
+pub(super) fn join_tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
+    state.access(JOIN_TOKEN_PREFIX).filter_map(|(_, record)| match &record.kind {
         Some(access_record::Kind::Token(token)) => Some(token),
         _ => None,
     })
@@ -396,16 +417,16 @@ pub(super) fn is_expired(token: &StoredToken, now_ms: u64) -> bool {
     token.expires_at_ms != 0 && token.expires_at_ms <= now_ms
 }
 
-pub(super) fn bounded_request(request: &str) -> Result<(), Status> {
-    if request.len() > MAX_REQUEST {
+pub(super) fn check_csr_size(request: &str) -> Result<(), Status> {
+    if request.len() > MAX_CSR_BYTES {
         return Err(status::bad_request(format!(
-            "the certificate signing request must be at most {MAX_REQUEST} bytes"
+            "the certificate signing request must be at most {MAX_CSR_BYTES} bytes"
         )));
     }
     Ok(())
 }
 
-pub(super) fn unsigned(error: SignError) -> Status {
+pub(super) fn sign_error_status(error: SignError) -> Status {
     match error {
         SignError::Request(_) => status::bad_request(error.to_string()),
         SignError::Authority(..) => Status::internal(error.to_string()),
@@ -413,27 +434,29 @@ pub(super) fn unsigned(error: SignError) -> Status {
 }
 
 /// Returns why a user's name or groups are invalid, or `None` if they are valid.
-pub(super) fn bad_user(name: &str, groups: &[String]) -> Option<String> {
+pub(super) fn user_error(name: &str, groups: &[String]) -> Option<String> {
     if groups.len() > MAX_GROUPS {
         return Some(format!("a user can be in at most {MAX_GROUPS} groups"));
     }
-    bad_subject(name).or_else(|| groups.iter().filter(|group| *group != ADMINS).find_map(|group| bad_subject(group)))
+    subject_name_error(name)
+        .or_else(|| groups.iter().filter(|group| *group != ADMINS_GROUP).find_map(|group| subject_name_error(group)))
 }
 
 /// Returns why a token description is invalid, or `None` if it is valid.
-pub(super) fn bad_description(text: &str) -> Option<String> {
-    (text.len() > MAX_DESCRIPTION).then(|| format!("the description must be at most {MAX_DESCRIPTION} bytes"))
+pub(super) fn description_error(text: &str) -> Option<String> {
+    (text.len() > MAX_DESCRIPTION_BYTES)
+        .then(|| format!("the description must be at most {MAX_DESCRIPTION_BYTES} bytes"))
 }
 
-fn bad_subject(name: &str) -> Option<String> {
-    if RESERVED.iter().any(|prefix| name.starts_with(prefix)) {
+fn subject_name_error(name: &str) -> Option<String> {
+    if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return Some(format!("the name {name:?} is reserved"));
     }
-    bad_name(name).map(|why| format!("the name {:?} {why}", short(name)))
+    name_error(name).map(|message| format!("the name {:?} {message}", truncate_for_log(name)))
 }
 
 /// Returns `text` if it has the format of a token ID.
-fn known_id(text: &str) -> Option<&str> {
+fn parse_token_id(text: &str) -> Option<&str> {
     Some(text).filter(|text| is_hex(text, ID_DIGITS))
 }
 
@@ -444,6 +467,6 @@ pub(super) fn random_hex(digits: usize) -> String {
 }
 
 /// Truncates client-supplied text to 80 characters for logging.
-pub(super) fn short(text: &str) -> &str {
-    text.char_indices().nth(80).map_or(text, |(at, _)| &text[..at])
+pub(super) fn truncate_for_log(text: &str) -> &str {
+    text.char_indices().nth(80).map_or(text, |(index, _)| &text[..index])
 }

@@ -13,7 +13,7 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
     let Some(service) = written.as_service() else { return Vec::new() };
     let key = written.key();
     let mut warnings = Vec::new();
-    for address in outside(service) {
+    for address in external_addresses(service) {
         let owner = address.parse::<IpAddr>().ok().and_then(|address| state.service_at(address));
         if owner.is_some_and(|owner| *owner != key) {
             warnings.push(format!(
@@ -21,19 +21,19 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
             ));
             continue;
         }
-        let others = state.held_after(Kind::Service, "", None).filter(|(other, _)| **other != key);
-        let rivals = others.filter(|(_, held)| held.may_have(&[address])).filter(|(_, held)| {
-            let other = held.object();
-            let claims = other.as_service().is_some_and(|other| outside(other).contains(address));
-            claims && other.as_service().is_some_and(|other| !ports(other).is_disjoint(&ports(service)))
+        let others = state.list_stored_after(Kind::Service, "", None).filter(|(other, _)| **other != key);
+        let conflicts = others.filter(|(_, entry)| entry.may_contain(&[address])).filter(|(_, entry)| {
+            let other = entry.object();
+            let has_address = other.as_service().is_some_and(|other| external_addresses(other).contains(address));
+            has_address && other.as_service().is_some_and(|other| !ports(other).is_disjoint(&ports(service)))
         });
-        if let Some((rival, _)) = rivals.into_iter().next() {
-            let whose = match may_see(&rival.namespace) {
-                true => format!("service {}/{}", rival.namespace, rival.name),
+        if let Some((conflict, _)) = conflicts.into_iter().next() {
+            let description = match may_see(&conflict.namespace) {
+                true => format!("service {}/{}", conflict.namespace, conflict.name),
                 false => "a service in another namespace".to_owned(),
             };
             warnings.push(format!(
-                "{address} is also claimed by {whose} on the same port; only one of the two services will \
+                "{address} is also claimed by {description} on the same port; only one of the two services will \
                      receive its traffic"
             ));
         }
@@ -42,29 +42,29 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
 }
 
 /// Returns a warning if the request set status addresses that the write left unchanged.
-pub fn ignored_status(given: &Object, written: &Object) -> Option<String> {
+pub fn ignored_status_warning(requested: &Object, written: &Object) -> Option<String> {
     let address = |object: &Object| object.as_pod().and_then(|pod| Some(pod.status.as_ref()?.pod_ip.clone()));
-    if let Some(given) = address(given).filter(|given| !given.is_empty())
-        && address(written).is_some_and(|kept| kept != given)
+    if let Some(requested) = address(requested).filter(|requested| !requested.is_empty())
+        && address(written).is_some_and(|stored| stored != requested)
     {
         return Some("status.podIP was not changed; use --subresource=status to update it".to_owned());
     }
     let ingress =
         |object: &Object| object.as_service().and_then(|service| service.status.as_ref()?.load_balancer.clone());
-    let given = ingress(given).filter(|status| !status.ingress.is_empty())?;
+    let requested = ingress(requested).filter(|status| !status.ingress.is_empty())?;
     let addresses = |status: &fairlead_proto::v1::LoadBalancerStatus| -> Vec<(String, String)> {
-        status.ingress.iter().map(|one| (one.ip.clone(), one.hostname.clone())).collect()
+        status.ingress.iter().map(|entry| (entry.ip.clone(), entry.hostname.clone())).collect()
     };
-    let kept = ingress(written).unwrap_or_default();
-    (addresses(&given) != addresses(&kept))
+    let stored = ingress(written).unwrap_or_default();
+    (addresses(&requested) != addresses(&stored))
         .then(|| "status.loadBalancer was not changed; use --subresource=status to update it".to_owned())
 }
 
 /// Returns a Service's external IPs and load balancer ingress IPs.
-fn outside(service: &Service) -> BTreeSet<&str> {
+fn external_addresses(service: &Service) -> BTreeSet<&str> {
     let external = service.spec.iter().flat_map(|spec| &spec.external_ips).map(String::as_str);
     let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
-    external.chain(ingress.map(|one| one.ip.as_str())).filter(|address| !address.is_empty()).collect()
+    external.chain(ingress.map(|entry| entry.ip.as_str())).filter(|address| !address.is_empty()).collect()
 }
 
 fn ports(service: &Service) -> BTreeSet<(&str, i32)> {
@@ -81,7 +81,7 @@ mod tests {
     };
     use prost::Message as _;
 
-    fn service((namespace, name): (&str, &str), address: &str, port: i32) -> Object {
+    fn service(namespace: &str, name: &str, address: &str, port: i32) -> Object {
         let metadata = ObjectMeta { namespace: namespace.into(), name: name.into(), ..ObjectMeta::default() };
         let ports = vec![ServicePort { port, protocol: "TCP".into(), ..ServicePort::default() }];
         let ingress = vec![LoadBalancerIngress { ip: address.into(), ..LoadBalancerIngress::default() }];
@@ -101,27 +101,32 @@ mod tests {
     fn warns_about_address_claimed_by_another_service() {
         let mut world = World::new();
         let mut write = |object: Object| {
-            let outcome = world.run(command::Kind::Put(Put { object: Some(object.into()), ..Put::default() })).answer();
+            let outcome =
+                world.run(command::Kind::Put(Put { object: Some(object.into()), ..Put::default() })).full_outcome();
             assert_eq!(outcome.rejection, None);
             Object::decode(outcome.object).unwrap()
         };
-        let first = write(service(("default", "first"), "192.0.2.10", 80));
-        let own = first.as_service().unwrap().spec.as_ref().unwrap().cluster_ip.clone();
+        let first = write(service("default", "first", "192.0.2.10", 80));
+        let cluster_ip = first.as_service().unwrap().spec.as_ref().unwrap().cluster_ip.clone();
         let (second, other_port) = (
-            write(service(("default", "second"), "192.0.2.10", 80)),
-            write(service(("default", "third"), "192.0.2.10", 81)),
+            write(service("default", "second", "192.0.2.10", 80)),
+            write(service("default", "third", "192.0.2.10", 81)),
         );
-        let thief = write(service(("default", "thief"), &own, 80));
+        let thief = write(service("default", "thief", &cluster_ip, 80));
         let state = &world.snapshot.state;
-        let told = |object: &Object, sees: bool| warnings(state, object, |_| sees).join("\n");
-        assert!(told(&second, true).contains("also claimed by service default/first"), "{}", told(&second, true));
-        assert!(told(&second, false).contains("a service in another namespace"));
-        assert_eq!(told(&other_port, true), "");
-        assert!(told(&thief, true).contains("ClusterIP of another service"));
-        let given = service(("default", "first"), "192.0.2.11", 80);
-        assert!(ignored_status(&given, &first).is_some());
-        assert_eq!(ignored_status(&first, &first), None);
-        assert!(ignored_status(&service(("default", "first"), "", 80), &first).is_some());
+        let warnings_for = |object: &Object, can_read: bool| warnings(state, object, |_| can_read).join("\n");
+        assert!(
+            warnings_for(&second, true).contains("also claimed by service default/first"),
+            "{}",
+            warnings_for(&second, true)
+        );
+        assert!(warnings_for(&second, false).contains("a service in another namespace"));
+        assert_eq!(warnings_for(&other_port, true), "");
+        assert!(warnings_for(&thief, true).contains("ClusterIP of another service"));
+        let requested = service("default", "first", "192.0.2.11", 80);
+        assert!(ignored_status_warning(&requested, &first).is_some());
+        assert_eq!(ignored_status_warning(&first, &first), None);
+        assert!(ignored_status_warning(&service("default", "first", "", 80), &first).is_some());
     }
 
     #[test]
@@ -130,8 +135,8 @@ mod tests {
             let status = PodStatus { pod_ip: address.into(), ..PodStatus::default() };
             Object::from(Pod { status: Some(status), ..Pod::default() })
         };
-        assert!(ignored_status(&pod("10.0.0.2"), &pod("10.0.0.1")).unwrap().contains("status.podIP"));
-        assert_eq!(ignored_status(&pod("10.0.0.1"), &pod("10.0.0.1")), None);
-        assert_eq!(ignored_status(&pod(""), &pod("10.0.0.1")), None, "no address was requested");
+        assert!(ignored_status_warning(&pod("10.0.0.2"), &pod("10.0.0.1")).unwrap().contains("status.podIP"));
+        assert_eq!(ignored_status_warning(&pod("10.0.0.1"), &pod("10.0.0.1")), None);
+        assert_eq!(ignored_status_warning(&pod(""), &pod("10.0.0.1")), None, "no address was requested");
     }
 }

@@ -15,19 +15,19 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tonic::Status;
 
 /// File size in bytes at which the log is rotated.
-const MOST: u64 = 64 << 20;
+const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Number of rotated files to retain.
-const KEPT: u32 = 4;
+const MAX_ROTATED_FILES: u32 = 4;
 
 /// The audit log of one server.
 pub struct Audit {
     path: PathBuf,
-    open: Mutex<Open>,
+    open: Mutex<LogFile>,
     /// This member's name and alarms, set by [`Self::set_alarms`].
     alarms: OnceLock<(String, Arc<Alarms>)>,
 }
 
-struct Open {
+struct LogFile {
     file: File,
     inode: u64,
     bytes: u64,
@@ -59,12 +59,13 @@ impl Audit {
     /// # Errors
     /// Returns the I/O error, prefixed with the path.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let open = open(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok(Self { path: path.to_owned(), open: Mutex::new(open), alarms: OnceLock::new() })
+        let log_file = open_log_file(path)
+            .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+        Ok(Self { path: path.to_owned(), open: Mutex::new(log_file), alarms: OnceLock::new() })
     }
 
     /// Registers the [`Alarms`] in which `member` raises the `audit` alarm while the log cannot be written.
-    pub fn alarm(&self, member: &str, alarms: Arc<Alarms>) {
+    pub fn set_alarms(&self, member: &str, alarms: Arc<Alarms>) {
         let _ = self.alarms.set((member.to_owned(), alarms));
     }
 
@@ -82,31 +83,33 @@ impl Audit {
             "message": record.message,
         });
         let text = format!("{line}\n");
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = self.make_room(&mut open, text.len() as u64).and_then(|()| open.file.write_all(text.as_bytes()));
+        let mut log_file = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let written = self
+            .rotate_if_needed(&mut log_file, text.len() as u64)
+            .and_then(|()| log_file.file.write_all(text.as_bytes()));
         let failed = written.is_err();
         match &written {
-            Ok(()) => open.bytes += text.len() as u64,
+            Ok(()) => log_file.bytes += text.len() as u64,
             Err(error) => {
                 metrics::counter!("fairlead_api_audit_errors_total").increment(1);
                 tracing::error!(%error, path = %self.path.display(), "failed to write the audit log");
             }
         }
-        if let (true, Some((member, alarms))) = (failed != open.failed, self.alarms.get()) {
-            open.failed = failed;
+        if let (true, Some((member, alarms))) = (failed != log_file.failed, self.alarms.get()) {
+            log_file.failed = failed;
             let path = self.path.display();
-            let said = |error| {
+            let alarm_message = |error| {
                 format!(
                     "{member} cannot write its audit log {path}: {error}; changes are still accepted but are not \
                      audited"
                 )
             };
-            alarms.set("audit", written.err().map(said));
+            alarms.set("audit", written.err().map(alarm_message));
         }
     }
 
     /// Records the outcome of a change: its revision, or the reason it was rejected.
-    pub fn write_outcome(&self, (identity, rpc): (&Identity, &str), object: &str, outcome: Result<u64, &Status>) {
+    pub fn record_outcome(&self, (identity, rpc): (&Identity, &str), object: &str, outcome: Result<u64, &Status>) {
         let code = outcome.err().map(|status| format!("{:?}", status.code()));
         self.write(&Record {
             time: rfc3339(now_ms()),
@@ -119,47 +122,50 @@ impl Audit {
         });
     }
 
-    fn make_room(&self, at: &mut Open, bytes: u64) -> io::Result<()> {
-        if std::fs::metadata(&self.path).map_or(0, |found| found.ino()) != at.inode {
-            *at = Open { failed: at.failed, ..open(&self.path)? };
+    fn rotate_if_needed(&self, current: &mut LogFile, bytes: u64) -> io::Result<()> {
+        if std::fs::metadata(&self.path).map_or(0, |metadata| metadata.ino()) != current.inode {
+            *current = LogFile { failed: current.failed, ..open_log_file(&self.path)? };
         }
-        if at.bytes + bytes <= MOST {
+        if current.bytes + bytes <= MAX_FILE_BYTES {
             return Ok(());
         }
-        let aside = |number: u32| {
+        let rotated_path = |number: u32| {
             let mut name = self.path.as_os_str().to_owned();
             name.push(format!(".{number}"));
             PathBuf::from(name)
         };
-        for number in (1..KEPT).rev() {
-            if aside(number).exists() {
-                std::fs::rename(aside(number), aside(number + 1))?;
+        for number in (1..MAX_ROTATED_FILES).rev() {
+            if rotated_path(number).exists() {
+                std::fs::rename(rotated_path(number), rotated_path(number + 1))?;
             }
         }
-        std::fs::rename(&self.path, aside(1))?;
-        *at = open(&self.path)?;
+        std::fs::rename(&self.path, rotated_path(1))?;
+        *current = open_log_file(&self.path)?;
         Ok(())
     }
 }
 
-fn open(path: &Path) -> io::Result<Open> {
+fn open_log_file(path: &Path) -> io::Result<LogFile> {
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-    let found = file.metadata()?;
-    Ok(Open { file, inode: found.ino(), bytes: found.len(), failed: false })
+    let metadata = file.metadata()?;
+    Ok(LogFile { file, inode: metadata.ino(), bytes: metadata.len(), failed: false })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::identity::Proof;
+    use crate::pki::identity::AuthMethod;
 
     #[test]
     fn writes_json_lines_and_rotates() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let audit = Audit::open(&path).unwrap();
-        let identity =
-            Identity::User { name: "ann".into(), groups: vec!["ops".into()], proof: Proof::Token("0123456789".into()) };
+        let identity = Identity::User {
+            name: "ann".into(),
+            groups: vec!["ops".into()],
+            proof: AuthMethod::Token("0123456789".into()),
+        };
         // A newline in caller-supplied text must not forge a second record.
         audit.write(&Record { identity, rpc: "Objects/Apply", object: "services/a/\"\nb", ..Record::default() });
         let text = std::fs::read_to_string(&path).unwrap();
@@ -167,8 +173,8 @@ mod tests {
         let line: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!((line["identity"].as_str(), line["groups"][0].as_str()), (Some("user:ann"), Some("ops")));
         assert_eq!(line["authentication"], "token 0123456789");
-        for _ in 0..KEPT + 3 {
-            audit.open.lock().unwrap().bytes = MOST;
+        for _ in 0..MAX_ROTATED_FILES + 3 {
+            audit.open.lock().unwrap().bytes = MAX_FILE_BYTES;
             audit.write(&Record::default());
         }
         let mut names: Vec<_> =
@@ -187,7 +193,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let (audit, alarms) = (Audit::open(&path).unwrap(), Arc::<Alarms>::default());
-        audit.alarm("n1", alarms.clone());
+        audit.set_alarms("n1", alarms.clone());
         audit.write(&Record::default());
         assert!(alarms.list().is_empty());
         std::fs::remove_file(&path).unwrap();

@@ -8,11 +8,14 @@
 use crate::api::status;
 use crate::machine::State;
 use crate::pki::Identity;
-use crate::pki::identity::ADMINS;
+use crate::pki::identity::ADMINS_GROUP;
 use fairlead_proto::internal::v1::access_record;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Problem};
 use tonic::{Code, Status};
+
+#[doc(hidden)]
+pub use crate::compat::api::authz::*;
 
 /// The kind of access that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,11 +55,11 @@ impl Role {
 
     /// Returns the role called `name`, if there is one.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.name() == name)
     }
 
-    fn may(self, verb: Verb) -> bool {
+    fn allows(self, verb: Verb) -> bool {
         match verb {
             Verb::Read => true,
             Verb::Write => self >= Self::Editor,
@@ -78,11 +81,11 @@ impl Verb {
 
     /// Returns the verb called `name`, if there is one.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        [Self::Read, Self::Write, Self::Admin].into_iter().find(|one| one.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Read, Self::Write, Self::Admin].into_iter().find(|verb| verb.name() == name)
     }
 
-    fn role(self) -> Role {
+    fn required_role(self) -> Role {
         match self {
             Self::Read => Role::Viewer,
             Self::Write => Role::Editor,
@@ -93,7 +96,7 @@ impl Verb {
 
 /// The callers that may invoke an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Class {
+pub enum AccessClass {
     /// Any caller, including anonymous ones.
     Public,
     /// Nodes only.
@@ -109,56 +112,56 @@ pub enum Class {
 }
 
 /// The access class of every RPC on the client port.
-pub const RPCS: &[(&str, Class)] = &[
-    ("fairlead.v1.Bootstrap/Enroll", Class::Public),
-    ("fairlead.v1.Bootstrap/Renew", Class::Node),
-    ("fairlead.v1.Access/CreateToken", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/ListTokens", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/DeleteToken", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/IssueUser", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/CreateUserToken", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/ListUserTokens", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/DeleteUserToken", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/Bind", Class::ByNamespace),
-    ("fairlead.v1.Access/Unbind", Class::ByNamespace),
-    ("fairlead.v1.Access/ListBindings", Class::ByNamespace),
-    ("fairlead.v1.Access/CanI", Class::Known),
-    ("fairlead.v1.Access/Certificates", Class::Everywhere(Verb::Read)),
-    ("fairlead.v1.Access/RotateAuthority", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Access/RetireAuthority", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Objects/Create", Class::ByNamespace),
-    ("fairlead.v1.Objects/Apply", Class::ByNamespace),
-    ("fairlead.v1.Objects/Update", Class::ByNamespace),
-    ("fairlead.v1.Objects/Delete", Class::ByNamespace),
-    ("fairlead.v1.Objects/Get", Class::ByNamespace),
-    ("fairlead.v1.Objects/List", Class::ByNamespace),
-    ("fairlead.v1.Objects/Watch", Class::ByNamespace),
-    ("fairlead.v1.Objects/Revisions", Class::ByNamespace),
-    ("fairlead.v1.Cluster/Status", Class::Everywhere(Verb::Read)),
-    ("fairlead.v1.Cluster/WaitProgrammed", Class::Known),
-    ("fairlead.v1.Cluster/Dataplane", Class::Everywhere(Verb::Read)),
-    ("fairlead.v1.Cluster/Reach", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Cluster/History", Class::ByNamespace),
-    ("fairlead.v1.Members/Join", Class::Member),
-    ("fairlead.v1.Members/Promote", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Members/Remove", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Members/Drain", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Members/TransferLeader", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Maintenance/SaveSnapshot", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.Maintenance/Diagnose", Class::Everywhere(Verb::Admin)),
-    ("fairlead.v1.NodeSync/Sync", Class::Node),
-    ("fairlead.v1.Workloads/WritePod", Class::Node),
-    ("fairlead.v1.Workloads/DeletePod", Class::Node),
-    ("fairlead.v1.Workloads/Tell", Class::Node),
-    ("grpc.health.v1.Health/Check", Class::Public),
-    ("grpc.health.v1.Health/List", Class::Known),
-    ("grpc.health.v1.Health/Watch", Class::Known),
-    ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Class::Known),
+pub const RPCS: &[(&str, AccessClass)] = &[
+    ("fairlead.v1.Bootstrap/Enroll", AccessClass::Public),
+    ("fairlead.v1.Bootstrap/Renew", AccessClass::Node),
+    ("fairlead.v1.Access/CreateToken", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/ListTokens", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/DeleteToken", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/IssueUser", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/CreateUserToken", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/ListUserTokens", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/DeleteUserToken", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/Bind", AccessClass::ByNamespace),
+    ("fairlead.v1.Access/Unbind", AccessClass::ByNamespace),
+    ("fairlead.v1.Access/ListBindings", AccessClass::ByNamespace),
+    ("fairlead.v1.Access/CanI", AccessClass::Known),
+    ("fairlead.v1.Access/Certificates", AccessClass::Everywhere(Verb::Read)),
+    ("fairlead.v1.Access/RotateAuthority", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Access/RetireAuthority", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Objects/Create", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Apply", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Update", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Delete", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Get", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/List", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Watch", AccessClass::ByNamespace),
+    ("fairlead.v1.Objects/Revisions", AccessClass::ByNamespace),
+    ("fairlead.v1.Cluster/Status", AccessClass::Everywhere(Verb::Read)),
+    ("fairlead.v1.Cluster/WaitProgrammed", AccessClass::Known),
+    ("fairlead.v1.Cluster/Dataplane", AccessClass::Everywhere(Verb::Read)),
+    ("fairlead.v1.Cluster/Reach", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Cluster/History", AccessClass::ByNamespace),
+    ("fairlead.v1.Members/Join", AccessClass::Member),
+    ("fairlead.v1.Members/Promote", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Members/Remove", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Members/Drain", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Members/TransferLeader", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Maintenance/SaveSnapshot", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Maintenance/Diagnose", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.NodeSync/Sync", AccessClass::Node),
+    ("fairlead.v1.Workloads/WritePod", AccessClass::Node),
+    ("fairlead.v1.Workloads/DeletePod", AccessClass::Node),
+    ("fairlead.v1.Workloads/Tell", AccessClass::Node),
+    ("grpc.health.v1.Health/Check", AccessClass::Public),
+    ("grpc.health.v1.Health/List", AccessClass::Known),
+    ("grpc.health.v1.Health/Watch", AccessClass::Known),
+    ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AccessClass::Known),
 ];
 
 /// Returns the RPC name to use as a metric label. All unknown paths map to `other`.
 #[must_use]
-pub fn name(path: &str) -> &'static str {
+pub fn rpc_name(path: &str) -> &'static str {
     let rpc = path.strip_prefix('/').unwrap_or(path);
     RPCS.iter().map(|(name, _)| *name).find(|name| *name == rpc).unwrap_or("other")
 }
@@ -167,20 +170,20 @@ pub fn name(path: &str) -> &'static str {
 ///
 /// # Errors
 /// Returns `UNAUTHENTICATED` for anonymous callers and `PERMISSION_DENIED` for others.
-pub fn call(state: &State, identity: &Identity, path: &str) -> Result<(), Status> {
+pub fn authorize_rpc(state: &State, identity: &Identity, path: &str) -> Result<(), Status> {
     let rpc = path.strip_prefix('/').unwrap_or(path);
     let class = RPCS.iter().find(|(name, _)| *name == rpc).map(|(_, class)| *class);
-    let refuse = || Err(denied(identity, &format!("{identity} is not allowed to call {rpc}")));
+    let deny = || Err(denied_status(identity, &format!("{identity} is not allowed to call {rpc}")));
     match (class, identity) {
-        (Some(Class::Public), _) | (_, Identity::Unsecured) => Ok(()),
-        (_, Identity::Anonymous) => Err(denied(identity, "")),
-        (Some(Class::Known), _)
-        | (Some(Class::Node), Identity::Node(_))
-        | (Some(Class::Member), Identity::Member(_))
-        | (Some(Class::ByNamespace), Identity::User { .. }) => Ok(()),
-        (Some(Class::Everywhere(verb)), Identity::User { .. }) => may(state, identity, (verb, "")),
-        (Some(Class::Member), Identity::User { .. }) => may(state, identity, (Verb::Admin, "")),
-        _ => refuse(),
+        (Some(AccessClass::Public), _) | (_, Identity::Unsecured) => Ok(()),
+        (_, Identity::Anonymous) => Err(denied_status(identity, "")),
+        (Some(AccessClass::Known), _)
+        | (Some(AccessClass::Node), Identity::Node(_))
+        | (Some(AccessClass::Member), Identity::Member(_))
+        | (Some(AccessClass::ByNamespace), Identity::User { .. }) => Ok(()),
+        (Some(AccessClass::Everywhere(verb)), Identity::User { .. }) => authorize(state, identity, verb, ""),
+        (Some(AccessClass::Member), Identity::User { .. }) => authorize(state, identity, Verb::Admin, ""),
+        _ => deny(),
     }
 }
 
@@ -188,12 +191,14 @@ pub fn call(state: &State, identity: &Identity, path: &str) -> Result<(), Status
 ///
 /// # Errors
 /// Returns `UNAUTHENTICATED` for anonymous callers and `PERMISSION_DENIED` for others.
-pub fn may(state: &State, identity: &Identity, (verb, namespace): (Verb, &str)) -> Result<(), Status> {
-    if *identity == Identity::Unsecured || highest(state, identity, namespace).is_some_and(|role| role.may(verb)) {
+pub fn authorize(state: &State, identity: &Identity, verb: Verb, namespace: &str) -> Result<(), Status> {
+    if *identity == Identity::Unsecured
+        || highest_role(state, identity, namespace).is_some_and(|role| role.allows(verb))
+    {
         return Ok(());
     }
-    let place = if namespace.is_empty() { "cluster-wide".to_owned() } else { format!("in namespace {namespace:?}") };
-    let role = verb.role().name();
+    let scope = if namespace.is_empty() { "cluster-wide".to_owned() } else { format!("in namespace {namespace:?}") };
+    let role = verb.required_role().name();
     let hint = match (identity, namespace.is_empty()) {
         (Identity::User { .. }, true) => {
             format!("; an administrator can grant it with `fairlead auth bind {identity} --role {role}`")
@@ -203,44 +208,45 @@ pub fn may(state: &State, identity: &Identity, (verb, namespace): (Verb, &str)) 
         }
         _ => String::new(),
     };
-    Err(denied(identity, &format!("{identity} does not have the {role} role {place}{hint}")))
+    Err(denied_status(identity, &format!("{identity} does not have the {role} role {scope}{hint}")))
 }
 
 /// Checks whether `identity` may perform `verb` on the object at `key`.
 ///
 /// # Errors
 /// See [`authorize`].
-pub fn may_with(state: &State, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
+pub fn authorize_object(state: &State, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
     // Read access within a namespace includes reading the Namespace object itself.
-    let own = key.kind == Kind::Namespace && verb == Verb::Read;
-    let namespace = if own { &key.name } else { &key.namespace };
-    may(state, identity, (verb, namespace))
+    let reads_namespace = key.kind == Kind::Namespace && verb == Verb::Read;
+    let namespace = if reads_namespace { &key.name } else { &key.namespace };
+    authorize(state, identity, verb, namespace)
 }
 
 /// Returns the highest role that `identity` has in `namespace`, including cluster-wide bindings.
 #[must_use]
-pub fn highest(state: &State, identity: &Identity, namespace: &str) -> Option<Role> {
+pub fn highest_role(state: &State, identity: &Identity, namespace: &str) -> Option<Role> {
     let Identity::User { name, groups, .. } = identity else {
         return None;
     };
-    if groups.iter().any(|group| group == ADMINS) {
+    if groups.iter().any(|group| group == ADMINS_GROUP) {
         return Some(Role::Admin);
     }
     let subjects = std::iter::once(format!("user:{name}")).chain(groups.iter().map(|group| format!("group:{group}")));
-    let bound = subjects.flat_map(|subject| {
-        let places = if namespace.is_empty() { vec![""] } else { vec!["", namespace] };
-        places.into_iter().filter_map(move |place| {
-            let record = state.access_record(&format!("{}{subject}/{place}", crate::machine::access::BINDINGS))?;
+    let roles = subjects.flat_map(|subject| {
+        let scopes = if namespace.is_empty() { vec![""] } else { vec!["", namespace] };
+        scopes.into_iter().filter_map(move |scope| {
+            let record =
+                state.access_record(&format!("{}{subject}/{scope}", crate::machine::access::BINDING_PREFIX))?;
             match &record.kind {
-                Some(access_record::Kind::Binding(binding)) => Role::named(&binding.role),
+                Some(access_record::Kind::Binding(binding)) => Role::from_name(&binding.role),
                 _ => None,
             }
         })
     });
-    bound.max()
+    roles.max()
 }
 
-fn denied(identity: &Identity, why: &str) -> Status {
+fn denied_status(identity: &Identity, detail: &str) -> Status {
     let (code, reason, message) = match identity {
         Identity::Anonymous => (
             Code::Unauthenticated,
@@ -249,7 +255,7 @@ fn denied(identity: &Identity, why: &str) -> Status {
                  pass --token-file"
                 .to_owned(),
         ),
-        _ => (Code::PermissionDenied, "Forbidden", why.to_owned()),
+        _ => (Code::PermissionDenied, "Forbidden", detail.to_owned()),
     };
     status::status(code, Problem { reason: reason.into(), message, ..Problem::default() })
 }
@@ -288,20 +294,20 @@ mod tests {
             (&ann, Verb::Write, "team", false),
             (&user("ops", &[]), Verb::Read, "team", false),
             (&user("x", &["bob"]), Verb::Read, "team", false),
-            (&user("root", &[ADMINS]), Verb::Admin, "", true),
+            (&user("root", &[ADMINS_GROUP]), Verb::Admin, "", true),
             (&Identity::Unsecured, Verb::Admin, "", true),
             (&Identity::Anonymous, Verb::Read, "team", false),
             (&Identity::Node("bob".into()), Verb::Read, "team", false),
             (&Identity::Member("bob".into()), Verb::Read, "team", false),
         ] {
-            assert_eq!(may(state, identity, (verb, namespace)).is_ok(), allowed, "{identity} {verb:?} {namespace}");
+            assert_eq!(authorize(state, identity, verb, namespace).is_ok(), allowed, "{identity} {verb:?} {namespace}");
         }
         let namespace = |name: &str| Key::new(Kind::Namespace, "", name);
-        assert!(may_with(state, &bob, (Verb::Read, &namespace("team"))).is_ok());
-        assert!(may_with(state, &bob, (Verb::Write, &namespace("team"))).is_err());
-        assert!(may_with(state, &bob, (Verb::Read, &namespace("other"))).is_err());
-        let refused = may(state, &bob, (Verb::Write, "")).unwrap_err();
-        assert!(refused.message().contains("fairlead auth bind user:bob --role editor"), "{refused:?}");
+        assert!(authorize_object(state, &bob, (Verb::Read, &namespace("team"))).is_ok());
+        assert!(authorize_object(state, &bob, (Verb::Write, &namespace("team"))).is_err());
+        assert!(authorize_object(state, &bob, (Verb::Read, &namespace("other"))).is_err());
+        let error = authorize(state, &bob, Verb::Write, "").unwrap_err();
+        assert!(error.message().contains("fairlead auth bind user:bob --role editor"), "{error:?}");
     }
 
     #[test]
@@ -309,7 +315,7 @@ mod tests {
         let world = World::new();
         let state = &world.snapshot.state;
         for path in ["/fairlead.v1.Objects/Nothing", "/", "", "/fairlead.internal.v1.Peer/Vote"] {
-            assert!(call(state, &user("root", &[ADMINS]), path).is_err(), "{path}");
+            assert!(authorize_rpc(state, &user("root", &[ADMINS_GROUP]), path).is_err(), "{path}");
         }
     }
 }

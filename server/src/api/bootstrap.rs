@@ -1,6 +1,6 @@
 //! The `Bootstrap` gRPC service: exchanges a join token for a first certificate, and renews node certificates.
 
-use crate::api::access::{AccessService, bounded_request, is_expired, short, tokens, unsigned};
+use crate::api::access::{AccessService, check_csr_size, is_expired, join_tokens, sign_error_status, truncate_for_log};
 use crate::api::guard::caller;
 use crate::api::status;
 use crate::machine::State;
@@ -14,67 +14,72 @@ use fairlead_proto::v1::{EnrollRequest, EnrollResponse, RenewRequest, bootstrap_
 use tonic::{Request, Response, Status};
 
 impl AccessService {
-    async fn enroll_with(&self, request: &EnrollRequest) -> Result<EnrollResponse, Status> {
-        let life = self.keeper()?.life();
-        let state = self.state().await?;
-        let token = valid_token(&state, request)?;
-        check_joiner(&state, request)?;
-        if request.role == "agent" && self.is_heard(&state, &request.name).await {
+    async fn issue_enrollment(&self, request: &EnrollRequest) -> Result<EnrollResponse, Status> {
+        let lifetime = self.require_tls()?.lifetime();
+        let state = self.read_state().await?;
+        let token = validate_join_token(&state, request)?;
+        validate_joiner_name(&state, request)?;
+        if request.role == "agent" && self.has_recent_heartbeat(&state, &request.name).await {
             return Err(Status::already_exists(format!(
                 "node {0:?} is live; stop its agent and wait for its lease to expire, or choose another \
                      --node-name",
                 request.name
             )));
         }
-        let client = Self::signing(&state, Purpose::Client)?;
+        let client_cas = Self::require_cas(&state, Purpose::Client)?;
         let name = request.name.clone();
-        let sign = |authorities: &[Authority], subject: Subject, asked: &str| {
-            bounded_request(asked)?;
-            authority::sign(authorities, &subject, asked, (now_ms(), life)).map_err(unsigned)
+        let sign = |authorities: &[Authority], subject: Subject, csr: &str| {
+            check_csr_size(csr)?;
+            authority::sign_request(authorities, &subject, csr, now_ms(), lifetime).map_err(sign_error_status)
         };
-        let mut answer = EnrollResponse { ca: authority::bundle(&client), ..EnrollResponse::default() };
+        let mut response = EnrollResponse { ca: authority::bundle(&client_cas), ..EnrollResponse::default() };
         if request.role == "server" {
-            let peer = Self::signing(&state, Purpose::Peer)?;
-            answer.certificate = sign(&client, Subject::Server(name.clone()), &request.certificate_request)?;
-            answer.peer_certificate = sign(&peer, Subject::Peer(name), &request.peer_certificate_request)?;
-            answer.peer_ca = authority::bundle(&peer);
+            let peer_cas = Self::require_cas(&state, Purpose::Peer)?;
+            response.certificate = sign(&client_cas, Subject::Server(name.clone()), &request.certificate_request)?;
+            response.peer_certificate = sign(&peer_cas, Subject::Peer(name), &request.peer_certificate_request)?;
+            response.peer_ca = authority::bundle(&peer_cas);
         } else {
-            answer.certificate = sign(&client, Subject::Node(name), &request.certificate_request)?;
+            response.certificate = sign(&client_cas, Subject::Node(name), &request.certificate_request)?;
         }
         // Record the use in the Raft log last, but before returning the certificate, so that a single-use token yields
         // only one.
         let by = format!("{}:{}", if request.role == "server" { "member" } else { "node" }, request.name);
         self.propose(command::Kind::UseToken(UseToken { id: token.id, secret_hash: token.secret_hash, by })).await?;
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns whether the node has an unexpired lease and sent a heartbeat within its grace period.
     ///
     /// The lease alone is not enough: when most nodes stop at once, the lease controller expires no leases, but nodes
     /// that lost their credentials must still be able to enroll again.
-    async fn is_heard(&self, state: &State, name: &str) -> bool {
+    async fn has_recent_heartbeat(&self, state: &State, name: &str) -> bool {
         let Some(lease) = state.leases().find(|lease| lease.node == name && !lease.expired) else {
             return false;
         };
-        let board = self.nodes.board().await;
-        let silent_ms = board.nodes.iter().find(|node| node.name == name).map_or(0, |node| node.silent_ms);
-        !board.known || silent_ms <= u64::from(lease.grace_seconds) * 1000
+        let progress = self.nodes.overview().await;
+        let silent_ms = progress.nodes.iter().find(|node| node.name == name).map_or(0, |node| node.silent_ms);
+        !progress.known || silent_ms <= u64::from(lease.grace_seconds) * 1000
     }
 }
 
 #[tonic::async_trait]
 impl bootstrap_server::Bootstrap for AccessService {
     async fn enroll(&self, request: Request<EnrollRequest>) -> Result<Response<EnrollResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
-        let about = format!("{} {:?} token {:?}", request.role, short(&request.name), short(&request.token_id));
-        match self.enroll_with(&request).await {
-            Ok(answer) => self.noted((&who, "Enroll"), &about, Ok(answer)),
+        let about = format!(
+            "{} {:?} token {:?}",
+            request.role,
+            truncate_for_log(&request.name),
+            truncate_for_log(&request.token_id)
+        );
+        match self.issue_enrollment(&request).await {
+            Ok(response) => self.audit_and_respond((&identity, "Enroll"), &about, Ok(response)),
             // Failures are not audited: any caller can attempt to enroll, and could push other records out of the audit
             // log.
-            Err(refused) => {
-                tracing::warn!(about, "rejected an enrollment request: {}", refused.message());
-                Err(refused)
+            Err(error) => {
+                tracing::warn!(about, "rejected an enrollment request: {}", error.message());
+                Err(error)
             }
         }
     }
@@ -84,12 +89,12 @@ impl bootstrap_server::Bootstrap for AccessService {
             return Err(Status::failed_precondition("only nodes can renew their certificates with this RPC"));
         };
         let request = request.into_inner();
-        bounded_request(&request.certificate_request)?;
-        let life = self.keeper()?.life();
-        let authorities = Self::signing(&self.state().await?, Purpose::Client)?;
+        check_csr_size(&request.certificate_request)?;
+        let lifetime = self.require_tls()?.lifetime();
+        let authorities = Self::require_cas(&self.read_state().await?, Purpose::Client)?;
         let subject = Subject::Node(name);
-        let signed = authority::sign(&authorities, &subject, &request.certificate_request, (now_ms(), life));
-        let certificate = signed.map_err(unsigned)?;
+        let signed = authority::sign_request(&authorities, &subject, &request.certificate_request, now_ms(), lifetime);
+        let certificate = signed.map_err(sign_error_status)?;
         let ca = authority::bundle(&authorities);
         Ok(Response::new(EnrollResponse { certificate, ca, ..EnrollResponse::default() }))
     }
@@ -97,8 +102,8 @@ impl bootstrap_server::Bootstrap for AccessService {
 
 /// Returns the request's join token if it is valid for the requested role. The error does not give the exact reason,
 /// which would help with guessing.
-fn valid_token(state: &State, request: &EnrollRequest) -> Result<StoredToken, Status> {
-    let found = tokens(state).find(|token| token.id == request.token_id);
+fn validate_join_token(state: &State, request: &EnrollRequest) -> Result<StoredToken, Status> {
+    let found = join_tokens(state).find(|token| token.id == request.token_id);
     found
         .filter(|token| JoinToken::matches(&token.id, &request.token_secret, &token.secret_hash))
         .filter(|token| token.role == request.role && !is_expired(token, now_ms()))
@@ -112,7 +117,7 @@ fn valid_token(state: &State, request: &EnrollRequest) -> Result<StoredToken, St
 }
 
 /// Checks that the requested name is well-formed and, for a server, not used by an existing member.
-fn check_joiner(state: &State, request: &EnrollRequest) -> Result<(), Status> {
+fn validate_joiner_name(state: &State, request: &EnrollRequest) -> Result<(), Status> {
     let name = &request.name;
     if !is_dns1123_subdomain(name) {
         return Err(status::bad_request(format!("the name {name:?} is not a DNS-1123 subdomain")));

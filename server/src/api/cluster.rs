@@ -4,11 +4,11 @@ use crate::api::authz::{self, Verb};
 use crate::api::guard::caller;
 use crate::api::history;
 use crate::api::watch::events;
+use crate::cluster;
 use crate::cluster::Nodes;
-use crate::cluster::local_dataplane;
 use crate::machine::{Snapshot, State, is_headless};
 use crate::raft::Consensus;
-use crate::raft::membership::why_lost;
+use crate::raft::membership::describe_member_outside_raft;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::Key;
@@ -24,12 +24,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
+#[doc(hidden)]
+pub use crate::compat::api::cluster::*;
+
 /// Timeout for fetching another member's drift events.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum duration of a `WaitProgrammed` call.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// How often `WaitProgrammed` polls node progress, which may be tracked on another server.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of events in one response.
 const MAX_EVENTS: usize = 1_000;
 
@@ -49,8 +52,8 @@ impl ClusterService {
     }
 
     /// Returns the error message for a node that is not connected to any server.
-    fn absence(&self, node: &str) -> String {
-        if self.consensus.local().state.has(&Key::new(Kind::Node, "", node)) {
+    fn missing_node_message(&self, node: &str) -> String {
+        if self.consensus.local_snapshot().state.has(&Key::new(Kind::Node, "", node)) {
             format!(
                 "node {node:?} is not connected to any server; check that its agent is running and can reach the \
                  servers"
@@ -62,48 +65,48 @@ impl ClusterService {
 
     /// Sends a data plane query to the requested nodes through whichever members they are connected to, and merges the
     /// responses.
-    async fn ask_nodes(&self, request: DataplaneRequest) -> Result<Response<DataplaneResponse>, Status> {
-        let own = self.consensus.status().id;
-        let others = self.consensus.members().into_iter().filter(|member| member.id != own);
-        let asked = others.map(|member| {
+    async fn query_nodes(&self, request: DataplaneRequest) -> Result<Response<DataplaneResponse>, Status> {
+        let own_id = self.consensus.status().id;
+        let others = self.consensus.members().into_iter().filter(|member| member.id != own_id);
+        let requests = others.map(|member| {
             let request = request.clone();
             async move {
-                let mut peer = self.consensus.peer(member.id).await.ok()?;
-                let ask = peer.dataplane(request);
-                tokio::time::timeout(Duration::from_secs(6), ask)
+                let mut peer = self.consensus.peer_client(member.id).await.ok()?;
+                let call = peer.dataplane(request);
+                tokio::time::timeout(Duration::from_secs(6), call)
                     .await
                     .ok()?
                     .ok()
-                    .map(|answer| answer.into_inner().nodes)
+                    .map(|response| response.into_inner().nodes)
             }
         });
-        let local = local_dataplane(&self.sessions, &request);
-        let (mut nodes, answers) = tokio::join!(local, futures::future::join_all(asked));
-        nodes.extend(answers.into_iter().flatten().flatten());
+        let local = cluster::local_dataplane(&self.sessions, &request);
+        let (mut nodes, responses) = tokio::join!(local, futures::future::join_all(requests));
+        nodes.extend(responses.into_iter().flatten().flatten());
         // After a node changes address, a member may still hold its dead stream. Prefer the entry that has a response.
         nodes.sort_by(|a, b| (&a.node, a.answer.is_none()).cmp(&(&b.node, b.answer.is_none())));
         nodes.dedup_by(|later, first| later.node == first.node);
         if nodes.is_empty() && !request.node.is_empty() {
-            return Err(Status::not_found(self.absence(&request.node)));
+            return Err(Status::not_found(self.missing_node_message(&request.node)));
         }
         Ok(Response::new(DataplaneResponse { nodes }))
     }
 
     /// Collects recent drift repair events from every member that responds.
-    async fn drift(&self) -> Vec<HistoryEvent> {
-        let own = self.consensus.status().id;
-        let others = self.consensus.members().into_iter().filter(|member| member.id != own);
-        let asked = others.map(|member| async move {
-            let ask = async {
-                let mut peer = self.consensus.peer(member.id).await.ok()?;
-                let request = DriftRequest { header: Some(self.consensus.header(member.id)) };
-                peer.drift(request).await.ok().map(|answer| answer.into_inner().events)
+    async fn drift_events(&self) -> Vec<HistoryEvent> {
+        let own_id = self.consensus.status().id;
+        let others = self.consensus.members().into_iter().filter(|member| member.id != own_id);
+        let requests = others.map(|member| async move {
+            let call = async {
+                let mut peer = self.consensus.peer_client(member.id).await.ok()?;
+                let request = DriftRequest { header: Some(self.consensus.peer_header(member.id)) };
+                peer.drift(request).await.ok().map(|response| response.into_inner().events)
             };
-            tokio::time::timeout(MEMBER_TIMEOUT, ask).await.ok().flatten()
+            tokio::time::timeout(MEMBER_TIMEOUT, call).await.ok().flatten()
         });
-        let answers = futures::future::join_all(asked).await;
+        let responses = futures::future::join_all(requests).await;
         let mut events = self.sessions.drifts.events();
-        events.extend(answers.into_iter().flatten().flatten());
+        events.extend(responses.into_iter().flatten().flatten());
         events
     }
 }
@@ -111,28 +114,28 @@ impl ClusterService {
 #[tonic::async_trait]
 impl cluster_server::Cluster for ClusterService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let snapshot = self.consensus.local();
+        let snapshot = self.consensus.local_snapshot();
         let mut members = self.nodes.members().await;
-        members.extend(self.consensus.strays().into_iter().map(|member| MemberStatus {
+        members.extend(self.consensus.members_outside_raft().into_iter().map(|member| MemberStatus {
             id: member.id,
-            error: why_lost(&member.name),
+            error: describe_member_outside_raft(&member.name),
             name: member.name,
             peer_address: member.peer_address,
             ..MemberStatus::default()
         }));
-        members.sort_by(|one, other| one.name.cmp(&other.name));
-        let mut board = self.nodes.board().await;
-        for node in &mut board.nodes {
+        members.sort_by(|left, right| left.name.cmp(&right.name));
+        let mut progress = self.nodes.overview().await;
+        for node in &mut progress.nodes {
             node.host_conditions = snapshot.state.node(&node.name).map(stored_report).unwrap_or_default().conditions;
         }
         // Several members can raise the same alarm; report it once.
-        let alarms = members.iter().flat_map(|member| &member.alarms).chain(&board.alarms).cloned();
+        let alarms = members.iter().flat_map(|member| &member.alarms).chain(&progress.alarms).cloned();
         let alarms: BTreeSet<String> = alarms.collect();
         Ok(Response::new(StatusResponse {
             cluster_id: snapshot.state.settings().cluster_id.clone(),
             revision: snapshot.state.revision(),
             members,
-            nodes: board.nodes,
+            nodes: progress.nodes,
             alarms: alarms.into_iter().collect(),
             server: self.consensus.status().name,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -148,92 +151,103 @@ impl cluster_server::Cluster for ClusterService {
     ) -> Result<Response<WaitProgrammedResponse>, Status> {
         let request = request.into_inner();
         let revision = match request.revision {
-            0 => self.consensus.read().await.map_err(|error| crate::api::status::unreadable(&error))?.state.revision(),
-            asked => asked,
+            0 => self.consensus.read().await.map_err(|error| crate::api::status::read_failed(&error))?.state.revision(),
+            requested => requested,
         };
         let deadline = tokio::time::Instant::now() + Duration::from_millis(request.timeout_ms).min(MAX_WAIT);
         loop {
-            let board = self.nodes.board().await;
-            let expired = board.nodes.iter().filter(|node| !node.live).cloned();
-            let lags = |node: &&NodeProgress| {
+            let progress = self.nodes.overview().await;
+            let expired = progress.nodes.iter().filter(|node| !node.live).cloned();
+            let is_behind = |node: &&NodeProgress| {
                 node.live && node.acknowledged < revision && !mutant::is_on(Mutant::ProgrammedTooSoon)
             };
-            let behind: Vec<_> = board.nodes.iter().filter(lags).cloned().collect();
-            let nodes = u32::try_from(board.nodes.iter().filter(|node| node.live).count()).unwrap_or(u32::MAX);
-            let programmed = behind.is_empty() && board.known;
+            let behind: Vec<_> = progress.nodes.iter().filter(is_behind).cloned().collect();
+            let nodes = u32::try_from(progress.nodes.iter().filter(|node| node.live).count()).unwrap_or(u32::MAX);
+            let programmed = behind.is_empty() && progress.known;
             if programmed || tokio::time::Instant::now() >= deadline {
                 let laggards = behind.into_iter().chain(expired).collect();
                 return Ok(Response::new(WaitProgrammedResponse { programmed, revision, nodes, laggards }));
             }
-            let until = deadline.min(tokio::time::Instant::now() + LOOK_AGAIN);
+            let until = deadline.min(tokio::time::Instant::now() + PROGRESS_POLL_INTERVAL);
             let _ = tokio::time::timeout_at(until, self.nodes.changed()).await;
         }
     }
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
         // This RPC needs only read access, so it must not make nodes open connections.
-        self.ask_nodes(DataplaneRequest { reach: None, ..request.into_inner() }).await
+        self.query_nodes(DataplaneRequest { reach: None, ..request.into_inner() }).await
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
         let DataplaneRequest { node, reach, .. } = request.into_inner();
         let mut reach = reach.ok_or_else(|| Status::invalid_argument("the reach field is required"))?;
         // Without a quorum, fall back to the local state.
-        let snapshot = self.consensus.read().await.unwrap_or_else(|_| self.consensus.local());
-        reach.headless = headless(&snapshot.state, &reach.services);
-        self.ask_nodes(DataplaneRequest { node, reach: Some(reach), ..DataplaneRequest::default() }).await
+        let snapshot = self.consensus.read().await.unwrap_or_else(|_| self.consensus.local_snapshot());
+        reach.headless = headless_services(&snapshot.state, &reach.services);
+        self.query_nodes(DataplaneRequest { node, reach: Some(reach), ..DataplaneRequest::default() }).await
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
-        authz::may(&self.consensus.local().state, &who, (Verb::Read, &request.namespace))?;
-        let snapshot = self.consensus.read().await.map_err(|error| crate::api::status::unreadable(&error))?;
-        let drift = self.drift().await;
-        let since = history::since(&snapshot, &who, &request.namespace);
-        Ok(Response::new(history(&snapshot, (drift, since), &request)))
+        authz::authorize(&self.consensus.local_snapshot().state, &identity, Verb::Read, &request.namespace)?;
+        let snapshot = self.consensus.read().await.map_err(|error| crate::api::status::read_failed(&error))?;
+        let drift = self.drift_events().await;
+        let since = history::hidden_through(&snapshot, &identity, &request.namespace);
+        Ok(Response::new(build_history(&snapshot, drift, since, &request)))
     }
 }
 
 /// Returns the endpoint addresses of the headless Services among `services`. Nodes do not program headless Services, so
 /// they do not have this information.
-fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
-    let of = |path: &String| {
+fn headless_services(state: &State, services: &[String]) -> Vec<HeadlessService> {
+    let describe = |path: &String| {
         let (namespace, name) = path.split_once('/')?;
         let service = state.get(&Key::new(Kind::Service, namespace, name))?;
         let is_headless = service.as_service().and_then(|service| service.spec.as_ref()).is_some_and(is_headless);
         let record = state.get(&Key::new(Kind::Endpoints, namespace, name));
         let record = record.as_ref().and_then(|object| object.as_endpoints());
         let endpoints = record.map(|record| record.endpoints.as_slice()).unwrap_or_default();
-        let (ready, others): (Vec<_>, Vec<_>) = endpoints.iter().partition(|endpoint| endpoint.ready);
+        let (ready, not_ready): (Vec<_>, Vec<_>) = endpoints.iter().partition(|endpoint| endpoint.ready);
         let addresses = |group: Vec<&Endpoint>| group.into_iter().map(|endpoint| endpoint.address.clone()).collect();
         is_headless.then(|| HeadlessService {
             service: path.clone(),
             ready: addresses(ready),
-            others: addresses(others),
+            others: addresses(not_ready),
         })
     };
-    services.iter().filter_map(of).collect()
+    services.iter().filter_map(describe).collect()
 }
 
 /// Builds a response from the object changes after `since` and the `drift` events, oldest first.
-fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), request: &HistoryRequest) -> HistoryResponse {
+fn build_history(
+    snapshot: &Snapshot,
+    drift: Vec<HistoryEvent>,
+    since: u64,
+    request: &HistoryRequest,
+) -> HistoryResponse {
     let limit = match request.limit {
         0 => MAX_EVENTS,
-        asked => MAX_EVENTS.min(asked as usize),
+        requested => MAX_EVENTS.min(requested as usize),
     };
     let key = request.key.as_ref().map(Key::from_wire);
-    let wanted = |of: &Key| {
+    let is_selected = |event_key: &Key| {
         // Events for cluster-scoped objects appear in the "default" namespace, as in Kubernetes.
-        let here = of.namespace == request.namespace || (of.namespace.is_empty() && request.namespace == "default");
-        (request.namespace.is_empty() || here) && key.as_ref().is_none_or(|key| of == key)
+        let in_namespace = event_key.namespace == request.namespace
+            || (event_key.namespace.is_empty() && request.namespace == "default");
+        (request.namespace.is_empty() || in_namespace) && key.as_ref().is_none_or(|key| event_key == key)
     };
     let oldest = snapshot.history.compacted().max(since);
-    let mut events: Vec<HistoryEvent> =
-        drift.into_iter().filter(|event| event.key.as_ref().is_some_and(|key| wanted(&Key::from_wire(key)))).collect();
+    let mut events: Vec<HistoryEvent> = drift
+        .into_iter()
+        .filter(|event| event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key))))
+        .collect();
     if let Ok(changes) = snapshot.history.after(oldest) {
-        let told = changes.filter_map(|change| events::told(&change));
-        events.extend(told.filter(|one| one.key.as_ref().is_some_and(|key| wanted(&Key::from_wire(key)))));
+        let change_events = changes.filter_map(|change| events::describe_change(&change));
+        events.extend(
+            change_events
+                .filter(|change_event| change_event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key)))),
+        );
     }
     events.sort_by(|a, b| (a.revision, &a.time).cmp(&(b.revision, &b.time)));
     let surplus = events.len().saturating_sub(limit);

@@ -4,16 +4,16 @@
 //! encoded off the runtime threads, and up front so that their size can be counted against the caller's limit. All
 //! other methods and services go to the tonic servers.
 
-use crate::api::answer::ObjectAnswer;
 use crate::api::authz::Verb;
-use crate::api::objects::{ObjectsService, known_key};
-use crate::api::status::{self, refused};
-use crate::api::{admit, history};
+use crate::api::encoded_response::EncodedObjectResponse;
+use crate::api::objects::{ObjectsService, require_key};
+use crate::api::status::{self, admission_failed};
+use crate::api::{admission, history};
 use crate::pki::Identity;
 use crate::transport::grpc::call::Call;
-use crate::transport::grpc::framed::{self, Framed, Sends};
-use crate::transport::grpc::stream::Outlet;
-use fairlead_proto::simulation::aside;
+use crate::transport::grpc::framed::{self, Framed, SendFuture};
+use crate::transport::grpc::stream::MessageSender;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{ApplyRequest, CreateRequest, GetRequest, ListRequest, UpdateRequest, WatchRequest};
 use prost::Message as _;
 use std::convert::Infallible;
@@ -26,44 +26,44 @@ use tonic::service::Routes;
 use tower::Service;
 
 /// Maximum size of a client request in bytes, modelled on kube-apiserver's limit.
-pub const MAX_REQUEST: usize = 4 * 1024 * 1024;
+pub const MAX_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 
 /// A service that handles the frequent `Objects` RPCs itself and forwards all others.
 #[derive(Clone)]
-pub struct Served {
+pub struct FastPathService {
     objects: Arc<ObjectsService>,
-    others: Routes,
+    fallback: Routes,
 }
 
-impl Served {
+impl FastPathService {
     /// Creates the service. Calls that it does not handle go to `fallback`.
     #[must_use]
-    pub fn new(objects: ObjectsService, others: Routes) -> Self {
-        Self { objects: Arc::new(objects), others }
+    pub fn new(objects: ObjectsService, fallback: Routes) -> Self {
+        Self { objects: Arc::new(objects), fallback }
     }
 }
 
 /// Serves a unary call about one object with the given [`ObjectsService`] method.
 macro_rules! serve_unary {
     ($objects:ident . $method:ident, $request:ident) => {{
-        let mut call = Call::new($request, MAX_REQUEST);
+        let mut call = Call::new($request, MAX_REQUEST_BYTES);
         Box::pin(async move {
-            let result = match call.only().await {
+            let result = match call.single_message().await {
                 Ok(message) => $objects.$method(&call.who, message).await,
                 Err(error) => Err(error),
             };
-            Ok(framed::one(result.map(ObjectAnswer::framed)))
+            Ok(framed::unary_response(result.map(EncodedObjectResponse::into_framed)))
         })
     }};
 }
 
-impl Service<http::Request<Body>> for Served {
+impl Service<http::Request<Body>> for FastPathService {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Service::<http::Request<Body>>::poll_ready(&mut self.others, cx)
+        Service::<http::Request<Body>>::poll_ready(&mut self.fallback, cx)
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
@@ -74,73 +74,98 @@ impl Service<http::Request<Body>> for Served {
             "/fairlead.v1.Objects/Apply" => serve_unary!(objects.apply_for, request),
             "/fairlead.v1.Objects/Update" => serve_unary!(objects.update_for, request),
             "/fairlead.v1.Objects/Delete" => serve_unary!(objects.delete_for, request),
-            "/fairlead.v1.Objects/Watch" => {
-                Box::pin(
-                    async move { Ok(framed::many(|to| watch(objects, Call::new(request, MAX_REQUEST), to)).await) },
-                )
-            }
-            "/fairlead.v1.Objects/List" => {
-                Box::pin(async move { Ok(framed::one(list(&objects, Call::new(request, MAX_REQUEST)).await)) })
-            }
-            _ => Box::pin(self.others.call(request)),
+            "/fairlead.v1.Objects/Watch" => Box::pin(async move {
+                Ok(framed::streaming_response(|outlet| watch(objects, Call::new(request, MAX_REQUEST_BYTES), outlet))
+                    .await)
+            }),
+            "/fairlead.v1.Objects/List" => Box::pin(async move {
+                Ok(framed::unary_response(list(&objects, Call::new(request, MAX_REQUEST_BYTES)).await))
+            }),
+            _ => Box::pin(self.fallback.call(request)),
         }
     }
 }
 
-async fn watch(objects: Arc<ObjectsService>, mut call: Call<WatchRequest>, to: Outlet) -> Result<Sends, Status> {
-    let asked = call.only().await?;
-    let (watcher, lost) = objects.watch_for(&call.who, asked, to).await?;
-    Ok(Box::pin(async move { watcher.follow(objects.consensus.subscribe(), lost, &objects.cancel).await }))
+async fn watch(
+    objects: Arc<ObjectsService>,
+    mut call: Call<WatchRequest>,
+    outlet: MessageSender,
+) -> Result<SendFuture, Status> {
+    let request = call.single_message().await?;
+    let (watcher, access_lost) = objects.watch_for(&call.who, request, outlet).await?;
+    Ok(Box::pin(async move { watcher.follow(objects.consensus.subscribe(), access_lost, &objects.cancel).await }))
 }
 
 async fn list(objects: &ObjectsService, mut call: Call<ListRequest>) -> Result<Framed, Status> {
-    let asked = call.only().await?;
-    let (listed, _permit) = objects.listed(&call.who, asked).await?;
-    aside(move || Framed::of(&listed)).await.map_err(|error| Status::internal(error.to_string()))
+    let request = call.single_message().await?;
+    let (response, _permit) = objects.list_for(&call.who, request).await?;
+    spawn_blocking(move || Framed::encode(&response)).await.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// The single-object methods, shared by the fast path and the tonic service.
 impl ObjectsService {
-    pub(super) async fn create_for(&self, who: &Identity, request: CreateRequest) -> Result<ObjectAnswer, Status> {
+    pub(super) async fn create_for(
+        &self,
+        identity: &Identity,
+        request: CreateRequest,
+    ) -> Result<EncodedObjectResponse, Status> {
         let options = request.options.unwrap_or_default();
-        let admitted = admit::decode(request.input, &options).map_err(refused)?;
-        self.create_admitted(who, (&admitted, &options)).await
+        let admitted = admission::decode(request.input, &options).map_err(admission_failed)?;
+        self.create_object(identity, &admitted, &options).await
     }
 
-    pub(super) async fn apply_for(&self, who: &Identity, request: ApplyRequest) -> Result<ObjectAnswer, Status> {
+    pub(super) async fn apply_for(
+        &self,
+        identity: &Identity,
+        request: ApplyRequest,
+    ) -> Result<EncodedObjectResponse, Status> {
         let options = request.options.unwrap_or_default();
-        let admitted = admit::decode(request.input, &options).map_err(refused)?;
-        self.permitted(who, ("Apply", &admitted.object.key()), pin!(self.merge(&admitted, (who, &options)))).await
+        let admitted = admission::decode(request.input, &options).map_err(admission_failed)?;
+        self.authorize_and_audit(
+            identity,
+            "Apply",
+            &admitted.object.key(),
+            pin!(self.merge_and_write(&admitted, (identity, &options))),
+        )
+        .await
     }
 
-    pub(super) async fn update_for(&self, who: &Identity, request: UpdateRequest) -> Result<ObjectAnswer, Status> {
+    pub(super) async fn update_for(
+        &self,
+        identity: &Identity,
+        request: UpdateRequest,
+    ) -> Result<EncodedObjectResponse, Status> {
         let options = request.options.unwrap_or_default();
-        let admitted = admit::decode(request.input, &options).map_err(refused)?;
-        self.update_admitted(who, (&admitted, &options)).await
+        let admitted = admission::decode(request.input, &options).map_err(admission_failed)?;
+        self.update_object(identity, &admitted, &options).await
     }
 
-    pub(super) async fn get_for(&self, who: &Identity, request: GetRequest) -> Result<ObjectAnswer, Status> {
-        let key = known_key(request.key.as_ref())?;
-        self.may(who, (Verb::Read, &key))?;
-        let snapshot = self.read_as(request.consistency(), request.min_revision).await?;
+    pub(super) async fn get_for(
+        &self,
+        identity: &Identity,
+        request: GetRequest,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let key = require_key(request.key.as_ref())?;
+        self.authorize(identity, (Verb::Read, &key))?;
+        let snapshot = self.read_with_consistency(request.consistency(), request.min_revision).await?;
         let revision = snapshot.state.revision();
-        let since = history::since(&snapshot, who, &key.namespace);
+        let since = history::hidden_through(&snapshot, identity, &key.namespace);
         let object = match request.at_revision {
             0 if since == 0
                 && let Some(packed) = snapshot.state.packed(&key) =>
             {
-                return Ok(ObjectAnswer::read(packed.shared(), revision));
+                return Ok(EncodedObjectResponse::from_read(packed.to_shared_bytes(), revision));
             }
-            0 => Self::live(&snapshot, &key, since)?,
+            0 => Self::live_object(&snapshot, &key, since)?,
             future if future > revision => {
                 // Unless the read was local, a quorum confirmed the current revision, so a retry would not help.
                 return Err(status::bad_request(format!("Too large resource version: {future}, current: {revision}")));
             }
-            past if past < since => return Err(status::forgotten(past, since)),
-            past => history::at(&snapshot, &key, past)
-                .map_err(|compacted| status::forgotten(past, compacted.oldest))?
-                .ok_or_else(|| status::not_there(&key, past))?,
+            past if past < since => return Err(status::history_expired(past, since)),
+            past => history::object_at(&snapshot, &key, past)
+                .map_err(|compacted| status::history_expired(past, compacted.oldest))?
+                .ok_or_else(|| status::not_found_at(&key, past))?,
         };
-        Ok(ObjectAnswer::read(object.encode_to_vec().into(), revision))
+        Ok(EncodedObjectResponse::from_read(object.encode_to_vec().into(), revision))
     }
 }

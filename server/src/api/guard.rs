@@ -4,8 +4,8 @@
 //! authorized or exceed the caller's in-flight limit never reach a service. Services get the identity from [`caller`].
 
 use crate::api::audit_log::Audit;
-use crate::api::bearer::{self, Bearers, Until};
-use crate::api::inflight_limit::{Begun, Busy, Held};
+use crate::api::bearer::{self, BearerAuthenticator, InterruptibleBody};
+use crate::api::inflight_limit::{InflightLimiter, PermitBody, PrefetchedBody};
 use crate::api::{authz, status};
 use crate::pki::Identity;
 use crate::raft::Consensus;
@@ -24,14 +24,14 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 /// Streaming RPCs that last as long as the client wants. They hold an in-flight permit only until the response starts.
-const LONG: [&str; 4] = [
+const LONG_RUNNING_RPCS: [&str; 4] = [
     "fairlead.v1.Objects/Watch",
     "fairlead.v1.NodeSync/Sync",
     "grpc.health.v1.Health/Watch",
     "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
 /// RPCs with large responses and no side effects, which can still be rejected after the response is built.
-const READS: [&str; 7] = [
+const READ_ONLY_RPCS: [&str; 7] = [
     "fairlead.v1.Objects/Get",
     "fairlead.v1.Objects/List",
     "fairlead.v1.Objects/Revisions",
@@ -41,16 +41,16 @@ const READS: [&str; 7] = [
     "fairlead.v1.Maintenance/Diagnose",
 ];
 /// The snapshot RPC. Its response is streamed through a small buffer, so it does not count towards the byte limits.
-const PARTS: &str = "fairlead.v1.Maintenance/SaveSnapshot";
+const SNAPSHOT_RPC: &str = "fairlead.v1.Maintenance/SaveSnapshot";
 /// How long a caller at its limit should wait before retrying, in milliseconds.
-const RETRY_MS: &str = "100";
+const RETRY_DELAY_MS: &str = "100";
 
 /// A [`Layer`] that wraps services in [`Guarded`].
 #[derive(Clone)]
 pub struct Guard {
     consensus: Consensus,
-    busy: Arc<Busy>,
-    bearers: Bearers,
+    limiter: Arc<InflightLimiter>,
+    authenticator: BearerAuthenticator,
     audit: Option<Arc<Audit>>,
 }
 
@@ -59,9 +59,9 @@ impl Guard {
     /// recorded in `audit`.
     #[must_use]
     pub fn new(consensus: Consensus, audit: Option<Arc<Audit>>) -> Self {
-        let busy: Arc<Busy> = Arc::default();
-        let bearers = Bearers::new(consensus.clone(), busy.clone());
-        Self { consensus, busy, bearers, audit }
+        let limiter: Arc<InflightLimiter> = Arc::default();
+        let authenticator = BearerAuthenticator::new(consensus.clone(), limiter.clone());
+        Self { consensus, limiter, authenticator, audit }
     }
 }
 
@@ -80,7 +80,7 @@ impl<S> Layer<S> for Guard {
     }
 }
 
-type Answer<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
+type ResponseFuture<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
 
 impl<S> Service<http::Request<Body>> for Guarded<S>
 where
@@ -90,33 +90,39 @@ where
 {
     type Response = http::Response<Body>;
     type Error = S::Error;
-    type Future = Answer<S::Error>;
+    type Future = ResponseFuture<S::Error>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, mut request: http::Request<Body>) -> Answer<S::Error> {
+    fn call(&mut self, mut request: http::Request<Body>) -> ResponseFuture<S::Error> {
         let caller = request.extensions().get::<Caller>().cloned().unwrap_or_default();
-        if bearer::offered(&caller.identity, request.headers()).is_none() {
-            return self.admit(request, &caller.identity);
+        if bearer::presented_token(&caller.identity, request.headers()).is_none() {
+            return self.authorize_and_call(request, &caller.identity);
         }
         // Move the service that was polled ready into the future, and leave a clone for the next call.
         let next = self.inner.clone();
         let mut ready = Self { inner: std::mem::replace(&mut self.inner, next), guard: self.guard.clone() };
         Box::pin(async move {
-            let bearers = ready.guard.bearers.clone();
-            let identity = match bearers.identify(&caller.identity, request.headers_mut()).await {
+            let authenticator = ready.guard.authenticator.clone();
+            let identity = match authenticator.authenticate(&caller.identity, request.headers_mut()).await {
                 Ok(identity) => identity,
-                Err(refused) => return Ok(turned_away(&refused)),
+                Err(error) => return Ok(rejection_response(&error)),
             };
             request.extensions_mut().insert(Caller { identity: identity.clone(), ..caller });
-            let answer = ready.admit(request, &identity).await?;
-            let mut last = http::HeaderMap::new();
-            if let Err(status) = bearer::refused().add_header(&mut last) {
+            let response = ready.authorize_and_call(request, &identity).await?;
+            let mut trailers = http::HeaderMap::new();
+            if let Err(status) = bearer::invalid_token_status().add_header(&mut trailers) {
                 return Ok(status.into_http());
             }
-            Ok(answer.map(|body| Body::new(Until::new(body, bearers.over(identity), Frame::trailers(last)))))
+            Ok(response.map(|body| {
+                Body::new(InterruptibleBody::new(
+                    body,
+                    authenticator.wait_until_invalid(identity),
+                    Frame::trailers(trailers),
+                ))
+            }))
         })
     }
 }
@@ -128,77 +134,87 @@ where
     S::Error: Send + 'static,
 {
     /// Forwards the call to the inner service if `identity` is authorized and within its limits.
-    fn admit(&mut self, request: http::Request<Body>, identity: &Identity) -> Answer<S::Error> {
-        let rpc = authz::name(request.uri().path());
-        let place = match authz::call(&self.guard.consensus.local().state, identity, request.uri().path()) {
-            Ok(()) => self.guard.busy.place(identity, READS.contains(&rpc)).ok_or_else(|| too_many(identity)),
-            Err(refused) => {
-                if *identity == Identity::Anonymous {
-                    tracing::debug!(rpc = request.uri().path(), "rejected an unauthenticated call");
-                } else {
-                    tracing::info!(%identity, rpc = request.uri().path(), "denied a call: {}", refused.message());
-                    if let Some(audit) = &self.guard.audit {
-                        let (_, method) = rpc.rsplit_once('/').unwrap_or_default();
-                        audit.write_outcome((identity, method), "", Err(&refused));
+    fn authorize_and_call(&mut self, request: http::Request<Body>, identity: &Identity) -> ResponseFuture<S::Error> {
+        let rpc = authz::rpc_name(request.uri().path());
+        let permit =
+            match authz::authorize_rpc(&self.guard.consensus.local_snapshot().state, identity, request.uri().path()) {
+                Ok(()) => self
+                    .guard
+                    .limiter
+                    .try_acquire(identity, READ_ONLY_RPCS.contains(&rpc))
+                    .ok_or_else(|| too_many_requests(identity)),
+                Err(error) => {
+                    if *identity == Identity::Anonymous {
+                        tracing::debug!(rpc = request.uri().path(), "rejected an unauthenticated call");
+                    } else {
+                        tracing::info!(%identity, rpc = request.uri().path(), "denied a call: {}", error.message());
+                        if let Some(audit) = &self.guard.audit {
+                            let (_, method) = rpc.rsplit_once('/').unwrap_or_default();
+                            audit.record_outcome((identity, method), "", Err(&error));
+                        }
                     }
+                    Err(error)
                 }
-                Err(refused)
-            }
+            };
+        let mut permit = match permit {
+            Ok(permit) => permit,
+            Err(error) => return Box::pin(std::future::ready(Ok(rejection_response(&error)))),
         };
-        let mut place = match place {
-            Ok(place) => place,
-            Err(refused) => return Box::pin(std::future::ready(Ok(turned_away(&refused)))),
-        };
-        let (begun, identity) = (Instant::now(), identity.clone());
-        let answer = self.inner.call(request);
+        let (started, identity) = (Instant::now(), identity.clone());
+        let response = self.inner.call(request);
         Box::pin(async move {
-            let answer = answer.await?;
-            count(rpc, &answer, begun.elapsed());
-            if LONG.contains(&rpc) {
-                return Ok(answer);
+            let response = response.await?;
+            record_call_metrics(rpc, &response, started.elapsed());
+            if LONG_RUNNING_RPCS.contains(&rpc) {
+                return Ok(response);
             }
-            let (head, body) = answer.into_parts();
-            if rpc == PARTS {
-                return Ok(http::Response::from_parts(head, Body::new(Held::new(body, place))));
+            let (head, body) = response.into_parts();
+            if rpc == SNAPSHOT_RPC {
+                return Ok(http::Response::from_parts(head, Body::new(PermitBody::new(body, permit))));
             }
-            let body = Begun::new(body).await;
-            if !place.weigh(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)) {
-                return Ok(turned_away(&too_many(&identity)));
+            let body = PrefetchedBody::new(body).await;
+            if !permit.try_reserve(usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX)) {
+                return Ok(rejection_response(&too_many_requests(&identity)));
             }
-            Ok(http::Response::from_parts(head, Body::new(Held::new(body, place))))
+            Ok(http::Response::from_parts(head, Body::new(PermitBody::new(body, permit))))
         })
     }
 }
 
-fn turned_away(refused: &Status) -> http::Response<Body> {
+fn rejection_response(error: &Status) -> http::Response<Body> {
     metrics::counter!("fairlead_api_refused_calls_total").increment(1);
-    refused.clone().into_http()
+    error.clone().into_http()
 }
 
 /// Records the count and latency of a call. Errors that occur later in a response stream are not included.
-fn count(rpc: &'static str, answer: &http::Response<Body>, took: Duration) {
+fn record_call_metrics(rpc: &'static str, response: &http::Response<Body>, elapsed: Duration) {
     /// Cached metric handles for successful calls, by RPC. Looking up a metric by its labels costs more than updating
     /// it.
-    static ANSWERED: Mutex<BTreeMap<&str, (Counter, Histogram)>> = Mutex::new(BTreeMap::new());
-    let of = |code: &str| {
+    static SUCCESS_METRICS: Mutex<BTreeMap<&str, (Counter, Histogram)>> = Mutex::new(BTreeMap::new());
+    let metrics_for = |code: &str| {
         let calls = metrics::counter!("fairlead_api_requests_total", "rpc" => rpc, "code" => code.to_owned());
         (calls, metrics::histogram!("fairlead_api_request_seconds", "rpc" => rpc))
     };
-    let (calls, times) = match answer.headers().get(Status::GRPC_STATUS).and_then(|code| code.to_str().ok()) {
-        Some(code) => of(code),
-        None => ANSWERED.lock().unwrap_or_else(PoisonError::into_inner).entry(rpc).or_insert_with(|| of("0")).clone(),
+    let (calls, latency) = match response.headers().get(Status::GRPC_STATUS).and_then(|code| code.to_str().ok()) {
+        Some(code) => metrics_for(code),
+        None => SUCCESS_METRICS
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(rpc)
+            .or_insert_with(|| metrics_for("0"))
+            .clone(),
     };
     calls.increment(1);
-    times.record(took.as_secs_f64());
+    latency.record(elapsed.as_secs_f64());
 }
 
 /// Returns the error for a caller that has reached its in-flight limit.
-pub(super) fn too_many(identity: &Identity) -> Status {
+pub(super) fn too_many_requests(identity: &Identity) -> Status {
     let message = format!("{identity} has too many requests in flight; wait for some to complete and retry");
     let problem = Problem { reason: "TooManyRequests".into(), message, ..Problem::default() };
-    let mut refused = status::status(Code::ResourceExhausted, problem);
-    refused.metadata_mut().insert("grpc-retry-pushback-ms", MetadataValue::from_static(RETRY_MS));
-    refused
+    let mut error = status::status(Code::ResourceExhausted, problem);
+    error.metadata_mut().insert("grpc-retry-pushback-ms", MetadataValue::from_static(RETRY_DELAY_MS));
+    error
 }
 
 /// Returns the caller's identity, or [`Identity::Anonymous`] if the request has none attached.
@@ -213,13 +229,19 @@ mod tests {
 
     #[test]
     fn too_many_requests_status_has_retry_delay() {
-        let refused = too_many(&Identity::user("u", Vec::new()));
-        assert_eq!(refused.metadata().get("grpc-retry-pushback-ms").unwrap(), RETRY_MS);
-        assert_eq!(refused.code(), Code::ResourceExhausted);
+        let error = too_many_requests(&Identity::user("u", Vec::new()));
+        assert_eq!(error.metadata().get("grpc-retry-pushback-ms").unwrap(), RETRY_DELAY_MS);
+        assert_eq!(error.code(), Code::ResourceExhausted);
     }
 
     #[test]
     fn specially_handled_rpcs_exist() {
-        assert!(LONG.iter().chain(&READS).chain([&PARTS]).all(|rpc| authz::name(rpc) == *rpc));
+        assert!(
+            LONG_RUNNING_RPCS
+                .iter()
+                .chain(&READ_ONLY_RPCS)
+                .chain([&SNAPSHOT_RPC])
+                .all(|rpc| authz::rpc_name(rpc) == *rpc)
+        );
     }
 }

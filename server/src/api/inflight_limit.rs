@@ -13,101 +13,102 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 /// Maximum number of in-flight requests per identity.
-const MOST: usize = 256;
+const MAX_REQUESTS_PER_IDENTITY: usize = 256;
 /// Maximum number of in-flight requests without TLS, where all callers share one identity.
-const MOST_UNSECURED: usize = 4_096;
+const MAX_REQUESTS_UNSECURED: usize = 4_096;
 /// Maximum unread bytes in large responses, across all identities. An identity with no unread large response is exempt
 /// from this limit and the per-identity one.
-const WAITING: usize = 256 << 20;
+const MAX_UNREAD_BYTES: usize = 256 << 20;
 /// Maximum unread bytes in large responses per identity.
-const WAITING_OF_ONE: usize = 128 << 20;
+const MAX_UNREAD_BYTES_PER_IDENTITY: usize = 128 << 20;
 /// Time a client has to read a large response, like kube-apiserver's `--request-timeout`.
-const TAKEN_WITHIN: Duration = Duration::from_secs(60);
+const RESPONSE_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Responses up to this many bytes do not count towards the byte limits and have no read timeout.
-const SMALL: usize = 64 * 1024;
+const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 /// Maximum bytes handed to the connection at once. They stay in memory until they are sent.
-const PIECE: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// Tracks in-flight requests and unread response bytes per identity. A user counts as one identity regardless of how it
 /// authenticated.
 #[derive(Default)]
-pub struct Busy(Mutex<Shares>);
+pub struct InflightLimiter(Mutex<LimiterState>);
 
 #[derive(Default)]
-struct Shares {
-    of: HashMap<Identity, Share>,
+struct LimiterState {
+    by_identity: HashMap<Identity, IdentityUsage>,
     /// Unread response bytes across all identities.
-    waiting: usize,
+    unread_bytes: usize,
 }
 
 #[derive(Default)]
-struct Share {
+struct IdentityUsage {
     requests: usize,
-    waiting: usize,
+    unread_bytes: usize,
 }
 
-impl Busy {
+impl InflightLimiter {
     /// Acquires a permit for one request, or returns `None` if `identity` is at its limit.
     ///
     /// A `read_only` request has no side effects, so it can still be rejected once the size of its response is known.
-    pub fn place(self: &Arc<Self>, identity: &Identity, reads: bool) -> Option<Place> {
-        let most = if *identity == Identity::Unsecured { MOST_UNSECURED } else { MOST };
-        let identity = identity.person();
-        let mut shares = self.lock();
-        let share = shares.of.entry(identity.clone()).or_default();
-        if share.requests >= most {
+    pub fn try_acquire(self: &Arc<Self>, identity: &Identity, read_only: bool) -> Option<InflightPermit> {
+        let limit = if *identity == Identity::Unsecured { MAX_REQUESTS_UNSECURED } else { MAX_REQUESTS_PER_IDENTITY };
+        let identity = identity.principal();
+        let mut state = self.lock();
+        let usage = state.by_identity.entry(identity.clone()).or_default();
+        if usage.requests >= limit {
             return None;
         }
-        share.requests += 1;
-        Some(Place { busy: self.clone(), identity, reads, waiting: 0 })
+        usage.requests += 1;
+        Some(InflightPermit { limiter: self.clone(), identity, read_only, unread_bytes: 0 })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shares> {
+    fn lock(&self) -> MutexGuard<'_, LimiterState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A permit for one request, held until the client has read the response.
-pub struct Place {
-    busy: Arc<Busy>,
+pub struct InflightPermit {
+    limiter: Arc<InflightLimiter>,
     identity: Identity,
-    reads: bool,
+    read_only: bool,
     /// Bytes reserved for the response.
-    waiting: usize,
+    unread_bytes: usize,
 }
 
-impl Place {
+impl InflightPermit {
     /// Reserves `bytes` for the response. Returns `false` if that would exceed a byte limit.
     ///
     /// Always succeeds for a write, whose result must be reported.
     #[must_use]
-    pub fn weigh(&mut self, bytes: usize) -> bool {
-        if bytes <= SMALL {
+    pub fn try_reserve(&mut self, bytes: usize) -> bool {
+        if bytes <= SMALL_RESPONSE_BYTES {
             return true;
         }
-        let most = if self.identity == Identity::Unsecured { WAITING } else { WAITING_OF_ONE };
-        let mut shares = self.busy.lock();
-        let all = shares.waiting + bytes;
-        let Some(share) = shares.of.get_mut(&self.identity) else { return false };
-        if self.reads && share.waiting > 0 && (share.waiting + bytes > most || all > WAITING) {
+        let limit = if self.identity == Identity::Unsecured { MAX_UNREAD_BYTES } else { MAX_UNREAD_BYTES_PER_IDENTITY };
+        let mut state = self.limiter.lock();
+        let total = state.unread_bytes + bytes;
+        let Some(usage) = state.by_identity.get_mut(&self.identity) else { return false };
+        if self.read_only && usage.unread_bytes > 0 && (usage.unread_bytes + bytes > limit || total > MAX_UNREAD_BYTES)
+        {
             return false;
         }
-        share.waiting += bytes;
-        shares.waiting = all;
-        self.waiting += bytes;
+        usage.unread_bytes += bytes;
+        state.unread_bytes = total;
+        self.unread_bytes += bytes;
         true
     }
 }
 
-impl Drop for Place {
+impl Drop for InflightPermit {
     fn drop(&mut self) {
-        let mut shares = self.busy.lock();
-        shares.waiting -= self.waiting;
-        if let Some(share) = shares.of.get_mut(&self.identity) {
-            share.requests -= 1;
-            share.waiting -= self.waiting;
-            if share.requests == 0 {
-                shares.of.remove(&self.identity);
+        let mut state = self.limiter.lock();
+        state.unread_bytes -= self.unread_bytes;
+        if let Some(usage) = state.by_identity.get_mut(&self.identity) {
+            usage.requests -= 1;
+            usage.unread_bytes -= self.unread_bytes;
+            if usage.requests == 0 {
+                state.by_identity.remove(&self.identity);
             }
         }
     }
@@ -115,19 +116,19 @@ impl Drop for Place {
 
 /// A body whose first frame has been fetched. A gRPC message is encoded on the first poll, so its length is known only
 /// then.
-pub struct Begun<B: Body> {
+pub struct PrefetchedBody<B: Body> {
     first: Option<Result<Frame<Bytes>, B::Error>>,
     rest: B,
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Begun<B> {
+impl<B: Body<Data = Bytes> + Unpin> PrefetchedBody<B> {
     /// Waits for the first frame of the body.
     pub async fn new(mut rest: B) -> Self {
         Self { first: rest.frame().await, rest }
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for Begun<B> {
+impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for PrefetchedBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -152,67 +153,67 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for Begun<B> {
 }
 
 /// A response body that holds its request's [`InflightPermit`].
-pub enum Held<B> {
+pub enum PermitBody<B> {
     /// A body that is sent unchanged.
-    Small(B, Place),
+    Small(B, InflightPermit),
     /// A body that is sent in chunks. If the client does not read it in time, it is dropped and the stream fails.
-    Large(Arc<Mutex<Large<B>>>),
+    Large(Arc<Mutex<LargeBodyState<B>>>),
 }
 
 /// The state of a large response body.
-pub enum Large<B> {
+pub enum LargeBodyState<B> {
     /// Still being sent: the body, the unsent part of its current frame, and the permit.
-    Waits(B, Bytes, Place),
+    Waits(B, Bytes, InflightPermit),
     /// Sent completely.
     Taken,
     /// Dropped because the client did not read it in time.
     Late,
 }
 
-impl<B: Body<Data = Bytes> + Unpin + Send + 'static> Held<B> {
+impl<B: Body<Data = Bytes> + Unpin + Send + 'static> PermitBody<B> {
     /// Wraps `body`, and starts the read timeout if `permit` has bytes reserved.
-    pub fn new(body: B, place: Place) -> Self {
-        if place.waiting == 0 {
-            return Self::Small(body, place);
+    pub fn new(body: B, permit: InflightPermit) -> Self {
+        if permit.unread_bytes == 0 {
+            return Self::Small(body, permit);
         }
-        let held = Arc::new(Mutex::new(Large::Waits(body, Bytes::new(), place)));
-        let waits = Arc::downgrade(&held);
+        let state = Arc::new(Mutex::new(LargeBodyState::Waits(body, Bytes::new(), permit)));
+        let weak_state = Arc::downgrade(&state);
         tokio::spawn(async move {
-            tokio::time::sleep(TAKEN_WITHIN).await;
-            if let Some(held) = waits.upgrade() {
-                late(&held);
+            tokio::time::sleep(RESPONSE_READ_TIMEOUT).await;
+            if let Some(state) = weak_state.upgrade() {
+                expire_if_unread(&state);
             }
         });
-        Self::Large(held)
+        Self::Large(state)
     }
 }
 
 /// Drops a response that is still unread. This needs a timer, because the body of a stalled stream is never polled.
-fn late<B>(held: &Mutex<Large<B>>) {
-    let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
-    if matches!(*held, Large::Waits(..)) {
-        *held = Large::Late;
+fn expire_if_unread<B>(state: &Mutex<LargeBodyState<B>>) {
+    let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+    if matches!(*state, LargeBodyState::Waits(..)) {
+        *state = LargeBodyState::Late;
         metrics::counter!("fairlead_api_untaken_answers_total").increment(1);
     }
 }
 
-type Failed = Box<dyn Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
-impl<B> Large<B>
+impl<B> LargeBodyState<B>
 where
     B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Failed>,
+    B::Error: Into<BoxError>,
 {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failed>>> {
-        let (body, left) = match self {
-            Self::Waits(body, left, _) => (body, left),
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let (body, remaining) = match self {
+            Self::Waits(body, remaining, _) => (body, remaining),
             Self::Taken => return Poll::Ready(None),
             Self::Late => return Poll::Ready(Some(Err("the client did not read the response in time".into()))),
         };
-        if left.is_empty() {
+        if remaining.is_empty() {
             match ready!(Pin::new(body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => *left = data,
+                    Ok(data) => *remaining = data,
                     Err(other) => return Poll::Ready(Some(Ok(other))),
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
@@ -222,33 +223,33 @@ where
                 }
             }
         }
-        let piece = left.split_to(left.len().min(PIECE));
-        Poll::Ready(Some(Ok(Frame::data(piece))))
+        let chunk = remaining.split_to(remaining.len().min(CHUNK_BYTES));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
     }
 }
 
-impl<B> Body for Held<B>
+impl<B> Body for PermitBody<B>
 where
     B: Body<Data = Bytes> + Unpin,
-    B::Error: Into<Failed>,
+    B::Error: Into<BoxError>,
 {
     type Data = Bytes;
-    type Error = Failed;
+    type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Failed>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut *self {
             Self::Small(body, _) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Large(held) => held.lock().unwrap_or_else(PoisonError::into_inner).poll(cx),
+            Self::Large(state) => state.lock().unwrap_or_else(PoisonError::into_inner).poll(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Small(body, _) => body.is_end_stream(),
-            Self::Large(held) => match &*held.lock().unwrap_or_else(PoisonError::into_inner) {
-                Large::Waits(body, left, _) => left.is_empty() && body.is_end_stream(),
-                Large::Taken => true,
-                Large::Late => false,
+            Self::Large(state) => match &*state.lock().unwrap_or_else(PoisonError::into_inner) {
+                LargeBodyState::Waits(body, remaining, _) => remaining.is_empty() && body.is_end_stream(),
+                LargeBodyState::Taken => true,
+                LargeBodyState::Late => false,
             },
         }
     }
@@ -256,8 +257,8 @@ where
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Small(body, _) => body.size_hint(),
-            Self::Large(held) => match &*held.lock().unwrap_or_else(PoisonError::into_inner) {
-                Large::Waits(body, left, _) if left.is_empty() => body.size_hint(),
+            Self::Large(state) => match &*state.lock().unwrap_or_else(PoisonError::into_inner) {
+                LargeBodyState::Waits(body, remaining, _) if remaining.is_empty() => body.size_hint(),
                 _ => SizeHint::default(),
             },
         }
@@ -267,70 +268,82 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pki::identity::Proof;
+    use crate::pki::identity::AuthMethod;
 
     #[test]
     fn limits_requests_per_identity() {
-        let busy: Arc<Busy> = Arc::default();
+        let limiter: Arc<InflightLimiter> = Arc::default();
         let (node, user) = (Identity::Node("n".into()), Identity::user("u", Vec::new()));
-        let mut places: Vec<Place> = (0..MOST).map(|_| busy.place(&node, true).unwrap()).collect();
-        assert!(busy.place(&node, true).is_none() && busy.place(&user, true).is_some());
+        let mut permits: Vec<InflightPermit> =
+            (0..MAX_REQUESTS_PER_IDENTITY).map(|_| limiter.try_acquire(&node, true).unwrap()).collect();
+        assert!(limiter.try_acquire(&node, true).is_none() && limiter.try_acquire(&user, true).is_some());
         // A user has one limit across authentication methods.
-        let (one, other) = (Proof::Certificate, Proof::Token("0123456789".into()));
-        let bob = |proof: &Proof| Identity::User { name: "bob".into(), groups: Vec::new(), proof: proof.clone() };
-        let bobs: Vec<Place> = (0..MOST).map(|_| busy.place(&bob(&one), true).unwrap()).collect();
-        assert!(busy.place(&bob(&other), true).is_none());
-        drop(bobs);
-        places.pop();
-        assert!(busy.place(&node, true).is_some());
-        drop(places);
-        assert!(busy.lock().of.is_empty(), "idle identities must not be tracked");
+        let (certificate, token) = (AuthMethod::Certificate, AuthMethod::Token("0123456789".into()));
+        let bob = |proof: &AuthMethod| Identity::User { name: "bob".into(), groups: Vec::new(), proof: proof.clone() };
+        let bob_permits: Vec<InflightPermit> =
+            (0..MAX_REQUESTS_PER_IDENTITY).map(|_| limiter.try_acquire(&bob(&certificate), true).unwrap()).collect();
+        assert!(limiter.try_acquire(&bob(&token), true).is_none());
+        drop(bob_permits);
+        permits.pop();
+        assert!(limiter.try_acquire(&node, true).is_some());
+        drop(permits);
+        assert!(limiter.lock().by_identity.is_empty(), "idle identities must not be tracked");
     }
 
     #[test]
     fn limits_unread_bytes_per_identity_and_in_total() {
-        let busy: Arc<Busy> = Arc::default();
-        let asks = |name: &str| busy.place(&Identity::user(name, Vec::new()), true).unwrap();
-        let (mut first, mut second) = (asks("a"), asks("a"));
-        assert!(first.weigh(2 * WAITING), "the first large response is always allowed");
-        assert!(!second.weigh(SMALL + 1) && second.weigh(SMALL), "small responses are always allowed");
-        let (mut other, mut more) = (asks("b"), asks("b"));
-        assert!(other.weigh(SMALL + 1) && !more.weigh(SMALL + 1), "the total limit is exceeded");
+        let limiter: Arc<InflightLimiter> = Arc::default();
+        let acquire = |name: &str| limiter.try_acquire(&Identity::user(name, Vec::new()), true).unwrap();
+        let (mut first, mut second) = (acquire("a"), acquire("a"));
+        assert!(first.try_reserve(2 * MAX_UNREAD_BYTES), "the first large response is always allowed");
         assert!(
-            busy.place(&Identity::user("b", Vec::new()), false).unwrap().weigh(WAITING),
+            !second.try_reserve(SMALL_RESPONSE_BYTES + 1) && second.try_reserve(SMALL_RESPONSE_BYTES),
+            "small responses are always allowed"
+        );
+        let (mut other, mut more) = (acquire("b"), acquire("b"));
+        assert!(
+            other.try_reserve(SMALL_RESPONSE_BYTES + 1) && !more.try_reserve(SMALL_RESPONSE_BYTES + 1),
+            "the total limit is exceeded"
+        );
+        assert!(
+            limiter.try_acquire(&Identity::user("b", Vec::new()), false).unwrap().try_reserve(MAX_UNREAD_BYTES),
             "the response to a write is always allowed"
         );
         drop(first);
-        assert!(more.weigh(WAITING_OF_ONE - SMALL - 1) && !asks("b").weigh(SMALL + 1) && second.weigh(SMALL + 1));
+        assert!(
+            more.try_reserve(MAX_UNREAD_BYTES_PER_IDENTITY - SMALL_RESPONSE_BYTES - 1)
+                && !acquire("b").try_reserve(SMALL_RESPONSE_BYTES + 1)
+                && second.try_reserve(SMALL_RESPONSE_BYTES + 1)
+        );
         drop((second, other, more));
-        let left = busy.lock();
-        assert_eq!((left.waiting, left.of.len()), (0, 0));
+        let state = limiter.lock();
+        assert_eq!((state.unread_bytes, state.by_identity.len()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]
     async fn chunks_large_response_and_drops_it_on_timeout() {
-        let busy: Arc<Busy> = Arc::default();
-        let bytes = Bytes::from(vec![7; 3 * PIECE + 1]);
-        let held = || {
-            let mut place = busy.place(&Identity::Unsecured, true).unwrap();
-            assert!(place.weigh(bytes.len()));
-            Held::new(axum::body::Body::from(bytes.clone()), place)
+        let limiter: Arc<InflightLimiter> = Arc::default();
+        let bytes = Bytes::from(vec![7; 3 * CHUNK_BYTES + 1]);
+        let new_body = || {
+            let mut permit = limiter.try_acquire(&Identity::Unsecured, true).unwrap();
+            assert!(permit.try_reserve(bytes.len()));
+            PermitBody::new(axum::body::Body::from(bytes.clone()), permit)
         };
-        async fn next(held: &mut Held<axum::body::Body>) -> Option<Result<usize, String>> {
-            let frame = std::future::poll_fn(|cx| Pin::new(&mut *held).poll_frame(cx)).await?;
+        async fn next(body: &mut PermitBody<axum::body::Body>) -> Option<Result<usize, String>> {
+            let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?;
             Some(frame.map(|frame| frame.into_data().unwrap().len()).map_err(|error| error.to_string()))
         }
-        let mut taken = held();
-        assert_eq!(taken.size_hint().exact(), Some(bytes.len() as u64));
-        for length in [PIECE, PIECE, PIECE, 1] {
-            assert!(!taken.is_end_stream());
-            assert_eq!(next(&mut taken).await, Some(Ok(length)));
+        let mut read_body = new_body();
+        assert_eq!(read_body.size_hint().exact(), Some(bytes.len() as u64));
+        for length in [CHUNK_BYTES, CHUNK_BYTES, CHUNK_BYTES, 1] {
+            assert!(!read_body.is_end_stream());
+            assert_eq!(next(&mut read_body).await, Some(Ok(length)));
         }
-        assert!(taken.is_end_stream() && next(&mut taken).await.is_none());
-        let mut late = held();
-        assert_eq!(next(&mut late).await, Some(Ok(PIECE)));
-        tokio::time::sleep(TAKEN_WITHIN + Duration::from_secs(1)).await;
-        assert_eq!(busy.lock().waiting, 0, "the reserved bytes must be released");
-        assert!(next(&mut late).await.unwrap().unwrap_err().contains("did not read the response in time"));
+        assert!(read_body.is_end_stream() && next(&mut read_body).await.is_none());
+        let mut unread_body = new_body();
+        assert_eq!(next(&mut unread_body).await, Some(Ok(CHUNK_BYTES)));
+        tokio::time::sleep(RESPONSE_READ_TIMEOUT + Duration::from_secs(1)).await;
+        assert_eq!(limiter.lock().unread_bytes, 0, "the reserved bytes must be released");
+        assert!(next(&mut unread_body).await.unwrap().unwrap_err().contains("did not read the response in time"));
     }
 }

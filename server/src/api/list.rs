@@ -4,14 +4,17 @@
 //! page. If the history no longer reaches back that far, the list fails with `Expired` rather than mixing revisions.
 
 use crate::api::watch::events;
-use crate::machine::{Held, Snapshot, State};
+use crate::machine::{Snapshot, State, StoredObject};
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ListRequest, ListResponse};
 use std::collections::BTreeMap;
 
+#[doc(hidden)]
+pub use crate::compat::api::list::*;
+
 /// Maximum length of a label or field selector, in bytes.
-const MAX_SELECTOR: usize = 16 * 1024;
+const MAX_SELECTOR_BYTES: usize = 16 * 1024;
 
 /// The objects that a list or watch selects.
 #[derive(Clone)]
@@ -34,7 +37,7 @@ pub struct Selection {
 
 /// Why a list request failed.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Unlisted {
+pub enum ListError {
     /// The request is malformed.
     BadRequest(String),
     /// The requested revision is no longer in the history.
@@ -58,14 +61,14 @@ impl Selection {
     ///
     /// # Errors
     /// Fails if `kind` is unspecified or a selector is invalid. Selector errors use the Kubernetes wording.
-    pub fn parse(kind: Kind, namespace: &str, selectors: (&str, &str)) -> Result<Self, Unlisted> {
+    pub fn parse(kind: Kind, namespace: &str, selectors: (&str, &str)) -> Result<Self, ListError> {
         if kind == Kind::Unspecified {
-            return Err(Unlisted::BadRequest("a kind is required".into()));
+            return Err(ListError::BadRequest("a kind is required".into()));
         }
-        bounded(selectors)?;
+        check_selector_lengths(selectors)?;
         let labels = LabelSelector::parse(selectors.0)
-            .map_err(|problem| Unlisted::BadRequest(format!("unable to parse requirement: {problem}")))?;
-        let fields = FieldSelector::parse(kind, selectors.1).map_err(Unlisted::BadRequest)?;
+            .map_err(|problem| ListError::BadRequest(format!("unable to parse requirement: {problem}")))?;
+        let fields = FieldSelector::parse(kind, selectors.1).map_err(ListError::BadRequest)?;
         let namespace = if kind.is_namespaced() { namespace.to_owned() } else { String::new() };
         Ok(Self { kind, namespace, name: String::new(), labels, fields, beyond_slices: false, since: 0 })
     }
@@ -89,15 +92,15 @@ impl Selection {
         &'a self,
         state: &'a State,
         after: Option<&Key>,
-    ) -> impl Iterator<Item = (&'a Key, Held<'a>)> + use<'a> {
-        let texts: Vec<&str> = self.labels.texts().chain(self.fields.texts()).collect();
-        let are = state.held_after(self.kind, &self.namespace, after);
-        let named = are.filter(|(key, _)| self.name.is_empty() || key.name == self.name);
-        named.filter(move |(_, held)| held.may_have(&texts))
+    ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
+        let texts: Vec<&str> = self.labels.required_strings().chain(self.fields.required_strings()).collect();
+        let current = state.list_stored_after(self.kind, &self.namespace, after);
+        let name_matches = current.filter(|(key, _)| self.name.is_empty() || key.name == self.name);
+        name_matches.filter(move |(_, entry)| entry.may_contain(&texts))
     }
 
     /// Returns whether this selects every object of its kind and namespace.
-    fn is_whole(&self) -> bool {
+    fn selects_all(&self) -> bool {
         let unselective = self.labels == LabelSelector::default() && self.fields == FieldSelector::default();
         unselective && self.name.is_empty() && !self.beyond_slices
     }
@@ -107,16 +110,16 @@ impl Selection {
 ///
 /// # Errors
 /// Fails if either is too long.
-pub fn bounded((labels, fields): (&str, &str)) -> Result<(), Unlisted> {
-    if labels.len() > MAX_SELECTOR || fields.len() > MAX_SELECTOR {
-        return Err(Unlisted::BadRequest(format!("a selector must be at most {MAX_SELECTOR} bytes")));
+pub fn check_selector_lengths((labels, fields): (&str, &str)) -> Result<(), ListError> {
+    if labels.len() > MAX_SELECTOR_BYTES || fields.len() > MAX_SELECTOR_BYTES {
+        return Err(ListError::BadRequest(format!("a selector must be at most {MAX_SELECTOR_BYTES} bytes")));
     }
     Ok(())
 }
 
 /// Which page of a list to return, and at which revision.
 #[derive(Clone, Debug, Default)]
-pub struct Page {
+pub struct PageRequest {
     /// Maximum number of objects, or 0 for no limit.
     pub limit: u32,
     /// The continue token from the previous page, or empty for the first page.
@@ -127,7 +130,7 @@ pub struct Page {
 
 /// One page of a list.
 #[derive(Debug)]
-pub struct Listed {
+pub struct ListPage {
     /// The objects, ordered by namespace and name.
     pub items: Vec<ObjectRef>,
     /// The revision that the page shows.
@@ -142,71 +145,77 @@ pub struct Listed {
 ///
 /// # Errors
 /// See [`ListError`].
-pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, Unlisted> {
+pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, ListError> {
     let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
     let selection = Selection { since, ..Selection::parse(request.kind(), &request.namespace, selectors)? };
-    let listed =
-        page(snapshot, &[selection], &Page { limit: request.limit, token: request.continue_token.clone(), at: None })?;
-    let items = listed.items.iter().map(|object| (**object).clone()).collect();
-    Ok(ListResponse { items, revision: listed.revision, continue_token: listed.token, remaining: listed.remaining })
+    let result = page(
+        snapshot,
+        &[selection],
+        &PageRequest { limit: request.limit, token: request.continue_token.clone(), at: None },
+    )?;
+    let items = result.items.iter().map(|object| (**object).clone()).collect();
+    Ok(ListResponse { items, revision: result.revision, continue_token: result.token, remaining: result.remaining })
 }
 
 /// Returns one page of the merged results of `selections`, which can be of different kinds.
 ///
 /// # Errors
 /// See [`ListError`].
-pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Result<Listed, Unlisted> {
-    let token = if page.token.is_empty() { None } else { Some(Token::parse(&page.token)?) };
-    if token.as_ref().is_some_and(|token| !selections.iter().any(|selection| token.is_of(selection))) {
-        return Err(Token::invalid());
+pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &PageRequest) -> Result<ListPage, ListError> {
+    let token = if page.token.is_empty() { None } else { Some(ContinueToken::parse(&page.token)?) };
+    if token.as_ref().is_some_and(|token| !selections.iter().any(|selection| token.belongs_to(selection))) {
+        return Err(ContinueToken::invalid());
     }
     let newest = snapshot.state.revision();
     // A token with revision 0 continues from the current state.
     let revision = token.as_ref().map(|token| token.revision).filter(|revision| *revision > 0).or(page.at);
     let revision = revision.unwrap_or(newest);
     if revision > newest {
-        return Err(Unlisted::Future { asked: revision, current: newest });
+        return Err(ListError::Future { asked: revision, current: newest });
     }
     let since = selections.iter().map(|selection| selection.since).max().unwrap_or_default();
     if revision < since {
-        return Err(Unlisted::Compacted { asked: revision, oldest: since });
+        return Err(ListError::Compacted { asked: revision, oldest: since });
     }
-    let undone = undo(snapshot, revision)?;
-    let mut taken = Taken { items: Vec::new(), remaining: 0, limit: page.limit as usize };
-    let events = selections.iter().any(|selection| selection.kind == Kind::Event);
-    if let ([selection], false) = (selections, events) {
+    let overrides = values_at_revision(snapshot, revision)?;
+    let mut builder = PageBuilder { items: Vec::new(), remaining: 0, limit: page.limit as usize };
+    let lists_events = selections.iter().any(|selection| selection.kind == Kind::Event);
+    if let ([selection], false) = (selections, lists_events) {
         // Common case: a single kind needs no merging, so the candidates need not be collected.
-        one_kind(snapshot, (selection, token.as_ref().map(|token| &token.after)), (undone, &mut taken));
+        collect_single_kind(snapshot, selection, token.as_ref().map(|token| &token.after), overrides, &mut builder);
     } else {
-        let mut others: BTreeMap<Place, ObjectRef> =
-            undone.iter().filter_map(|(key, old)| Some((place(key), old.clone()?))).collect();
-        if events {
-            others.extend(events::events(snapshot, revision).map(|event| (place(&event.key()), event)));
+        let mut extra_objects: BTreeMap<SortKey, ObjectRef> =
+            overrides.iter().filter_map(|(key, old)| Some((sort_key(key), old.clone()?))).collect();
+        if lists_events {
+            extra_objects.extend(events::events(snapshot, revision).map(|event| (sort_key(&event.key()), event)));
         }
-        let are = selections.iter().flat_map(|selection| selection.candidates(&snapshot.state, None));
-        let are = are.filter(|(key, _)| !undone.contains_key(key)).map(|(key, held)| (place(key), held));
-        let mut candidates: BTreeMap<Place, Held<'_>> = are.collect();
-        candidates.extend(others.iter().map(|(place, object)| (place.clone(), Held::Whole(object))));
-        let after = token.as_ref().map(|token| place(&token.after));
-        for (_, held) in candidates.iter().filter(|(place, _)| after.as_ref().is_none_or(|after| *place > after)) {
-            let object = held.object();
+        let current = selections.iter().flat_map(|selection| selection.candidates(&snapshot.state, None));
+        let current =
+            current.filter(|(key, _)| !overrides.contains_key(key)).map(|(key, entry)| (sort_key(key), entry));
+        let mut candidates: BTreeMap<SortKey, StoredObject<'_>> = current.collect();
+        candidates
+            .extend(extra_objects.iter().map(|(position, object)| (position.clone(), StoredObject::Whole(object))));
+        let after = token.as_ref().map(|token| sort_key(&token.after));
+        for (_, entry) in candidates.iter().filter(|(position, _)| after.as_ref().is_none_or(|after| *position > after))
+        {
+            let object = entry.object();
             if selections.iter().any(|selection| selection.matches(&object)) {
-                taken.take(|| object);
+                builder.push(|| object);
             }
         }
     }
-    let Taken { items, remaining, .. } = taken;
+    let PageBuilder { items, remaining, .. } = builder;
     let token = match items.last() {
-        Some(last) if remaining > 0 => Token { revision, after: last.key() }.render(),
+        Some(last) if remaining > 0 => ContinueToken { revision, after: last.key() }.render(),
         _ => String::new(),
     };
-    Ok(Listed { items, revision, token, remaining })
+    Ok(ListPage { items, revision, token, remaining })
 }
 
 /// An object's sort key in a list: namespace, name, kind.
-type Place = (String, String, Kind);
+type SortKey = (String, String, Kind);
 
-fn place(key: &Key) -> Place {
+fn sort_key(key: &Key) -> SortKey {
     (key.namespace.clone(), key.name.clone(), key.kind)
 }
 
@@ -215,28 +224,28 @@ fn place(key: &Key) -> Place {
 ///
 /// # Errors
 /// Fails if the token is malformed.
-pub fn begun_at(token: &str) -> Result<u64, Unlisted> {
-    if token.is_empty() { Ok(0) } else { Token::parse(token).map(|token| token.revision) }
+pub fn token_revision(token: &str) -> Result<u64, ListError> {
+    if token.is_empty() { Ok(0) } else { ContinueToken::parse(token).map(|token| token.revision) }
 }
 
 /// Returns a token that continues from the same position but at the current revision, so the list as a whole is not
 /// consistent. Returns `None` if `token` is malformed.
 #[must_use]
-pub fn inconsistent(token: &str) -> Option<String> {
-    Token::parse(token).ok().map(|token| Token { revision: 0, ..token }.render())
+pub fn inconsistent_token(token: &str) -> Option<String> {
+    ContinueToken::parse(token).ok().map(|token| ContinueToken { revision: 0, ..token }.render())
 }
 
 /// Collects the objects of one page.
-struct Taken {
+struct PageBuilder {
     items: Vec<ObjectRef>,
     remaining: u64,
     /// Maximum number of objects, or 0 for no limit.
     limit: usize,
 }
 
-impl Taken {
+impl PageBuilder {
     /// Adds the next selected object, or only counts it if the page is full.
-    fn take(&mut self, object: impl FnOnce() -> ObjectRef) {
+    fn push(&mut self, object: impl FnOnce() -> ObjectRef) {
         if self.limit == 0 || self.items.len() < self.limit {
             self.items.push(object());
         } else {
@@ -247,74 +256,77 @@ impl Taken {
 
 /// Fills a page from a single selection, starting after key `after`. Objects in `overrides` replace their current
 /// versions. Only objects that might match are decoded.
-fn one_kind(
+fn collect_single_kind(
     snapshot: &Snapshot,
-    (selection, after): (&Selection, Option<&Key>),
-    (undone, taken): (BTreeMap<Key, Option<ObjectRef>>, &mut Taken),
+    selection: &Selection,
+    after: Option<&Key>,
+    overrides: BTreeMap<Key, Option<ObjectRef>>,
+    builder: &mut PageBuilder,
 ) {
-    let is_past = |key: &Key| key.kind == selection.kind && after.is_none_or(|after| key > after);
-    let were = undone.iter().filter(|(key, _)| is_past(key)).filter_map(|(key, old)| Some((key, old.as_ref()?)));
-    let mut were = were.filter(|(_, old)| selection.matches(old)).peekable();
-    for (key, held) in selection.candidates(&snapshot.state, after).filter(|(key, _)| !undone.contains_key(key)) {
-        while let Some((_, old)) = were.next_if(|(old_key, _)| *old_key < key) {
-            taken.take(|| old.clone());
+    let is_after_cursor = |key: &Key| key.kind == selection.kind && after.is_none_or(|after| key > after);
+    let old_objects =
+        overrides.iter().filter(|(key, _)| is_after_cursor(key)).filter_map(|(key, old)| Some((key, old.as_ref()?)));
+    let mut old_objects = old_objects.filter(|(_, old)| selection.matches(old)).peekable();
+    for (key, entry) in selection.candidates(&snapshot.state, after).filter(|(key, _)| !overrides.contains_key(key)) {
+        while let Some((_, old)) = old_objects.next_if(|(old_key, _)| *old_key < key) {
+            builder.push(|| old.clone());
         }
-        if selection.is_whole() {
-            taken.take(|| held.object());
+        if selection.selects_all() {
+            builder.push(|| entry.object());
         } else {
-            let object = held.object();
+            let object = entry.object();
             if selection.matches(&object) {
-                taken.take(|| object);
+                builder.push(|| object);
             }
         }
     }
-    were.for_each(|(_, old)| taken.take(|| old.clone()));
+    old_objects.for_each(|(_, old)| builder.push(|| old.clone()));
 }
 
 /// Returns the value at `revision` of every object that has changed since. `None` means that it did not exist.
-fn undo(snapshot: &Snapshot, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Unlisted> {
-    let mut undone = BTreeMap::new();
+fn values_at_revision(snapshot: &Snapshot, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, ListError> {
+    let mut overrides = BTreeMap::new();
     if revision >= snapshot.state.revision() {
-        return Ok(undone);
+        return Ok(overrides);
     }
     let changes = snapshot
         .history
         .after(revision)
-        .map_err(|compacted| Unlisted::Compacted { asked: revision, oldest: compacted.oldest })?;
+        .map_err(|compacted| ListError::Compacted { asked: revision, oldest: compacted.oldest })?;
     for change in changes {
-        undone.entry(change.key.clone()).or_insert_with(|| change.old.clone());
+        overrides.entry(change.key.clone()).or_insert_with(|| change.old.clone());
     }
-    Ok(undone)
+    Ok(overrides)
 }
 
 /// The position of the next page, encoded as `revision:kind:namespace/name`. Opaque to clients.
-struct Token {
+struct ContinueToken {
     revision: u64,
     after: Key,
 }
 
-impl Token {
+impl ContinueToken {
     fn render(&self) -> String {
         format!("{}:{}:{}/{}", self.revision, self.after.kind as i32, self.after.namespace, self.after.name)
     }
 
-    fn invalid() -> Unlisted {
-        Unlisted::BadRequest("continue key is not valid: restart the list without it".into())
+    fn invalid() -> ListError {
+        ListError::BadRequest("continue key is not valid: restart the list without it".into())
     }
 
     /// Returns whether a list of `selection` could have issued this token.
-    fn is_of(&self, selection: &Selection) -> bool {
+    fn belongs_to(&self, selection: &Selection) -> bool {
         self.after.kind == selection.kind
             && (selection.namespace.is_empty() || self.after.namespace == selection.namespace)
     }
 
-    fn parse(text: &str) -> Result<Self, Unlisted> {
-        let bad = Self::invalid;
+    fn parse(text: &str) -> Result<Self, ListError> {
+        let invalid_token = Self::invalid;
         let mut parts = text.splitn(3, ':');
-        let revision = parts.next().and_then(|part| part.parse().ok()).ok_or_else(bad)?;
-        let kind: i32 = parts.next().and_then(|part| part.parse().ok()).ok_or_else(bad)?;
-        let kind = Kind::try_from(kind).map_err(|_| bad())?;
-        let (namespace, name) = parts.next().and_then(|path| path.split_once('/')).ok_or_else(bad)?;
+        let revision = parts.next().and_then(|part| part.parse().ok()).ok_or_else(invalid_token)?;
+        let kind: i32 = parts.next().and_then(|part| part.parse().ok()).ok_or_else(invalid_token)?;
+        let kind = Kind::try_from(kind).map_err(|_| invalid_token())?;
+        let (namespace, name) = parts.next().and_then(|path| path.split_once('/')).ok_or_else(invalid_token)?;
         Ok(Self { revision, after: Key::new(kind, namespace, name) })
     }
 }
@@ -333,19 +345,20 @@ mod tests {
         let newest = world.snapshot.state.revision();
         let services = Selection::parse(Kind::Service, "default", ("", "")).unwrap();
         let next = |token: &str| {
-            let asked = Page { limit: 1, token: token.to_owned(), at: None };
-            page(&world.snapshot, std::slice::from_ref(&services), &asked)
+            let request = PageRequest { limit: 1, token: token.to_owned(), at: None };
+            page(&world.snapshot, std::slice::from_ref(&services), &request)
         };
         let token = next("").unwrap().token;
-        assert_eq!((begun_at(&token), begun_at("")), (Ok(newest), Ok(0)));
+        assert_eq!((token_revision(&token), token_revision("")), (Ok(newest), Ok(0)));
         assert_eq!(next(&token).unwrap().items[0].metadata().name, "b");
-        let (_, place) = token.split_once(':').unwrap();
-        let later = format!("{}:{place}", newest + 1);
-        assert_eq!(next(&later).unwrap_err(), Unlisted::Future { asked: newest + 1, current: newest });
-        let of =
-            |kind: Kind, namespace: &str| Token { revision: newest, after: Key::new(kind, namespace, "a") }.render();
-        for forged in ["x", "1:2", &of(Kind::Pod, "default"), &of(Kind::Service, "other")] {
-            assert!(matches!(next(forged), Err(Unlisted::BadRequest(_))), "{forged}");
+        let (_, position) = token.split_once(':').unwrap();
+        let later = format!("{}:{position}", newest + 1);
+        assert_eq!(next(&later).unwrap_err(), ListError::Future { asked: newest + 1, current: newest });
+        let token_for = |kind: Kind, namespace: &str| {
+            ContinueToken { revision: newest, after: Key::new(kind, namespace, "a") }.render()
+        };
+        for forged in ["x", "1:2", &token_for(Kind::Pod, "default"), &token_for(Kind::Service, "other")] {
+            assert!(matches!(next(forged), Err(ListError::BadRequest(_))), "{forged}");
         }
     }
 }

@@ -8,50 +8,54 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of lists built concurrently.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT_LISTS: usize = 4;
 /// Maximum number of lists per identity that are running or waiting for a global permit.
-const OF_ONE: usize = 2;
+const MAX_LISTS_PER_IDENTITY: usize = 2;
 
 /// Limits concurrent lists, in total and per identity.
 #[derive(Clone)]
-pub struct Turns {
-    places: Arc<Semaphore>,
-    lines: Arc<Mutex<HashMap<Identity, Weak<Semaphore>>>>,
+pub struct ListLimiter {
+    global: Arc<Semaphore>,
+    per_identity: Arc<Mutex<HashMap<Identity, Weak<Semaphore>>>>,
 }
 
 /// A permit to build one list.
-pub struct Turn {
-    _place: OwnedSemaphorePermit,
-    _own: OwnedSemaphorePermit,
+pub struct ListPermit {
+    _global: OwnedSemaphorePermit,
+    _per_identity: OwnedSemaphorePermit,
 }
 
-impl Default for Turns {
+impl Default for ListLimiter {
     fn default() -> Self {
-        Self { places: Arc::new(Semaphore::new(AT_ONCE)), lines: Arc::default() }
+        Self { global: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)), per_identity: Arc::default() }
     }
 }
 
-impl Turns {
+impl ListLimiter {
     /// Waits for a permit.
     ///
     /// # Errors
     /// Fails only if a semaphore is closed, which never happens.
-    pub async fn take(&self, who: &Identity) -> Result<Turn, AcquireError> {
-        let own = self.line(who).acquire_owned().await?;
-        Ok(Turn { _place: self.places.clone().acquire_owned().await?, _own: own })
+    pub async fn acquire(&self, identity: &Identity) -> Result<ListPermit, AcquireError> {
+        let identity_permit = self.identity_semaphore(identity).acquire_owned().await?;
+        Ok(ListPermit { _global: self.global.clone().acquire_owned().await?, _per_identity: identity_permit })
     }
 
     /// Returns the semaphore for `identity`. Without TLS all callers share one identity, so it gets the full limit.
-    fn line(&self, who: &Identity) -> Arc<Semaphore> {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let who = who.person();
-        if let Some(line) = lines.get(&who).and_then(Weak::upgrade) {
-            return line;
+    fn identity_semaphore(&self, identity: &Identity) -> Arc<Semaphore> {
+        let mut per_identity = self.per_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = identity.principal();
+        if let Some(semaphore) = per_identity.get(&identity).and_then(Weak::upgrade) {
+            return semaphore;
         }
-        lines.retain(|_, line| line.strong_count() > 0);
-        let line = Arc::new(Semaphore::new(if who == Identity::Unsecured { AT_ONCE } else { OF_ONE }));
-        lines.insert(who, Arc::downgrade(&line));
-        line
+        per_identity.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = Arc::new(Semaphore::new(if identity == Identity::Unsecured {
+            MAX_CONCURRENT_LISTS
+        } else {
+            MAX_LISTS_PER_IDENTITY
+        }));
+        per_identity.insert(identity, Arc::downgrade(&semaphore));
+        semaphore
     }
 }
 
@@ -61,26 +65,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn many_lists_from_one_identity_do_not_block_others() {
-        let turns = Turns::default();
+        let limiter = ListLimiter::default();
         let (greedy, other) = (Identity::user("greedy", Vec::new()), Identity::user("other", Vec::new()));
         let lists: Vec<_> = (0..200)
             .map(|_| {
-                let (turns, greedy) = (turns.clone(), greedy.clone());
+                let (limiter, greedy) = (limiter.clone(), greedy.clone());
                 tokio::spawn(async move {
-                    let _permit = turns.take(&greedy).await;
+                    let _permit = limiter.acquire(&greedy).await;
                     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
                 })
             })
             .collect();
         tokio::task::yield_now().await;
-        let begun = tokio::time::Instant::now();
-        drop(turns.take(&other).await);
-        assert_eq!(begun.elapsed().as_secs(), 0, "one identity must not take every permit");
+        let started = tokio::time::Instant::now();
+        drop(limiter.acquire(&other).await);
+        assert_eq!(started.elapsed().as_secs(), 0, "one identity must not take every permit");
         for list in lists {
             list.await.unwrap();
         }
-        assert_eq!(begun.elapsed().as_secs(), 100, "one identity runs two lists at a time");
-        drop(turns.take(&other).await);
-        assert_eq!(turns.lines.lock().unwrap().len(), 1, "idle identities must not be tracked");
+        assert_eq!(started.elapsed().as_secs(), 100, "one identity runs two lists at a time");
+        drop(limiter.acquire(&other).await);
+        assert_eq!(limiter.per_identity.lock().unwrap().len(), 1, "idle identities must not be tracked");
     }
 }

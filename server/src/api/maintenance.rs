@@ -18,16 +18,19 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Size of the snapshot write buffer, and so of a typical chunk, in bytes.
-const PART: usize = 256 * 1024;
-/// Maximum number of concurrent snapshot saves. Each occupies a thread until the client has read it.
-pub const SNAPSHOTS: usize = 4;
-/// Time the client has to make space for the next chunk before the save is aborted.
-const TAKEN_WITHIN: Duration = Duration::from_secs(60);
-/// Number of chunks buffered for the client.
-const WAITING: usize = 4;
+#[doc(hidden)]
+pub use crate::compat::api::maintenance::*;
 
-type Part = Result<SnapshotPart, Status>;
+/// Size of the snapshot write buffer, and so of a typical chunk, in bytes.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// Maximum number of concurrent snapshot saves. Each occupies a thread until the client has read it.
+pub const MAX_CONCURRENT_SNAPSHOTS: usize = 4;
+/// Time the client has to make space for the next chunk before the save is aborted.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Number of chunks buffered for the client.
+const BUFFERED_CHUNKS: usize = 4;
+
+type ChunkResult = Result<SnapshotPart, Status>;
 
 /// Implements the `Maintenance` gRPC service.
 #[derive(Clone)]
@@ -46,44 +49,47 @@ pub struct MaintenanceService {
 
 #[tonic::async_trait]
 impl maintenance_server::Maintenance for MaintenanceService {
-    type SaveSnapshotStream = ReceiverStream<Part>;
+    type SaveSnapshotStream = ReceiverStream<ChunkResult>;
 
     async fn save_snapshot(
         &self,
         request: Request<SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-        let who = caller(&request);
-        let turn = self.turns.clone().try_acquire_owned().map_err(|_| {
+        let identity = caller(&request);
+        let permit = self.turns.clone().try_acquire_owned().map_err(|_| {
             Status::resource_exhausted(format!(
-                "{SNAPSHOTS} snapshots are already being saved; retry when one has finished"
+                "{MAX_CONCURRENT_SNAPSHOTS} snapshots are already being saved; retry when one has finished"
             ))
         })?;
         if !request.into_inner().stale {
-            self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
+            self.consensus.read().await.map_err(|error| status::read_failed(&error))?;
         }
-        let (view, position) = self.consensus.position();
+        let (view, position) = self.consensus.snapshot_with_position();
         let revision = view.state.revision();
         if let Some(audit) = &self.audit {
-            audit.write_outcome((&who, "SaveSnapshot"), "snapshot", Ok(revision));
+            audit.record_outcome((&identity, "SaveSnapshot"), "snapshot", Ok(revision));
         }
-        let (to, parts) = mpsc::channel(WAITING);
+        let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let runtime = Handle::current();
         tokio::task::spawn_blocking(move || {
-            let written =
-                backup::write(BufWriter::with_capacity(PART, Parts(to.clone(), runtime.clone())), &view, position);
-            let last = match written {
+            let written = backup::write(
+                BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender.clone(), runtime.clone())),
+                &view,
+                position,
+            );
+            let final_chunk = match written {
                 Ok(()) => Ok(SnapshotPart { revision, last: true, ..SnapshotPart::default() }),
                 Err(error) => Err(Status::internal(error.to_string())),
             };
             // Ignore the error: the client has disconnected or stopped reading.
-            let _ = runtime.block_on(to.send_timeout(last, TAKEN_WITHIN));
-            drop(turn);
+            let _ = runtime.block_on(sender.send_timeout(final_chunk, SEND_TIMEOUT));
+            drop(permit);
         });
-        Ok(Response::new(ReceiverStream::new(parts)))
+        Ok(Response::new(ReceiverStream::new(receiver)))
     }
 
     async fn diagnose(&self, _: Request<DiagnoseRequest>) -> Result<Response<DiagnoseResponse>, Status> {
-        let snapshot = self.consensus.local();
+        let snapshot = self.consensus.local_snapshot();
         let count = |kind: Kind| (kind.plural().to_owned(), snapshot.state.count_of(kind) as u64);
         Ok(Response::new(DiagnoseResponse {
             server: self.consensus.status().name,
@@ -99,12 +105,12 @@ impl maintenance_server::Maintenance for MaintenanceService {
 
 /// Sends written bytes as snapshot chunks. A slow client blocks only this writer, for at most [`SEND_TIMEOUT`] per
 /// chunk.
-struct Parts(mpsc::Sender<Part>, Handle);
+struct ChunkWriter(mpsc::Sender<ChunkResult>, Handle);
 
-impl Write for Parts {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = SnapshotPart { data: bytes.to_vec(), ..SnapshotPart::default() };
-        self.1.block_on(self.0.send_timeout(Ok(part), TAKEN_WITHIN)).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        self.1.block_on(self.0.send_timeout(Ok(part), SEND_TIMEOUT)).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(bytes.len())
     }
 

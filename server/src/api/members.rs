@@ -25,59 +25,70 @@ pub struct MembersService {
 
 impl MembersService {
     /// Applies a membership change and records the result in the audit log.
-    async fn made(&self, who: (&Identity, &str), (name, change): (&str, Change)) -> Result<ManageResponse, Status> {
-        let undone = matches!(&change, Change::Drain(drain) if drain.undo);
-        let about = format!("member {name:?}{}", if undone { ", undone" } else { "" });
-        let done = self.consensus.manage(change).await.map_err(|error| refused(&error));
+    async fn apply_change(
+        &self,
+        caller_and_rpc: (&Identity, &str),
+        (name, change): (&str, Change),
+    ) -> Result<ManageResponse, Status> {
+        let is_undo = matches!(&change, Change::Drain(drain) if drain.undo);
+        let target = format!("member {name:?}{}", if is_undo { ", undone" } else { "" });
+        let result = self.consensus.manage(change).await.map_err(|error| manage_error_status(&error));
         if let Some(audit) = &self.audit {
-            audit.write_outcome(who, &about, done.as_ref().map(|_| 0));
+            audit.record_outcome(caller_and_rpc, &target, result.as_ref().map(|_| 0));
         }
-        done
+        result
     }
 
-    async fn changed(&self, who: (&Identity, &str), what: (&str, Change)) -> Result<Response<MemberChanged>, Status> {
-        let made = self.made(who, what).await?;
-        Ok(Response::new(made.changed.unwrap_or_default()))
+    async fn change_member(
+        &self,
+        caller_and_rpc: (&Identity, &str),
+        named_change: (&str, Change),
+    ) -> Result<Response<MemberChanged>, Status> {
+        let response = self.apply_change(caller_and_rpc, named_change).await?;
+        Ok(Response::new(response.changed.unwrap_or_default()))
     }
 }
 
 #[tonic::async_trait]
 impl members_server::Members for MembersService {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let join = request.into_inner();
-        if let Identity::Member(name) = &who
+        if let Identity::Member(name) = &identity
             && *name != join.name
         {
-            return Err(Status::permission_denied(format!("{who} is not allowed to join as {:?}", join.name)));
+            return Err(Status::permission_denied(format!("{identity} is not allowed to join as {:?}", join.name)));
         }
         let name = join.name.clone();
-        let made = self.made((&who, "Join"), (&name, Change::Join(join))).await?;
-        made.joined.map(Response::new).ok_or_else(|| Status::internal("the leader's join response has no member ID"))
+        let response = self.apply_change((&identity, "Join"), (&name, Change::Join(join))).await?;
+        response
+            .joined
+            .map(Response::new)
+            .ok_or_else(|| Status::internal("the leader's join response has no member ID"))
     }
 
     async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<MemberChanged>, Status> {
-        let (who, promote) = (caller(&request), request.into_inner());
-        self.changed((&who, "Promote"), (&promote.name.clone(), Change::Promote(promote))).await
+        let (identity, promote) = (caller(&request), request.into_inner());
+        self.change_member((&identity, "Promote"), (&promote.name.clone(), Change::Promote(promote))).await
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<MemberChanged>, Status> {
-        let (who, remove) = (caller(&request), request.into_inner());
-        self.changed((&who, "Remove"), (&remove.name.clone(), Change::Remove(remove))).await
+        let (identity, remove) = (caller(&request), request.into_inner());
+        self.change_member((&identity, "Remove"), (&remove.name.clone(), Change::Remove(remove))).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<MemberChanged>, Status> {
-        let (who, drain) = (caller(&request), request.into_inner());
-        self.changed((&who, "Drain"), (&drain.name.clone(), Change::Drain(drain))).await
+        let (identity, drain) = (caller(&request), request.into_inner());
+        self.change_member((&identity, "Drain"), (&drain.name.clone(), Change::Drain(drain))).await
     }
 
     async fn transfer_leader(&self, request: Request<TransferRequest>) -> Result<Response<MemberChanged>, Status> {
-        let (who, transfer) = (caller(&request), request.into_inner());
-        self.changed((&who, "TransferLeader"), (&transfer.name.clone(), Change::Transfer(transfer))).await
+        let (identity, transfer) = (caller(&request), request.into_inner());
+        self.change_member((&identity, "TransferLeader"), (&transfer.name.clone(), Change::Transfer(transfer))).await
     }
 }
 
-fn refused(error: &ManageError) -> Status {
+fn manage_error_status(error: &ManageError) -> Status {
     let (code, reason) = match error {
         ManageError::NoMember(_) => (Code::NotFound, "NotFound"),
         ManageError::Refused(_) => (Code::FailedPrecondition, "Conflict"),

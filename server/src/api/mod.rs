@@ -5,14 +5,14 @@
 
 pub mod access;
 mod address_warnings;
-pub mod admit;
-pub mod answer;
+pub mod admission;
 pub mod audit_log;
-mod authorities;
 pub mod authz;
 pub mod bearer;
 mod bootstrap;
+mod ca_rotation;
 pub mod cluster;
+pub mod encoded_response;
 pub mod fast_path;
 pub mod guard;
 pub mod history;
@@ -26,3 +26,6 @@ pub mod status;
 mod user_tokens;
 pub mod watch;
 pub mod workloads;
+
+#[doc(hidden)]
+pub use crate::compat::api::*;

@@ -1,29 +1,29 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
 use crate::api::address_warnings;
-use crate::api::admit::{self, Admitted, Allowed, Draw};
-use crate::api::answer::ObjectAnswer;
+use crate::api::admission::{self, Admitted, ExternalAddressPolicy, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Verb};
+use crate::api::encoded_response::EncodedObjectResponse;
 use crate::api::guard::caller;
 use crate::api::history;
 use crate::api::list;
-use crate::api::list_limit::{Turn, Turns};
-use crate::api::status::{self, refused, unlisted};
+use crate::api::list_limit::{ListLimiter, ListPermit};
+use crate::api::status::{self, admission_failed, list_failed};
 use crate::api::watch::stream::STREAM_BUFFER;
 use crate::controller::overlaps::StartupGate;
 use crate::machine::{Snapshot, apply};
-use crate::maintenance::quota::Space;
+use crate::maintenance::quota::QuotaGate;
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
-use crate::runtime::metrics::kept;
+use crate::raft::proposer::Proposer;
+use crate::runtime::metrics::cached_metric;
 use crate::runtime::time::{now_ms, stamp};
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put};
 use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{
     ApplyRequest, Consistency, CreateRequest, DeleteRequest, GetRequest, Kind, ListRequest, ListResponse, Object,
     ObjectResponse, RevisionsRequest, RevisionsResponse, UpdateRequest, WatchRequest, WatchResponse, WriteEffect,
@@ -45,134 +45,143 @@ use tonic::{Code, Request, Response, Status};
 /// Maximum number of merge attempts when concurrent writers keep changing the object.
 const MERGE_ATTEMPTS: u32 = 16;
 /// How long a request waits for a revision that this server has not reached yet, as in Kubernetes.
-const FUTURE_REVISION: Duration = Duration::from_secs(3);
+const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The caller and the options of a write.
-type Asked<'a> = (&'a Identity, &'a WriteOptions);
+type WriteContext<'a> = (&'a Identity, &'a WriteOptions);
 
 /// Implements the `Objects` gRPC service.
 #[derive(Clone)]
 pub struct ObjectsService {
     pub(super) consensus: Consensus,
-    pub(super) writer: Writer,
+    pub(super) writer: Proposer,
     pub(super) cancel: CancellationToken,
     /// The ranges allowed for `spec.externalIPs`.
     external_ips: Arc<[IpNet]>,
     pub(super) audit: Option<Arc<Audit>>,
-    pub(super) space: Space,
-    turns: Turns,
+    pub(super) quota: QuotaGate,
+    list_limiter: ListLimiter,
     gate: StartupGate,
 }
 
 impl ObjectsService {
     /// Creates the service. Cancelling `cancel` ends its watches.
     #[must_use]
-    pub fn new(consensus: Consensus, writer: Writer, cancel: CancellationToken) -> Self {
+    pub fn new(consensus: Consensus, writer: Proposer, cancel: CancellationToken) -> Self {
         Self {
             consensus,
             writer,
             cancel,
             external_ips: Arc::new([]),
             audit: None,
-            space: Space::default(),
-            turns: Turns::default(),
+            quota: QuotaGate::default(),
+            list_limiter: ListLimiter::default(),
             gate: StartupGate::default(),
         }
     }
 
     /// Sets the ranges allowed for `spec.externalIPs`.
     #[must_use]
-    pub fn allowing_external_ips(mut self, ranges: Vec<IpNet>) -> Self {
+    pub fn with_external_ips(mut self, ranges: Vec<IpNet>) -> Self {
         self.external_ips = ranges.into();
         self
     }
 
     /// Sets the quota and disk space check for writes.
     #[must_use]
-    pub fn within(mut self, space: Space) -> Self {
-        self.space = space;
+    pub fn with_quota(mut self, quota: QuotaGate) -> Self {
+        self.quota = quota;
         self
     }
 
     /// Sets the gate that delays Service writes while the server starts.
     #[must_use]
-    pub fn behind(mut self, gate: StartupGate) -> Self {
+    pub fn with_startup_gate(mut self, gate: StartupGate) -> Self {
         self.gate = gate;
         self
     }
 
     /// Sets the audit log.
     #[must_use]
-    pub fn audited(mut self, audit: Option<Arc<Audit>>) -> Self {
+    pub fn with_audit_log(mut self, audit: Option<Arc<Audit>>) -> Self {
         self.audit = audit;
         self
     }
 
     /// Runs the write `operation` if `identity` may write `key`, and records the result in the audit log before
     /// returning it.
-    pub(super) async fn permitted(
+    pub(super) async fn authorize_and_audit(
         &self,
-        who: &Identity,
-        (rpc, key): (&str, &Key),
-        work: Pin<&mut (dyn Future<Output = Result<ObjectAnswer, Status>> + Send)>,
-    ) -> Result<ObjectAnswer, Status> {
-        let done = match self.may(who, (Verb::Write, key)) {
-            Ok(()) => work.await,
+        identity: &Identity,
+        rpc: &str,
+        key: &Key,
+        operation: Pin<&mut (dyn Future<Output = Result<EncodedObjectResponse, Status>> + Send)>,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let result = match self.authorize(identity, (Verb::Write, key)) {
+            Ok(()) => operation.await,
             Err(denied) => Err(denied),
         };
         if let Some(audit) = &self.audit {
-            let object = done.as_ref().ok().and_then(|answer| answer.key.as_ref()).unwrap_or(key);
-            let about = format!("{}/{}/{}", object.kind.plural(), object.namespace, object.name);
-            audit.write_outcome((who, rpc), &about, done.as_ref().map(|answer| answer.rest.revision));
+            let object = result.as_ref().ok().and_then(|response| response.key.as_ref()).unwrap_or(key);
+            let target = format!("{}/{}/{}", object.kind.plural(), object.namespace, object.name);
+            audit.record_outcome((identity, rpc), &target, result.as_ref().map(|response| response.rest.revision));
         }
-        done
+        result
     }
 
     /// Checks whether `identity` may perform a verb on an object, according to this server's local state.
     ///
     /// # Errors
     /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-    pub fn may(&self, who: &Identity, what: (Verb, &Key)) -> Result<(), Status> {
-        authz::may_with(&self.consensus.local().state, who, what)
+    pub fn authorize(&self, identity: &Identity, action: (Verb, &Key)) -> Result<(), Status> {
+        authz::authorize_object(&self.consensus.local_snapshot().state, identity, action)
     }
 
     /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
     /// response.
-    pub(super) async fn listed(&self, who: &Identity, request: ListRequest) -> Result<(ListResponse, Turn), Status> {
-        self.may(who, (Verb::Read, &Key::new(request.kind(), place(request.kind(), &request.namespace), "")))?;
+    pub(super) async fn list_for(
+        &self,
+        identity: &Identity,
+        request: ListRequest,
+    ) -> Result<(ListResponse, ListPermit), Status> {
+        self.authorize(
+            identity,
+            (Verb::Read, &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), "")),
+        )?;
         let consistency = if mutant::is_on(Mutant::StaleList) { Consistency::Local } else { request.consistency() };
-        let snapshot = match list::begun_at(&request.continue_token).map_err(unlisted)? {
-            0 => self.read_as(consistency, request.min_revision).await?,
-            begun => self.reached(begun).await?,
+        let snapshot = match list::token_revision(&request.continue_token).map_err(list_failed)? {
+            0 => self.read_with_consistency(consistency, request.min_revision).await?,
+            token_revision => self.wait_for_revision(token_revision).await?,
         };
         // A list can copy thousands of objects, so limit the concurrency and stay off the runtime threads that serve
         // Raft and other requests.
-        let turn = self.turn(who).await?;
-        let since = history::since(&snapshot, who, &request.namespace);
-        let listed = aside(move || list::list(&snapshot, &request, since)).await;
-        let mut listed = listed.map_err(|error| Status::internal(error.to_string()))?.map_err(unlisted)?;
+        let permit = self.acquire_list_permit(identity).await?;
+        let since = history::hidden_through(&snapshot, identity, &request.namespace);
+        let response = spawn_blocking(move || list::list(&snapshot, &request, since)).await;
+        let mut response = response.map_err(|error| Status::internal(error.to_string()))?.map_err(list_failed)?;
         if mutant::is_on(Mutant::TornList) {
-            self.tear(&mut listed).await?;
+            self.inject_torn_list(&mut response).await?;
         }
-        Ok((listed, turn))
+        Ok((response, permit))
     }
 
     /// Returns the external addresses that `identity` may assign to Services.
-    fn allowed(&self, who: &Identity) -> Allowed<'_> {
-        let balancers = authz::may(&self.consensus.local().state, who, (Verb::Write, "")).is_ok();
-        Allowed { ranges: &self.external_ips, balancers }
+    fn address_policy(&self, identity: &Identity) -> ExternalAddressPolicy<'_> {
+        let can_write_cluster_wide =
+            authz::authorize(&self.consensus.local_snapshot().state, identity, Verb::Write, "").is_ok();
+        ExternalAddressPolicy { ranges: &self.external_ips, balancers: can_write_cluster_wide }
     }
 
-    async fn write(&self, (who, options): Asked<'_>, command: command::Kind) -> Result<Outcome, Status> {
+    async fn write(&self, (identity, options): WriteContext<'_>, command: command::Kind) -> Result<Outcome, Status> {
         if is_service_write(&command) {
             self.gate.pass().await;
         }
         let outcome = if options.dry_run {
             // Run the real state machine on a throwaway copy of the state.
             let mut copy = self.read().await?.state.clone();
-            apply(&mut copy, stamp(command, None)).answer()
-        } else if let (true, Some(why)) = (takes_room(&command), self.space.refuses()) {
-            return Err(status::no_room(&why));
+            apply(&mut copy, stamp(command, None)).full_outcome()
+        } else if let (true, Some(reason)) = (is_subject_to_quota(&command), self.quota.rejection_reason()) {
+            return Err(status::storage_full(&reason));
         } else {
             let request_id = options.request_id.clone();
             if request_id.as_ref().is_some_and(|id| id.client.is_empty() || id.client.len() > 64 || id.sequence == 0) {
@@ -180,44 +189,48 @@ impl ObjectsService {
                     "a request ID must have a client name of 1 to 64 bytes and a sequence number of at least 1",
                 ));
             }
-            let done = self.writer.propose_for(who, request_id, command).await;
-            done.map_err(|error| status::not_decided(&error))?
+            let result = self.writer.propose_for(identity, request_id, command).await;
+            result.map_err(|error| status::proposal_failed(&error))?
         };
         let writes = match outcome.rejection {
-            Some(_) => kept!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "true")),
-            None => kept!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "false")),
+            Some(_) => cached_metric!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "true")),
+            None => cached_metric!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "false")),
         };
         writes.increment(1);
         Ok(outcome)
     }
 
     pub(super) async fn read(&self) -> Result<Arc<Snapshot>, Status> {
-        self.consensus.read().await.map_err(|error| status::unreadable(&error))
+        self.consensus.read().await.map_err(|error| status::read_failed(&error))
     }
 
-    pub(super) async fn read_as(&self, consistency: Consistency, min_revision: u64) -> Result<Arc<Snapshot>, Status> {
+    pub(super) async fn read_with_consistency(
+        &self,
+        consistency: Consistency,
+        min_revision: u64,
+    ) -> Result<Arc<Snapshot>, Status> {
         match consistency {
             Consistency::Linearizable if min_revision == 0 => self.read().await,
             Consistency::Linearizable => {
-                self.consensus.read_at_least(min_revision).await.map_err(|error| status::unreadable(&error))
+                self.consensus.read_at_least(min_revision).await.map_err(|error| status::read_failed(&error))
             }
             Consistency::Local => {
-                let snapshot = self.consensus.local();
+                let snapshot = self.consensus.local_snapshot();
                 if snapshot.state.revision() >= min_revision {
                     return Ok(snapshot);
                 }
-                self.consensus.read_at_least(min_revision).await.map_err(|error| status::unreadable(&error))
+                self.consensus.read_at_least(min_revision).await.map_err(|error| status::read_failed(&error))
             }
         }
     }
 
     /// Injects the bug for [`Mutant::TornList`]: replaces every second item with its value from a later revision.
-    async fn tear(&self, listed: &mut ListResponse) -> Result<(), Status> {
+    async fn inject_torn_list(&self, response: &mut ListResponse) -> Result<(), Status> {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         let later = self.read().await?;
-        for object in listed.items.iter_mut().skip(1).step_by(2) {
-            if let Some(now) = later.state.get(&object.key()) {
-                *object = Arc::unwrap_or_clone(now);
+        for object in response.items.iter_mut().skip(1).step_by(2) {
+            if let Some(newer) = later.state.get(&object.key()) {
+                *object = Arc::unwrap_or_clone(newer);
             }
         }
         Ok(())
@@ -225,36 +238,36 @@ impl ObjectsService {
 
     /// Returns the current object at `key`, or `NOT_FOUND` if it is missing or was last written at or before revision
     /// `since`.
-    pub(super) fn live(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
-        let live = history::now(snapshot, key).filter(|object| object.metadata().revision > since);
+    pub(super) fn live_object(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
+        let live = history::current_object(snapshot, key).filter(|object| object.metadata().revision > since);
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
-    async fn put(&self, asked: Asked<'_>, put: Put, live: Option<&Object>) -> Result<Outcome, Status> {
-        admit::permit(&put, live, self.allowed(asked.0)).map_err(refused)?;
-        self.write(asked, command::Kind::Put(put)).await
+    async fn put(&self, context: WriteContext<'_>, put: Put, live: Option<&Object>) -> Result<Outcome, Status> {
+        admission::check_external_addresses(&put, live, self.address_policy(context.0)).map_err(admission_failed)?;
+        self.write(context, command::Kind::Put(put)).await
     }
 
     /// Waits for a permit to build a list. Lists can render thousands of objects, so only a few run concurrently.
     ///
     /// # Errors
     /// Returns `UNAVAILABLE` if the limiter is closed.
-    pub async fn turn(&self, who: &Identity) -> Result<Turn, Status> {
-        self.turns.take(who).await.map_err(|_| Status::unavailable("the server is shutting down"))
+    pub async fn acquire_list_permit(&self, identity: &Identity) -> Result<ListPermit, Status> {
+        self.list_limiter.acquire(identity).await.map_err(|_| Status::unavailable("the server is shutting down"))
     }
 
     /// Returns a snapshot at or after `revision`, waiting briefly if this server has not reached it.
     ///
     /// # Errors
     /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time.
-    pub async fn reached(&self, revision: u64) -> Result<Arc<Snapshot>, Status> {
-        let known = self.consensus.local();
-        if known.state.revision() >= revision {
-            return Ok(known);
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<Arc<Snapshot>, Status> {
+        let local = self.consensus.local_snapshot();
+        if local.state.revision() >= revision {
+            return Ok(local);
         }
-        match tokio::time::timeout(FUTURE_REVISION, self.consensus.read_at_least(revision)).await {
+        match tokio::time::timeout(FUTURE_REVISION_TIMEOUT, self.consensus.read_at_least(revision)).await {
             Ok(Ok(snapshot)) => Ok(snapshot),
-            _ => Err(status::future_revision(revision, self.consensus.local().state.revision())),
+            _ => Err(status::future_revision(revision, self.consensus.local_snapshot().state.revision())),
         }
     }
 
@@ -262,48 +275,54 @@ impl ObjectsService {
     ///
     /// # Errors
     /// Fails if the caller is not authorized or the write is rejected. See [`status`] for the codes.
-    pub async fn create_admitted(
+    pub async fn create_object(
         &self,
-        who: &Identity,
-        (admitted, options): (&Admitted, &WriteOptions),
-    ) -> Result<ObjectAnswer, Status> {
-        let work = pin!(async {
-            let put = admit::create(admitted, draw()).map_err(refused)?;
-            let outcome = self.put((who, options), put, None).await?;
-            self.answer(outcome, admitted, who)
+        identity: &Identity,
+        admitted: &Admitted,
+        options: &WriteOptions,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let operation = pin!(async {
+            let put = admission::create(admitted, random_values()).map_err(admission_failed)?;
+            let outcome = self.put((identity, options), put, None).await?;
+            self.write_response(outcome, admitted, identity)
         });
-        self.permitted(who, ("Create", &admitted.object.key()), work).await
+        self.authorize_and_audit(identity, "Create", &admitted.object.key(), operation).await
     }
 
     /// Replaces an object on behalf of `identity`.
     ///
     /// # Errors
     /// Fails if the caller is not authorized or the write is rejected. See [`status`] for the codes.
-    pub async fn update_admitted(
+    pub async fn update_object(
         &self,
-        who: &Identity,
-        (admitted, options): (&Admitted, &WriteOptions),
-    ) -> Result<ObjectAnswer, Status> {
-        let work = pin!(async {
-            if let Some(outcome) = self.update_as_known(admitted, (who, options)).await? {
-                return self.answer(outcome, admitted, who);
+        identity: &Identity,
+        admitted: &Admitted,
+        options: &WriteOptions,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let operation = pin!(async {
+            if let Some(outcome) = self.try_update_from_local_state(admitted, (identity, options)).await? {
+                return self.write_response(outcome, admitted, identity);
             }
             let snapshot = self.read().await?;
-            let live = Self::live(&snapshot, &admitted.object.key(), 0)?;
-            let put = admit::update(admitted, &live, options.status).map_err(refused)?;
-            let outcome = self.put((who, options), put, Some(&live)).await?;
-            self.answer(outcome, admitted, who)
+            let live = Self::live_object(&snapshot, &admitted.object.key(), 0)?;
+            let put = admission::update(admitted, &live, options.status).map_err(admission_failed)?;
+            let outcome = self.put((identity, options), put, Some(&live)).await?;
+            self.write_response(outcome, admitted, identity)
         });
-        self.permitted(who, ("Update", &admitted.object.key()), work).await
+        self.authorize_and_audit(identity, "Update", &admitted.object.key(), operation).await
     }
 
     /// Deletes an object on behalf of `identity`.
     ///
     /// # Errors
     /// Fails if the caller is not authorized or a precondition is not met. See [`status`] for the codes.
-    pub async fn delete_for(&self, who: &Identity, request: DeleteRequest) -> Result<ObjectAnswer, Status> {
+    pub async fn delete_for(
+        &self,
+        identity: &Identity,
+        request: DeleteRequest,
+    ) -> Result<EncodedObjectResponse, Status> {
         let options = request.options.unwrap_or_default();
-        let key = known_key(request.key.as_ref())?;
+        let key = require_key(request.key.as_ref())?;
         let conditional = !request.uid.is_empty() || request.revision != 0;
         let delete = Delete {
             key: Some(key.to_wire()),
@@ -311,16 +330,20 @@ impl ObjectsService {
             expect_revision: request.revision,
             grace_period_seconds: request.grace_period_seconds,
         };
-        let work = pin!(async {
-            let outcome = self.write((who, &options), command::Kind::Delete(delete)).await?;
-            let done = ObjectAnswer::decided(outcome, Vec::new());
-            let gone = done.as_ref().is_err_and(|refused| refused.code() == Code::NotFound) && !conditional;
-            let last = if gone { history::went_along(&*self.read().await?, &key, now_ms()) } else { None };
-            let Some(last) = last else { return done };
+        let operation = pin!(async {
+            let outcome = self.write((identity, &options), command::Kind::Delete(delete)).await?;
+            let result = EncodedObjectResponse::from_outcome(outcome, Vec::new());
+            let already_deleted = result.as_ref().is_err_and(|error| error.code() == Code::NotFound) && !conditional;
+            let last_version = if already_deleted {
+                history::deleted_with_namespace(&*self.read().await?, &key, now_ms())
+            } else {
+                None
+            };
+            let Some(last_version) = last_version else { return result };
             let rest = ObjectResponse { effect: WriteEffect::Deleted.into(), ..ObjectResponse::default() };
-            Ok(ObjectAnswer { key: None, object: last.encode_to_vec().into(), rest })
+            Ok(EncodedObjectResponse { key: None, object: last_version.encode_to_vec().into(), rest })
         });
-        self.permitted(who, ("Delete", &key), work).await
+        self.authorize_and_audit(identity, "Delete", &key, operation).await
     }
 
     /// Tries the update against this member's local copy of the object, which saves a linearizable read. A revision
@@ -328,67 +351,81 @@ impl ObjectsService {
     ///
     /// Returns `None` if the copy may be stale or admission rejects the update. Nothing was written in that case, and
     /// the caller must retry after a linearizable read.
-    async fn update_as_known(&self, admitted: &Admitted, asked: Asked<'_>) -> Result<Option<Outcome>, Status> {
-        let options = asked.1;
-        let Some(live) = self.consensus.local().state.get(&admitted.object.key()) else {
+    async fn try_update_from_local_state(
+        &self,
+        admitted: &Admitted,
+        context: WriteContext<'_>,
+    ) -> Result<Option<Outcome>, Status> {
+        let options = context.1;
+        let Some(live) = self.consensus.local_snapshot().state.get(&admitted.object.key()) else {
             return Ok(None);
         };
         let expected = admitted.object.metadata().revision;
         if expected != 0 && expected != live.metadata().revision {
             return Ok(None);
         }
-        let Ok(mut put) = admit::update(admitted, &live, options.status) else {
+        let Ok(mut put) = admission::update(admitted, &live, options.status) else {
             return Ok(None);
         };
-        if admit::permit(&put, Some(&live), self.allowed(asked.0)).is_err() {
+        if admission::check_external_addresses(&put, Some(&live), self.address_policy(context.0)).is_err() {
             return Ok(None);
         }
         put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
-        let outcome = self.write(asked, command::Kind::Put(put)).await?;
-        let is_newer = outcome.rejection.as_ref().is_some_and(|rejection| {
+        let outcome = self.write(context, command::Kind::Put(put)).await?;
+        let was_stale = outcome.rejection.as_ref().is_some_and(|rejection| {
             use fairlead_proto::internal::v1::rejection::Code;
             matches!(rejection.code(), Code::Conflict | Code::NotFound)
         });
-        Ok(Some(outcome).filter(|_| !is_newer))
+        Ok(Some(outcome).filter(|_| !was_stale))
     }
 
     /// Builds the response to a write, adding warnings about the stored object.
-    fn answer(&self, outcome: Outcome, admitted: &Admitted, who: &Identity) -> Result<ObjectAnswer, Status> {
+    fn write_response(
+        &self,
+        outcome: Outcome,
+        admitted: &Admitted,
+        identity: &Identity,
+    ) -> Result<EncodedObjectResponse, Status> {
         let mut warnings = admitted.warnings.clone();
         if !outcome.object.is_empty() {
-            let state = &self.consensus.local().state;
-            let object = state.decoded(outcome.key.as_ref(), &outcome.object);
+            let state = &self.consensus.local_snapshot().state;
+            let object = state.decode_cached(outcome.key.as_ref(), &outcome.object);
             warnings.extend(convert::warnings(&object));
-            warnings.extend(address_warnings::warnings(state, &object, |place| {
-                authz::may(state, who, (Verb::Read, place)).is_ok()
+            warnings.extend(address_warnings::warnings(state, &object, |namespace| {
+                authz::authorize(state, identity, Verb::Read, namespace).is_ok()
             }));
-            warnings.extend(address_warnings::ignored_status(&admitted.object, &object));
+            warnings.extend(address_warnings::ignored_status_warning(&admitted.object, &object));
         }
-        ObjectAnswer::decided(outcome, warnings)
+        EncodedObjectResponse::from_outcome(outcome, warnings)
     }
 
     /// Performs an apply: merges and proposes, and retries if a concurrent write changed the object.
-    pub(super) async fn merge(&self, admitted: &Admitted, asked: Asked<'_>) -> Result<ObjectAnswer, Status> {
-        let options = asked.1;
+    pub(super) async fn merge_and_write(
+        &self,
+        admitted: &Admitted,
+        context: WriteContext<'_>,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let options = context.1;
         let key = admitted.object.key();
         let conditional = admitted.object.metadata().revision != 0;
-        let mut snapshot = self.consensus.local();
+        let mut snapshot = self.consensus.local_snapshot();
         for attempt in 0..MERGE_ATTEMPTS {
             let live = snapshot.state.get(&key);
-            let permitted = admit::apply(admitted, live.as_deref(), draw(), options.status).and_then(|merged| {
-                admit::permit(&merged.0, live.as_deref(), self.allowed(asked.0))?;
-                Ok(merged)
-            });
-            let (put, effect) = match permitted {
+            let checked =
+                admission::apply(admitted, live.as_deref(), random_values(), options.status).and_then(|merged| {
+                    admission::check_external_addresses(&merged.0, live.as_deref(), self.address_policy(context.0))?;
+                    Ok(merged)
+                });
+            let (put, effect) = match checked {
                 Ok(merged) => merged,
                 // The first attempt uses local state, which may be stale. Read again before rejecting the request.
                 Err(_) if attempt == 0 => {
                     snapshot = self.read().await?;
                     continue;
                 }
-                Err(why) => return Err(refused(why)),
+                Err(reason) => return Err(admission_failed(reason)),
             };
-            let outcome = self.write(asked, command::Kind::Put(put)).await?;
+            let outcome = self.write(context, command::Kind::Put(put)).await?;
             let raced = outcome.rejection.as_ref().is_some_and(|rejection| {
                 use fairlead_proto::internal::v1::rejection::Code;
                 match rejection.code() {
@@ -399,7 +436,7 @@ impl ObjectsService {
                 }
             });
             if !raced || attempt + 1 == MERGE_ATTEMPTS {
-                return self.answer(outcome, admitted, asked.0);
+                return self.write_response(outcome, admitted, context.0);
             }
             snapshot = self.read().await?;
         }
@@ -409,8 +446,8 @@ impl ObjectsService {
 
 /// Decodes a response for in-process callers. Network requests go through `FastPathService`, which sends objects
 /// without decoding them.
-fn told(answer: Result<ObjectAnswer, Status>) -> Result<Response<ObjectResponse>, Status> {
-    answer.map(|answer| Response::new(answer.response()))
+fn into_tonic_response(response: Result<EncodedObjectResponse, Status>) -> Result<Response<ObjectResponse>, Status> {
+    response.map(|response| Response::new(response.into_response()))
 }
 
 #[tonic::async_trait]
@@ -418,52 +455,56 @@ impl objects_server::Objects for ObjectsService {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        told(self.create_for(&caller(&request), request.into_inner()).await)
+        into_tonic_response(self.create_for(&caller(&request), request.into_inner()).await)
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ObjectResponse>, Status> {
-        told(self.apply_for(&caller(&request), request.into_inner()).await)
+        into_tonic_response(self.apply_for(&caller(&request), request.into_inner()).await)
     }
 
     async fn update(&self, request: Request<UpdateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        told(self.update_for(&caller(&request), request.into_inner()).await)
+        into_tonic_response(self.update_for(&caller(&request), request.into_inner()).await)
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<ObjectResponse>, Status> {
-        told(self.delete_for(&caller(&request), request.into_inner()).await)
+        into_tonic_response(self.delete_for(&caller(&request), request.into_inner()).await)
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<ObjectResponse>, Status> {
-        told(self.get_for(&caller(&request), request.into_inner()).await)
+        into_tonic_response(self.get_for(&caller(&request), request.into_inner()).await)
     }
 
     /// Serves in-process callers only. See [`into_tonic_response`].
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let (listed, _permit) = self.listed(&caller(&request), request.into_inner()).await?;
-        Ok(Response::new(listed))
+        let (response, _permit) = self.list_for(&caller(&request), request.into_inner()).await?;
+        Ok(Response::new(response))
     }
 
     async fn revisions(&self, request: Request<RevisionsRequest>) -> Result<Response<RevisionsResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
-        let key = known_key(request.key.as_ref())?;
-        self.may(&who, (Verb::Read, &key))?;
+        let key = require_key(request.key.as_ref())?;
+        self.authorize(&identity, (Verb::Read, &key))?;
         let snapshot = self.read().await?;
-        let found =
-            history::revisions(&snapshot, &key, (request.limit, history::since(&snapshot, &who, &key.namespace)));
-        if found.revisions.is_empty() {
-            return Err(status::not_found(&key, found.revision));
+        let response = history::list_revisions(
+            &snapshot,
+            &key,
+            request.limit,
+            history::hidden_through(&snapshot, &identity, &key.namespace),
+        );
+        if response.revisions.is_empty() {
+            return Err(status::not_found(&key, response.revision));
         }
-        Ok(Response::new(found))
+        Ok(Response::new(response))
     }
 
     /// Serves in-process callers only. See [`into_tonic_response`].
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let who = caller(&request);
-        let (to, answers) = mpsc::channel(STREAM_BUFFER);
-        let (watcher, lost) = self.watch_for(&who, request.into_inner(), to).await?;
-        tokio::spawn(watcher.run(self.consensus.subscribe(), lost, self.cancel.clone()));
-        Ok(Response::new(ReceiverStream::new(answers).map(|answer| answer?.message()).boxed()))
+        let identity = caller(&request);
+        let (sender, receiver) = mpsc::channel(STREAM_BUFFER);
+        let (watcher, access_lost) = self.watch_for(&identity, request.into_inner(), sender).await?;
+        tokio::spawn(watcher.run(self.consensus.subscribe(), access_lost, self.cancel.clone()));
+        Ok(Response::new(ReceiverStream::new(receiver).map(|response| response?.message()).boxed()))
     }
 }
 
@@ -473,13 +514,13 @@ fn is_service_write(command: &command::Kind) -> bool {
 
 /// Returns whether `command` is subject to the quota and disk space check. Nodes are exempt: they are few, and draining
 /// one must work even when storage is full.
-fn takes_room(command: &command::Kind) -> bool {
+fn is_subject_to_quota(command: &command::Kind) -> bool {
     let command::Kind::Put(put) = command else { return false };
     put.object.as_ref().is_none_or(|object| object.object_kind() != Kind::Node)
 }
 
 /// Converts a wire key, checking that it identifies exactly one object.
-pub(super) fn known_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
+pub(super) fn require_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
     let key = key.map(Key::from_wire).ok_or_else(|| status::bad_request("an object key is required"))?;
     if key.kind == Kind::Unspecified || key.name.is_empty() {
         return Err(status::bad_request("the object key must have a kind and a name"));
@@ -491,15 +532,15 @@ pub(super) fn known_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<K
 }
 
 /// Returns the namespace of a list or watch. It is empty for cluster-scoped kinds, whatever was requested.
-pub(super) fn place(kind: Kind, namespace: &str) -> &str {
+pub(super) fn effective_namespace(kind: Kind, namespace: &str) -> &str {
     if kind.is_namespaced() { namespace } else { "" }
 }
 
 /// Generates the random values for admission, which must itself be deterministic.
-fn draw() -> Draw {
+fn random_values() -> RandomValues {
     // The Kubernetes alphabet for generated names: no vowels and no look-alike characters.
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();
     let suffix = (0..5).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])).collect();
-    Draw { uid: uuid::Uuid::new_v4().to_string(), suffix }
+    RandomValues { uid: uuid::Uuid::new_v4().to_string(), suffix }
 }

@@ -1,7 +1,7 @@
 //! Maps every API error to what the caller sees: a gRPC code, a Kubernetes reason and a message.
 
-use crate::api::admit::Refused;
-use crate::api::list::Unlisted;
+use crate::api::admission::AdmissionError;
+use crate::api::list::ListError;
 use crate::raft::{ProposeError, ReadError};
 use fairlead_proto::internal::v1::{Rejection, rejection};
 use fairlead_proto::model::{Invalid, Key};
@@ -9,6 +9,9 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{FieldProblem, Problem};
 use prost::Message as _;
 use tonic::{Code, Status};
+
+#[doc(hidden)]
+pub use crate::compat::api::status::*;
 
 /// Builds a status that carries `problem` as its details.
 #[must_use]
@@ -50,7 +53,7 @@ pub fn rejected(rejection: Rejection, revision: u64) -> Status {
 #[must_use]
 pub fn invalid(key: &Key, problems: &[Invalid]) -> Status {
     let list = match problems {
-        [one] => one.to_string(),
+        [problem] => problem.to_string(),
         many => format!("[{}]", many.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
     };
     let message = format!("{} {:?} is invalid: {list}", key.kind.qualified(key.kind.title()), key.name);
@@ -82,7 +85,7 @@ pub fn not_found(key: &Key, revision: u64) -> Status {
 
 /// Returns a `NotFound` status for an object that did not exist at a past revision.
 #[must_use]
-pub fn not_there(key: &Key, revision: u64) -> Status {
+pub fn not_found_at(key: &Key, revision: u64) -> Status {
     let message = format!("{key} not found at revision {revision}");
     status(
         Code::NotFound,
@@ -92,22 +95,23 @@ pub fn not_there(key: &Key, revision: u64) -> Status {
 
 /// Returns an `Expired` status for a read of an object at a revision that is no longer in the history.
 #[must_use]
-pub fn forgotten(asked: u64, oldest: u64) -> Status {
-    let message = format!("revision {asked} is no longer in the history; the oldest available revision is {oldest}");
+pub fn history_expired(requested: u64, oldest: u64) -> Status {
+    let message =
+        format!("revision {requested} is no longer in the history; the oldest available revision is {oldest}");
     status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
 }
 
 /// Returns the Kubernetes `Expired` status for a list or watch at a revision that is no longer in the history.
 #[must_use]
-pub fn compacted(asked: u64, oldest: u64) -> Status {
-    let message = format!("too old resource version: {asked} ({oldest})");
+pub fn compacted(requested: u64, oldest: u64) -> Status {
+    let message = format!("too old resource version: {requested} ({oldest})");
     status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
 }
 
 /// Returns the Kubernetes status for a revision that the cluster has not reached.
 #[must_use]
-pub fn future_revision(asked: u64, current: u64) -> Status {
-    let message = format!("Too large resource version: {asked}, current: {current}");
+pub fn future_revision(requested: u64, current: u64) -> Status {
+    let message = format!("Too large resource version: {requested}, current: {current}");
     // client-go uses this cause to distinguish the error from other timeouts, and then lists again.
     let cause = FieldProblem {
         field: String::new(),
@@ -122,26 +126,26 @@ pub fn future_revision(asked: u64, current: u64) -> Status {
 
 /// Converts an admission error into a status.
 #[must_use]
-pub fn refused(refused: Refused) -> Status {
-    match refused {
-        Refused::Invalid(key, problems) => invalid(&key, &problems),
-        Refused::BadRequest(message) => bad_request(message),
+pub fn admission_failed(error: AdmissionError) -> Status {
+    match error {
+        AdmissionError::Invalid(key, problems) => invalid(&key, &problems),
+        AdmissionError::BadRequest(message) => bad_request(message),
     }
 }
 
 /// Converts a list error into a status.
 #[must_use]
-pub fn unlisted(unlisted: Unlisted) -> Status {
-    match unlisted {
-        Unlisted::BadRequest(message) => bad_request(message),
-        Unlisted::Compacted { asked, oldest } => compacted(asked, oldest),
-        Unlisted::Future { asked, current } => future_revision(asked, current),
+pub fn list_failed(error: ListError) -> Status {
+    match error {
+        ListError::BadRequest(message) => bad_request(message),
+        ListError::Compacted { asked: requested, oldest } => compacted(requested, oldest),
+        ListError::Future { asked: requested, current } => future_revision(requested, current),
     }
 }
 
 /// Converts a failed proposal into a status that tells the caller whether the outcome is unknown.
 #[must_use]
-pub fn not_decided(error: &ProposeError) -> Status {
+pub fn proposal_failed(error: &ProposeError) -> Status {
     let (code, reason, unknown_outcome) = match error {
         ProposeError::NotProposed(_) => (Code::Unavailable, "ServiceUnavailable", false),
         ProposeError::Unknown(_) if mutant::is_on(Mutant::UnknownAsRefused) => {
@@ -154,14 +158,14 @@ pub fn not_decided(error: &ProposeError) -> Status {
 
 /// Returns a `StorageFull` status for a write that exceeds a storage limit. The write was definitely not executed.
 #[must_use]
-pub fn no_room(why: &str) -> Status {
-    let message = format!("storage limit reached: {why}");
+pub fn storage_full(cause: &str) -> Status {
+    let message = format!("storage limit reached: {cause}");
     status(Code::ResourceExhausted, Problem { reason: "StorageFull".into(), message, ..Problem::default() })
 }
 
 /// Returns the status for a linearizable read that a quorum did not confirm.
 #[must_use]
-pub fn unreadable(error: &ReadError) -> Status {
+pub fn read_failed(error: &ReadError) -> Status {
     status(
         Code::Unavailable,
         Problem { reason: "ServiceUnavailable".into(), message: error.to_string(), ..Problem::default() },
@@ -184,12 +188,13 @@ mod tests {
             (rejection::Code::UnknownOutcome, Code::Unknown),
             (rejection::Code::Unsupported, Code::Unimplemented),
         ];
-        for (why, code) in table {
-            let status = rejected(Rejection { code: why as i32, message: "m".into(), ..Rejection::default() }, 7);
+        for (rejection_code, code) in table {
+            let status =
+                rejected(Rejection { code: rejection_code as i32, message: "m".into(), ..Rejection::default() }, 7);
             assert_eq!(status.code(), code);
             let problem = Problem::decode(status.details()).unwrap();
             assert_eq!((problem.message.as_str(), problem.revision), ("m", 7));
-            assert_eq!(problem.unknown_outcome, why == rejection::Code::UnknownOutcome);
+            assert_eq!(problem.unknown_outcome, rejection_code == rejection::Code::UnknownOutcome);
         }
     }
 

@@ -1,9 +1,9 @@
 //! Creates and lists user bearer tokens. Only a hash of each secret is stored.
 
-use crate::api::access::{AccessService, bad_description, bad_user, random_hex};
+use crate::api::access::{AccessService, description_error, random_hex, user_error};
 use crate::api::status;
 use crate::machine::State;
-use crate::machine::access::{MOST, USER_TOKENS, user_token_key};
+use crate::machine::access::{MAX_RECORDS_PER_KIND, USER_TOKEN_PREFIX, user_token_key};
 use crate::pki::Identity;
 use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::internal::v1::{AccessRecord, PutAccess, UserToken as StoredToken, access_record, command};
@@ -18,22 +18,24 @@ const MAX_TTL_SECONDS: u64 = 365 * 86_400;
 
 impl AccessService {
     /// Creates a token for a user, first deleting expired tokens to free their slots.
-    pub(super) async fn make_user_token(
+    pub(super) async fn issue_user_token(
         &self,
-        who: &Identity,
-        (id, request): (&str, &CreateUserTokenRequest),
+        identity: &Identity,
+        id: &str,
+        request: &CreateUserTokenRequest,
     ) -> Result<CreateUserTokenResponse, Status> {
-        if let Some(why) = bad_request(request) {
-            return Err(status::bad_request(why));
+        if let Some(message) = request_error(request) {
+            return Err(status::bad_request(message));
         }
         // Without TLS every caller already has full access, so a token would be useless.
-        self.keeper()?;
-        let (state, now) = (self.state().await?, now_ms());
-        let (expired, good): (Vec<_>, Vec<_>) = tokens(&state).partition(|token| token.expires_at_ms <= now);
-        if good.len() >= MOST {
-            return Err(too_many());
+        self.require_tls()?;
+        let (state, now) = (self.read_state().await?, now_ms());
+        let (expired, unexpired): (Vec<_>, Vec<_>) =
+            stored_tokens(&state).partition(|token| token.expires_at_ms <= now);
+        if unexpired.len() >= MAX_RECORDS_PER_KIND {
+            return Err(token_limit_status());
         }
-        self.forget(expired.into_iter().map(|token| user_token_key(&token.id))).await;
+        self.delete_expired(expired.into_iter().map(|token| user_token_key(&token.id))).await;
         let token = UserToken { id: id.to_owned(), secret: random_hex(SECRET_DIGITS) };
         let expires_at_ms = now.saturating_add(request.ttl_seconds.saturating_mul(1_000));
         let stored = StoredToken {
@@ -44,7 +46,7 @@ impl AccessService {
             expires_at_ms,
             description: request.description.clone(),
             made_at_ms: now,
-            made_by: who.to_string(),
+            made_by: identity.to_string(),
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::UserToken(stored)) });
         self.propose(command::Kind::PutAccess(PutAccess { record, create: true })).await?;
@@ -53,8 +55,8 @@ impl AccessService {
 }
 
 /// Lists all user tokens, without their secrets.
-pub(super) fn listed(state: &State, now_ms: u64) -> ListUserTokensResponse {
-    let shown = tokens(state).map(|token| UserTokenStatus {
+pub(super) fn list_tokens(state: &State, now_ms: u64) -> ListUserTokensResponse {
+    let statuses = stored_tokens(state).map(|token| UserTokenStatus {
         id: token.id.clone(),
         name: token.user.clone(),
         groups: token.groups.clone(),
@@ -64,27 +66,27 @@ pub(super) fn listed(state: &State, now_ms: u64) -> ListUserTokensResponse {
         created_by: token.made_by.clone(),
         description: token.description.clone(),
     });
-    ListUserTokensResponse { tokens: shown.collect() }
+    ListUserTokensResponse { tokens: statuses.collect() }
 }
 
-fn tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
-    state.access(USER_TOKENS).filter_map(|(_, record)| match &record.kind {
+fn stored_tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
+    state.access(USER_TOKEN_PREFIX).filter_map(|(_, record)| match &record.kind {
         Some(access_record::Kind::UserToken(token)) => Some(token),
         _ => None,
     })
 }
 
-fn bad_request(request: &CreateUserTokenRequest) -> Option<String> {
-    let late = || match request.ttl_seconds {
+fn request_error(request: &CreateUserTokenRequest) -> Option<String> {
+    let ttl_error = || match request.ttl_seconds {
         1..=MAX_TTL_SECONDS => None,
         _ => Some(format!("a user token's lifetime must be from 1s to {}h", MAX_TTL_SECONDS / 3_600)),
     };
-    bad_user(&request.name, &request.groups).or_else(|| bad_description(&request.description)).or_else(late)
+    user_error(&request.name, &request.groups).or_else(|| description_error(&request.description)).or_else(ttl_error)
 }
 
-fn too_many() -> Status {
+fn token_limit_status() -> Status {
     let message = format!(
-        "the limit of {MOST} user tokens is reached; delete unused ones with `fairlead user token list` and \
+        "the limit of {MAX_RECORDS_PER_KIND} user tokens is reached; delete unused ones with `fairlead user token list` and \
              `fairlead user token delete ID`"
     );
     status::status(Code::ResourceExhausted, Problem { reason: "Forbidden".into(), message, ..Problem::default() })
@@ -94,27 +96,30 @@ fn too_many() -> Status {
 mod tests {
     use super::*;
     use crate::machine::fixtures::{World, put_user_token};
-    use crate::pki::identity::ADMINS;
+    use crate::pki::identity::ADMINS_GROUP;
 
     #[test]
     fn validates_token_request() {
-        let good =
+        let valid =
             || CreateUserTokenRequest { name: "bob".into(), ttl_seconds: 60, ..CreateUserTokenRequest::default() };
-        assert_eq!(bad_request(&good()), None);
-        assert_eq!(bad_request(&CreateUserTokenRequest { groups: vec!["ops".into(), ADMINS.into()], ..good() }), None);
-        assert_eq!(bad_request(&CreateUserTokenRequest { ttl_seconds: MAX_TTL_SECONDS, ..good() }), None);
-        for (bad, says) in [
-            (CreateUserTokenRequest { ttl_seconds: 0, ..good() }, "from 1s to 8760h"),
-            (CreateUserTokenRequest { ttl_seconds: MAX_TTL_SECONDS + 1, ..good() }, "from 1s to 8760h"),
-            (CreateUserTokenRequest { ttl_seconds: u64::MAX, ..good() }, "from 1s to 8760h"),
-            (CreateUserTokenRequest { name: String::new(), ..good() }, "1 to 64 characters"),
-            (CreateUserTokenRequest { name: "a/b".into(), ..good() }, "letters"),
-            (CreateUserTokenRequest { name: "system:node:n1".into(), ..good() }, "reserved"),
-            (CreateUserTokenRequest { groups: vec!["system:members".into()], ..good() }, "reserved"),
-            (CreateUserTokenRequest { groups: vec!["g".into(); 17], ..good() }, "at most 16 groups"),
-            (CreateUserTokenRequest { description: "d".repeat(257), ..good() }, "at most 256 bytes"),
+        assert_eq!(request_error(&valid()), None);
+        assert_eq!(
+            request_error(&CreateUserTokenRequest { groups: vec!["ops".into(), ADMINS_GROUP.into()], ..valid() }),
+            None
+        );
+        assert_eq!(request_error(&CreateUserTokenRequest { ttl_seconds: MAX_TTL_SECONDS, ..valid() }), None);
+        for (request, expected) in [
+            (CreateUserTokenRequest { ttl_seconds: 0, ..valid() }, "from 1s to 8760h"),
+            (CreateUserTokenRequest { ttl_seconds: MAX_TTL_SECONDS + 1, ..valid() }, "from 1s to 8760h"),
+            (CreateUserTokenRequest { ttl_seconds: u64::MAX, ..valid() }, "from 1s to 8760h"),
+            (CreateUserTokenRequest { name: String::new(), ..valid() }, "1 to 64 characters"),
+            (CreateUserTokenRequest { name: "a/b".into(), ..valid() }, "letters"),
+            (CreateUserTokenRequest { name: "system:node:n1".into(), ..valid() }, "reserved"),
+            (CreateUserTokenRequest { groups: vec!["system:members".into()], ..valid() }, "reserved"),
+            (CreateUserTokenRequest { groups: vec!["g".into(); 17], ..valid() }, "at most 16 groups"),
+            (CreateUserTokenRequest { description: "d".repeat(257), ..valid() }, "at most 256 bytes"),
         ] {
-            assert!(bad_request(&bad).is_some_and(|why| why.contains(says)), "{bad:?}");
+            assert!(request_error(&request).is_some_and(|message| message.contains(expected)), "{request:?}");
         }
     }
 
@@ -122,8 +127,8 @@ mod tests {
     fn lists_tokens_with_expiry_status() {
         let mut world = World::newest();
         world.run(put_user_token("0123456789"));
-        let list = listed(world.state(), 7);
+        let list = list_tokens(world.state(), 7);
         assert_eq!((list.tokens[0].id.as_str(), list.tokens[0].name.as_str()), ("0123456789", "bob"));
-        assert!(!list.tokens[0].expired && listed(world.state(), u64::MAX).tokens[0].expired);
+        assert!(!list.tokens[0].expired && list_tokens(world.state(), u64::MAX).tokens[0].expired);
     }
 }

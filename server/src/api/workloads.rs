@@ -1,21 +1,21 @@
 //! The `Workloads` gRPC service, through which an agent writes objects for its own node.
 //!
-//! A node has no role. It may only write Pods that are bound to it and carry its workload [`Mark`], and record Events
+//! A node has no role. It may only write Pods that are bound to it and carry its workload [`WorkloadAnnotations`], and record Events
 //! about itself.
 
-use crate::api::admit::{self, Admitted, Draw};
+use crate::api::admission::{self, Admitted, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::guard::caller;
 use crate::api::objects::ObjectsService;
-use crate::api::status::{self, refused};
+use crate::api::status::{self, admission_failed};
 use crate::machine::State;
-use crate::maintenance::quota::Space;
+use crate::maintenance::quota::QuotaGate;
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put, rejection};
-use fairlead_proto::model::workload::{self, Mark};
+use fairlead_proto::model::workload::{self, WorkloadAnnotations};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
 use fairlead_proto::v1::{
     DeletePodRequest, Event, Input, Kind, Object, ObjectMeta, ObjectReference, Pod, Problem, TellRequest,
@@ -26,80 +26,80 @@ use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
 /// Maximum number of workload Pods per node.
-const MOST_PODS: usize = 1_000;
+const MAX_PODS_PER_NODE: usize = 1_000;
 /// Maximum length of an Event's message in bytes, as in Kubernetes.
-const MESSAGE: usize = 1_024;
+const MAX_MESSAGE_BYTES: usize = 1_024;
 /// Maximum length of an Event's reason, in bytes.
-const REASON: usize = 128;
+const MAX_REASON_BYTES: usize = 128;
 
 /// Implements the `Workloads` gRPC service.
 #[derive(Clone)]
 pub struct WorkloadsService {
     consensus: Consensus,
-    writer: Writer,
+    writer: Proposer,
     audit: Option<Arc<Audit>>,
-    space: Space,
+    quota: QuotaGate,
 }
 
 impl WorkloadsService {
     /// Creates a service that shares the Raft handle, audit log and storage limits of `objects`.
     #[must_use]
-    pub fn of(objects: &ObjectsService) -> Self {
+    pub fn from_objects(objects: &ObjectsService) -> Self {
         let (consensus, writer) = (objects.consensus.clone(), objects.writer.clone());
-        Self { consensus, writer, audit: objects.audit.clone(), space: objects.space.clone() }
+        Self { consensus, writer, audit: objects.audit.clone(), quota: objects.quota.clone() }
     }
 
     /// Returns the object from the local state, which may be stale. A write's preconditions prove that it was current.
-    fn live(&self, key: &Key) -> Option<ObjectRef> {
-        self.consensus.local().state.get(key)
+    fn get_local(&self, key: &Key) -> Option<ObjectRef> {
+        self.consensus.local_snapshot().state.get(key)
     }
 
     /// Returns the object after a linearizable read.
-    async fn newest(&self, key: &Key) -> Result<ObjectRef, Status> {
-        let snapshot = self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
+    async fn get_latest(&self, key: &Key) -> Result<ObjectRef, Status> {
+        let snapshot = self.consensus.read().await.map_err(|error| status::read_failed(&error))?;
         snapshot.state.get(key).ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
     async fn propose(&self, node: &str, command: command::Kind) -> Result<Outcome, Status> {
-        if let (command::Kind::Put(_), Some(why)) = (&command, self.space.refuses()) {
-            return Err(status::no_room(&why));
+        if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.rejection_reason()) {
+            return Err(status::storage_full(&message));
         }
         self.writer
             .propose_for(&Identity::Node(node.to_owned()), None, command)
             .await
-            .map_err(|error| status::not_decided(&error))
+            .map_err(|error| status::proposal_failed(&error))
     }
 
     async fn write(&self, request: WritePodRequest) -> Result<WorkloadResponse, Status> {
         let WritePodRequest { node, pod, uid } = request;
         let pod = pod.ok_or_else(|| status::bad_request("the pod field is required"))?;
-        if let Some(why) = workload::refusal(&pod, &node) {
-            return Err(forbidden(why));
+        if let Some(message) = workload::rejection_reason(&pod, &node) {
+            return Err(forbidden(message));
         }
-        let admitted = admitted(pod)?;
+        let admitted = decode_pod(pod)?;
         if uid.is_empty() {
-            if written_by(&self.consensus.local().state, &node) >= MOST_PODS {
-                return Err(status::no_room(&format!(
-                    "node {node:?} already has the maximum of {MOST_PODS} workloads; remove one before adding another"
+            if count_workloads(&self.consensus.local_snapshot().state, &node) >= MAX_PODS_PER_NODE {
+                return Err(status::storage_full(&format!(
+                    "node {node:?} already has the maximum of {MAX_PODS_PER_NODE} workloads; remove one before adding another"
                 )));
             }
-            let draw = Draw { uid: uuid::Uuid::new_v4().to_string(), suffix: String::new() };
-            let put = admit::create(&admitted, draw).map_err(refused)?;
-            return decided(self.propose(&node, command::Kind::Put(put)).await?);
+            let random = RandomValues { uid: uuid::Uuid::new_v4().to_string(), suffix: String::new() };
+            let put = admission::create(&admitted, random).map_err(admission_failed)?;
+            return outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?);
         }
         let key = admitted.object.key();
-        if let Some(live) = self.live(&key).filter(|live| is_of(live, (&node, &uid)).is_ok()) {
-            let outcome = self.propose(&node, update(&admitted, &live)?).await?;
-            let is_newer = outcome.rejection.as_ref().is_some_and(|rejected| {
+        if let Some(live) = self.get_local(&key).filter(|live| check_ownership(live, (&node, &uid)).is_ok()) {
+            let outcome = self.propose(&node, update_command(&admitted, &live)?).await?;
+            let was_stale = outcome.rejection.as_ref().is_some_and(|rejected| {
                 matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound)
             });
-            if !is_newer {
-                return decided(outcome);
+            if !was_stale {
+                return outcome_to_response(outcome);
             }
         }
-        let live = self.newest(&key).await?;
-        is_of(&live, (&node, &uid))?;
-        decided(self.propose(&node, update(&admitted, &live)?).await?)
+        let live = self.get_latest(&key).await?;
+        check_ownership(&live, (&node, &uid))?;
+        outcome_to_response(self.propose(&node, update_command(&admitted, &live)?).await?)
     }
 
     async fn delete(&self, request: DeletePodRequest) -> Result<WorkloadResponse, Status> {
@@ -107,11 +107,11 @@ impl WorkloadsService {
         if request.uid.is_empty() {
             return Err(status::bad_request("the pod's UID is required to delete it"));
         }
-        let of = (request.node.as_str(), request.uid.as_str());
+        let owner = (request.node.as_str(), request.uid.as_str());
         // The local copy proves ownership only if it has the UID that the delete command requires. Otherwise check the
         // latest state.
-        if self.live(&key).is_none_or(|live| is_of(&live, of).is_err()) {
-            is_of(&*self.newest(&key).await?, of)?;
+        if self.get_local(&key).is_none_or(|live| check_ownership(&live, owner).is_err()) {
+            check_ownership(&*self.get_latest(&key).await?, owner)?;
         }
         let delete = Delete {
             key: Some(key.to_wire()),
@@ -119,35 +119,37 @@ impl WorkloadsService {
             expect_revision: 0,
             grace_period_seconds: Some(request.grace_period_seconds.max(0)),
         };
-        decided(self.propose(&request.node, command::Kind::Delete(delete)).await?)
+        outcome_to_response(self.propose(&request.node, command::Kind::Delete(delete)).await?)
     }
 
-    async fn tell(&self, request: TellRequest) -> Result<WorkloadResponse, Status> {
-        if request.reason.len() > REASON || !request.reason.chars().all(|letter| letter.is_ascii_alphanumeric()) {
+    async fn record_event(&self, request: TellRequest) -> Result<WorkloadResponse, Status> {
+        if request.reason.len() > MAX_REASON_BYTES
+            || !request.reason.chars().all(|letter| letter.is_ascii_alphanumeric())
+        {
             return Err(status::bad_request(
                 "an event's reason must be a CamelCase word of at most 128 ASCII letters and digits",
             ));
         }
         let node = request.node.clone();
-        let fresh = event(request, now_ms());
-        let key = Object::from(object::Kind::Event(fresh.clone())).key();
-        let (event, precondition) = match self.live(&key).as_ref().and_then(|live| live.as_event()) {
-            None => (fresh, put::Precondition::Create(true)),
+        let new_event = node_event(request, now_ms());
+        let key = Object::from(object::Kind::Event(new_event.clone())).key();
+        let (event, precondition) = match self.get_local(&key).as_ref().and_then(|live| live.as_event()) {
+            None => (new_event, put::Precondition::Create(true)),
             Some(old) => {
                 let metadata = old.metadata.clone().unwrap_or_default();
                 let expected = put::Precondition::ExpectRevision(metadata.revision);
-                let last_timestamp = fresh.last_timestamp;
+                let last_timestamp = new_event.last_timestamp;
                 (Event { count: old.count.saturating_add(1), last_timestamp, ..old.clone() }, expected)
             }
         };
         let object = Some(Box::new(object::Kind::Event(event).into()));
         let put = Put { object, precondition: Some(precondition), status_only: false };
-        decided(self.propose(&node, command::Kind::Put(put)).await?)
+        outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?)
     }
 
-    fn note(&self, (who, rpc): (&Identity, &str), about: &str, done: &Result<WorkloadResponse, Status>) {
+    fn record_audit(&self, identity: &Identity, rpc: &str, target: &str, result: &Result<WorkloadResponse, Status>) {
         if let Some(audit) = &self.audit {
-            audit.write_outcome((who, rpc), about, done.as_ref().map(|answer| answer.revision));
+            audit.record_outcome((identity, rpc), target, result.as_ref().map(|response| response.revision));
         }
     }
 }
@@ -155,43 +157,43 @@ impl WorkloadsService {
 #[tonic::async_trait]
 impl workloads_server::Workloads for WorkloadsService {
     async fn write_pod(&self, request: Request<WritePodRequest>) -> Result<Response<WorkloadResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
         let metadata = request.pod.as_ref().and_then(|pod| pod.metadata.clone()).unwrap_or_default();
-        let about = format!("pods/{}/{}", metadata.namespace, metadata.name);
-        let done = match itself(&who, &request.node) {
+        let target = format!("pods/{}/{}", metadata.namespace, metadata.name);
+        let result = match check_node_identity(&identity, &request.node) {
             Ok(()) => self.write(request).await,
             Err(denied) => Err(denied),
         };
-        self.note((&who, "WritePod"), &about, &done);
-        done.map(Response::new)
+        self.record_audit(&identity, "WritePod", &target, &result);
+        result.map(Response::new)
     }
 
     async fn delete_pod(&self, request: Request<DeletePodRequest>) -> Result<Response<WorkloadResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
-        let about = format!("pods/{}/{}", request.namespace, request.name);
-        let done = match itself(&who, &request.node) {
+        let target = format!("pods/{}/{}", request.namespace, request.name);
+        let result = match check_node_identity(&identity, &request.node) {
             Ok(()) => self.delete(request).await,
             Err(denied) => Err(denied),
         };
-        self.note((&who, "DeletePod"), &about, &done);
-        done.map(Response::new)
+        self.record_audit(&identity, "DeletePod", &target, &result);
+        result.map(Response::new)
     }
 
     async fn tell(&self, request: Request<TellRequest>) -> Result<Response<WorkloadResponse>, Status> {
-        let who = caller(&request);
+        let identity = caller(&request);
         let request = request.into_inner();
-        itself(&who, &request.node)?;
-        self.tell(request).await.map(Response::new)
+        check_node_identity(&identity, &request.node)?;
+        self.record_event(request).await.map(Response::new)
     }
 }
 
 /// Checks that `node` is a valid name and that a calling node acts only for itself.
-fn itself(who: &Identity, node: &str) -> Result<(), Status> {
-    match who {
+fn check_node_identity(identity: &Identity, node: &str) -> Result<(), Status> {
+    match identity {
         Identity::Node(name) if name != node => {
-            Err(forbidden(format!("{who} is not allowed to write for node {node:?}")))
+            Err(forbidden(format!("{identity} is not allowed to write for node {node:?}")))
         }
         _ if !fairlead_proto::convert::is_dns1123_subdomain(node) => {
             Err(status::bad_request(format!("node name {node:?} is not a DNS-1123 subdomain")))
@@ -201,37 +203,41 @@ fn itself(who: &Identity, node: &str) -> Result<(), Status> {
 }
 
 /// Checks that the Pod is one of the node's workloads and has the expected UID.
-fn is_of(live: &Object, (node, uid): (&str, &str)) -> Result<(), Status> {
+fn check_ownership(live: &Object, (node, uid): (&str, &str)) -> Result<(), Status> {
     let key = live.key();
-    if live.as_pod().and_then(|pod| Mark::of(pod, node)).is_none() {
+    if live.as_pod().and_then(|pod| WorkloadAnnotations::from_pod(pod, node)).is_none() {
         return Err(forbidden(format!("{key} is not a workload of node {node:?}")));
     }
     if live.metadata().uid != uid {
-        let why = format!("{key} was recreated: its UID is {}, not {uid}", live.metadata().uid);
-        return Err(refusal((Code::Aborted, "Conflict"), why));
+        let message = format!("{key} was recreated: its UID is {}, not {uid}", live.metadata().uid);
+        return Err(error_status(Code::Aborted, "Conflict", message));
     }
     Ok(())
 }
 
-fn written_by(state: &State, node: &str) -> usize {
-    state.pods_on_node(node).filter(|object| object.as_pod().is_some_and(|pod| Mark::of(pod, node).is_some())).count()
+fn count_workloads(state: &State, node: &str) -> usize {
+    state
+        .pods_on_node(node)
+        .filter(|object| object.as_pod().is_some_and(|pod| WorkloadAnnotations::from_pod(pod, node).is_some()))
+        .count()
 }
 
-fn admitted(pod: Pod) -> Result<Admitted, Status> {
+fn decode_pod(pod: Pod) -> Result<Admitted, Status> {
     let input = Input { form: Some(input::Form::Object(object::Kind::Pod(pod).into())) };
-    admit::decode(Some(input), &WriteOptions::default()).map_err(refused)
+    admission::decode(Some(input), &WriteOptions::default()).map_err(admission_failed)
 }
 
-fn update(admitted: &Admitted, live: &Object) -> Result<command::Kind, Status> {
-    let mut put = admit::update(admitted, live, false).map_err(refused)?;
+fn update_command(admitted: &Admitted, live: &Object) -> Result<command::Kind, Status> {
+    let mut put = admission::update(admitted, live, false).map_err(admission_failed)?;
     put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
     Ok(command::Kind::Put(put))
 }
 
 /// Builds an Event about a node. The name is derived from the reason and message, so a repeated event has the same
 /// name.
-fn event(request: TellRequest, at_ms: u64) -> Event {
-    let end = (0..=MESSAGE.min(request.message.len())).rev().find(|end| request.message.is_char_boundary(*end));
+fn node_event(request: TellRequest, at_ms: u64) -> Event {
+    let end =
+        (0..=MAX_MESSAGE_BYTES.min(request.message.len())).rev().find(|end| request.message.is_char_boundary(*end));
     let message = request.message[..end.unwrap_or(0)].to_owned();
     let digest = Sha256::digest(format!("{}\n{message}", request.reason));
     let name = format!("{}.{}", request.node, data_encoding::HEXLOWER.encode(&digest[..8]));
@@ -241,7 +247,7 @@ fn event(request: TellRequest, at_ms: u64) -> Event {
         uid: uuid::Uuid::new_v4().to_string(),
         ..ObjectMeta::default()
     };
-    let about = ObjectReference {
+    let node_reference = ObjectReference {
         kind: "Node".to_owned(),
         name: request.node.clone(),
         uid: request.node.clone(),
@@ -250,7 +256,7 @@ fn event(request: TellRequest, at_ms: u64) -> Event {
     let source = serde_json::json!({"source": {"component": "fairlead-agent", "host": request.node}});
     Event {
         metadata: Some(metadata),
-        involved_object: Some(about),
+        involved_object: Some(node_reference),
         reason: request.reason,
         message,
         r#type: if request.warning { "Warning" } else { "Normal" }.to_owned(),
@@ -261,18 +267,18 @@ fn event(request: TellRequest, at_ms: u64) -> Event {
     }
 }
 
-fn decided(outcome: Outcome) -> Result<WorkloadResponse, Status> {
+fn outcome_to_response(outcome: Outcome) -> Result<WorkloadResponse, Status> {
     match outcome.rejection {
         Some(rejection) => Err(status::rejected(rejection, outcome.revision)),
         None => Ok(WorkloadResponse { revision: outcome.revision }),
     }
 }
 
-fn forbidden(why: String) -> Status {
-    refusal((Code::PermissionDenied, "Forbidden"), why)
+fn forbidden(message: String) -> Status {
+    error_status(Code::PermissionDenied, "Forbidden", message)
 }
 
-fn refusal((code, reason): (Code, &str), message: String) -> Status {
+fn error_status(code: Code, reason: &str, message: String) -> Status {
     status::status(code, Problem { reason: reason.to_owned(), message, ..Problem::default() })
 }
 
@@ -282,13 +288,13 @@ mod tests {
 
     #[test]
     fn event_name_depends_on_content_and_message_is_truncated() {
-        let told = |message: &str, at| {
+        let new_event = |message: &str, at| {
             let request = TellRequest { node: "n1".into(), reason: "X".into(), message: message.into(), warning: true };
-            event(request, at)
+            node_event(request, at)
         };
         let name = |event: Event| event.metadata.unwrap_or_default().name;
-        assert_eq!(name(told("a", 1)), name(told("a", 2)));
-        assert_ne!(name(told("a", 1)), name(told("b", 1)));
-        assert_eq!(told(&"é".repeat(1_000), 1).message.len(), MESSAGE);
+        assert_eq!(name(new_event("a", 1)), name(new_event("a", 2)));
+        assert_ne!(name(new_event("a", 1)), name(new_event("b", 1)));
+        assert_eq!(new_event(&"é".repeat(1_000), 1).message.len(), MAX_MESSAGE_BYTES);
     }
 }

@@ -8,16 +8,16 @@ use std::net::{IpAddr, SocketAddr};
 ///
 /// Returns an empty string if the host or port is unknown, or if the listener is on loopback and `grpc_address` is not.
 #[must_use]
-pub fn reachable(listening: SocketAddr, grpc_address: &str) -> String {
-    let told = host(grpc_address);
-    let is_local = told.parse::<IpAddr>().map_or(told == "localhost", |ip| ip.is_loopback());
-    match listening.ip() {
-        _ if listening.port() == 0 => String::new(),
+pub fn advertised_address(listen_address: SocketAddr, grpc_address: &str) -> String {
+    let grpc_host = host(grpc_address);
+    let is_local = grpc_host.parse::<IpAddr>().map_or(grpc_host == "localhost", |ip| ip.is_loopback());
+    match listen_address.ip() {
+        _ if listen_address.port() == 0 => String::new(),
         ip if ip.is_loopback() && !is_local => String::new(),
-        ip if !ip.is_unspecified() => listening.to_string(),
-        _ if told.is_empty() => String::new(),
-        _ if told.contains(':') => format!("[{told}]:{}", listening.port()),
-        _ => format!("{told}:{}", listening.port()),
+        ip if !ip.is_unspecified() => listen_address.to_string(),
+        _ if grpc_host.is_empty() => String::new(),
+        _ if grpc_host.contains(':') => format!("[{grpc_host}]:{}", listen_address.port()),
+        _ => format!("{grpc_host}:{}", listen_address.port()),
     }
 }
 
@@ -39,22 +39,23 @@ pub fn https_address(config: &Config, grpc_address: &str) -> Option<String> {
 fn in_cluster_names(config: &Config) -> impl Iterator<Item = String> + '_ {
     let name = apiservers::NAME;
     let names = [name.to_owned(), format!("{name}.default"), format!("{name}.default.svc")];
-    let full = format!("{name}.default.svc.{}", config.cluster_domain);
-    let address = apiservers::address(&config.service_cidr.first()).map(|address| address.to_string());
-    names.into_iter().chain([full]).chain(address)
+    let fqdn = format!("{name}.default.svc.{}", config.cluster_domain);
+    let address = apiservers::first_address(&config.service_cidr.first()).map(|address| address.to_string());
+    names.into_iter().chain([fqdn]).chain(address)
 }
 
 /// Returns every DNS name and IP address that a client may use to reach this server.
 #[must_use]
 pub fn certificate_names(config: &Config, tls: &TlsConfig, grpc_address: &str) -> Vec<String> {
-    let listened = [config.listen_grpc, config.listen_https].map(|address| address.ip());
-    let bound = listened.iter().filter(|ip| !ip.is_unspecified()).map(ToString::to_string);
-    let own = config.initial_cluster.iter().find(|(name, _)| *name == config.name).map(|(_, address)| host(address));
+    let listen_ips = [config.listen_grpc, config.listen_https].map(|address| address.ip());
+    let bound = listen_ips.iter().filter(|ip| !ip.is_unspecified()).map(ToString::to_string);
+    let peer_host =
+        config.initial_cluster.iter().find(|(name, _)| *name == config.name).map(|(_, address)| host(address));
     let mut names: Vec<String> =
         ["localhost".to_owned(), "127.0.0.1".to_owned(), "::1".to_owned(), config.name.clone()]
             .into_iter()
             .chain(bound)
-            .chain(own)
+            .chain(peer_host)
             .chain([host(grpc_address)])
             .chain(in_cluster_names(config))
             .chain(tls.names.iter().cloned())
@@ -75,7 +76,7 @@ mod tests {
 
     #[test]
     fn derives_advertised_address() {
-        for (listening, grpc, told) in [
+        for (listen_address, grpc, expected) in [
             ("0.0.0.0:7490", "10.0.0.11:7400", "10.0.0.11:7490"),
             ("0.0.0.0:7490", "n1.example:7400", "n1.example:7490"),
             ("[::]:7490", "[2001:db8::1]:7400", "[2001:db8::1]:7490"),
@@ -86,7 +87,7 @@ mod tests {
             ("0.0.0.0:0", "10.0.0.11:7400", ""),
             ("0.0.0.0:7490", "", ""),
         ] {
-            assert_eq!(reachable(listening.parse().unwrap(), grpc), told, "{listening} {grpc}");
+            assert_eq!(advertised_address(listen_address.parse().unwrap(), grpc), expected, "{listen_address} {grpc}");
         }
     }
 }

@@ -64,8 +64,6 @@ pub struct Config {
     pub backups: Option<Schedule>,
     /// Notified when listeners and storage are open.
     pub opened: Option<Arc<Notify>>,
-    /// Examines this host's networks; `None` if Service traffic never reaches this host's network namespace.
-    pub find_overlaps: Option<FindOverlaps>,
 }
 
 /// Settings for obtaining and issuing certificates.
@@ -84,7 +82,7 @@ pub struct TlsConfig {
 impl Config {
     /// Returns the settings as JSON for diagnostics, with secrets redacted.
     #[must_use]
-    pub fn shown(&self) -> Value {
+    pub fn to_redacted_json(&self) -> Value {
         let cluster = self.initial_cluster.iter().map(|(name, peer)| format!("{name}={peer}"));
         json!({
             "name": self.name,
@@ -116,4 +114,12 @@ impl Config {
             })),
         })
     }
+}
+
+/// Settings that were added after release 0.1.0. They are not in [`Config`], which programs construct field by field.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct RunOptions {
+    /// Examines this host's networks; `None` if Service traffic never reaches this host's network namespace.
+    pub find_overlaps: Option<FindOverlaps>,
 }

@@ -11,7 +11,7 @@
 use crate::machine::ranges::Cidrs;
 use crate::machine::{State, derive, slices};
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, command, put::Precondition};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
@@ -25,21 +25,24 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::controller::apiservers::*;
+
 /// Name of the Service and of its Endpoints object.
 pub const NAME: &str = "kubernetes";
 /// Name of the Service's port.
-const PORT: &str = "https";
+const PORT_NAME: &str = "https";
 /// The Service's port number.
-const NUMBER: i32 = 443;
+const PORT_NUMBER: i32 = 443;
 /// How often the members are polled.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive missed polls after which a member is removed.
-const MISSES: u32 = 2;
+const MAX_MISSED_POLLS: u32 = 2;
 
 /// Returns the first host address of `range`. The Service uses it as its ClusterIP if it is free, because the server
 /// certificates include it.
 #[must_use]
-pub fn address(range: &IpNet) -> Option<IpAddr> {
+pub fn first_address(range: &IpNet) -> Option<IpAddr> {
     match range.network() {
         IpAddr::V4(network) => u32::from(network).checked_add(1).map(|first| IpAddr::V4(first.into())),
         IpAddr::V6(network) => u128::from(network).checked_add(1).map(|first| IpAddr::V6(first.into())),
@@ -51,7 +54,7 @@ pub fn address(range: &IpNet) -> Option<IpAddr> {
 /// Returns none if it is up to date, if `servers` is empty, or if a user created a Service of that name with a
 /// selector.
 #[must_use]
-pub fn wanted(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) -> Vec<Put> {
+pub fn plan_writes(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) -> Vec<Put> {
     let key = |kind: Kind| Key::new(kind, DEFAULT_NAMESPACE, NAME);
     let service = state.get(&key(Kind::Service));
     let service = service.as_ref().and_then(|object| object.as_service());
@@ -61,15 +64,15 @@ pub fn wanted(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) 
     let [service_uid, endpoints_uid] = uids;
     let mut puts = Vec::new();
     if service.is_none() {
-        puts.push(create(kubernetes(state, service_uid).into()));
+        puts.push(create_command(build_service(state, service_uid).into()));
     }
     let endpoints: Vec<Endpoint> = servers.iter().map(endpoint).collect();
     match state.get(&key(Kind::Endpoints)) {
         None => {
             let metadata = metadata(endpoints_uid);
-            puts.push(create(Endpoints { metadata: Some(metadata), endpoints, ..Endpoints::default() }.into()));
+            puts.push(create_command(Endpoints { metadata: Some(metadata), endpoints, ..Endpoints::default() }.into()));
         }
-        Some(current) if current.as_endpoints().is_some_and(|record| leads_to(record, &endpoints)) => {}
+        Some(current) if current.as_endpoints().is_some_and(|record| has_endpoints(record, &endpoints)) => {}
         Some(current) => {
             let metadata = Some(current.metadata().clone());
             let object = Some(Box::new(Endpoints { metadata, endpoints, ..Endpoints::default() }.into()));
@@ -82,14 +85,14 @@ pub fn wanted(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) 
 
 /// Returns whether `record` contains all of `endpoints`, directly or from a user's EndpointSlice, and has no other
 /// direct endpoints.
-fn leads_to(record: &Endpoints, endpoints: &[Endpoint]) -> bool {
-    let has = |wanted: &Endpoint| {
-        record.endpoints.iter().any(|one| one.address == wanted.address && one.ports == wanted.ports)
+fn has_endpoints(record: &Endpoints, endpoints: &[Endpoint]) -> bool {
+    let has = |expected: &Endpoint| {
+        record.endpoints.iter().any(|existing| existing.address == expected.address && existing.ports == expected.ports)
     };
-    slices::own(record).all(|one| endpoints.contains(one)) && endpoints.iter().all(has)
+    slices::own_endpoints(record).all(|existing| endpoints.contains(existing)) && endpoints.iter().all(has)
 }
 
-fn create(mut object: Object) -> Put {
+fn create_command(mut object: Object) -> Put {
     convert::default_object(&mut object);
     Put { object: Some(object.into()), precondition: Some(Precondition::Create(true)), status_only: false }
 }
@@ -99,14 +102,15 @@ fn metadata(uid: String) -> ObjectMeta {
 }
 
 /// Builds the Service as kube-apiserver does (`pkg/controlplane/controller/kubernetesservice`).
-fn kubernetes(state: &State, uid: String) -> Service {
-    let free = |address: &IpAddr| state.service_at(*address).is_none() && state.reservations(*address).next().is_none();
+fn build_service(state: &State, uid: String) -> Service {
+    let is_free =
+        |address: &IpAddr| state.service_at(*address).is_none() && state.reservations(*address).next().is_none();
     let ranges = state.settings().service_cidr.parse::<Cidrs>().ok();
-    let first = ranges.and_then(|ranges| address(&ranges.first())).filter(free);
+    let first = ranges.and_then(|ranges| first_address(&ranges.first())).filter(is_free);
     let port = ServicePort {
-        name: PORT.to_owned(),
+        name: PORT_NAME.to_owned(),
         protocol: "TCP".to_owned(),
-        port: NUMBER,
+        port: PORT_NUMBER,
         target_port: Some(IntOrString { value: Some(int_or_string::Value::Int(7443)) }),
         ..ServicePort::default()
     };
@@ -125,7 +129,7 @@ fn kubernetes(state: &State, uid: String) -> Service {
 
 fn endpoint(server: &SocketAddr) -> Endpoint {
     let port = EndpointPort {
-        name: PORT.to_owned(),
+        name: PORT_NAME.to_owned(),
         port: server.port().into(),
         protocol: "TCP".to_owned(),
         app_protocol: None,
@@ -134,30 +138,30 @@ fn endpoint(server: &SocketAddr) -> Endpoint {
 }
 
 /// Returns a member's REST API address, if pods can reach it.
-fn served(status: &MemberStatus) -> Option<SocketAddr> {
+fn reachable_address(status: &MemberStatus) -> Option<SocketAddr> {
     let address: SocketAddr = status.https_address.parse().ok()?;
     (!address.ip().is_loopback() && !address.ip().is_unspecified()).then_some(address)
 }
 
 /// Tracks which members responded recently, and their REST API addresses.
 #[derive(Default)]
-pub struct Heard {
+pub struct ServerTracker {
     /// Each member's address and number of consecutive missed polls.
     members: BTreeMap<u64, (SocketAddr, u32)>,
     /// The last non-empty set of addresses.
-    last: BTreeSet<SocketAddr>,
+    last_addresses: BTreeSet<SocketAddr>,
 }
 
-impl Heard {
+impl ServerTracker {
     /// Records one poll and returns the addresses that should be endpoints.
     ///
     /// `responses` maps member IDs to their status, or to `None` if they did not respond. A response from another term
     /// counts as missed.
-    pub fn round(&mut self, term: u64, answers: &BTreeMap<u64, Option<MemberStatus>>) -> BTreeSet<SocketAddr> {
-        self.members.retain(|member, _| answers.contains_key(member));
-        for (member, answer) in answers {
-            let answer = answer.as_ref().filter(|status| status.term == term);
-            match (answer, answer.and_then(served)) {
+    pub fn record_poll(&mut self, term: u64, responses: &BTreeMap<u64, Option<MemberStatus>>) -> BTreeSet<SocketAddr> {
+        self.members.retain(|member, _| responses.contains_key(member));
+        for (member, response) in responses {
+            let response = response.as_ref().filter(|status| status.term == term);
+            match (response, response.and_then(reachable_address)) {
                 (_, Some(address)) => drop(self.members.insert(*member, (address, 0))),
                 (Some(_), None) => drop(self.members.remove(member)),
                 (None, None) => {
@@ -167,49 +171,59 @@ impl Heard {
                 }
             }
         }
-        let heard: BTreeSet<SocketAddr> =
-            self.members.values().filter(|(_, misses)| *misses < MISSES).map(|(address, _)| *address).collect();
-        if !heard.is_empty() {
-            self.last = heard;
+        let responsive: BTreeSet<SocketAddr> = self
+            .members
+            .values()
+            .filter(|(_, misses)| *misses < MAX_MISSED_POLLS)
+            .map(|(address, _)| *address)
+            .collect();
+        if !responsive.is_empty() {
+            self.last_addresses = responsive;
         }
-        self.last.clone()
+        self.last_addresses.clone()
     }
 }
 
 /// Maintains the Service while this member is the leader.
-pub async fn run(consensus: Consensus, writer: Writer, own: impl Fn() -> MemberStatus, cancel: CancellationToken) {
-    let mut tick = tokio::time::interval(ASK_EVERY);
+pub async fn run(
+    consensus: Consensus,
+    writer: Proposer,
+    own_status: impl Fn() -> MemberStatus,
+    cancel: CancellationToken,
+) {
+    let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let mut heard = Heard::default();
-    let mut rounds = 0_u32;
+    let mut tracker = ServerTracker::default();
+    let mut polls = 0_u32;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
             _ = tick.tick() => {}
         }
         let status = consensus.status();
-        if !consensus.is_leader() || consensus.local().state.settings().cluster_id.is_empty() {
-            (heard, rounds) = (Heard::default(), 0);
+        if !consensus.is_leader() || consensus.local_snapshot().state.settings().cluster_id.is_empty() {
+            (tracker, polls) = (ServerTracker::default(), 0);
             continue;
         }
         let others = consensus.members().into_iter().map(|member| member.id).filter(|id| *id != status.id);
-        let asked = others.map(|id| {
+        let requests = others.map(|id| {
             let consensus = &consensus;
-            async move { (id, consensus.status_of(id).await) }
+            async move { (id, consensus.fetch_member_status(id).await) }
         });
-        let answers = futures::future::join_all(asked).await.into_iter().chain([(status.id, Some(own()))]).collect();
-        let servers = heard.round(status.term, &answers);
-        rounds = rounds.saturating_add(1);
+        let responses =
+            futures::future::join_all(requests).await.into_iter().chain([(status.id, Some(own_status()))]).collect();
+        let servers = tracker.record_poll(status.term, &responses);
+        polls = polls.saturating_add(1);
         // A new leader may not have heard from every member yet, so it removes none during its first polls.
-        if rounds <= MISSES {
+        if polls <= MAX_MISSED_POLLS {
             continue;
         }
         let uids = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
-        for put in wanted(&consensus.local().state, &servers, uids) {
+        for put in plan_writes(&consensus.local_snapshot().state, &servers, uids) {
             match writer.propose(command::Kind::Put(put)).await.map(|outcome| outcome.rejection) {
                 Ok(None) => {}
-                Ok(Some(refused)) => {
-                    tracing::warn!(why = refused.message, "a write to the kubernetes Service was rejected")
+                Ok(Some(rejection)) => {
+                    tracing::warn!(why = rejection.message, "a write to the kubernetes Service was rejected")
                 }
                 Err(error) => tracing::debug!(%error, "failed to write the kubernetes Service; will retry"),
             }
@@ -227,7 +241,7 @@ mod tests {
     }
 
     fn write(world: &mut World, list: &[&str]) -> usize {
-        let puts = wanted(&world.snapshot.state, &servers(list), ["s".into(), "e".into()]);
+        let puts = plan_writes(&world.snapshot.state, &servers(list), ["s".into(), "e".into()]);
         let written = puts.len();
         for put in puts {
             assert_eq!(world.run(command::Kind::Put(put)).outcome.rejection, None);
@@ -240,12 +254,13 @@ mod tests {
         let mut world = World::new();
         assert_eq!(write(&mut world, &[]), 0, "no servers, so no Service");
         assert_eq!(write(&mut world, &["10.0.0.1:7443", "10.0.0.2:8443"]), 2);
-        let made = world.service(NAME);
-        assert_eq!(made.spec.unwrap().cluster_ips, ["10.96.0.1"]);
+        let created = world.service(NAME);
+        assert_eq!(created.spec.unwrap().cluster_ips, ["10.96.0.1"]);
         let record = world.get(Kind::Endpoints, NAME).unwrap();
-        let led: Vec<_> = record.as_endpoints().unwrap().endpoints.clone();
-        let led: Vec<_> = led.iter().map(|one| format!("{}:{}", one.address, one.ports[0].port)).collect();
-        assert_eq!(led, ["10.0.0.1:7443", "10.0.0.2:8443"]);
+        let endpoints: Vec<_> = record.as_endpoints().unwrap().endpoints.clone();
+        let endpoints: Vec<_> =
+            endpoints.iter().map(|endpoint| format!("{}:{}", endpoint.address, endpoint.ports[0].port)).collect();
+        assert_eq!(endpoints, ["10.0.0.1:7443", "10.0.0.2:8443"]);
         assert_eq!(write(&mut world, &["10.0.0.1:7443", "10.0.0.2:8443"]), 0, "already up to date");
         assert_eq!(write(&mut world, &["10.0.0.2:8443"]), 1);
         assert_eq!(world.endpoints(NAME).len(), 1);
@@ -283,32 +298,32 @@ mod tests {
 
     #[test]
     fn removes_unresponsive_server_but_keeps_last_endpoints() {
-        let says = |address: &str, term: u64| {
+        let status = |address: &str, term: u64| {
             Some(MemberStatus { https_address: address.into(), term, ..MemberStatus::default() })
         };
-        let round = |heard: &mut Heard, answers: [Option<MemberStatus>; 3]| {
-            let answers = (1..).zip(answers).collect();
-            heard.round(7, &answers)
+        let poll = |tracker: &mut ServerTracker, responses: [Option<MemberStatus>; 3]| {
+            let responses = (1..).zip(responses).collect();
+            tracker.record_poll(7, &responses)
         };
-        let mut heard = Heard::default();
+        let mut tracker = ServerTracker::default();
         let (a, b) = ("10.0.0.1:7443", "10.0.0.2:7443");
-        let all = round(&mut heard, [says(a, 7), says(b, 7), says("127.0.0.1:7443", 7)]);
+        let all = poll(&mut tracker, [status(a, 7), status(b, 7), status("127.0.0.1:7443", 7)]);
         assert_eq!(all, servers(&[a, b]), "loopback addresses are excluded");
-        assert_eq!(round(&mut heard, [says(a, 7), None, None]), servers(&[a, b]), "one missed poll is tolerated");
+        assert_eq!(poll(&mut tracker, [status(a, 7), None, None]), servers(&[a, b]), "one missed poll is tolerated");
         assert_eq!(
-            round(&mut heard, [says(a, 7), says(b, 6), None]),
+            poll(&mut tracker, [status(a, 7), status(b, 6), None]),
             servers(&[a]),
             "a response from another term counts as missed"
         );
-        assert_eq!(round(&mut heard, [says(a, 7), says(b, 7), None]), servers(&[a, b]));
-        assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]));
+        assert_eq!(poll(&mut tracker, [status(a, 7), status(b, 7), None]), servers(&[a, b]));
+        assert_eq!(poll(&mut tracker, [None, None, None]), servers(&[a, b]));
         assert_eq!(
-            round(&mut heard, [None, None, None]),
+            poll(&mut tracker, [None, None, None]),
             servers(&[a, b]),
             "the last endpoints stay when the leader is cut off"
         );
         assert_eq!(
-            round(&mut heard, [says(a, 7), says("", 7), None]),
+            poll(&mut tracker, [status(a, 7), status("", 7), None]),
             servers(&[a]),
             "a member that stops serving is removed immediately"
         );
@@ -317,7 +332,7 @@ mod tests {
     #[test]
     fn returns_first_address_of_range() {
         for (range, first) in [("10.96.0.0/12", "10.96.0.1"), ("fd00::/108", "fd00::1")] {
-            assert_eq!(address(&range.parse().unwrap()), first.parse().ok());
+            assert_eq!(first_address(&range.parse().unwrap()), first.parse().ok());
         }
     }
 }

@@ -13,16 +13,16 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// How often digests are compared. Chosen so that a diverged member is found within a second.
-const COMPARE_EVERY: Duration = Duration::from_millis(400);
+const COMPARE_INTERVAL: Duration = Duration::from_millis(400);
 /// Timeout for a request to another member.
-const ANSWER_WITHIN: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A member's state digests, as (log index, digest) pairs.
 pub type Digests = Vec<(u64, String)>;
 
 /// The result of comparing the members' digests.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct Comparison {
     /// The members that differ from a majority of the voters, each with the first index at which it differs.
     pub wrong: BTreeMap<u64, u64>,
     /// The first index at which states differ and no digest has a majority.
@@ -34,31 +34,32 @@ pub struct Verdict {
 /// A digest is correct only if a majority of all voters has it. A majority of the few members that reported an index is
 /// not enough, because those could be the diverged ones.
 #[must_use]
-pub fn judge(voters: &BTreeSet<u64>, all: &BTreeMap<u64, Digests>) -> Verdict {
+pub fn compare_digests(voters: &BTreeSet<u64>, by_member: &BTreeMap<u64, Digests>) -> Comparison {
     let mut by_index: BTreeMap<u64, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
-    for (member, digests) in all {
+    for (member, digests) in by_member {
         for (index, digest) in digests {
             by_index.entry(*index).or_default().entry(digest).or_default().push(*member);
         }
     }
-    let mut verdict = Verdict::default();
+    let mut comparison = Comparison::default();
     for (index, digests) in by_index.iter().filter(|(_, digests)| digests.len() > 1) {
         let votes = |members: &Vec<u64>| members.iter().filter(|member| voters.contains(member)).count();
-        let Some((right, _)) = digests.iter().find(|(_, members)| votes(members) * 2 > voters.len()) else {
-            verdict.unclear = verdict.unclear.or(Some(*index));
+        let Some((majority_digest, _)) = digests.iter().find(|(_, members)| votes(members) * 2 > voters.len()) else {
+            comparison.unclear = comparison.unclear.or(Some(*index));
             continue;
         };
-        let others = digests.iter().filter(|(digest, _)| *digest != right).flat_map(|(_, members)| members);
-        for member in others {
-            verdict.wrong.entry(*member).or_insert(*index);
+        let other_members =
+            digests.iter().filter(|(digest, _)| *digest != majority_digest).flat_map(|(_, members)| members);
+        for member in other_members {
+            comparison.wrong.entry(*member).or_insert(*index);
         }
     }
-    verdict
+    comparison
 }
 
 /// Compares digests periodically while this member is the leader.
 pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: CancellationToken) {
-    let mut tick = tokio::time::interval(COMPARE_EVERY);
+    let mut tick = tokio::time::interval(COMPARE_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -70,54 +71,57 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
             continue;
         }
         let status = consensus.status();
-        let own = status.id;
-        let all = collect(&consensus, own).await;
-        let verdict = judge(&status.voters, &all);
-        if let (Some(index), true) = (verdict.unclear, verdict.wrong.is_empty()) {
-            let said = format!(
+        let own_id = status.id;
+        let by_member = collect_digests(&consensus, own_id).await;
+        let comparison = compare_digests(&status.voters, &by_member);
+        if let (Some(index), true) = (comparison.unclear, comparison.wrong.is_empty()) {
+            let message = format!(
                 "the members' states differ at log index {index}, and there is no majority yet to determine which \
                  is correct; if this persists, run `fairlead snapshot save` against each member and report a bug"
             );
-            alarms.set("divergence", Some(said));
+            alarms.set("divergence", Some(message));
         }
-        let agreed = verdict == Verdict::default();
-        for (member, index) in verdict.wrong {
+        let agreed = comparison == Comparison::default();
+        for (member, index) in comparison.wrong {
             let members = consensus.members();
-            let name = members.iter().find(|one| one.id == member).map_or("?", |one| one.name.as_str());
-            let said = format!(
+            let name = members
+                .iter()
+                .find(|candidate| candidate.id == member)
+                .map_or("?", |candidate| candidate.name.as_str());
+            let message = format!(
                 "member {name} was stopped because its state diverged from the majority at or before log \
                      index {index}; keep its data directory for analysis, then remove the member and join it \
                      again as a new one"
             );
-            alarms.set("divergence", Some(said));
+            alarms.set("divergence", Some(message));
             let reason = "its digest is not theirs";
-            if member == own {
+            if member == own_id {
                 consensus.fence(index, reason);
                 return;
             }
-            let request = FenceRequest { header: Some(consensus.header(member)), index, reason: reason.into() };
-            if let Ok(mut peer) = consensus.peer(member).await {
-                let _ = tokio::time::timeout(ANSWER_WITHIN, peer.fence(request)).await;
+            let request = FenceRequest { header: Some(consensus.peer_header(member)), index, reason: reason.into() };
+            if let Ok(mut peer) = consensus.peer_client(member).await {
+                let _ = tokio::time::timeout(REQUEST_TIMEOUT, peer.fence(request)).await;
             }
         }
         // Clear the alarm only when every member responds and agrees, so that it stays raised while one is stopped.
-        if agreed && all.len() == consensus.members().len() {
+        if agreed && by_member.len() == consensus.members().len() {
             alarms.set("divergence", None);
         }
     }
 }
 
-async fn collect(consensus: &Consensus, own: u64) -> BTreeMap<u64, Digests> {
-    let others = consensus.members().into_iter().map(|member| member.id).filter(|id| *id != own);
-    let asked = others.map(|id| async move {
-        let mut peer = consensus.peer(id).await.ok()?;
-        let request = DigestsRequest { header: Some(consensus.header(id)) };
-        let answer = tokio::time::timeout(ANSWER_WITHIN, peer.digests(request)).await.ok()?.ok()?;
-        let digests = answer.into_inner().digests.into_iter().map(|one| (one.index, one.digest));
+async fn collect_digests(consensus: &Consensus, own_id: u64) -> BTreeMap<u64, Digests> {
+    let other_members = consensus.members().into_iter().map(|member| member.id).filter(|id| *id != own_id);
+    let requests = other_members.map(|id| async move {
+        let mut peer = consensus.peer_client(id).await.ok()?;
+        let request = DigestsRequest { header: Some(consensus.peer_header(id)) };
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, peer.digests(request)).await.ok()?.ok()?;
+        let digests = response.into_inner().digests.into_iter().map(|entry| (entry.index, entry.digest));
         Some((id, digests.collect()))
     });
-    let answers = futures::future::join_all(asked).await;
-    answers.into_iter().flatten().chain([(own, consensus.digests())]).collect()
+    let responses = futures::future::join_all(requests).await;
+    responses.into_iter().flatten().chain([(own_id, consensus.digests())]).collect()
 }
 
 #[cfg(test)]
@@ -130,26 +134,35 @@ mod tests {
 
     #[test]
     fn only_majority_of_all_voters_decides() {
-        let all = |list: &[(u64, &[(u64, &str)])]| -> BTreeMap<u64, Digests> {
+        let by_member = |list: &[(u64, &[(u64, &str)])]| -> BTreeMap<u64, Digests> {
             list.iter().map(|(member, list)| (*member, digests(list))).collect()
         };
         let voters = BTreeSet::from([1, 2, 3]);
-        let wrong = |list: &[(u64, u64)]| Verdict { wrong: list.iter().copied().collect(), unclear: None };
-        let unclear = |index| Verdict { wrong: BTreeMap::new(), unclear: Some(index) };
-        let same = all(&[(1, &[(64, "a"), (70, "b")]), (2, &[(64, "a")]), (3, &[(64, "a"), (69, "c")])]);
-        assert_eq!(judge(&voters, &same), Verdict::default(), "digests at different indices are not compared");
-        let one = all(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "a"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
-        assert_eq!(judge(&voters, &one), wrong(&[(2, 128)]));
-        let first = all(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "y"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
-        assert_eq!(judge(&voters, &first), wrong(&[(2, 64)]), "the first diverging index is reported");
-        // The third member has not reached index 100, so either of the other two could be wrong.
-        let early = all(&[(1, &[(100, "x")]), (2, &[(100, "a")]), (3, &[(99, "c")])]);
-        assert_eq!(judge(&voters, &early), unclear(100));
-        let mixed = all(&[(1, &[(128, "x"), (130, "y")]), (2, &[(128, "a"), (130, "b")]), (3, &[(128, "a")])]);
-        assert_eq!(judge(&voters, &mixed), Verdict { wrong: BTreeMap::from([(1, 128)]), unclear: Some(130) });
-        let learner = all(&[(1, &[(64, "a")]), (4, &[(64, "x")]), (5, &[(64, "x")])]);
+        let wrong = |list: &[(u64, u64)]| Comparison { wrong: list.iter().copied().collect(), unclear: None };
+        let unclear = |index| Comparison { wrong: BTreeMap::new(), unclear: Some(index) };
+        let same = by_member(&[(1, &[(64, "a"), (70, "b")]), (2, &[(64, "a")]), (3, &[(64, "a"), (69, "c")])]);
         assert_eq!(
-            judge(&BTreeSet::from([1]), &learner),
+            compare_digests(&voters, &same),
+            Comparison::default(),
+            "digests at different indices are not compared"
+        );
+        let one_diverged =
+            by_member(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "a"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
+        assert_eq!(compare_digests(&voters, &one_diverged), wrong(&[(2, 128)]));
+        let first =
+            by_member(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "y"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
+        assert_eq!(compare_digests(&voters, &first), wrong(&[(2, 64)]), "the first diverging index is reported");
+        // The third member has not reached index 100, so either of the other two could be wrong.
+        let early = by_member(&[(1, &[(100, "x")]), (2, &[(100, "a")]), (3, &[(99, "c")])]);
+        assert_eq!(compare_digests(&voters, &early), unclear(100));
+        let mixed = by_member(&[(1, &[(128, "x"), (130, "y")]), (2, &[(128, "a"), (130, "b")]), (3, &[(128, "a")])]);
+        assert_eq!(
+            compare_digests(&voters, &mixed),
+            Comparison { wrong: BTreeMap::from([(1, 128)]), unclear: Some(130) }
+        );
+        let learner = by_member(&[(1, &[(64, "a")]), (4, &[(64, "x")]), (5, &[(64, "x")])]);
+        assert_eq!(
+            compare_digests(&BTreeSet::from([1]), &learner),
             wrong(&[(4, 64), (5, 64)]),
             "learners do not count towards the majority"
         );

@@ -5,24 +5,27 @@
 
 use crate::machine::State;
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::v1::{Event, Kind};
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::controller::events::*;
+
 /// How long an Event is kept after its last occurrence, in seconds.
-const KEPT_SECONDS: i64 = 3_600;
+const EVENT_TTL_SECONDS: i64 = 3_600;
 /// How often to check for expired Events.
-const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(30);
+const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
 /// Maximum number of Events deleted per check.
-const AT_ONCE: usize = 256;
+const MAX_DELETIONS_PER_CHECK: usize = 256;
 
 /// Returns delete commands for up to `limit` Events that have expired at `now`, in Unix seconds.
 #[must_use]
-pub fn stale(state: &State, now: i64, most: usize) -> Vec<Delete> {
+pub fn expired_events(state: &State, now: i64, limit: usize) -> Vec<Delete> {
     let events = state.list(Kind::Event, "").filter(|object| {
         let last = object.as_event().map(last_seen).unwrap_or_default();
-        now.saturating_sub(last) > KEPT_SECONDS
+        now.saturating_sub(last) > EVENT_TTL_SECONDS
     });
     let delete = |object: &fairlead_proto::model::ObjectRef| Delete {
         key: Some(object.key().to_wire()),
@@ -30,22 +33,23 @@ pub fn stale(state: &State, now: i64, most: usize) -> Vec<Delete> {
         expect_revision: object.metadata().revision,
         grace_period_seconds: None,
     };
-    events.take(most).map(|event| delete(&event)).collect()
+    events.take(limit).map(|event| delete(&event)).collect()
 }
 
 /// Returns the time of an Event's last occurrence as reported by its client, but no earlier than its creation.
 fn last_seen(event: &Event) -> i64 {
     let seconds = |text: &str| text.parse().map(jiff::Timestamp::as_second).unwrap_or_default();
-    let told = event.metadata.as_ref().map(|metadata| seconds(&metadata.creation_timestamp)).unwrap_or_default();
+    let created = event.metadata.as_ref().map(|metadata| seconds(&metadata.creation_timestamp)).unwrap_or_default();
     let series = serde_json::from_str::<serde_json::Value>(&event.extra_json).unwrap_or_default();
-    let again = series.pointer("/series/lastObservedTime").and_then(serde_json::Value::as_str).unwrap_or_default();
-    let said = seconds(&event.last_timestamp).max(seconds(again));
-    said.max(told)
+    let last_observed =
+        series.pointer("/series/lastObservedTime").and_then(serde_json::Value::as_str).unwrap_or_default();
+    let reported = seconds(&event.last_timestamp).max(seconds(last_observed));
+    reported.max(created)
 }
 
 /// Deletes expired Events while this member is the leader.
-pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken) {
-    let mut tick = tokio::time::interval(LOOK_EVERY);
+pub async fn run(consensus: Consensus, writer: Proposer, cancel: CancellationToken) {
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
@@ -56,7 +60,7 @@ pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken
             continue;
         }
         let now = i64::try_from(crate::runtime::time::now_ms() / 1000).unwrap_or(i64::MAX);
-        for delete in stale(&consensus.local().state, now, AT_ONCE) {
+        for delete in expired_events(&consensus.local_snapshot().state, now, MAX_DELETIONS_PER_CHECK) {
             if let Err(error) = writer.propose(command::Kind::Delete(delete)).await {
                 tracing::debug!(%error, "failed to delete an expired Event; will retry");
             }
@@ -72,25 +76,28 @@ mod tests {
     #[test]
     fn event_expires_an_hour_after_last_occurrence() {
         let mut world = World::newest();
-        let mut told = |name: &str, last: &str, extra: &str| {
+        let mut store_event = |name: &str, last: &str, extra: &str| {
             let stored = Event { last_timestamp: last.into(), extra_json: extra.into(), ..event(name) };
             world.run(put_with(stored.into(), None));
         };
-        let told_at = 1_700_000_003;
-        told("once", "", "");
-        told("again", "2023-11-14T23:00:00Z", "");
-        told("series", "", r#"{"series":{"lastObservedTime":"2023-11-14T23:00:00.000000Z","count":2}}"#);
-        told("unclear", "yesterday", "no JSON");
-        let names = |now: i64, most: usize| -> Vec<String> {
-            stale(&world.snapshot.state, now, most).into_iter().map(|one| one.key.unwrap().name).collect()
+        let created_at = 1_700_000_003;
+        store_event("once", "", "");
+        store_event("again", "2023-11-14T23:00:00Z", "");
+        store_event("series", "", r#"{"series":{"lastObservedTime":"2023-11-14T23:00:00.000000Z","count":2}}"#);
+        store_event("unclear", "yesterday", "no JSON");
+        let names = |now: i64, limit: usize| -> Vec<String> {
+            expired_events(&world.snapshot.state, now, limit)
+                .into_iter()
+                .map(|command| command.key.unwrap().name)
+                .collect()
         };
-        assert_eq!(names(told_at + KEPT_SECONDS - 5, 9), [""; 0]);
-        assert_eq!(names(told_at + KEPT_SECONDS + 60, 9), ["once", "unclear"]);
+        assert_eq!(names(created_at + EVENT_TTL_SECONDS - 5, 9), [""; 0]);
+        assert_eq!(names(created_at + EVENT_TTL_SECONDS + 60, 9), ["once", "unclear"]);
         // 23:00 is 1_700_002_800.
-        assert_eq!(names(1_700_002_800 + KEPT_SECONDS, 9), ["once", "unclear"]);
-        assert_eq!(names(1_700_002_801 + KEPT_SECONDS, 9), ["again", "once", "series", "unclear"]);
+        assert_eq!(names(1_700_002_800 + EVENT_TTL_SECONDS, 9), ["once", "unclear"]);
+        assert_eq!(names(1_700_002_801 + EVENT_TTL_SECONDS, 9), ["again", "once", "series", "unclear"]);
         assert_eq!(names(i64::MAX, 1), ["again"]);
-        let delete = stale(&world.snapshot.state, i64::MAX, 1).remove(0);
+        let delete = expired_events(&world.snapshot.state, i64::MAX, 1).remove(0);
         let revision = delete.expect_revision;
         assert_ne!(revision, 0);
         assert_eq!(world.run(command::Kind::Delete(delete)).outcome.rejection, None);

@@ -9,3 +9,6 @@ pub mod events;
 pub mod lease;
 pub mod overlaps;
 pub mod version;
+
+#[doc(hidden)]
+pub use crate::compat::controller::*;

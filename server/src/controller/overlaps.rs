@@ -2,12 +2,12 @@
 
 use crate::machine::State;
 use crate::machine::ranges::Cidrs;
-use crate::machine::version::HOST_NETWORKS;
+use crate::machine::version::HOST_NETWORKS_VERSION;
 use crate::raft::Consensus;
 use crate::runtime::time::stamp;
 use fairlead_proto::internal::v1::{SetMemberOverlaps, command};
 use fairlead_proto::model::host::normalize_overlaps;
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::HostNetwork;
 use ipnet::IpNet;
 use std::io;
@@ -59,14 +59,14 @@ pub async fn run(consensus: Consensus, find: FindOverlaps, gate: StartupGate, ca
 async fn monitor(consensus: &Consensus, find: FindOverlaps, gate: &StartupGate) {
     // The range is the cluster's, which may differ from this server's --service-cidr.
     wait_for(consensus, |state| !state.settings().cluster_id.is_empty()).await;
-    let service_cidr = consensus.local().state.settings().service_cidr.clone();
+    let service_cidr = consensus.local_snapshot().state.settings().service_cidr.clone();
     let ranges: Vec<IpNet> = service_cidr.parse::<Cidrs>().iter().flat_map(Cidrs::iter).collect();
-    let mut logged = Ok(Vec::new());
+    let mut last_logged = Ok(Vec::new());
     loop {
         let found = examine(consensus, find, ranges.clone()).await;
-        if found != logged {
+        if found != last_logged {
             log(&found, &service_cidr);
-            logged.clone_from(&found);
+            last_logged.clone_from(&found);
         }
         if let Ok(overlaps) = found {
             let mut storing = pin!(store(consensus, overlaps));
@@ -83,7 +83,7 @@ async fn monitor(consensus: &Consensus, find: FindOverlaps, gate: &StartupGate) 
 async fn examine(consensus: &Consensus, find: FindOverlaps, ranges: Vec<IpNet>) -> Result<Vec<HostNetwork>, String> {
     let addresses = consensus.members().into_iter().flat_map(|member| [member.peer_address, member.grpc_address]);
     let servers: Vec<IpAddr> = addresses.filter_map(|text| Some(text.parse::<SocketAddr>().ok()?.ip())).collect();
-    let found = aside(move || find(&ranges, &servers)).await.map_err(|error| error.to_string())?;
+    let found = spawn_blocking(move || find(&ranges, &servers)).await.map_err(|error| error.to_string())?;
     found.map(|overlaps| normalize_overlaps(&overlaps)).map_err(|error| error.to_string())
 }
 
@@ -107,8 +107,9 @@ fn log(found: &Result<Vec<HostNetwork>, String>, service_cidr: &str) {
 async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
     let id = consensus.status().id;
     let is_stored = |state: &State| state.member(id).map_or(overlaps.is_empty(), |member| member.overlaps == overlaps);
-    while !is_stored(&consensus.local().state) {
-        wait_for(consensus, |state| state.machine_version() >= HOST_NETWORKS && state.member(id).is_some()).await;
+    while !is_stored(&consensus.local_snapshot().state) {
+        wait_for(consensus, |state| state.machine_version() >= HOST_NETWORKS_VERSION && state.member(id).is_some())
+            .await;
         let command = command::Kind::SetMemberOverlaps(SetMemberOverlaps { id, overlaps: overlaps.clone() });
         match consensus.propose(stamp(command, None)).await.map(|outcome| outcome.rejection) {
             Ok(None) => return,
@@ -120,8 +121,8 @@ async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
 }
 
 /// Never returns if Raft stops first: another task reports that and stops the server.
-async fn wait_for(consensus: &Consensus, holds: impl Fn(&State) -> bool) {
-    let stopped = consensus.subscribe().wait_for(|snapshot| holds(&snapshot.state)).await.is_err();
+async fn wait_for(consensus: &Consensus, predicate: impl Fn(&State) -> bool) {
+    let stopped = consensus.subscribe().wait_for(|snapshot| predicate(&snapshot.state)).await.is_err();
     if stopped {
         std::future::pending::<()>().await;
     }

@@ -1,7 +1,7 @@
 //! Raises the machine version as soon as every member supports a newer one. Runs on the leader.
 
 use crate::machine::MACHINE_VERSION;
-use crate::machine::version::common;
+use crate::machine::version::common_version;
 use crate::raft::Consensus;
 use crate::runtime::time::stamp;
 use fairlead_proto::internal::v1::{SetMachineVersion, command};
@@ -9,30 +9,30 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// How often to check the members' versions.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Polls the members while this member is the leader and supports a newer machine version than the one in use.
 pub async fn run(consensus: Consensus, cancel: CancellationToken) {
-    let mut tick = tokio::time::interval(LOOK_EVERY);
+    let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
             _ = tick.tick() => {}
         }
-        let state = consensus.local().state.clone();
+        let state = consensus.local_snapshot().state.clone();
         // This also runs before the cluster is initialized, because initialization may need a newer version than the
         // first.
         if !consensus.is_leader() || state.machine_version() >= MACHINE_VERSION {
             continue;
         }
         let others = consensus.members().into_iter().map(|member| member.id).filter(|id| *id != consensus.status().id);
-        let asked = others.map(|id| {
+        let requests = others.map(|id| {
             let consensus = &consensus;
-            async move { consensus.status_of(id).await.map(|status| status.machine_version) }
+            async move { consensus.fetch_member_status(id).await.map(|status| status.machine_version) }
         });
-        let answers = futures::future::join_all(asked).await;
-        let Some(version) = common(answers.into_iter().chain([Some(MACHINE_VERSION)])) else {
+        let versions = futures::future::join_all(requests).await;
+        let Some(version) = common_version(versions.into_iter().chain([Some(MACHINE_VERSION)])) else {
             continue; // An unreachable member may be running an older version.
         };
         if version <= state.machine_version() {

@@ -4,8 +4,8 @@ pub mod prometheus_sd;
 
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::runtime::metrics::RenderMetrics;
-use crate::transport::connection_limit::{self, Seats};
+use crate::runtime;
+use crate::transport::connection_limit::{self, ConnectionLimit};
 use crate::transport::listener::Caller;
 use crate::transport::listener::HttpListener;
 use crate::transport::{KEEPALIVE, MAX_HEADERS};
@@ -22,8 +22,11 @@ use hyper_util::service::TowerToHyperService;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+#[doc(hidden)]
+pub use crate::compat::http::*;
+
 /// Timeout for receiving request headers on the metrics port, and for any connection's graceful shutdown.
-const HEADERS_WITHIN: Duration = Duration::from_secs(10);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Resource limits of an HTTP listener.
 #[derive(Clone, Copy, Debug)]
@@ -40,10 +43,10 @@ pub struct Limits {
 
 impl Limits {
     /// Limits for the metrics port, which is scraped periodically.
-    pub const SCRAPED: Self =
-        Self { connections: 256, life: Some(Duration::from_secs(600)), streams: 32, head_within: HEADERS_WITHIN };
+    pub const METRICS: Self =
+        Self { connections: 256, life: Some(Duration::from_secs(600)), streams: 32, head_within: HEADER_TIMEOUT };
     /// Limits for the REST API port, which has many clients and long-lived watches.
-    pub const SERVED: Self =
+    pub const REST_API: Self =
         Self { connections: 8_192, life: None, streams: 1_000, head_within: Duration::from_secs(90) };
 }
 
@@ -65,32 +68,32 @@ pub fn health(consensus: Consensus) -> Router {
 }
 
 /// Returns the router for `/metrics`, which requires a client certificate.
-pub fn metrics(render: RenderMetrics) -> Router {
-    let answer = move |Extension(caller): Extension<Caller>| async move {
-        match refused(&caller) {
-            Some(refused) => refused.into_response(),
+pub fn metrics(render: runtime::metrics::RenderMetrics) -> Router {
+    let handler = move |Extension(caller): Extension<Caller>| async move {
+        match reject_anonymous(&caller) {
+            Some(rejection) => rejection.into_response(),
             None => render().into_response(),
         }
     };
-    Router::new().route("/metrics", get(answer))
+    Router::new().route("/metrics", get(handler))
 }
 
 /// Returns a 401 response if the caller is anonymous.
-pub(crate) fn refused(caller: &Caller) -> Option<(StatusCode, &'static str)> {
-    let is_nobody = caller.identity == Identity::Anonymous;
-    is_nobody.then_some((StatusCode::UNAUTHORIZED, "a client certificate issued by this cluster is required\n"))
+pub(crate) fn reject_anonymous(caller: &Caller) -> Option<(StatusCode, &'static str)> {
+    let is_anonymous = caller.identity == Identity::Anonymous;
+    is_anonymous.then_some((StatusCode::UNAUTHORIZED, "a client certificate issued by this cluster is required\n"))
 }
 
 /// Serves `router` on `listener` until cancelled.
 ///
 /// # Errors
 /// Currently never fails: the listener retries failed accepts itself.
-pub async fn serve(
+pub async fn run_server(
     mut listener: HttpListener,
     (router, limits): (Router, Limits),
     cancel: CancellationToken,
 ) -> std::io::Result<()> {
-    let seats = Seats::new(limits.connections);
+    let connection_limit = ConnectionLimit::new(limits.connections);
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(MAX_BUFFER);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(limits.streams).max_header_list_size(MAX_HEADERS);
@@ -98,56 +101,56 @@ pub async fn serve(
     loop {
         let next = async {
             let accepted = listener.accept().await;
-            (accepted, seats.take().await)
+            (accepted, connection_limit.acquire().await)
         };
-        let ((connection, caller), seat) = tokio::select! {
+        let ((connection, caller), slot) = tokio::select! {
             () = cancel.cancelled() => return Ok(()),
             next = next => next,
         };
-        let seated = from_fn_with_state(seat.requests.clone(), connection_limit::seated);
-        let service = TowerToHyperService::new(router.clone().layer(seated).layer(Extension(caller)));
+        let track_layer = from_fn_with_state(slot.requests.clone(), connection_limit::track_in_flight);
+        let service = TowerToHyperService::new(router.clone().layer(track_layer).layer(Extension(caller)));
         let (builder, cancel) = (builder.clone(), cancel.clone());
-        let life = async move {
+        let lifetime = async move {
             match limits.life {
-                Some(life) => tokio::time::sleep(life).await,
+                Some(lifetime) => tokio::time::sleep(lifetime).await,
                 None => std::future::pending().await,
             }
         };
         tokio::spawn(async move {
-            let seat = seat;
-            let served = builder.serve_connection(TokioIo::new(connection), service);
-            tokio::pin!(served);
+            let slot = slot;
+            let serving = builder.serve_connection(TokioIo::new(connection), service);
+            tokio::pin!(serving);
             tokio::select! {
-                _ = served.as_mut() => {}
-                () = life => served.as_mut().graceful_shutdown(),
-                () = cancel.cancelled() => served.as_mut().graceful_shutdown(),
-                () = seat.wanted.cancelled() => return,
+                _ = serving.as_mut() => {}
+                () = lifetime => serving.as_mut().graceful_shutdown(),
+                () = cancel.cancelled() => serving.as_mut().graceful_shutdown(),
+                () = slot.wanted.cancelled() => return,
             }
-            let _ = tokio::time::timeout(HEADERS_WITHIN, served).await;
+            let _ = tokio::time::timeout(HEADER_TIMEOUT, serving).await;
         });
     }
 }
 
 /// The query parameters of `/readyz` and `/livez`, which match those of Kubernetes.
 #[derive(Debug, Default)]
-struct Asked {
+struct HealthQuery {
     /// Whether to list the result of every check.
     verbose: bool,
     /// Names of checks to ignore.
     exclude: Vec<String>,
 }
 
-impl Asked {
+impl HealthQuery {
     fn parse(query: Option<&str>) -> Self {
-        let mut asked = Self::default();
+        let mut params = Self::default();
         for pair in query.unwrap_or_default().split('&') {
             match pair.split_once('=').unwrap_or((pair, "")) {
-                ("verbose", _) => asked.verbose = true,
-                ("exclude", names) => asked.exclude.extend(names.split([',', ' ', '+']).map(str::to_owned)),
+                ("verbose", _) => params.verbose = true,
+                ("exclude", names) => params.exclude.extend(names.split([',', ' ', '+']).map(str::to_owned)),
                 _ => {}
             }
         }
-        asked
+        params
     }
 }
 
@@ -155,52 +158,52 @@ impl Asked {
 type Check = (&'static str, Option<String>);
 
 async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    judged("livez", vec![storage(&consensus)], &Asked::parse(query.as_deref()))
+    health_response("livez", vec![check_storage(&consensus)], &HealthQuery::parse(query.as_deref()))
 }
 
 async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
-    let returning =
-        consensus.is_returning().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
-    judged(
+    let recovering =
+        consensus.is_rejoining().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
+    health_response(
         "readyz",
-        vec![storage(&consensus), ("data", returning), ("quorum", quorum)],
-        &Asked::parse(query.as_deref()),
+        vec![check_storage(&consensus), ("data", recovering), ("quorum", quorum)],
+        &HealthQuery::parse(query.as_deref()),
     )
 }
 
-fn storage(consensus: &Consensus) -> Check {
+fn check_storage(consensus: &Consensus) -> Check {
     ("storage", consensus.failure().map(|failure| format!("storage failed: {failure}")))
 }
 
 /// Builds the response of a health endpoint. The status is 200 if all checks that are not excluded passed.
-fn judged(what: &str, checks: Vec<Check>, asked: &Asked) -> (StatusCode, String) {
-    let excluded = |name: &str| asked.exclude.iter().any(|one| one == name);
-    let counts = |(name, _): &&Check| !excluded(name);
-    let wrong: Vec<&String> = checks.iter().filter(counts).filter_map(|(_, error)| error.as_ref()).collect();
-    let code = if wrong.is_empty() {
+fn health_response(endpoint: &str, checks: Vec<Check>, params: &HealthQuery) -> (StatusCode, String) {
+    let is_excluded = |name: &str| params.exclude.iter().any(|excluded_name| excluded_name == name);
+    let is_included = |(name, _): &&Check| !is_excluded(name);
+    let failures: Vec<&String> = checks.iter().filter(is_included).filter_map(|(_, error)| error.as_ref()).collect();
+    let code = if failures.is_empty() {
         StatusCode::OK
-    } else if what == "livez" {
+    } else if endpoint == "livez" {
         StatusCode::INTERNAL_SERVER_ERROR
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
     let mut text = String::new();
-    if asked.verbose {
+    if params.verbose {
         for (name, error) in &checks {
             match error {
-                _ if excluded(name) => text.push_str(&format!("[+]{name} excluded: ok\n")),
+                _ if is_excluded(name) => text.push_str(&format!("[+]{name} excluded: ok\n")),
                 None => text.push_str(&format!("[+]{name} ok\n")),
                 Some(error) => text.push_str(&format!("[-]{name} failed: {error}\n")),
             }
         }
-        let passed = if wrong.is_empty() { "passed" } else { "failed" };
-        text.push_str(&format!("{what} check {passed}\n"));
-    } else if wrong.is_empty() {
+        let passed = if failures.is_empty() { "passed" } else { "failed" };
+        text.push_str(&format!("{endpoint} check {passed}\n"));
+    } else if failures.is_empty() {
         text.push_str("ok\n");
     } else {
-        let list = wrong.into_iter().cloned().collect::<Vec<_>>().join("; ");
-        text.push_str(&format!("{}: {list}\n", if what == "livez" { "not alive" } else { "not ready" }));
+        let list = failures.into_iter().cloned().collect::<Vec<_>>().join("; ");
+        text.push_str(&format!("{}: {list}\n", if endpoint == "livez" { "not alive" } else { "not ready" }));
     }
     (code, text)
 }
@@ -212,23 +215,26 @@ mod tests {
     #[test]
     fn failed_check_is_reported_and_can_be_excluded() {
         let checks = || vec![("storage", None), ("quorum", Some("nobody leads".to_owned()))];
-        let asked = |verbose: bool, exclude: &str| {
+        let params = |verbose: bool, exclude: &str| {
             let query = format!("{}exclude={exclude}", if verbose { "verbose&" } else { "" });
-            Asked::parse(Some(&query))
+            HealthQuery::parse(Some(&query))
         };
-        let said = |asked: Asked| judged("readyz", checks(), &asked);
-        assert_eq!(said(asked(false, "")), (StatusCode::SERVICE_UNAVAILABLE, "not ready: nobody leads\n".to_owned()));
-        let (code, text) = said(asked(true, ""));
+        let respond = |params: HealthQuery| health_response("readyz", checks(), &params);
+        assert_eq!(
+            respond(params(false, "")),
+            (StatusCode::SERVICE_UNAVAILABLE, "not ready: nobody leads\n".to_owned())
+        );
+        let (code, text) = respond(params(true, ""));
         assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(text, "[+]storage ok\n[-]quorum failed: nobody leads\nreadyz check failed\n");
-        assert_eq!(said(asked(false, "other,quorum")), (StatusCode::OK, "ok\n".to_owned()));
-        let (code, text) = said(asked(true, "quorum"));
+        assert_eq!(respond(params(false, "other,quorum")), (StatusCode::OK, "ok\n".to_owned()));
+        let (code, text) = respond(params(true, "quorum"));
         assert_eq!(
             (code, text.ends_with("[+]quorum excluded: ok\nreadyz check passed\n")),
             (StatusCode::OK, true),
             "{text}"
         );
-        let (code, _) = judged("livez", checks(), &asked(false, ""));
+        let (code, _) = health_response("livez", checks(), &params(false, ""));
         assert_eq!(code, StatusCode::INTERNAL_SERVER_ERROR);
     }
 }

@@ -4,7 +4,7 @@
 //! retained while it belongs to the cluster, so that Prometheus reports a failed target as down instead of dropping it.
 
 use crate::cluster::Nodes;
-use crate::http::refused;
+use crate::http::reject_anonymous;
 use crate::machine::State;
 use crate::raft::Consensus;
 use crate::transport::listener::Caller;
@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Last known metrics addresses, by role and name.
-type Addresses = BTreeMap<(&'static str, String), String>;
+type AddressCache = BTreeMap<(&'static str, String), String>;
 
 /// A process that Prometheus can scrape.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,38 +39,42 @@ pub struct Discovery {
     scheme: &'static str,
     consensus: Consensus,
     nodes: Arc<Nodes>,
-    seen: Mutex<Addresses>,
+    last_known: Mutex<AddressCache>,
 }
 
 impl Discovery {
     /// Creates the handler state. `scheme` is the URL scheme of the servers' metrics endpoints: `http` or `https`.
     #[must_use]
     pub fn new(scheme: &'static str, consensus: Consensus, nodes: Arc<Nodes>) -> Self {
-        Self { scheme, consensus, nodes, seen: Mutex::default() }
+        Self { scheme, consensus, nodes, last_known: Mutex::default() }
     }
 
-    async fn answer(&self) -> Value {
-        let (members, board) = tokio::join!(self.nodes.members(), self.nodes.board());
+    async fn discover(&self) -> Value {
+        let (members, board) = tokio::join!(self.nodes.members(), self.nodes.overview());
         let agents = board.nodes.into_iter().map(|node| (node.name, node.metrics_address));
-        let mut targets = targets(&self.consensus.local().state, &members, agents);
-        remember(&mut targets, &mut self.seen.lock().unwrap_or_else(PoisonError::into_inner));
-        document(self.scheme, &targets)
+        let mut targets = collect_targets(&self.consensus.local_snapshot().state, &members, agents);
+        apply_last_known(&mut targets, &mut self.last_known.lock().unwrap_or_else(PoisonError::into_inner));
+        render_target_groups(self.scheme, &targets)
     }
 }
 
 /// Returns the router for `/sd/prometheus`, which requires a client certificate.
 pub fn router(discovery: Discovery) -> Router {
     let discovery = Arc::new(discovery);
-    let answer = move |Extension(caller): Extension<Caller>| async move {
-        match refused(&caller) {
-            Some(refused) => refused.into_response(),
-            None => Json(discovery.answer().await).into_response(),
+    let handler = move |Extension(caller): Extension<Caller>| async move {
+        match reject_anonymous(&caller) {
+            Some(rejection) => rejection.into_response(),
+            None => Json(discovery.discover().await).into_response(),
         }
     };
-    Router::new().route("/sd/prometheus", get(answer))
+    Router::new().route("/sd/prometheus", get(handler))
 }
 
-fn targets(state: &State, members: &[MemberStatus], agents: impl Iterator<Item = (String, String)>) -> Vec<Target> {
+fn collect_targets(
+    state: &State,
+    members: &[MemberStatus],
+    agents: impl Iterator<Item = (String, String)>,
+) -> Vec<Target> {
     let server = |member: &MemberStatus| Target {
         role: "server",
         name: member.name.clone(),
@@ -87,25 +91,25 @@ fn targets(state: &State, members: &[MemberStatus], agents: impl Iterator<Item =
 
 /// Fills in unknown addresses from `last_known`, drops targets that still have none, and removes entries from
 /// `last_known` that no longer belong to the cluster.
-fn remember(targets: &mut Vec<Target>, seen: &mut Addresses) {
-    let mut known = Addresses::new();
+fn apply_last_known(targets: &mut Vec<Target>, last_known: &mut AddressCache) {
+    let mut current = AddressCache::new();
     for target in targets.iter_mut() {
         let key = (target.role, target.name.clone());
         if target.address.is_empty() {
-            target.address = seen.remove(&key).unwrap_or_default();
+            target.address = last_known.remove(&key).unwrap_or_default();
         }
         if !target.address.is_empty() {
-            known.insert(key, target.address.clone());
+            current.insert(key, target.address.clone());
         }
     }
-    *seen = known;
+    *last_known = current;
     targets.retain(|target| !target.address.is_empty());
 }
 
 /// Renders one target group per target, because their labels differ. Agents always serve metrics over plain HTTP.
-fn document(servers: &str, targets: &[Target]) -> Value {
+fn render_target_groups(server_scheme: &str, targets: &[Target]) -> Value {
     let group = |target: &Target| {
-        let scheme = if target.role == "server" { servers } else { "http" };
+        let scheme = if target.role == "server" { server_scheme } else { "http" };
         json!({
             "targets": [target.address],
             "labels": {
@@ -129,29 +133,30 @@ mod tests {
 
     #[test]
     fn retains_last_known_address_while_target_is_in_cluster() {
-        let mut seen = Addresses::new();
-        let mut told = |targets: &[(&'static str, &str, &str)]| {
-            let mut targets: Vec<Target> = targets.iter().map(|(role, name, at)| target(role, name, at)).collect();
-            remember(&mut targets, &mut seen);
+        let mut last_known = AddressCache::new();
+        let mut resolve = |targets: &[(&'static str, &str, &str)]| {
+            let mut targets: Vec<Target> =
+                targets.iter().map(|(role, name, address)| target(role, name, address)).collect();
+            apply_last_known(&mut targets, &mut last_known);
             targets.into_iter().map(|target| format!("{} {} {}", target.role, target.name, target.address)).collect()
         };
-        let none: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "")]);
+        let none: Vec<String> = resolve(&[("server", "n1", ""), ("agent", "n1", "")]);
         assert_eq!(none, [""; 0], "targets without an address are omitted");
-        let all: Vec<String> = told(&[("server", "n1", "a:1"), ("agent", "n1", "a:2"), ("agent", "n2", "")]);
+        let all: Vec<String> = resolve(&[("server", "n1", "a:1"), ("agent", "n1", "a:2"), ("agent", "n2", "")]);
         assert_eq!(all, ["server n1 a:1", "agent n1 a:2"]);
-        let down: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "b:2")]);
+        let down: Vec<String> = resolve(&[("server", "n1", ""), ("agent", "n1", "b:2")]);
         assert_eq!(down, ["server n1 a:1", "agent n1 b:2"], "a newer address replaces the cached one");
-        assert_eq!(told(&[("agent", "n1", "")]), ["agent n1 b:2"]);
-        let gone: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "")]);
+        assert_eq!(resolve(&[("agent", "n1", "")]), ["agent n1 b:2"]);
+        let gone: Vec<String> = resolve(&[("server", "n1", ""), ("agent", "n1", "")]);
         assert_eq!(gone, ["agent n1 b:2"], "a member that rejoins has no cached address");
     }
 
     #[test]
     fn renders_prometheus_http_sd_format() {
-        assert_eq!(document("https", &[]), json!([]));
+        assert_eq!(render_target_groups("https", &[]), json!([]));
         let targets = [target("server", "n1", "10.0.0.11:7490"), target("agent", "w1", "10.0.0.21:7491")];
         assert_eq!(
-            document("https", &targets),
+            render_target_groups("https", &targets),
             json!([
                 {"targets": ["10.0.0.11:7490"], "labels": {"__scheme__": "https", "__meta_fairlead_role": "server",
                     "__meta_fairlead_node": "n1", "__meta_fairlead_id": "7"}},

@@ -2,37 +2,40 @@
 
 use crate::kube::failure::Failure;
 use fairlead_kube::protobuf;
-use fairlead_proto::manifest::{self, ManifestError, Noted};
+use fairlead_proto::manifest::{self, ManifestError, ParsedDocument};
 use serde_json::Value;
+
+#[doc(hidden)]
+pub use crate::compat::kube::body::*;
 
 /// Maximum size of a request body in bytes: 3 MiB, like kube-apiserver's limit for writes.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
 /// Maximum nesting depth of a document.
 const MAX_DEPTH: usize = 100;
-const ACCEPTED: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
+const SUPPORTED_MEDIA_TYPES: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
 /// Returns the media type of a `Content-Type` header, in lower case and without parameters. As in Kubernetes, a missing
 /// or empty header means JSON.
 #[must_use]
 pub fn media_type(header: Option<&str>) -> String {
-    let bare = header.unwrap_or_default().split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    if bare.is_empty() { "application/json".to_owned() } else { bare }
+    let essence = header.unwrap_or_default().split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    if essence.is_empty() { "application/json".to_owned() } else { essence }
 }
 
 /// Decodes a request body of the given media type.
 ///
 /// # Errors
 /// Returns 415 for an unsupported media type, and 400 for a malformed or too deeply nested body.
-pub fn decode(media_type: &str, body: &[u8]) -> Result<Noted, Failure> {
+pub fn decode(media_type: &str, body: &[u8]) -> Result<ParsedDocument, Failure> {
     let decoded = match media_type {
-        "application/json" => json(body)?,
-        "application/yaml" | "application/apply-patch+yaml" => yaml(body)?,
-        "application/vnd.kubernetes.protobuf" => protobuf::decode(body).map(Noted::from).map_err(|why| {
-            Failure::bad_request(format!("failed to decode the request body as Kubernetes protobuf: {why}"))
+        "application/json" => decode_json(body)?,
+        "application/yaml" | "application/apply-patch+yaml" => decode_yaml(body)?,
+        "application/vnd.kubernetes.protobuf" => protobuf::decode(body).map(ParsedDocument::from).map_err(|error| {
+            Failure::bad_request(format!("failed to decode the request body as Kubernetes protobuf: {error}"))
         })?,
-        _ => return Err(Failure::media_type(ACCEPTED)),
+        _ => return Err(Failure::unsupported_media_type(SUPPORTED_MEDIA_TYPES)),
     };
-    if too_deep(&decoded.value, 0) {
+    if is_too_deep(&decoded.value, 0) {
         return Err(Failure::bad_request(format!("the request body is nested more than {MAX_DEPTH} levels deep")));
     }
     Ok(decoded)
@@ -42,16 +45,16 @@ pub fn decode(media_type: &str, body: &[u8]) -> Result<Noted, Failure> {
 ///
 /// # Errors
 /// Returns 400 if the body is not valid JSON.
-pub fn json(body: &[u8]) -> Result<Noted, Failure> {
+pub fn decode_json(body: &[u8]) -> Result<ParsedDocument, Failure> {
     serde_json::from_slice(body).map_err(|error| {
         Failure::bad_request(format!("the object provided is unrecognized (must be of type JSON): {error}"))
     })
 }
 
-fn yaml(body: &[u8]) -> Result<Noted, Failure> {
+fn decode_yaml(body: &[u8]) -> Result<ParsedDocument, Failure> {
     let text = std::str::from_utf8(body).map_err(|_| Failure::bad_request("the request body is not valid UTF-8"))?;
-    let unreadable = |error: ManifestError| Failure::bad_request(format!("error converting YAML to JSON: {error}"));
-    let mut documents = manifest::unopened(text).map_err(unreadable)?;
+    let invalid_yaml = |error: ManifestError| Failure::bad_request(format!("error converting YAML to JSON: {error}"));
+    let mut documents = manifest::raw_documents(text).map_err(invalid_yaml)?;
     match documents.len() {
         1 => Ok(documents.remove(0)),
         0 => Err(Failure::bad_request("the request body is empty")),
@@ -59,11 +62,11 @@ fn yaml(body: &[u8]) -> Result<Noted, Failure> {
     }
 }
 
-fn too_deep(value: &Value, depth: usize) -> bool {
+fn is_too_deep(value: &Value, depth: usize) -> bool {
     match value {
         Value::Object(_) | Value::Array(_) if depth >= MAX_DEPTH => true,
-        Value::Object(map) => map.values().any(|inner| too_deep(inner, depth + 1)),
-        Value::Array(list) => list.iter().any(|inner| too_deep(inner, depth + 1)),
+        Value::Object(map) => map.values().any(|inner| is_too_deep(inner, depth + 1)),
+        Value::Array(list) => list.iter().any(|inner| is_too_deep(inner, depth + 1)),
         _ => false,
     }
 }

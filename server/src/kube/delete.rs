@@ -2,114 +2,127 @@
 //! same path as a gRPC delete.
 
 use crate::api::authz::Verb;
-use crate::api::list::{self, Page};
-use crate::kube::answer::Answer;
+use crate::api::list::{self, PageRequest};
 use crate::kube::failure::{self, Failure};
-use crate::kube::read::selected;
-use crate::kube::request::{Asked, dry_run};
+use crate::kube::read::parse_selector;
+use crate::kube::request::{QueryOptions, parse_dry_run};
+use crate::kube::response::ApiResponse;
 use crate::kube::view::{self, View};
-use crate::kube::write::Writing;
-use crate::kube::{Kube, derived};
+use crate::kube::write::WriteRequest;
+use crate::kube::{RestApi, derived};
 use crate::machine;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::v1::{DeleteRequest, Kind, WriteEffect};
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-impl Kube {
+impl RestApi {
     /// Deletes one object.
-    pub(super) async fn delete(&self, writing: &Writing<'_>, options: &Value) -> Result<Answer, Failure> {
-        let kind = writing.kind()?;
-        let key = Key::new(kind, &writing.target.namespace, &writing.target.name);
-        let request = deletion(writing, &key, options)?;
+    pub(super) async fn delete(&self, context: &WriteRequest<'_>, options: &Value) -> Result<ApiResponse, Failure> {
+        let kind = context.writable_kind()?;
+        let key = Key::new(kind, &context.target.namespace, &context.target.name);
+        let request = build_delete_request(context, &key, options)?;
         let expected = (request.uid.clone(), request.revision);
-        let response = match self.objects.delete_for(writing.who, request).await {
+        let response = match self.objects.delete_for(context.identity, request).await {
             Ok(response) => response,
-            Err(refused) => {
-                let is_as_expected = |live: &ObjectRef| machine::check_expected((&expected.0, expected.1), &key, live);
-                self.undone(writing.who, &key, (refused, &is_as_expected)).await?;
+            Err(status) => {
+                let check_preconditions =
+                    |live: &ObjectRef| machine::check_delete_preconditions(&expected.0, expected.1, &key, live);
+                self.treat_as_reverted(context.identity, &key, status, &check_preconditions).await?;
                 // The object is derived, so it still exists. Clients wait for the deleted UID to disappear, so report a
                 // random one, as if a controller had already recreated the object.
-                return Ok(Answer::json(&failure::success(&key, &Uuid::new_v4().to_string())));
+                return Ok(ApiResponse::json(&failure::delete_success(&key, &Uuid::new_v4().to_string())));
             }
         };
-        let object = response.decoded();
-        let gone = response.rest.effect() == WriteEffect::Deleted;
+        let object = response.decode();
+        let is_deleted = response.rest.effect() == WriteEffect::Deleted;
         // Like kube-apiserver, return the final object for Pods and Services, and a `Status` for other kinds.
-        if gone && !matches!(kind, Kind::Pod | Kind::Service) {
-            return Ok(Answer::json(&failure::success(&key, &object.metadata().uid)));
+        if is_deleted && !matches!(kind, Kind::Pod | Kind::Service) {
+            return Ok(ApiResponse::json(&failure::delete_success(&key, &object.metadata().uid)));
         }
-        Ok(writing.answer(response, 200))
+        Ok(context.respond(response, 200))
     }
 
     /// Deletes every object that matches the request's selectors.
-    pub(super) async fn delete_all(&self, writing: &Writing<'_>, options: &Value) -> Result<Answer, Failure> {
-        let kind = writing.kind()?;
+    pub(super) async fn delete_collection(
+        &self,
+        context: &WriteRequest<'_>,
+        options: &Value,
+    ) -> Result<ApiResponse, Failure> {
+        let kind = context.writable_kind()?;
         let view = View::Own(kind);
-        self.may_read(writing.who, view, writing.target)?;
-        let selected = selected(view, writing.target, writing.asked)?;
-        let snapshot = self.snapshot(&Asked::default()).await?;
-        let listed = list::page(&snapshot, &selected.bases, &Page::default());
-        let listed = listed.map_err(|_| Failure::new(500, "InternalError", "failed to list the objects to delete"))?;
+        self.authorize_read(context.identity, view, context.target)?;
+        let selector = parse_selector(view, context.target, context.query)?;
+        let snapshot = self.snapshot(&QueryOptions::default()).await?;
+        let page = list::page(&snapshot, &selector.bases, &PageRequest::default());
+        let page = page.map_err(|_| Failure::new(500, "InternalError", "failed to list the objects to delete"))?;
         // Skip derived objects only for callers with write access. Other callers must reach the first delete, whatever
         // its object, so that they are rejected and the rejection is audited.
-        let may = self.objects.may(writing.who, (Verb::Write, &Key::new(kind, &writing.target.namespace, ""))).is_ok();
-        let is_written = |object: &ObjectRef| !may || derived::at(&snapshot, &object.key()).is_none();
-        let mut gone = Vec::new();
-        for object in listed.items.into_iter().filter(is_written) {
-            let mut request = deletion(writing, &object.key(), options)?;
+        let can_write = self
+            .objects
+            .authorize(context.identity, (Verb::Write, &Key::new(kind, &context.target.namespace, "")))
+            .is_ok();
+        let should_delete = |object: &ObjectRef| !can_write || derived::lookup(&snapshot, &object.key()).is_none();
+        let mut deleted = Vec::new();
+        for object in page.items.into_iter().filter(should_delete) {
+            let mut request = build_delete_request(context, &object.key(), options)?;
             request.uid.clone_from(&object.metadata().uid);
-            match self.objects.delete_for(writing.who, request).await.map_err(Failure::from) {
-                Ok(response) => gone.push(view::render(&response.decoded())),
+            match self.objects.delete_for(context.identity, request).await.map_err(Failure::from) {
+                Ok(response) => deleted.push(view::render(&response.decode())),
                 // The object was deleted or replaced concurrently, or the servers protect it from deletion.
-                Err(refused) if matches!(refused.code, 404 | 409) || (may && refused.code == 403) => {}
-                Err(refused) => return Err(refused),
+                Err(failure) if matches!(failure.code, 404 | 409) || (can_write && failure.code == 403) => {}
+                Err(failure) => return Err(failure),
             }
         }
-        let resource = writing.target.resource;
-        Ok(Answer::json(&json!({
+        let resource = context.target.resource;
+        Ok(ApiResponse::json(&json!({
             "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
-            "metadata": {"resourceVersion": self.consensus.local().state.revision().to_string()}, "items": gone,
+            "metadata": {"resourceVersion": self.consensus.local_snapshot().state.revision().to_string()}, "items": deleted,
         })))
     }
 }
 
-fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteRequest, Failure> {
-    let wrong = |field: &str, what: &str| Failure::bad_request(format!("DeleteOptions: {field} must be {what}"));
-    let part = |pointer: &str| options.pointer(pointer).filter(|part| !part.is_null());
+fn build_delete_request(context: &WriteRequest<'_>, key: &Key, options: &Value) -> Result<DeleteRequest, Failure> {
+    let type_error =
+        |field: &str, expected: &str| Failure::bad_request(format!("DeleteOptions: {field} must be {expected}"));
+    let lookup = |pointer: &str| options.pointer(pointer).filter(|lookup| !lookup.is_null());
     // Reject malformed options instead of ignoring them: dropping a precondition would change what gets deleted.
-    let text = |pointer: &str| match part(pointer) {
+    let string_at = |pointer: &str| match lookup(pointer) {
         None => Ok(String::new()),
-        Some(Value::String(text)) => Ok(text.clone()),
-        Some(_) => Err(wrong(pointer, "a string")),
+        Some(Value::String(string_at)) => Ok(string_at.clone()),
+        Some(_) => Err(type_error(pointer, "a string")),
     };
-    let is_some = options.is_object() || options.is_null();
-    if !is_some || !["", "DeleteOptions"].contains(&text("/kind")?.as_str()) {
-        return Err(wrong("the body", "an object of kind DeleteOptions"));
+    let is_object_or_null = options.is_object() || options.is_null();
+    if !is_object_or_null || !["", "DeleteOptions"].contains(&string_at("/kind")?.as_str()) {
+        return Err(type_error("the body", "an object of kind DeleteOptions"));
     }
-    if part("/preconditions").is_some_and(|part| !part.is_object()) {
-        return Err(wrong("/preconditions", "an object"));
+    if lookup("/preconditions").is_some_and(|lookup| !lookup.is_object()) {
+        return Err(type_error("/preconditions", "an object"));
     }
-    let grace = match part("/gracePeriodSeconds") {
-        None => writing.asked.grace_period_seconds,
-        Some(grace) => Some(grace.as_i64().ok_or_else(|| wrong("/gracePeriodSeconds", "an integer"))?),
+    let grace = match lookup("/gracePeriodSeconds") {
+        None => context.query.grace_period_seconds,
+        Some(grace) => Some(grace.as_i64().ok_or_else(|| type_error("/gracePeriodSeconds", "an integer"))?),
     };
-    let mut write = writing.options();
-    let words = part("/dryRun").map(|words| words.as_array().ok_or_else(|| wrong("/dryRun", "a list"))).transpose()?;
-    for word in words.into_iter().flatten() {
-        write.dry_run |= dry_run("DeleteOptions", word.as_str().unwrap_or_default())?;
+    let mut write_options = context.options();
+    let values =
+        lookup("/dryRun").map(|values| values.as_array().ok_or_else(|| type_error("/dryRun", "a list"))).transpose()?;
+    for value in values.into_iter().flatten() {
+        write_options.dry_run |= parse_dry_run("DeleteOptions", value.as_str().unwrap_or_default())?;
     }
-    let policy = text("/propagationPolicy")?;
+    let policy = string_at("/propagationPolicy")?;
     if !["", "Foreground", "Background", "Orphan"].contains(&policy.as_str()) {
-        let known = ["Foreground", "Background", "Orphan", "nil"];
-        let problem = Invalid::not_supported("propagationPolicy", &policy, &known);
+        let supported = ["Foreground", "Background", "Orphan", "nil"];
+        let problem = Invalid::not_supported("propagationPolicy", &policy, &supported);
         return Err(Failure::invalid_options("DeleteOptions", &problem));
     }
-    if !policy.is_empty() && part("/orphanDependents").is_some() {
-        let why = "orphanDependents and deletionPropagation cannot be both set";
-        return Err(Failure::invalid_options("DeleteOptions", &Invalid::invalid("propagationPolicy", &policy, why)));
+    if !policy.is_empty() && lookup("/orphanDependents").is_some() {
+        let message = "orphanDependents and deletionPropagation cannot be both set";
+        return Err(Failure::invalid_options(
+            "DeleteOptions",
+            &Invalid::invalid("propagationPolicy", &policy, message),
+        ));
     }
-    let revision = match text("/preconditions/resourceVersion")?.as_str() {
+    let revision = match string_at("/preconditions/resourceVersion")?.as_str() {
         "" => 0,
         digits => digits.parse().map_err(|_| {
             Failure::bad_request(format!(
@@ -119,8 +132,8 @@ fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteR
     };
     Ok(DeleteRequest {
         key: Some(key.to_wire()),
-        options: Some(write),
-        uid: text("/preconditions/uid")?,
+        options: Some(write_options),
+        uid: string_at("/preconditions/uid")?,
         revision,
         grace_period_seconds: grace,
     })

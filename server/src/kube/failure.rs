@@ -8,6 +8,9 @@ use fairlead_proto::v1::{FieldProblem, Kind, Problem};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
+#[doc(hidden)]
+pub use crate::compat::kube::failure::*;
+
 /// A failed request, with the contents of its `Status` response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
@@ -50,7 +53,7 @@ impl Failure {
 
     /// Creates a 405 failure for a verb that the resource does not support.
     #[must_use]
-    pub fn no_such_verb() -> Self {
+    pub fn method_not_allowed() -> Self {
         Self::new(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
     }
 
@@ -62,7 +65,7 @@ impl Failure {
 
     /// Creates a 415 failure for an unsupported `Content-Type`. `accepted` lists the supported types.
     #[must_use]
-    pub fn media_type(accepted: &str) -> Self {
+    pub fn unsupported_media_type(accepted: &str) -> Self {
         let message =
             format!("the body of the request was in an unknown format - accepted media types include: {accepted}");
         Self::new(415, "UnsupportedMediaType", message)
@@ -75,7 +78,7 @@ impl Failure {
         let mut failure = Self::new(422, "Invalid", format!("{options}.meta.k8s.io \"\" is invalid: {problem}"));
         failure.details.insert("group".into(), "meta.k8s.io".into());
         failure.details.insert("kind".into(), options.into());
-        failure.details.insert("causes".into(), json!([cause(&problem.to_wire())]));
+        failure.details.insert("causes".into(), json!([status_cause(&problem.to_wire())]));
         failure
     }
 
@@ -107,18 +110,18 @@ impl Failure {
 /// Converts a rejected patch to a [`Failure`]. A 422 always includes a cause, because older clients print only its
 /// causes.
 #[must_use]
-pub fn refused_patch(resource: &kinds::Kind, name: &str, refused: patch::Refused) -> Failure {
-    let reason = match refused.code {
+pub fn patch_failure(resource: &kinds::Kind, name: &str, error: patch::PatchError) -> Failure {
+    let reason = match error.code {
         413 => "RequestEntityTooLarge",
         422 => "Invalid",
         _ => "BadRequest",
     };
-    let mut failure = Failure::new(refused.code, reason, refused.message.clone());
-    if refused.code == 422 {
-        let why = refused.cause.unwrap_or(refused.message);
+    let mut failure = Failure::new(error.code, reason, error.message.clone());
+    if error.code == 422 {
+        let message = error.cause.unwrap_or(error.message);
         failure.details.insert("name".into(), name.into());
         failure.details.insert("kind".into(), resource.kind.into());
-        let cause = json!({"reason": "FieldValueInvalid", "message": why, "field": "patch"});
+        let cause = json!({"reason": "FieldValueInvalid", "message": message, "field": "patch"});
         failure.details.insert("causes".into(), json!([cause]));
     }
     failure
@@ -126,7 +129,7 @@ pub fn refused_patch(resource: &kinds::Kind, name: &str, refused: patch::Refused
 
 /// Returns the `Status` object for a successful deletion.
 #[must_use]
-pub fn success(key: &Key, uid: &str) -> Value {
+pub fn delete_success(key: &Key, uid: &str) -> Value {
     let mut details = json!({"name": key.name, "kind": key.kind.plural(), "uid": uid});
     if !key.kind.group().is_empty() {
         details["group"] = key.kind.group().into();
@@ -135,7 +138,7 @@ pub fn success(key: &Key, uid: &str) -> Value {
 }
 
 /// Returns the HTTP status code for a Kubernetes reason (`StatusReason` in apimachinery's meta/v1).
-fn code(reason: &str) -> u16 {
+fn code_for_reason(reason: &str) -> u16 {
     match reason {
         "BadRequest" => 400,
         "Unauthorized" => 401,
@@ -153,8 +156,8 @@ fn code(reason: &str) -> u16 {
 }
 
 impl From<NotAcceptable> for Failure {
-    fn from(why: NotAcceptable) -> Self {
-        Self::not_acceptable(why.to_string())
+    fn from(error: NotAcceptable) -> Self {
+        Self::not_acceptable(error.to_string())
     }
 }
 
@@ -168,9 +171,9 @@ impl From<tonic::Status> for Failure {
                 tonic::Code::InvalidArgument => "BadRequest",
                 _ => "InternalError",
             };
-            return Self::new(code(reason), reason, status.message());
+            return Self::new(code_for_reason(reason), reason, status.message());
         }
-        let mut failure = Self::new(code(&problem.reason), &problem.reason, problem.message);
+        let mut failure = Self::new(code_for_reason(&problem.reason), &problem.reason, problem.message);
         if let Some(key) = problem.key.as_ref().map(Key::from_wire).filter(|key| key.kind != Kind::Unspecified) {
             failure.details.insert("name".into(), key.name.clone().into());
             let kind = if problem.reason == "Invalid" { key.kind.title() } else { key.kind.plural() };
@@ -180,7 +183,7 @@ impl From<tonic::Status> for Failure {
             failure.details.insert("kind".into(), kind.into());
         }
         if !problem.causes.is_empty() {
-            failure.details.insert("causes".into(), problem.causes.iter().map(cause).collect());
+            failure.details.insert("causes".into(), problem.causes.iter().map(status_cause).collect());
         }
         match failure.code {
             // Clients retry automatically when given a delay, and a write that may have been executed must not be
@@ -192,7 +195,7 @@ impl From<tonic::Status> for Failure {
     }
 }
 
-fn cause(problem: &FieldProblem) -> Value {
+fn status_cause(problem: &FieldProblem) -> Value {
     let mut cause = json!({"reason": problem.reason, "message": problem.message});
     if !problem.field.is_empty() {
         cause["field"] = problem.field.clone().into();
@@ -204,35 +207,35 @@ fn cause(problem: &FieldProblem) -> Value {
 #[must_use]
 pub fn not_found(resource: &kinds::Kind, name: &str) -> Failure {
     let (group, plural) = (resource.group, resource.plural);
-    let message = format!("{} {name:?} not found", qualified((group, plural)));
-    about((group, plural), name, Failure::new(404, "NotFound", message))
+    let message = format!("{} {name:?} not found", qualified_name((group, plural)));
+    with_object_details((group, plural), name, Failure::new(404, "NotFound", message))
 }
 
 /// Describes a denied action in the wording of apiserver's `forbiddenMessage`. `location` is the API group and
 /// namespace.
 #[must_use]
-pub fn cannot(who: &Identity, (verb, resource): (&str, &str), place: (&str, &str)) -> String {
-    let (group, namespace) = place;
+pub fn forbidden_message(identity: &Identity, verb: &str, resource: &str, location: (&str, &str)) -> String {
+    let (group, namespace) = location;
     let scope =
         if namespace.is_empty() { "at the cluster scope".into() } else { format!("in the namespace {namespace:?}") };
-    format!("User {:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}", who.username())
+    format!("User {:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}", identity.username())
 }
 
 /// Creates a 403 failure. `resource` is the API group and plural; `name` is empty for a collection.
 #[must_use]
-pub fn forbidden(resource: (&str, &str), name: &str, why: &str) -> Failure {
-    let which = if name.is_empty() { String::new() } else { format!(" {name:?}") };
-    let message = format!("{}{which} is forbidden: {why}", qualified(resource));
-    about(resource, name, Failure::new(403, "Forbidden", message))
+pub fn forbidden(resource: (&str, &str), name: &str, reason: &str) -> Failure {
+    let quoted_name = if name.is_empty() { String::new() } else { format!(" {name:?}") };
+    let message = format!("{}{quoted_name} is forbidden: {reason}", qualified_name(resource));
+    with_object_details(resource, name, Failure::new(403, "Forbidden", message))
 }
 
 /// Returns a resource's group-qualified name, such as `endpointslices.discovery.k8s.io`.
-fn qualified((group, plural): (&str, &str)) -> String {
+fn qualified_name((group, plural): (&str, &str)) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
 
 /// Adds the affected object's name, group and resource to the details of `failure`.
-fn about((group, plural): (&str, &str), name: &str, mut failure: Failure) -> Failure {
+fn with_object_details((group, plural): (&str, &str), name: &str, mut failure: Failure) -> Failure {
     for (field, value) in [("name", name), ("group", group), ("kind", plural)] {
         if !value.is_empty() {
             failure.details.insert(field.into(), value.into());
@@ -276,19 +279,19 @@ mod tests {
         );
         assert_eq!(failure.code, 422);
         assert_eq!(Failure::from(status::compacted(3, 9)).code, 410);
-        let late = Failure::from(status::future_revision(9, 3));
-        assert_eq!((late.code, &late.details["retryAfterSeconds"]), (504, &json!(1)));
+        let too_new = Failure::from(status::future_revision(9, 3));
+        assert_eq!((too_new.code, &too_new.details["retryAfterSeconds"]), (504, &json!(1)));
         let cause = json!({"reason": "ResourceVersionTooLarge", "message": "Too large resource version"});
-        assert_eq!(late.details["causes"], json!([cause]));
+        assert_eq!(too_new.details["causes"], json!([cause]));
     }
 
     #[test]
     fn omits_retry_after_for_unknown_outcome() {
         use crate::raft::ProposeError;
-        let unknown = Failure::from(status::not_decided(&ProposeError::Unknown("cut off".into())));
+        let unknown = Failure::from(status::proposal_failed(&ProposeError::Unknown("cut off".into())));
         assert_eq!((unknown.code, unknown.details.get("retryAfterSeconds")), (504, None));
-        let certain = Failure::from(status::not_decided(&ProposeError::NotProposed("no leader".into())));
-        assert_eq!((certain.code, &certain.details["retryAfterSeconds"]), (503, &json!(1)));
+        let not_proposed = Failure::from(status::proposal_failed(&ProposeError::NotProposed("no leader".into())));
+        assert_eq!((not_proposed.code, &not_proposed.details["retryAfterSeconds"]), (503, &json!(1)));
     }
 
     #[test]

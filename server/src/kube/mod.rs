@@ -7,11 +7,11 @@
 //! pure: `view` (maps resources to stored objects), `table`, `accept`, `patch`, `fields` (server-side apply),
 //! `openapi`, `discovery` and `protobuf`.
 
-pub mod answer;
 pub mod body;
 pub mod failure;
 pub mod render_cache;
 pub mod request;
+pub mod response;
 pub mod view;
 
 mod delete;
@@ -19,23 +19,23 @@ mod derived;
 mod document;
 mod impersonate;
 mod leases;
-mod ranges;
 mod read;
 mod review;
+mod service_cidrs;
 mod watch;
 mod write;
 
-use crate::api::admit;
-use crate::api::bearer::{Bearers, Until};
-use crate::api::inflight_limit::{Busy, Held, Place};
+use crate::api::admission;
+use crate::api::bearer::{BearerAuthenticator, InterruptibleBody};
+use crate::api::inflight_limit::{InflightLimiter, InflightPermit, PermitBody};
 use crate::api::objects::ObjectsService;
 use crate::api::status;
 use crate::cluster::Nodes;
-use crate::kube::answer::Answer;
 use crate::kube::failure::Failure;
-use crate::kube::render_cache::Rendered;
-use crate::kube::request::{Asked, Path, Target};
-use crate::kube::write::Writing;
+use crate::kube::render_cache::RenderCache;
+use crate::kube::request::{ApiPath, QueryOptions, Target};
+use crate::kube::response::ApiResponse;
+use crate::kube::write::WriteRequest;
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::transport::listener::Caller;
@@ -43,9 +43,10 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, header};
 use axum::{Extension, Router};
-use fairlead_kube::accept::{Endpoint, Wanted};
-use fairlead_kube::{accept, fields, patch};
-use fairlead_proto::manifest::Noted;
+use fairlead_kube::accept::{LIST_AS_PARTIAL, OBJECT_AS_PARTIAL_LIST, ResponseFormat, RouteKind, negotiate};
+use fairlead_kube::fields::resolve_manager_name;
+use fairlead_kube::patch::PatchType;
+use fairlead_proto::manifest::ParsedDocument;
 use futures::StreamExt as _;
 use http_body::Frame;
 use serde_json::{Value, json};
@@ -54,26 +55,29 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
+#[doc(hidden)]
+pub use crate::compat::kube::*;
+
 /// Time limit for receiving a request body.
-const BODY_WITHIN: Duration = Duration::from_secs(30);
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for draining a request body that the handler did not read.
-const REST_WITHIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// An oversized body is read and discarded up to this multiple of the size limit.
-const DROPPED: usize = 16;
+const DRAIN_FACTOR: usize = 16;
 
 /// The Kubernetes REST API of one server.
-pub struct Kube {
+pub struct RestApi {
     objects: ObjectsService,
     consensus: Consensus,
     nodes: Arc<Nodes>,
-    rendered: Arc<Rendered>,
-    busy: Arc<Busy>,
-    bearers: Bearers,
+    render_cache: Arc<RenderCache>,
+    inflight_limit: Arc<InflightLimiter>,
+    bearer_auth: BearerAuthenticator,
     /// Cancelled to end all watches.
     cancel: CancellationToken,
 }
 
-impl Kube {
+impl RestApi {
     /// Creates the REST API on top of the given services. Cancelling `cancel` ends its watches.
     #[must_use]
     pub fn new(
@@ -81,9 +85,9 @@ impl Kube {
         (consensus, nodes): (Consensus, Arc<Nodes>),
         cancel: CancellationToken,
     ) -> Self {
-        let busy: Arc<Busy> = Arc::default();
-        let bearers = Bearers::new(consensus.clone(), busy.clone());
-        Self { objects, consensus, nodes, rendered: Arc::default(), busy, bearers, cancel }
+        let inflight_limit: Arc<InflightLimiter> = Arc::default();
+        let bearer_auth = BearerAuthenticator::new(consensus.clone(), inflight_limit.clone());
+        Self { objects, consensus, nodes, render_cache: Arc::default(), inflight_limit, bearer_auth, cancel }
     }
 
     /// Returns the router for everything under `/api`, `/apis`, `/openapi` and `/version`. Unknown paths get
@@ -94,48 +98,48 @@ impl Kube {
 }
 
 async fn serve(
-    State(kube): State<Arc<Kube>>,
+    State(api): State<Arc<RestApi>>,
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Response<Body> {
-    let begun = Instant::now();
-    let (mut head, body) = request.into_parts();
-    let body = Unread(Some(body));
-    let who = kube.bearers.identify(&caller.identity, &mut head.headers).await;
-    let headers = head.headers.clone();
-    let done = match who {
-        Ok(who) => match kube.busy.place(&who, head.method == Method::GET) {
-            Some(place) => kube.answer(&who, (&head, body)).await.map(|(verb, reply)| (verb, reply, place)),
-            None => Err(too_many()),
+    let started = Instant::now();
+    let (mut parts, body) = request.into_parts();
+    let body = DrainOnDrop(Some(body));
+    let identity = api.bearer_auth.authenticate(&caller.identity, &mut parts.headers).await;
+    let headers = parts.headers.clone();
+    let result = match identity {
+        Ok(identity) => match api.inflight_limit.try_acquire(&identity, parts.method == Method::GET) {
+            Some(permit) => api.dispatch(&identity, &parts, body).await.map(|(verb, reply)| (verb, reply, permit)),
+            None => Err(too_many_requests()),
         },
-        Err(refused) if refused.code() == Code::Unauthenticated => Err(Failure::unauthorized()),
-        Err(unknown) => Err(unknown.into()),
+        Err(status) if status.code() == Code::Unauthenticated => Err(Failure::unauthorized()),
+        Err(error) => Err(error.into()),
     };
-    let done = match done {
-        Ok((verb, Reply::Answer(answer), place)) => {
-            held(answer, &headers, place).await.map(|response| (verb, response))
+    let result = match result {
+        Ok((verb, Reply::Buffered(api_response), permit)) => {
+            buffered_response(api_response, &headers, permit).await.map(|response| (verb, response))
         }
         Ok((verb, Reply::Stream(response), _)) => Ok((verb, response)),
         Err(failure) => Err(failure),
     };
-    let (verb, mut response) = done.unwrap_or_else(|failure| ("other", refused(failure, &headers)));
-    if is_deprecated(head.uri.path()) {
+    let (verb, mut response) = result.unwrap_or_else(|failure| ("other", error_response(failure, &headers)));
+    if is_deprecated(parts.uri.path()) {
         response.headers_mut().append(header::WARNING, HeaderValue::from_static(ENDPOINTS_DEPRECATED));
     }
     let code = response.status().as_u16().to_string();
     metrics::counter!("fairlead_kube_requests_total", "verb" => verb, "code" => code).increment(1);
-    metrics::histogram!("fairlead_kube_request_seconds", "verb" => verb).record(begun.elapsed().as_secs_f64());
+    metrics::histogram!("fairlead_kube_request_seconds", "verb" => verb).record(started.elapsed().as_secs_f64());
     response
 }
 
-fn too_many() -> Failure {
+fn too_many_requests() -> Failure {
     Failure::new(429, "TooManyRequests", "too many requests, please try again later").retry_after(1)
 }
 
-fn refused(failure: Failure, headers: &HeaderMap) -> Response<Body> {
-    let wait = failure.details.get("retryAfterSeconds").and_then(Value::as_u64);
-    let mut response = Answer::from(failure).response(headers);
-    if let Some(seconds) = wait {
+fn error_response(failure: Failure, headers: &HeaderMap) -> Response<Body> {
+    let retry_after = failure.details.get("retryAfterSeconds").and_then(Value::as_u64);
+    let mut response = ApiResponse::from(failure).into_http(headers);
+    if let Some(seconds) = retry_after {
         response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
     }
     response
@@ -143,19 +147,23 @@ fn refused(failure: Failure, headers: &HeaderMap) -> Response<Body> {
 
 /// Builds the HTTP response for a client that sent `headers`, and counts its body against the in-flight limit until the
 /// client has read it. Fails with 429 if too many response bytes are already waiting to be read.
-async fn held(answer: Answer, headers: &HeaderMap, mut place: Place) -> Result<Response<Body>, Failure> {
-    if !place.weigh(answer.body.len()) {
-        return Err(too_many());
+async fn buffered_response(
+    api_response: ApiResponse,
+    headers: &HeaderMap,
+    mut permit: InflightPermit,
+) -> Result<Response<Body>, Failure> {
+    if !permit.try_reserve(api_response.body.len()) {
+        return Err(too_many_requests());
     }
-    let response = if answer.is_long() {
+    let response = if api_response.is_large() {
         // Compression is slow, so keep it off the async worker threads.
         let headers = headers.clone();
-        let compressed = tokio::task::spawn_blocking(move || answer.response(&headers)).await;
+        let compressed = tokio::task::spawn_blocking(move || api_response.into_http(&headers)).await;
         compressed.map_err(|error| Failure::new(500, "InternalError", error.to_string()))?
     } else {
-        answer.response(headers)
+        api_response.into_http(headers)
     };
-    Ok(response.map(|body| Body::new(Held::new(body, place))))
+    Ok(response.map(|body| Body::new(PermitBody::new(body, permit))))
 }
 
 /// The deprecation warning that kube-apiserver sends for v1 Endpoints (KEP-4974).
@@ -163,116 +171,136 @@ const ENDPOINTS_DEPRECATED: &str =
     "299 - \"v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice\"";
 
 fn is_deprecated(path: &str) -> bool {
-    matches!(request::path(path), Ok(Path::Objects(target)) if target.resource.kind == "Endpoints")
+    matches!(request::parse_path(path), Ok(ApiPath::Objects(target)) if target.resource.kind == "Endpoints")
 }
 
 /// A handler's result: a complete response or a watch stream.
 enum Reply {
-    Answer(Answer),
+    Buffered(ApiResponse),
     Stream(Response<Body>),
 }
 
-impl Kube {
-    async fn answer(
+impl RestApi {
+    async fn dispatch(
         &self,
-        who: &Identity,
-        (head, body): (&axum::http::request::Parts, Unread),
+        identity: &Identity,
+        parts: &axum::http::request::Parts,
+        body: DrainOnDrop,
     ) -> Result<(&'static str, Reply), Failure> {
-        let path = request::path(head.uri.path())?;
-        let asked = request::query(&head.method, head.uri.query().unwrap_or_default())?;
-        if *who == Identity::Anonymous && head.uri.path() != "/version" {
+        let path = request::parse_path(parts.uri.path())?;
+        let query = request::parse_query(&parts.method, parts.uri.query().unwrap_or_default())?;
+        if *identity == Identity::Anonymous && parts.uri.path() != "/version" {
             return Err(Failure::unauthorized());
         }
-        let accepted = text(&head.headers, header::ACCEPT);
+        let accept_header = header_str(&parts.headers, header::ACCEPT);
         let target = match path {
-            Path::Document(segments) => {
-                if head.method != Method::GET && head.method != Method::HEAD {
+            ApiPath::Document(segments) => {
+                if parts.method != Method::GET && parts.method != Method::HEAD {
                     return Err(Failure::no_such_path());
                 }
-                return Ok(("document", Reply::Answer(document::answer(&segments, accepted)?)));
+                return Ok(("document", Reply::Buffered(document::respond(&segments, accept_header)?)));
             }
-            Path::Objects(target) => target,
+            ApiPath::Objects(target) => target,
         };
-        let endpoint = if asked.watch { Endpoint::Watch } else { Endpoint::Objects };
-        let wanted = accept::wanted(accepted, endpoint)?;
-        let verb = verb(&head.method, &target, &asked)?;
-        let acting = impersonate::acting(&self.consensus.local().state, who, &head.headers)?;
-        match (verb, wanted) {
-            ("list", Wanted::PartialObjectMetadata { .. }) => {
-                return Err(Failure::not_acceptable(accept::LIST_AS_PARTIAL));
+        let route = if query.watch { RouteKind::Watch } else { RouteKind::Objects };
+        let format = negotiate(accept_header, route)?;
+        let verb = resolve_verb(&parts.method, &target, &query)?;
+        let effective_identity =
+            impersonate::effective_identity(&self.consensus.local_snapshot().state, identity, &parts.headers)?;
+        match (verb, format) {
+            ("list", ResponseFormat::PartialObjectMetadata { .. }) => {
+                return Err(Failure::not_acceptable(LIST_AS_PARTIAL));
             }
-            ("get", Wanted::PartialObjectMetadataList { .. }) => {
-                return Err(Failure::not_acceptable(accept::OBJECT_AS_PARTIAL_LIST));
+            ("get", ResponseFormat::PartialObjectMetadataList { .. }) => {
+                return Err(Failure::not_acceptable(OBJECT_AS_PARTIAL_LIST));
             }
             _ => {}
         }
-        let done = match verb {
+        let result = match verb {
             "watch" => {
-                let watching = self.watch(&acting, &target, (&asked, wanted)).await;
-                watching.map(|watching| Reply::Stream(self.while_good(who, watching)))
+                let stream = self.watch(&effective_identity, &target, &query, format).await;
+                stream.map(|stream| Reply::Stream(self.end_when_token_invalid(identity, stream)))
             }
-            "list" => self.list(&acting, &target, (&asked, wanted)).await.map(Reply::Answer),
-            "get" => self.get(&acting, &target, (&asked, wanted)).await.map(Reply::Answer),
+            "list" => self.list(&effective_identity, &target, &query, format).await.map(Reply::Buffered),
+            "get" => self.get(&effective_identity, &target, &query, format).await.map(Reply::Buffered),
             _ => {
-                let manager = fields::manager_of(&asked.manager, text(&head.headers, header::USER_AGENT));
-                let writing = Writing { verb, who: &acting, target: &target, asked: &asked, wanted, manager };
-                self.write(&writing, (head, body)).await.map(Reply::Answer)
+                let manager = resolve_manager_name(&query.manager, header_str(&parts.headers, header::USER_AGENT));
+                let context = WriteRequest {
+                    verb,
+                    identity: &effective_identity,
+                    target: &target,
+                    query: &query,
+                    format,
+                    manager,
+                };
+                self.write(&context, parts, body).await.map(Reply::Buffered)
             }
         };
-        let reply = done.map_err(|failure| denied(failure, &acting, (verb, &target)))?;
-        Ok((verb, shaped(reply, (&asked, wanted))))
+        let reply = result.map_err(|failure| format_forbidden(failure, &effective_identity, verb, &target))?;
+        Ok((verb, apply_output_format(reply, &query, format)))
     }
 
     /// Wraps a watch stream so that it ends with an `Unauthorized` event once the caller's bearer token is no longer
     /// valid.
-    fn while_good(&self, who: &Identity, stream: Response<Body>) -> Response<Body> {
-        if who.token().is_none() {
+    fn end_when_token_invalid(&self, identity: &Identity, stream: Response<Body>) -> Response<Body> {
+        if identity.token().is_none() {
             return stream;
         }
-        let last = Frame::data(watch::error(&Failure::unauthorized()));
-        stream.map(|body| Body::new(Until::new(body, self.bearers.clone().over(who.clone()), last)))
+        let final_frame = Frame::data(watch::error_event(&Failure::unauthorized()));
+        stream.map(|body| {
+            Body::new(InterruptibleBody::new(
+                body,
+                self.bearer_auth.clone().wait_until_invalid(identity.clone()),
+                final_frame,
+            ))
+        })
     }
 
     async fn write(
         &self,
-        writing: &Writing<'_>,
-        (head, mut body): (&axum::http::request::Parts, Unread),
-    ) -> Result<Answer, Failure> {
-        let media_type = body::media_type(head.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()));
-        let verb = writing.verb;
-        let given = decoded(verb, &media_type, &read_body(body.0.take().unwrap_or_default()).await?)?;
+        context: &WriteRequest<'_>,
+        parts: &axum::http::request::Parts,
+        mut body: DrainOnDrop,
+    ) -> Result<ApiResponse, Failure> {
+        let media_type =
+            body::media_type(parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()));
+        let verb = context.verb;
+        let decoded_body = decode_write_body(verb, &media_type, &read_body(body.0.take().unwrap_or_default()).await?)?;
         if matches!(verb, "delete" | "deletecollection") {
-            let options = given.value;
+            let options = decoded_body.value;
             return if verb == "delete" {
-                self.delete(writing, &options).await
+                self.delete(context, &options).await
             } else {
-                self.delete_all(writing, &options).await
+                self.delete_collection(context, &options).await
             };
         }
-        let resource = writing.target.resource;
-        let faults = given.duplicates.iter().map(|path| format!("duplicate field {path:?}")).collect();
-        let warnings = admit::judged(resource.kind, faults, writing.asked.validation).map_err(status::refused)?;
-        let answer = match verb {
+        let resource = context.target.resource;
+        let duplicate_fields = decoded_body.duplicates.iter().map(|path| format!("duplicate field {path:?}")).collect();
+        let warnings = admission::apply_field_validation(resource.kind, duplicate_fields, context.query.validation)
+            .map_err(status::admission_failed)?;
+        let api_response = match verb {
             "create" => {
-                let given = write::whole(given.value, writing.target)?;
-                let state = self.consensus.local();
-                match review::answer(&state.state, writing.who, (resource.plural, given.clone())) {
-                    Some(reviewed) => Answer::json(&reviewed?).with_code(201),
-                    None => self.create(writing, given).await?,
+                let decoded_body = write::with_type_meta(decoded_body.value, context.target)?;
+                let state = self.consensus.local_snapshot();
+                match review::evaluate(&state.state, context.identity, resource.plural, decoded_body.clone()) {
+                    Some(review_result) => ApiResponse::json(&review_result?).with_code(201),
+                    None => self.create(context, decoded_body).await?,
                 }
             }
-            "update" => self.update(writing, given.value).await?,
-            _ => self.patch(writing, &media_type, given.value).await?,
+            "update" => self.update(context, decoded_body.value).await?,
+            _ => self.patch(context, &media_type, decoded_body.value).await?,
         };
-        Ok(answer.warning(warnings))
+        Ok(api_response.with_warnings(warnings))
     }
 }
 
 /// Decodes the body of a write request according to its verb and media type.
-fn decoded(verb: &str, media_type: &str, bytes: &[u8]) -> Result<Noted, Failure> {
+fn decode_write_body(verb: &str, media_type: &str, bytes: &[u8]) -> Result<ParsedDocument, Failure> {
     match verb {
-        "patch" if patch::Type::of_content_type(media_type).is_some() => body::json(bytes),
-        "patch" if media_type != write::APPLY => Err(Failure::media_type(write::PATCHES)),
+        "patch" if PatchType::from_content_type(media_type).is_some() => body::decode_json(bytes),
+        "patch" if media_type != write::APPLY_MEDIA_TYPE => {
+            Err(Failure::unsupported_media_type(write::PATCH_MEDIA_TYPES))
+        }
         "delete" | "deletecollection" if bytes.is_empty() => Ok(json!({}).into()),
         _ => body::decode(media_type, bytes),
     }
@@ -280,20 +308,20 @@ fn decoded(verb: &str, media_type: &str, bytes: &[u8]) -> Result<Noted, Failure>
 
 /// Rewrites an authorization failure in Kubernetes' wording, followed by the original message, which names the missing
 /// role. Other failures, including 403s that already name their object, are returned unchanged.
-fn denied(failure: Failure, who: &Identity, (verb, target): (&str, &Target)) -> Failure {
+fn format_forbidden(failure: Failure, identity: &Identity, verb: &str, target: &Target) -> Failure {
     if failure.code != 403 || !failure.details.is_empty() {
         return failure;
     }
     let (group, plural) = (target.resource.group, target.resource.plural);
-    let part = if target.subresource.is_empty() { String::new() } else { format!("/{}", target.subresource) };
-    let sentence = failure::cannot(who, (verb, &format!("{plural}{part}")), (group, &target.namespace));
-    failure::forbidden((group, plural), &target.name, &format!("{sentence}: {}", failure.message))
+    let suffix = if target.subresource.is_empty() { String::new() } else { format!("/{}", target.subresource) };
+    let denial = failure::forbidden_message(identity, verb, &format!("{plural}{suffix}"), (group, &target.namespace));
+    failure::forbidden((group, plural), &target.name, &format!("{denial}: {}", failure.message))
 }
 
 /// Maps a request to its Kubernetes verb. Fails with 405 if the target resource does not support that verb.
-fn verb(method: &Method, target: &Target, asked: &Asked) -> Result<&'static str, Failure> {
+fn resolve_verb(method: &Method, target: &Target, query: &QueryOptions) -> Result<&'static str, Failure> {
     let verb = match (method, target.name.is_empty()) {
-        (&Method::GET, _) if asked.watch => "watch",
+        (&Method::GET, _) if query.watch => "watch",
         (&Method::GET, true) => "list",
         (&Method::GET, false) => "get",
         (&Method::POST, true) => "create",
@@ -301,67 +329,67 @@ fn verb(method: &Method, target: &Target, asked: &Asked) -> Result<&'static str,
         (&Method::PATCH, false) => "patch",
         (&Method::DELETE, true) => "deletecollection",
         (&Method::DELETE, false) => "delete",
-        _ => return Err(Failure::no_such_verb()),
+        _ => return Err(Failure::method_not_allowed()),
     };
     // For a namespaced resource, `create` and `deletecollection` require a namespace.
     if target.resource.namespaced && target.namespace.is_empty() && matches!(verb, "create" | "deletecollection") {
-        return Err(Failure::no_such_verb());
+        return Err(Failure::method_not_allowed());
     }
     let allowed = match target.resource.subresource(&target.subresource) {
-        Some(part) => part.verbs.contains(&verb),
+        Some(subresource) => subresource.verbs.contains(&verb),
         None => target.resource.can(verb),
     };
-    if allowed { Ok(verb) } else { Err(Failure::no_such_verb()) }
+    if allowed { Ok(verb) } else { Err(Failure::method_not_allowed()) }
 }
 
 /// Converts a buffered response to YAML or indented JSON if the client requested that.
-fn shaped(reply: Reply, (asked, wanted): (&Asked, Wanted)) -> Reply {
+fn apply_output_format(reply: Reply, query: &QueryOptions, format: ResponseFormat) -> Reply {
     match reply {
-        Reply::Answer(answer) if wanted == Wanted::Yaml => Reply::Answer(answer.yaml()),
-        Reply::Answer(answer) if asked.pretty => Reply::Answer(answer.pretty()),
+        Reply::Buffered(api_response) if format == ResponseFormat::Yaml => Reply::Buffered(api_response.into_yaml()),
+        Reply::Buffered(api_response) if query.pretty => Reply::Buffered(api_response.into_pretty()),
         reply => reply,
     }
 }
 
 /// A request body that is drained in the background, within size and time limits, if it is dropped unread. Closing the
 /// stream while the client is still sending would look like a transport error to the client.
-struct Unread(Option<Body>);
+struct DrainOnDrop(Option<Body>);
 
-impl Drop for Unread {
+impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         if let Some(body) = self.0.take().filter(|body| !http_body::Body::is_end_stream(body)) {
-            tokio::spawn(tokio::time::timeout(REST_WITHIN, read_within(body, body::MAX_BODY / DROPPED)));
+            tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, read_limited(body, body::MAX_BODY / DRAIN_FACTOR)));
         }
     }
 }
 
 async fn read_body(body: Body) -> Result<Vec<u8>, Failure> {
-    let read = tokio::time::timeout(BODY_WITHIN, read_within(body, body::MAX_BODY)).await;
+    let read = tokio::time::timeout(BODY_TIMEOUT, read_limited(body, body::MAX_BODY)).await;
     read.map_err(|_| Failure::new(408, "Timeout", "timed out after 30s waiting for the request body"))?
 }
 
 /// Reads a body of at most `limit` bytes. An oversized body is still read and discarded, up to [`DRAIN_FACTOR`] times
 /// the limit, because many clients read the response only after sending the whole request.
-async fn read_within(body: Body, most: usize) -> Result<Vec<u8>, Failure> {
-    let (mut pieces, mut read, mut length) = (body.into_data_stream(), Vec::new(), 0_usize);
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
-        length = length.saturating_add(piece.len());
-        if length <= most {
-            read.extend_from_slice(&piece);
-        } else if length > most.saturating_mul(DROPPED) {
+async fn read_limited(body: Body, limit: usize) -> Result<Vec<u8>, Failure> {
+    let (mut chunks, mut buffer, mut length) = (body.into_data_stream(), Vec::new(), 0_usize);
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
+        length = length.saturating_add(chunk.len());
+        if length <= limit {
+            buffer.extend_from_slice(&chunk);
+        } else if length > limit.saturating_mul(DRAIN_FACTOR) {
             break;
         } else {
-            read = Vec::new();
+            buffer = Vec::new();
         }
     }
-    if length <= most {
-        return Ok(read);
+    if length <= limit {
+        return Ok(buffer);
     }
-    Err(Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {most}")))
+    Err(Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {limit}")))
 }
 
-fn text(headers: &HeaderMap, name: header::HeaderName) -> &str {
+fn header_str(headers: &HeaderMap, name: header::HeaderName) -> &str {
     headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
 }
 
@@ -371,28 +399,29 @@ mod tests {
 
     #[test]
     fn resolves_only_verbs_the_resource_supports() {
-        let of = |method: Method, path: &str, query: &str| {
-            let Path::Objects(target) = request::path(path).unwrap() else { panic!("{path}") };
-            verb(&method, &target, &request::query(&method, query).unwrap()).map_err(|refused| refused.code)
+        let resolve = |method: Method, path: &str, query: &str| {
+            let ApiPath::Objects(target) = request::parse_path(path).unwrap() else { panic!("{path}") };
+            resolve_verb(&method, &target, &request::parse_query(&method, query).unwrap())
+                .map_err(|failure| failure.code)
         };
-        let (all, one) = ("/api/v1/namespaces/a/services", "/api/v1/namespaces/a/services/web");
-        assert_eq!(of(Method::GET, all, ""), Ok("list"));
-        assert_eq!(of(Method::GET, all, "watch=1"), Ok("watch"));
-        assert_eq!(of(Method::GET, one, ""), Ok("get"));
-        assert_eq!(of(Method::DELETE, all, ""), Ok("deletecollection"));
-        assert_eq!(of(Method::PATCH, &format!("{one}/status"), ""), Ok("patch"));
+        let (collection, object) = ("/api/v1/namespaces/a/services", "/api/v1/namespaces/a/services/web");
+        assert_eq!(resolve(Method::GET, collection, ""), Ok("list"));
+        assert_eq!(resolve(Method::GET, collection, "watch=1"), Ok("watch"));
+        assert_eq!(resolve(Method::GET, object, ""), Ok("get"));
+        assert_eq!(resolve(Method::DELETE, collection, ""), Ok("deletecollection"));
+        assert_eq!(resolve(Method::PATCH, &format!("{object}/status"), ""), Ok("patch"));
         for (method, path) in [
-            (Method::POST, one),
-            (Method::PUT, all),
+            (Method::POST, object),
+            (Method::PUT, collection),
             (Method::POST, "/api/v1/services"),
             (Method::DELETE, "/api/v1/services"),
             (Method::DELETE, "/api/v1/namespaces"),
             (Method::DELETE, "/api/v1/namespaces/a/services/web/status"),
             (Method::PUT, "/apis/coordination.k8s.io/v1/namespaces/a/leases/x"),
             (Method::GET, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"),
-            (Method::OPTIONS, all),
+            (Method::OPTIONS, collection),
         ] {
-            assert_eq!(of(method.clone(), path, ""), Err(405), "{method} {path}");
+            assert_eq!(resolve(method.clone(), path, ""), Err(405), "{method} {path}");
         }
     }
 }

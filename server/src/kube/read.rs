@@ -1,152 +1,162 @@
 //! The `get` and `list` verbs: select objects from one snapshot and render them in the negotiated format.
 
 use crate::api::authz::Verb;
-use crate::api::list::{self, Page, Unlisted};
+use crate::api::list::{self, ListError, PageRequest};
 use crate::api::{history, status};
-use crate::kube::answer::Answer;
 use crate::kube::failure::{self, Failure};
-use crate::kube::render_cache::{self, Form, Rendered};
-use crate::kube::request::{Asked, Revision, Target};
-use crate::kube::view::{Selected, View, key_of, rendered_slice};
-use crate::kube::{Kube, leases, ranges};
+use crate::kube::render_cache::{self, ItemFormat, RenderCache};
+use crate::kube::request::{QueryOptions, ReadRevision, Target};
+use crate::kube::response::ApiResponse;
+use crate::kube::view::{View, ViewSelector, find_derived_slice, namespaced_name};
+use crate::kube::{RestApi, leases, service_cidrs};
 use crate::machine::Snapshot;
 use crate::pki::Identity;
 use crate::runtime::time::now_ms;
 use bytes::Bytes;
-use fairlead_kube::accept::{Version, Wanted};
-use fairlead_kube::table::{self, Include, Shape};
+use fairlead_kube::accept::{MetaVersion, ResponseFormat};
+use fairlead_kube::table::{self, IncludeObject, TableOptions};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// One page of a list, with its items already serialized.
-struct Items {
+struct RenderedPage {
     bytes: Vec<Bytes>,
     revision: u64,
     token: String,
     remaining: Option<u64>,
 }
 
-impl Kube {
+impl RestApi {
     /// Returns a snapshot that satisfies the query's `resourceVersion`.
-    pub(super) async fn snapshot(&self, asked: &Asked) -> Result<Arc<Snapshot>, Failure> {
-        match asked.revision {
-            Revision::Newest => self.consensus.read().await.map_err(|error| status::unreadable(&error).into()),
-            Revision::Any => Ok(self.consensus.local()),
-            Revision::At(revision) => Ok(self.objects.reached(revision).await?),
+    pub(super) async fn snapshot(&self, query: &QueryOptions) -> Result<Arc<Snapshot>, Failure> {
+        match query.revision {
+            ReadRevision::Newest => self.consensus.read().await.map_err(|error| status::read_failed(&error).into()),
+            ReadRevision::Any => Ok(self.consensus.local_snapshot()),
+            ReadRevision::At(revision) => Ok(self.objects.wait_for_revision(revision).await?),
         }
     }
 
     /// Checks that `identity` is allowed to read `target`.
-    pub(super) fn may_read(&self, who: &Identity, view: View, target: &Target) -> Result<(), Failure> {
-        Ok(self.objects.may(who, (Verb::Read, &read_key(view, target)))?)
+    pub(super) fn authorize_read(&self, identity: &Identity, view: View, target: &Target) -> Result<(), Failure> {
+        Ok(self.objects.authorize(identity, (Verb::Read, &authorization_key(view, target)))?)
     }
 
     /// Returns one object.
     pub(super) async fn get(
         &self,
-        who: &Identity,
+        identity: &Identity,
         target: &Target,
-        (asked, wanted): (&Asked, Wanted),
-    ) -> Result<Answer, Failure> {
-        let Some(view) = View::of(target.resource) else {
-            let all = self.made(who, target, asked).await?;
-            let found =
-                all.items.into_iter().find(|item| item.pointer("/metadata/name") == Some(&target.name.clone().into()));
+        query: &QueryOptions,
+        format: ResponseFormat,
+    ) -> Result<ApiResponse, Failure> {
+        let Some(view) = View::for_resource(target.resource) else {
+            let synthetic = self.list_synthetic(identity, target, query).await?;
+            let found = synthetic
+                .items
+                .into_iter()
+                .find(|item| item.pointer("/metadata/name") == Some(&target.name.clone().into()));
             let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
-            return Ok(one(&found, (target, wanted), asked));
+            return Ok(object_response(&found, target, format, query));
         };
-        self.may_read(who, view, target)?;
-        let snapshot = self.snapshot(asked).await?;
-        let own = view.own().map(|kind| Key::new(kind, &target.namespace, &target.name));
-        let since = history::since(&snapshot, who, &target.namespace);
-        let live = own.as_ref().and_then(|key| history::now(&snapshot, key));
+        self.authorize_read(identity, view, target)?;
+        let snapshot = self.snapshot(query).await?;
+        let stored_key = view.stored_kind().map(|kind| Key::new(kind, &target.namespace, &target.name));
+        let since = history::hidden_through(&snapshot, identity, &target.namespace);
+        let live = stored_key.as_ref().and_then(|key| history::current_object(&snapshot, key));
         let found = match (live.filter(|object| object.metadata().revision > since), view) {
-            (Some(object), _) if wanted == Wanted::Json => {
-                let bytes = self.rendered.all((view, Form::Whole), std::slice::from_ref(&object));
-                return Ok(Answer::bytes(bytes.into_iter().next().unwrap_or_default()));
+            (Some(object), _) if format == ResponseFormat::Json => {
+                let bytes = self.render_cache.get_or_render(view, ItemFormat::Whole, std::slice::from_ref(&object));
+                return Ok(ApiResponse::json_bytes(bytes.into_iter().next().unwrap_or_default()));
             }
             (Some(object), _) => view.render(&object).into_iter().next(),
             (None, View::Own(_)) => None,
-            (None, View::Slices) => own.and_then(|key| rendered_slice(&snapshot.state, &key)),
+            (None, View::Slices) => stored_key.and_then(|key| find_derived_slice(&snapshot.state, &key)),
             (None, View::Addresses) => {
                 let expected_key = format!("{}/{}", target.namespace, target.name);
                 let objects = snapshot.state.list(Kind::Service, "");
-                objects.flat_map(|object| view.render(&object)).find(|value| key_of(value) == expected_key)
+                objects.flat_map(|object| view.render(&object)).find(|value| namespaced_name(value) == expected_key)
             }
         };
         let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
-        Ok(one(&found, (target, wanted), asked))
+        Ok(object_response(&found, target, format, query))
     }
 
     /// Returns a list, or one page of it.
     pub(super) async fn list(
         &self,
-        who: &Identity,
+        identity: &Identity,
         target: &Target,
-        (asked, wanted): (&Asked, Wanted),
-    ) -> Result<Answer, Failure> {
-        let now = seconds();
-        let form = form(wanted, asked.include, now);
-        let items = match View::of(target.resource) {
+        query: &QueryOptions,
+        format: ResponseFormat,
+    ) -> Result<ApiResponse, Failure> {
+        let now = now_seconds();
+        let item_format = item_format_for(format, query.include, now);
+        let items = match View::for_resource(target.resource) {
             Some(view) => {
-                self.may_read(who, view, target)?;
-                let mut selected = selected(view, target, asked)?;
-                let snapshot = match list::begun_at(&asked.token).map_err(unlisted)? {
-                    0 => self.snapshot(asked).await?,
-                    begun => self.objects.reached(begun).await?,
+                self.authorize_read(identity, view, target)?;
+                let mut selector = parse_selector(view, target, query)?;
+                let snapshot = match list::token_revision(&query.token).map_err(list_failure)? {
+                    0 => self.snapshot(query).await?,
+                    list_revision => self.objects.wait_for_revision(list_revision).await?,
                 };
-                selected.since(history::since(&snapshot, who, &target.namespace));
-                let page = page_of(asked);
-                let rendered = self.rendered.clone();
-                let unselective = asked.labels.is_empty() && asked.fields.is_empty();
-                let _permit = self.objects.turn(who).await?;
-                let listed = tokio::task::spawn_blocking(move || {
-                    let listed = list::page(&snapshot, &selected.bases, &page)?;
+                selector.set_since(history::hidden_through(&snapshot, identity, &target.namespace));
+                let page = requested_page(query);
+                let cache = self.render_cache.clone();
+                let is_unfiltered = query.labels.is_empty() && query.fields.is_empty();
+                let _permit = self.objects.acquire_list_permit(identity).await?;
+                let result = tokio::task::spawn_blocking(move || {
+                    let result = list::page(&snapshot, &selector.bases, &page)?;
                     let bytes = match view {
-                        View::Own(_) => rendered.all((view, form), &listed.items),
-                        View::Slices | View::Addresses => others(&selected, (&rendered, form), &listed.items),
+                        View::Own(_) => cache.get_or_render(view, item_format, &result.items),
+                        View::Slices | View::Addresses => render_derived(&selector, &cache, item_format, &result.items),
                     };
-                    let remaining = (unselective && listed.remaining > 0).then_some(listed.remaining);
-                    Ok(Items { bytes, revision: listed.revision, token: listed.token, remaining })
+                    let remaining = (is_unfiltered && result.remaining > 0).then_some(result.remaining);
+                    Ok(RenderedPage { bytes, revision: result.revision, token: result.token, remaining })
                 });
-                let listed = listed.await.map_err(|error| Failure::new(500, "InternalError", error.to_string()))?;
-                listed.map_err(|unlisted| expired(unlisted, &asked.token))?
+                let result = result.await.map_err(|error| Failure::new(500, "InternalError", error.to_string()))?;
+                result.map_err(|list_error| page_failure(list_error, &query.token))?
             }
             None => {
-                let made = self.made(who, target, asked).await?;
-                let bytes = made.items.iter().map(|item| made_bytes(made.table, form, item)).collect();
-                Items { bytes, revision: made.revision, token: String::new(), remaining: None }
+                let synthetic = self.list_synthetic(identity, target, query).await?;
+                let bytes =
+                    synthetic.items.iter().map(|item| render_synthetic(synthetic.table, item_format, item)).collect();
+                RenderedPage { bytes, revision: synthetic.revision, token: String::new(), remaining: None }
             }
         };
-        Ok(assembled(target, (wanted, form), &items))
+        Ok(list_response(target, format, item_format, &items))
     }
 
     /// Lists a resource that has no stored objects: Leases, built from node heartbeats, or ServiceCIDRs, built from the
     /// cluster settings.
-    pub(super) async fn made(&self, who: &Identity, target: &Target, asked: &Asked) -> Result<Made, Failure> {
-        self.objects.may(who, (Verb::Read, &Key::new(Kind::Node, "", "")))?;
-        let snapshot = self.snapshot(asked).await?;
-        let mut made = match target.resource.plural {
-            "leases" => leases::made(&snapshot, &self.nodes.board().await.nodes, now_ms()),
-            _ => ranges::made(&snapshot),
+    pub(super) async fn list_synthetic(
+        &self,
+        identity: &Identity,
+        target: &Target,
+        query: &QueryOptions,
+    ) -> Result<SyntheticList, Failure> {
+        self.objects.authorize(identity, (Verb::Read, &Key::new(Kind::Node, "", "")))?;
+        let snapshot = self.snapshot(query).await?;
+        let mut synthetic = match target.resource.plural {
+            "leases" => leases::synthesize(&snapshot, &self.nodes.overview().await.nodes, now_ms()),
+            _ => service_cidrs::synthesize(&snapshot),
         };
-        if !asked.labels.is_empty() || !asked.fields.is_empty() {
-            let selected = Selected::of_made((&asked.labels, &asked.fields)).map_err(unlisted)?;
-            made.items.retain(|item| selected.matches(item));
+        if !query.labels.is_empty() || !query.fields.is_empty() {
+            let selector = ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?;
+            synthetic.items.retain(|item| selector.matches(item));
         }
-        made.items.retain(|item| {
+        synthetic.items.retain(|item| {
             let namespace = item.pointer("/metadata/namespace").and_then(Value::as_str).unwrap_or_default();
             target.namespace.is_empty() || namespace == target.namespace
         });
-        Ok(made)
+        Ok(synthetic)
     }
 }
 
 /// Returns the key that a caller must be allowed to read in order to see `target`.
-pub(super) fn read_key(view: View, target: &Target) -> Key {
-    match view.own() {
+pub(super) fn authorization_key(view: View, target: &Target) -> Key {
+    match view.stored_kind() {
         Some(kind) if kind.is_namespaced() => Key::new(kind, &target.namespace, &target.name),
         Some(kind) => Key::new(kind, "", &target.name),
         // IPAddresses are cluster-scoped, so they require read access to Services in all namespaces.
@@ -155,30 +165,31 @@ pub(super) fn read_key(view: View, target: &Target) -> Key {
 }
 
 /// Objects that are synthesized on each read instead of being stored.
-pub struct Made {
+pub struct SyntheticList {
     /// The objects, as JSON.
     pub items: Vec<Value>,
     /// The revision of the snapshot they were built from.
     pub revision: u64,
     /// The table that displays them.
-    pub table: table::Of,
+    pub table: table::TableKind,
 }
 
 /// Builds the selector for a request from its path and query.
-pub(super) fn selected(view: View, target: &Target, asked: &Asked) -> Result<Selected, Failure> {
-    let selected = Selected::parse(view, &target.namespace, (&asked.labels, &asked.fields)).map_err(unlisted)?;
-    Ok(selected.named(&target.name))
+pub(super) fn parse_selector(view: View, target: &Target, query: &QueryOptions) -> Result<ViewSelector, Failure> {
+    let selector =
+        ViewSelector::parse(view, &target.namespace, (&query.labels, &query.fields)).map_err(list_failure)?;
+    Ok(selector.with_name(&target.name))
 }
 
-pub(super) fn unlisted(unlisted: Unlisted) -> Failure {
-    status::unlisted(unlisted).into()
+pub(super) fn list_failure(error: ListError) -> Failure {
+    status::list_failed(error).into()
 }
 
 /// Converts the error from fetching a page. If the page's revision has been compacted, the failure includes a token
 /// that continues the list from the current state.
-fn expired(why: Unlisted, token: &str) -> Failure {
-    match (why, list::inconsistent(token)) {
-        (Unlisted::Compacted { .. }, Some(token)) if !token.is_empty() => {
+fn page_failure(error: ListError, token: &str) -> Failure {
+    match (error, list::inconsistent_token(token)) {
+        (ListError::Compacted { .. }, Some(token)) if !token.is_empty() => {
             let message = "The provided continue parameter is too old to display a consistent list result. You can start a \
                 new list without the continue parameter, or use the continue token in this response to retrieve the \
                 remainder of the results, which may then show objects as of different times.";
@@ -186,101 +197,124 @@ fn expired(why: Unlisted, token: &str) -> Failure {
             failure.token = token;
             failure
         }
-        (why, _) => unlisted(why),
+        (error, _) => list_failure(error),
     }
 }
 
-fn page_of(asked: &Asked) -> Page {
-    let at = match (asked.exact, asked.revision) {
-        (Some(true), Revision::At(revision)) => Some(revision),
+fn requested_page(query: &QueryOptions) -> PageRequest {
+    let at = match (query.exact, query.revision) {
+        (Some(true), ReadRevision::At(revision)) => Some(revision),
         _ => None,
     };
-    Page { limit: asked.limit, token: asked.token.clone(), at }
+    PageRequest { limit: query.limit, token: query.token.clone(), at }
 }
 
 /// Renders the items of a view in which one stored object can yield several items. Objects that the view serves
 /// directly go through the cache; derived items are filtered by `selector`.
-fn others(selected: &Selected, (cache, form): (&Rendered, Form), objects: &[ObjectRef]) -> Vec<Bytes> {
-    let view = selected.view;
-    let one = |object: &ObjectRef| {
-        if view.shows(object.object_kind()) {
-            return cache.all((view, form), std::slice::from_ref(object));
+fn render_derived(
+    selector: &ViewSelector,
+    cache: &RenderCache,
+    item_format: ItemFormat,
+    objects: &[ObjectRef],
+) -> Vec<Bytes> {
+    let view = selector.view;
+    let render_object = |object: &ObjectRef| {
+        if view.serves_directly(object.object_kind()) {
+            return cache.get_or_render(view, item_format, std::slice::from_ref(object));
         }
-        let matching = view.render(object).into_iter().filter(|value| selected.matches(value));
-        matching.map(|value| render_cache::bytes(view.table(), form, &value)).collect()
+        let matching = view.render(object).into_iter().filter(|value| selector.matches(value));
+        matching.map(|value| render_cache::serialize(view.table_kind(), item_format, &value)).collect()
     };
-    objects.iter().flat_map(one).collect()
+    objects.iter().flat_map(render_object).collect()
 }
 
-fn made_bytes(of: table::Of, form: Form, item: &Value) -> Bytes {
-    render_cache::bytes(of, form, item)
+fn render_synthetic(table_kind: table::TableKind, item_format: ItemFormat, item: &Value) -> Bytes {
+    render_cache::serialize(table_kind, item_format, item)
 }
 
 /// Returns how each item must be rendered for a response in `format`.
-pub(super) fn form(wanted: Wanted, include: Include, now: i64) -> Form {
-    match wanted {
-        Wanted::Table { version } => Form::Row(include, version, now),
-        Wanted::PartialObjectMetadata { version } | Wanted::PartialObjectMetadataList { version } => {
-            Form::Partial(version)
+pub(super) fn item_format_for(format: ResponseFormat, include: IncludeObject, now: i64) -> ItemFormat {
+    match format {
+        ResponseFormat::Table { version } => ItemFormat::Row(include, version, now),
+        ResponseFormat::PartialObjectMetadata { version } | ResponseFormat::PartialObjectMetadataList { version } => {
+            ItemFormat::Partial(version)
         }
-        _ => Form::Whole,
+        _ => ItemFormat::Whole,
     }
 }
 
 /// Returns this server's current time in seconds since the Unix epoch.
-pub(super) fn seconds() -> i64 {
+pub(super) fn now_seconds() -> i64 {
     i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX)
 }
 
 /// Builds the response for a single object in the negotiated format.
-pub(super) fn one(value: &Value, (target, wanted): (&Target, Wanted), asked: &Asked) -> Answer {
-    match wanted {
-        Wanted::Table { version } => {
+pub(super) fn object_response(
+    value: &Value,
+    target: &Target,
+    format: ResponseFormat,
+    query: &QueryOptions,
+) -> ApiResponse {
+    match format {
+        ResponseFormat::Table { version } => {
             let revision = value.pointer("/metadata/resourceVersion").cloned().unwrap_or_default();
             let metadata = json!({"resourceVersion": revision});
-            let shape = Shape { metadata, include: asked.include, version, now: seconds(), ..Shape::default() };
-            Answer::json(&table::table(table_of(target), std::iter::once(value), shape))
+            let options = TableOptions {
+                metadata,
+                include: query.include,
+                version,
+                now: now_seconds(),
+                ..TableOptions::default()
+            };
+            ApiResponse::json(&table::render_table(table_kind_for(target), std::iter::once(value), options))
         }
-        Wanted::PartialObjectMetadata { version } => Answer::json(&table::partial(value, version)),
-        _ => Answer::json(value),
+        ResponseFormat::PartialObjectMetadata { version } => {
+            ApiResponse::json(&table::partial_metadata(value, version))
+        }
+        _ => ApiResponse::json(value),
     }
 }
 
 /// Returns the table that displays the target's resource.
-pub(super) fn table_of(target: &Target) -> table::Of {
-    match (View::of(target.resource), target.resource.plural) {
-        (Some(view), _) => view.table(),
-        (None, "leases") => table::Of::Lease,
-        (None, _) => table::Of::ServiceCidr,
+pub(super) fn table_kind_for(target: &Target) -> table::TableKind {
+    match (View::for_resource(target.resource), target.resource.plural) {
+        (Some(view), _) => view.table_kind(),
+        (None, "leases") => table::TableKind::Lease,
+        (None, _) => table::TableKind::ServiceCidr,
     }
 }
 
-fn table_bytes((of, version): (table::Of, Version), metadata: &Value, rows: &[Bytes]) -> Bytes {
-    let head = format!(
+fn serialize_table(table_kind: table::TableKind, version: MetaVersion, metadata: &Value, rows: &[Bytes]) -> Bytes {
+    let prefix = format!(
         "{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"columnDefinitions\":{},\"rows\":",
         version.api_version(),
-        table::columns(of)
+        table::column_definitions(table_kind)
     );
-    joined(&head, rows)
+    join_items(&prefix, rows)
 }
 
 /// Appends `items` to `prefix` as a JSON array and closes the enclosing object.
-fn joined(head: &str, items: &[Bytes]) -> Bytes {
-    let length = items.iter().map(|item| item.len() + 1).sum::<usize>() + head.len() + 4;
-    let mut text = Vec::with_capacity(length);
-    text.extend_from_slice(head.as_bytes());
-    text.push(b'[');
-    for (number, item) in items.iter().enumerate() {
-        if number > 0 {
-            text.push(b',');
+fn join_items(prefix: &str, items: &[Bytes]) -> Bytes {
+    let length = items.iter().map(|item| item.len() + 1).sum::<usize>() + prefix.len() + 4;
+    let mut buffer = Vec::with_capacity(length);
+    buffer.extend_from_slice(prefix.as_bytes());
+    buffer.push(b'[');
+    for (index, item) in items.iter().enumerate() {
+        if index > 0 {
+            buffer.push(b',');
         }
-        text.extend_from_slice(item);
+        buffer.extend_from_slice(item);
     }
-    text.extend_from_slice(b"]}\n");
-    Bytes::from(text)
+    buffer.extend_from_slice(b"]}\n");
+    Bytes::from(buffer)
 }
 
-fn assembled(target: &Target, (wanted, form): (Wanted, Form), items: &Items) -> Answer {
+fn list_response(
+    target: &Target,
+    format: ResponseFormat,
+    item_format: ItemFormat,
+    items: &RenderedPage,
+) -> ApiResponse {
     let mut metadata = json!({"resourceVersion": items.revision.to_string()});
     if !items.token.is_empty() {
         metadata["continue"] = items.token.clone().into();
@@ -289,16 +323,18 @@ fn assembled(target: &Target, (wanted, form): (Wanted, Form), items: &Items) -> 
         metadata["remainingItemCount"] = remaining.into();
     }
     let resource = target.resource;
-    let body = match (wanted, form) {
-        (Wanted::Table { version }, _) => table_bytes((table_of(target), version), &metadata, &items.bytes),
-        (_, Form::Partial(version)) => joined(
+    let body = match (format, item_format) {
+        (ResponseFormat::Table { version }, _) => {
+            serialize_table(table_kind_for(target), version, &metadata, &items.bytes)
+        }
+        (_, ItemFormat::Partial(version)) => join_items(
             &format!(
                 "{{\"kind\":\"PartialObjectMetadataList\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":",
                 version.api_version()
             ),
             &items.bytes,
         ),
-        _ => joined(
+        _ => join_items(
             &format!(
                 "{{\"kind\":\"{}List\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":",
                 resource.kind,
@@ -307,5 +343,5 @@ fn assembled(target: &Target, (wanted, form): (Wanted, Form), items: &Items) -> 
             &items.bytes,
         ),
     };
-    Answer::bytes(body)
+    ApiResponse::json_bytes(body)
 }

@@ -3,47 +3,47 @@
 
 use crate::kube::view::View;
 use bytes::Bytes;
-use fairlead_kube::accept::Version;
-use fairlead_kube::table::{self, Include, Of};
+use fairlead_kube::accept::MetaVersion;
+use fairlead_kube::table::{self, IncludeObject, TableKind};
 use fairlead_proto::model::ObjectRef;
 use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum size of one cache generation, in bytes. The cache holds two generations.
-const GENERATION: usize = 24 << 20;
+const GENERATION_BYTES: usize = 24 << 20;
 /// Approximate bookkeeping cost of one entry, in bytes.
-const ENTRY: usize = 160;
+const ENTRY_OVERHEAD: usize = 160;
 
 /// The format in which one item is serialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Form {
+pub enum ItemFormat {
     /// The full object, as JSON.
     Whole,
     /// Only the metadata, as `PartialObjectMetadata`.
-    Partial(Version),
+    Partial(MetaVersion),
     /// A table row. Rows show ages, so the format includes the current time in seconds since the Unix epoch.
-    Row(Include, Version, i64),
+    Row(IncludeObject, MetaVersion, i64),
 }
 
 /// A size-limited cache of serialized objects, with two generations. Entries that are used again move to the young
 /// generation; the rest are dropped with the old one.
 #[derive(Default)]
-pub struct Rendered(Mutex<Generations>);
+pub struct RenderCache(Mutex<Generations>);
 
-type Key = (View, Form, u64);
+type CacheKey = (View, ItemFormat, u64);
 /// The serialized items that a view produces from one stored object.
-type Parts = Arc<[Bytes]>;
+type RenderedItems = Arc<[Bytes]>;
 
 #[derive(Default)]
 struct Generations {
-    young: HashMap<Key, Parts>,
-    old: HashMap<Key, Parts>,
+    young: HashMap<CacheKey, RenderedItems>,
+    old: HashMap<CacheKey, RenderedItems>,
     bytes: usize,
 }
 
 impl Generations {
-    fn get(&mut self, key: &Key) -> Option<Parts> {
+    fn get(&mut self, key: &CacheKey) -> Option<RenderedItems> {
         if let Some(found) = self.young.get(key) {
             return Some(found.clone());
         }
@@ -52,50 +52,53 @@ impl Generations {
         Some(found)
     }
 
-    fn insert(&mut self, key: Key, parts: Parts) {
-        self.bytes += parts.iter().map(Bytes::len).sum::<usize>() + ENTRY;
-        self.young.insert(key, parts);
-        if self.bytes > GENERATION {
+    fn insert(&mut self, key: CacheKey, items: RenderedItems) {
+        self.bytes += items.iter().map(Bytes::len).sum::<usize>() + ENTRY_OVERHEAD;
+        self.young.insert(key, items);
+        if self.bytes > GENERATION_BYTES {
             self.old = std::mem::take(&mut self.young);
             self.bytes = 0;
         }
     }
 }
 
-impl Rendered {
+impl RenderCache {
     /// Returns the serialized items that `view` produces from `objects`, in order. Objects without a revision are never
     /// cached.
     #[must_use]
-    pub fn all(&self, (view, form): (View, Form), objects: &[ObjectRef]) -> Vec<Bytes> {
-        let mut found: Vec<Option<Parts>> = {
-            let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            objects.iter().map(|object| held.get(&(view, form, object.metadata().revision))).collect()
+    pub fn get_or_render(&self, view: View, format: ItemFormat, objects: &[ObjectRef]) -> Vec<Bytes> {
+        let mut slots: Vec<Option<RenderedItems>> = {
+            let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            objects.iter().map(|object| generations.get(&(view, format, object.metadata().revision))).collect()
         };
-        let mut made = Vec::new();
-        for (place, object) in found.iter_mut().zip(objects) {
-            if place.is_none() {
-                let parts: Parts = view.render(object).iter().map(|value| bytes(view.table(), form, value)).collect();
-                made.push(((view, form, object.metadata().revision), parts.clone()));
-                *place = Some(parts);
+        let mut new_entries = Vec::new();
+        for (slot, object) in slots.iter_mut().zip(objects) {
+            if slot.is_none() {
+                let items: RenderedItems =
+                    view.render(object).iter().map(|value| serialize(view.table_kind(), format, value)).collect();
+                new_entries.push(((view, format, object.metadata().revision), items.clone()));
+                *slot = Some(items);
             }
         }
-        if !made.is_empty() {
-            let mut held = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            for (key, parts) in made.into_iter().filter(|(key, _)| key.2 != 0) {
-                held.insert(key, parts);
+        if !new_entries.is_empty() {
+            let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            for (key, items) in new_entries.into_iter().filter(|(key, _)| key.2 != 0) {
+                generations.insert(key, items);
             }
         }
-        found.into_iter().flatten().flat_map(|parts| parts.iter().cloned().collect::<Vec<_>>()).collect()
+        slots.into_iter().flatten().flat_map(|items| items.iter().cloned().collect::<Vec<_>>()).collect()
     }
 }
 
 /// Serializes a rendered object in `format`.
 #[must_use]
-pub fn bytes(of: Of, form: Form, value: &Value) -> Bytes {
-    let text = match form {
-        Form::Whole => value.to_string(),
-        Form::Partial(version) => table::partial(value, version).to_string(),
-        Form::Row(include, version, now) => table::full_row(of, value, (include, version, now)).to_string(),
+pub fn serialize(table_kind: TableKind, format: ItemFormat, value: &Value) -> Bytes {
+    let text = match format {
+        ItemFormat::Whole => value.to_string(),
+        ItemFormat::Partial(version) => table::partial_metadata(value, version).to_string(),
+        ItemFormat::Row(include, version, now) => {
+            table::render_row(table_kind, value, (include, version, now)).to_string()
+        }
     };
     Bytes::from(text)
 }
@@ -112,34 +115,39 @@ mod tests {
 
     #[test]
     fn caches_each_format_separately() {
-        let (cache, view) = (Rendered::default(), View::Own(Kind::Service));
+        let (cache, view) = (RenderCache::default(), View::Own(Kind::Service));
         let objects = [service(1), service(2)];
-        let first = cache.all((view, Form::Whole), &objects);
-        let again = cache.all((view, Form::Whole), &objects);
+        let first = cache.get_or_render(view, ItemFormat::Whole, &objects);
+        let second = cache.get_or_render(view, ItemFormat::Whole, &objects);
         assert_eq!(first.len(), 2);
-        for (one, other) in first.iter().zip(&again) {
-            assert_eq!(one.as_ptr(), other.as_ptr(), "cached bytes should be shared");
+        for (left, right) in first.iter().zip(&second) {
+            assert_eq!(left.as_ptr(), right.as_ptr(), "cached bytes should be shared");
         }
-        let rows = cache.all((view, Form::Row(Include::Metadata, Version::V1, 100)), &objects);
+        let rows = cache.get_or_render(view, ItemFormat::Row(IncludeObject::Metadata, MetaVersion::V1, 100), &objects);
         assert!(rows[0].starts_with(b"{\"cells\":[\"s1\""), "{:?}", rows[0]);
         assert!(
-            cache.all((view, Form::Partial(Version::V1)), &objects)[0]
+            cache.get_or_render(view, ItemFormat::Partial(MetaVersion::V1), &objects)[0]
                 .starts_with(b"{\"kind\":\"PartialObjectMetadata\"")
         );
     }
 
     #[test]
     fn limits_size_and_retains_used_entries() {
-        let (cache, view) = (Rendered::default(), View::Own(Kind::Service));
-        let kept = cache.all((view, Form::Whole), &[service(1)]);
+        let (cache, view) = (RenderCache::default(), View::Own(Kind::Service));
+        let original = cache.get_or_render(view, ItemFormat::Whole, &[service(1)]);
         for round in 0..20_u64 {
-            let many: Vec<ObjectRef> = (0..20_000).map(|number| service(2 + round * 20_000 + number)).collect();
-            let _ = cache.all((view, Form::Whole), &many);
-            assert_eq!(cache.all((view, Form::Whole), &[service(1)])[0].as_ptr(), kept[0].as_ptr(), "{round}");
+            let batch: Vec<ObjectRef> = (0..20_000).map(|number| service(2 + round * 20_000 + number)).collect();
+            let _ = cache.get_or_render(view, ItemFormat::Whole, &batch);
+            assert_eq!(
+                cache.get_or_render(view, ItemFormat::Whole, &[service(1)])[0].as_ptr(),
+                original[0].as_ptr(),
+                "{round}"
+            );
         }
-        let held = cache.0.lock().unwrap();
-        let bytes =
-            |map: &HashMap<Key, Parts>| map.values().flat_map(|parts| parts.iter()).map(Bytes::len).sum::<usize>();
-        assert!(bytes(&held.young) + bytes(&held.old) <= 2 * GENERATION);
+        let generations = cache.0.lock().unwrap();
+        let total_bytes = |map: &HashMap<CacheKey, RenderedItems>| {
+            map.values().flat_map(|items| items.iter()).map(Bytes::len).sum::<usize>()
+        };
+        assert!(total_bytes(&generations.young) + total_bytes(&generations.old) <= 2 * GENERATION_BYTES);
     }
 }

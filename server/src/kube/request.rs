@@ -5,10 +5,13 @@ use crate::kube::failure::Failure;
 use axum::http::Method;
 use fairlead_kube::fields;
 use fairlead_kube::kinds;
-use fairlead_kube::table::Include;
+use fairlead_kube::table::IncludeObject;
 use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::FieldValidation;
 use percent_encoding::percent_decode_str;
+
+#[doc(hidden)]
+pub use crate::compat::kube::request::*;
 
 /// The object or collection that a request path refers to.
 #[derive(Clone, Debug)]
@@ -25,7 +28,7 @@ pub struct Target {
 
 /// A parsed request path.
 #[derive(Clone, Debug)]
-pub enum Path {
+pub enum ApiPath {
     /// An object or a collection.
     Objects(Target),
     /// The path segments of a document that describes the API itself, such as discovery or OpenAPI.
@@ -38,7 +41,7 @@ pub enum Path {
 /// # Errors
 /// Returns 404 for an unknown resource. Returns 400 if a segment is not UTF-8, is `.` or `..`, or contains `/`, `%` or
 /// NUL after decoding.
-pub fn path(raw: &str) -> Result<Path, Failure> {
+pub fn parse_path(raw: &str) -> Result<ApiPath, Failure> {
     let mut segments = Vec::new();
     for segment in raw.split('/').filter(|segment| !segment.is_empty()) {
         let segment = percent_decode_str(segment)
@@ -49,11 +52,11 @@ pub fn path(raw: &str) -> Result<Path, Failure> {
         }
         segments.push(segment.into_owned());
     }
-    let words: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let (group, version, rest) = match words.as_slice() {
+    let parts: Vec<&str> = segments.iter().map(String::as_str).collect();
+    let (group, version, rest) = match parts.as_slice() {
         ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
-        _ => return Ok(Path::Document(segments)),
+        _ => return Ok(ApiPath::Document(segments)),
     };
     let (namespace, rest) = match rest {
         // These paths name a Namespace object or its subresources. Anything else under a namespace is a resource in it.
@@ -77,12 +80,12 @@ pub fn path(raw: &str) -> Result<Path, Failure> {
         return Err(Failure::no_such_path());
     }
     let [namespace, name, subresource] = [namespace, name, subresource].map(str::to_owned);
-    Ok(Path::Objects(Target { resource, namespace, name, subresource }))
+    Ok(ApiPath::Objects(Target { resource, namespace, name, subresource }))
 }
 
 /// The `resourceVersion` parameter of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Revision {
+pub enum ReadRevision {
     /// Unset: the latest revision, read linearizably.
     #[default]
     Newest,
@@ -94,7 +97,7 @@ pub enum Revision {
 
 /// The parsed query parameters of a request.
 #[derive(Clone, Debug, Default)]
-pub struct Asked {
+pub struct QueryOptions {
     /// The `labelSelector` parameter.
     pub labels: String,
     /// The `fieldSelector` parameter.
@@ -104,7 +107,7 @@ pub struct Asked {
     /// The `continue` parameter: the token for the next page.
     pub token: String,
     /// The `resourceVersion` parameter.
-    pub revision: Revision,
+    pub revision: ReadRevision,
     /// The `resourceVersionMatch` parameter: `true` for `Exact`, `false` for `NotOlderThan`.
     pub exact: Option<bool>,
     /// The `watch` parameter.
@@ -124,7 +127,7 @@ pub struct Asked {
     /// The `force` parameter of server-side apply.
     pub force: bool,
     /// The `includeObject` parameter of table requests.
-    pub include: Include,
+    pub include: IncludeObject,
     /// The `gracePeriodSeconds` parameter of a delete.
     pub grace_period_seconds: Option<i64>,
     /// The `pretty` parameter: whether to indent JSON.
@@ -135,43 +138,44 @@ pub struct Asked {
 ///
 /// # Errors
 /// Returns 400 or 422 for an invalid value or combination of parameters.
-pub fn query(method: &Method, raw: &str) -> Result<Asked, Failure> {
-    let options = options_of(method);
-    let mut asked = Asked { validation: FieldValidation::Warn, ..Asked::default() };
+pub fn parse_query(method: &Method, raw: &str) -> Result<QueryOptions, Failure> {
+    let options_kind = options_kind_for(method);
+    let mut parsed = QueryOptions { validation: FieldValidation::Warn, ..QueryOptions::default() };
     for (name, value) in form_urlencoded::parse(raw.as_bytes()) {
         let value = value.into_owned();
         match name.as_ref() {
-            "labelSelector" => asked.labels = value,
-            "fieldSelector" => asked.fields = value,
-            "limit" => asked.limit = u32::try_from(number(&name, &value)?.max(0)).unwrap_or(u32::MAX),
-            "continue" => asked.token = value,
-            "resourceVersion" => asked.revision = revision(&value)?,
-            "resourceVersionMatch" if !value.is_empty() => asked.exact = Some(matching(&value)?),
-            "watch" => asked.watch = flag(&name, &value)?,
-            "allowWatchBookmarks" => asked.bookmarks = flag(&name, &value)?,
-            "sendInitialEvents" => asked.initial_events = Some(flag(&name, &value)?),
+            "labelSelector" => parsed.labels = value,
+            "fieldSelector" => parsed.fields = value,
+            "limit" => parsed.limit = u32::try_from(parse_integer(&name, &value)?.max(0)).unwrap_or(u32::MAX),
+            "continue" => parsed.token = value,
+            "resourceVersion" => parsed.revision = parse_revision(&value)?,
+            "resourceVersionMatch" if !value.is_empty() => parsed.exact = Some(parse_revision_match(&value)?),
+            "watch" => parsed.watch = parse_bool(&name, &value)?,
+            "allowWatchBookmarks" => parsed.bookmarks = parse_bool(&name, &value)?,
+            "sendInitialEvents" => parsed.initial_events = Some(parse_bool(&name, &value)?),
             "timeoutSeconds" => {
-                asked.timeout_seconds = u64::try_from(number(&name, &value)?).ok().filter(|time| *time > 0)
+                parsed.timeout_seconds =
+                    u64::try_from(parse_integer(&name, &value)?).ok().filter(|seconds| *seconds > 0)
             }
-            "dryRun" if !value.is_empty() => asked.dry_run = dry_run(options, &value)?,
-            "fieldValidation" if !value.is_empty() => asked.validation = validation(options, &value)?,
-            "fieldManager" => asked.manager = manager(options, value)?,
-            "force" => asked.force = flag(&name, &value)?,
-            "includeObject" => asked.include = Include::parse(&value).map_err(Failure::bad_request)?,
-            "gracePeriodSeconds" => asked.grace_period_seconds = Some(number(&name, &value)?),
-            "pretty" => asked.pretty = flag(&name, &value).unwrap_or(true),
+            "dryRun" if !value.is_empty() => parsed.dry_run = parse_dry_run(options_kind, &value)?,
+            "fieldValidation" if !value.is_empty() => parsed.validation = parse_field_validation(options_kind, &value)?,
+            "fieldManager" => parsed.manager = parse_field_manager(options_kind, value)?,
+            "force" => parsed.force = parse_bool(&name, &value)?,
+            "includeObject" => parsed.include = IncludeObject::parse(&value).map_err(Failure::bad_request)?,
+            "gracePeriodSeconds" => parsed.grace_period_seconds = Some(parse_integer(&name, &value)?),
+            "pretty" => parsed.pretty = parse_bool(&name, &value).unwrap_or(true),
             _ => {}
         }
     }
-    check(&asked)?;
-    Ok(asked)
+    validate_list_options(&parsed)?;
+    Ok(parsed)
 }
 
 /// The Kubernetes kind of a read request's options.
 const LIST_OPTIONS: &str = "ListOptions";
 
 /// Returns the Kubernetes kind of the options in a request with this method.
-fn options_of(method: &Method) -> &'static str {
+fn options_kind_for(method: &Method) -> &'static str {
     match *method {
         Method::POST => "CreateOptions",
         Method::PUT => "UpdateOptions",
@@ -182,46 +186,47 @@ fn options_of(method: &Method) -> &'static str {
 }
 
 /// Validates combinations of parameters (k8s.io/apimachinery/pkg/apis/meta/internalversion/validation).
-fn check(asked: &Asked) -> Result<(), Failure> {
-    let forbidden = |field: &str, why: &str| Failure::invalid_options(LIST_OPTIONS, &Invalid::forbidden(field, why));
-    if asked.watch {
-        if asked.initial_events.is_some() && asked.exact.is_none() {
-            let why = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-            return Err(forbidden("sendInitialEvents", why));
+fn validate_list_options(parsed: &QueryOptions) -> Result<(), Failure> {
+    let forbidden =
+        |field: &str, message: &str| Failure::invalid_options(LIST_OPTIONS, &Invalid::forbidden(field, message));
+    if parsed.watch {
+        if parsed.initial_events.is_some() && parsed.exact.is_none() {
+            let message = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
+            return Err(forbidden("sendInitialEvents", message));
         }
-        if asked.exact.is_some() && asked.initial_events.is_none() {
+        if parsed.exact.is_some() && parsed.initial_events.is_none() {
             return Err(forbidden(
                 "resourceVersionMatch",
                 "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided",
             ));
         }
-        if asked.exact == Some(true) {
+        if parsed.exact == Some(true) {
             return Err(forbidden("resourceVersionMatch", "resourceVersionMatch must be NotOlderThan for watch"));
         }
         return Ok(());
     }
-    if asked.initial_events.is_some() {
+    if parsed.initial_events.is_some() {
         return Err(forbidden("sendInitialEvents", "sendInitialEvents is forbidden for list"));
     }
-    if asked.exact.is_some() && asked.revision == Revision::Newest {
+    if parsed.exact.is_some() && parsed.revision == ReadRevision::Newest {
         return Err(forbidden(
             "resourceVersionMatch",
             "resourceVersionMatch is forbidden unless resourceVersion is provided",
         ));
     }
-    if asked.exact == Some(true) && asked.revision == Revision::Any {
+    if parsed.exact == Some(true) && parsed.revision == ReadRevision::Any {
         return Err(forbidden(
             "resourceVersionMatch",
             "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"",
         ));
     }
-    if !asked.token.is_empty() && matches!(asked.revision, Revision::At(_)) {
+    if !parsed.token.is_empty() && matches!(parsed.revision, ReadRevision::At(_)) {
         return Err(Failure::bad_request("specifying resource version is not allowed when using continue"));
     }
     Ok(())
 }
 
-fn number(name: &str, value: &str) -> Result<i64, Failure> {
+fn parse_integer(name: &str, value: &str) -> Result<i64, Failure> {
     if value.is_empty() {
         return Ok(0);
     }
@@ -229,7 +234,7 @@ fn number(name: &str, value: &str) -> Result<i64, Failure> {
 }
 
 /// Parses a boolean parameter, ignoring case. As in Kubernetes, a parameter without a value is true.
-fn flag(name: &str, value: &str) -> Result<bool, Failure> {
+fn parse_bool(name: &str, value: &str) -> Result<bool, Failure> {
     match value.to_ascii_lowercase().as_str() {
         "" | "true" | "1" | "t" => Ok(true),
         "false" | "0" | "f" => Ok(false),
@@ -237,17 +242,20 @@ fn flag(name: &str, value: &str) -> Result<bool, Failure> {
     }
 }
 
-fn revision(value: &str) -> Result<Revision, Failure> {
+fn parse_revision(value: &str) -> Result<ReadRevision, Failure> {
     match value {
-        "" => Ok(Revision::Newest),
-        digits => digits.parse().map(|at| if at == 0 { Revision::Any } else { Revision::At(at) }).map_err(|_| {
-            let problem = Invalid::invalid("resourceVersion", value, "must be a non-negative integer");
-            Failure::invalid_options(LIST_OPTIONS, &problem)
-        }),
+        "" => Ok(ReadRevision::Newest),
+        digits => digits
+            .parse()
+            .map(|revision| if revision == 0 { ReadRevision::Any } else { ReadRevision::At(revision) })
+            .map_err(|_| {
+                let problem = Invalid::invalid("resourceVersion", value, "must be a non-negative integer");
+                Failure::invalid_options(LIST_OPTIONS, &problem)
+            }),
     }
 }
 
-fn matching(value: &str) -> Result<bool, Failure> {
+fn parse_revision_match(value: &str) -> Result<bool, Failure> {
     match value {
         "Exact" => Ok(true),
         "NotOlderThan" => Ok(false),
@@ -262,27 +270,27 @@ fn matching(value: &str) -> Result<bool, Failure> {
 ///
 /// # Errors
 /// Returns 422 for any value other than `All`.
-pub fn dry_run(options: &str, value: &str) -> Result<bool, Failure> {
+pub fn parse_dry_run(options_kind: &str, value: &str) -> Result<bool, Failure> {
     if value == "All" {
         return Ok(true);
     }
-    Err(Failure::invalid_options(options, &Invalid::not_supported("dryRun", value, &["All"])))
+    Err(Failure::invalid_options(options_kind, &Invalid::not_supported("dryRun", value, &["All"])))
 }
 
-fn validation(options: &str, value: &str) -> Result<FieldValidation, Failure> {
+fn parse_field_validation(options_kind: &str, value: &str) -> Result<FieldValidation, Failure> {
     match value {
         "Strict" => Ok(FieldValidation::Strict),
         "Warn" => Ok(FieldValidation::Warn),
         "Ignore" => Ok(FieldValidation::Ignore),
         _ => {
             let problem = Invalid::not_supported("fieldValidation", value, &["Ignore", "Strict", "Warn"]);
-            Err(Failure::invalid_options(options, &problem))
+            Err(Failure::invalid_options(options_kind, &problem))
         }
     }
 }
 
-fn manager(options: &str, value: String) -> Result<String, Failure> {
-    fields::check_manager(&value).map_err(|problem| Failure::invalid_options(options, &problem))?;
+fn parse_field_manager(options_kind: &str, value: String) -> Result<String, Failure> {
+    fields::validate_manager_name(&value).map_err(|problem| Failure::invalid_options(options_kind, &problem))?;
     Ok(value)
 }
 
@@ -290,27 +298,27 @@ fn manager(options: &str, value: String) -> Result<String, Failure> {
 mod tests {
     use super::*;
 
-    fn get(raw: &str) -> Result<Asked, Failure> {
-        query(&Method::GET, raw)
+    fn parse_get(raw: &str) -> Result<QueryOptions, Failure> {
+        parse_query(&Method::GET, raw)
     }
 
-    fn objects(raw: &str) -> (String, String, String, String) {
-        match path(raw).unwrap() {
-            Path::Objects(target) => {
+    fn parse_target(raw: &str) -> (String, String, String, String) {
+        match parse_path(raw).unwrap() {
+            ApiPath::Objects(target) => {
                 (target.resource.plural.to_owned(), target.namespace, target.name, target.subresource)
             }
-            Path::Document(segments) => panic!("{segments:?}"),
+            ApiPath::Document(segments) => panic!("{segments:?}"),
         }
     }
 
-    fn of(parts: [&str; 4]) -> (String, String, String, String) {
+    fn owned_tuple(parts: [&str; 4]) -> (String, String, String, String) {
         let [plural, namespace, name, subresource] = parts.map(str::to_owned);
         (plural, namespace, name, subresource)
     }
 
     #[test]
     fn parses_namespaced_and_cluster_scoped_paths() {
-        for (raw, wanted) in [
+        for (raw, expected) in [
             ("/api/v1/services", ["services", "", "", ""]),
             ("/api/v1/namespaces/a/services", ["services", "a", "", ""]),
             ("/api/v1/namespaces/a/services/web", ["services", "a", "web", ""]),
@@ -322,7 +330,7 @@ mod tests {
             ("//api//v1/nodes/n1/", ["nodes", "", "n1", ""]),
             ("/apis/discovery.k8s.io/v1/namespaces/a/endpointslices", ["endpointslices", "a", "", ""]),
         ] {
-            assert_eq!(objects(raw), of(wanted), "{raw}");
+            assert_eq!(parse_target(raw), owned_tuple(expected), "{raw}");
         }
     }
 
@@ -337,7 +345,7 @@ mod tests {
             "/api/v1/namespaces/a/services/web/log",
             "/api/v1/namespaces/a/services/web/status/more",
         ] {
-            assert_eq!(path(raw).unwrap_err().code, 404, "{raw}");
+            assert_eq!(parse_path(raw).unwrap_err().code, 404, "{raw}");
         }
         for raw in [
             "/api/v1/namespaces/a/services/..",
@@ -347,22 +355,23 @@ mod tests {
             "/api/v1/namespaces/%ff/services",
             "/api/v1/namespaces/a/services/%2541",
         ] {
-            assert_eq!(path(raw).unwrap_err().code, 400, "{raw}");
+            assert_eq!(parse_path(raw).unwrap_err().code, 400, "{raw}");
         }
     }
 
     #[test]
     fn parses_queries_like_kubernetes() {
-        let asked =
-            get("labelSelector=a%3Db%2Cc&limit=5&resourceVersion=7&resourceVersionMatch=Exact&unknown=1&pretty=true")
-                .unwrap();
-        assert_eq!((asked.labels.as_str(), asked.limit, asked.revision), ("a=b,c", 5, Revision::At(7)));
-        assert_eq!((asked.exact, asked.pretty, asked.validation), (Some(true), true, FieldValidation::Warn));
-        assert_eq!(get("resourceVersion=00").unwrap().revision, Revision::Any);
-        let asked = get("watch=1&allowWatchBookmarks=true&resourceVersion=0&timeoutSeconds=30").unwrap();
-        assert_eq!((asked.watch, asked.bookmarks, asked.revision), (true, true, Revision::Any));
-        assert_eq!(asked.timeout_seconds, Some(30));
-        assert!(get("watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan").is_ok());
+        let parsed = parse_get(
+            "labelSelector=a%3Db%2Cc&limit=5&resourceVersion=7&resourceVersionMatch=Exact&unknown=1&pretty=true",
+        )
+        .unwrap();
+        assert_eq!((parsed.labels.as_str(), parsed.limit, parsed.revision), ("a=b,c", 5, ReadRevision::At(7)));
+        assert_eq!((parsed.exact, parsed.pretty, parsed.validation), (Some(true), true, FieldValidation::Warn));
+        assert_eq!(parse_get("resourceVersion=00").unwrap().revision, ReadRevision::Any);
+        let parsed = parse_get("watch=1&allowWatchBookmarks=true&resourceVersion=0&timeoutSeconds=30").unwrap();
+        assert_eq!((parsed.watch, parsed.bookmarks, parsed.revision), (true, true, ReadRevision::Any));
+        assert_eq!(parsed.timeout_seconds, Some(30));
+        assert!(parse_get("watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan").is_ok());
         for (raw, code) in [
             ("limit=x", 400),
             ("watch=maybe", 400),
@@ -377,15 +386,15 @@ mod tests {
             ("continue=1:4:a/b&resourceVersion=7", 400),
             ("includeObject=Everything", 400),
         ] {
-            assert_eq!(get(raw).unwrap_err().code, code, "{raw}");
+            assert_eq!(parse_get(raw).unwrap_err().code, code, "{raw}");
         }
-        assert_eq!(get(&format!("fieldManager={}", "x".repeat(129))).unwrap_err().code, 422);
+        assert_eq!(parse_get(&format!("fieldManager={}", "x".repeat(129))).unwrap_err().code, 422);
     }
 
     #[test]
     fn invalid_parameter_reports_options_kind_field_and_reason() {
         let list = |field, reason| ("ListOptions", field, reason);
-        for (method, raw, (options, field, reason)) in [
+        for (method, raw, (options_kind, field, reason)) in [
             (Method::GET, "resourceVersionMatch=Some", list("resourceVersionMatch", "FieldValueNotSupported")),
             (Method::GET, "resourceVersionMatch=Exact", list("resourceVersionMatch", "FieldValueForbidden")),
             (Method::DELETE, "resourceVersion=x", list("resourceVersion", "FieldValueInvalid")),
@@ -394,11 +403,14 @@ mod tests {
             (Method::PATCH, "fieldManager=%00", ("PatchOptions", "fieldManager", "FieldValueInvalid")),
             (Method::DELETE, "dryRun=Some", ("DeleteOptions", "dryRun", "FieldValueNotSupported")),
         ] {
-            let failure = query(&method, raw).unwrap_err();
-            let start = format!("{options}.meta.k8s.io \"\" is invalid: {field}: ");
-            assert!(failure.message.starts_with(&start), "{}", failure.message);
+            let failure = parse_query(&method, raw).unwrap_err();
+            let prefix = format!("{options_kind}.meta.k8s.io \"\" is invalid: {field}: ");
+            assert!(failure.message.starts_with(&prefix), "{}", failure.message);
             let cause = &failure.details["causes"][0];
-            assert_eq!((&failure.details["kind"], &failure.details["group"]), (&options.into(), &"meta.k8s.io".into()));
+            assert_eq!(
+                (&failure.details["kind"], &failure.details["group"]),
+                (&options_kind.into(), &"meta.k8s.io".into())
+            );
             assert_eq!((&cause["field"], &cause["reason"]), (&field.into(), &reason.into()), "{method} {raw}");
         }
     }

@@ -6,17 +6,20 @@
 //! - Applying the events from [`ViewSelector::events_for`] to a list yields the list at the later revision.
 //! - A derived item never has the same name as a stored object in the same view.
 
-use crate::api::list::{Selection, bounded};
-use crate::api::watch::stream::seen;
+use crate::api::list::{Selection, check_selector_lengths};
+use crate::api::watch::stream::watch_event;
 use crate::machine::{Change, State};
 use fairlead_kube::kinds;
-use fairlead_kube::table::Of;
+use fairlead_kube::table::TableKind;
 use fairlead_proto::manifest;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Container, EventType, Kind, Object, Pod};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+
+#[doc(hidden)]
+pub use crate::compat::kube::view::*;
 
 /// How a REST resource is rendered from stored objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,7 +38,7 @@ const ALLOCATOR: &str = "ipallocator.k8s.io";
 impl View {
     /// Returns the view for a resource, or `None` if the resource is not backed by stored objects.
     #[must_use]
-    pub fn of(resource: &kinds::Kind) -> Option<Self> {
+    pub fn for_resource(resource: &kinds::Kind) -> Option<Self> {
         match resource.stored() {
             Some(Kind::EndpointSlice) => Some(Self::Slices),
             Some(kind) => Some(Self::Own(kind)),
@@ -45,7 +48,7 @@ impl View {
 
     /// Returns the kinds of stored objects that the view is built from.
     #[must_use]
-    pub fn kinds(self) -> Vec<Kind> {
+    pub fn source_kinds(self) -> Vec<Kind> {
         match self {
             Self::Own(kind) => vec![kind],
             Self::Slices => vec![Kind::Endpoints, Kind::EndpointSlice],
@@ -56,7 +59,7 @@ impl View {
     /// Returns the kind that the view serves directly and that clients can write, or `None` if all its items are
     /// derived.
     #[must_use]
-    pub fn own(self) -> Option<Kind> {
+    pub fn stored_kind(self) -> Option<Kind> {
         match self {
             Self::Own(kind) => Some(kind),
             Self::Slices => Some(Kind::EndpointSlice),
@@ -66,17 +69,17 @@ impl View {
 
     /// Returns whether stored objects of `kind` are served directly.
     #[must_use]
-    pub fn shows(self, kind: Kind) -> bool {
-        self.own() == Some(kind)
+    pub fn serves_directly(self, kind: Kind) -> bool {
+        self.stored_kind() == Some(kind)
     }
 
     /// Returns the table that displays this view.
     #[must_use]
-    pub fn table(self) -> Of {
+    pub fn table_kind(self) -> TableKind {
         match self {
-            Self::Own(kind) => Of::stored(kind),
-            Self::Slices => Of::EndpointSlice,
-            Self::Addresses => Of::IpAddress,
+            Self::Own(kind) => TableKind::stored(kind),
+            Self::Slices => TableKind::EndpointSlice,
+            Self::Addresses => TableKind::IpAddress,
         }
     }
 
@@ -84,10 +87,10 @@ impl View {
     #[must_use]
     pub fn render(self, object: &Object) -> Vec<Value> {
         match self {
-            _ if self.shows(object.object_kind()) => vec![render(object)],
+            _ if self.serves_directly(object.object_kind()) => vec![render(object)],
             Self::Own(_) => Vec::new(),
             Self::Slices => object.as_endpoints().map(manifest::render_slices).unwrap_or_default(),
-            Self::Addresses => addresses(object),
+            Self::Addresses => ip_addresses(object),
         }
     }
 }
@@ -97,18 +100,18 @@ impl View {
 #[must_use]
 pub fn render(object: &Object) -> Value {
     let mut value = manifest::render(object);
-    let owners = &object.metadata().managed_fields;
+    let managed_fields = &object.metadata().managed_fields;
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut)
-        && let Ok(Value::Array(owners)) = serde_json::from_str(owners)
-        && !owners.is_empty()
+        && let Ok(Value::Array(managed_fields)) = serde_json::from_str(managed_fields)
+        && !managed_fields.is_empty()
     {
-        metadata.insert("managedFields".into(), owners.into());
+        metadata.insert("managedFields".into(), managed_fields.into());
     }
     if let Some(pod) = object.as_pod()
         && let Some(status) = value.get_mut("status").and_then(Value::as_object_mut)
         && !status.contains_key("containerStatuses")
     {
-        status.insert("containerStatuses".into(), containers(pod));
+        status.insert("containerStatuses".into(), container_statuses(pod));
     }
     if object.as_service().is_some()
         && let Some(service) = value.as_object_mut()
@@ -129,36 +132,36 @@ pub fn render(object: &Object) -> Value {
 
 /// Returns the EndpointSlice at `key` if it is derived from an Endpoints record.
 #[must_use]
-pub fn rendered_slice(state: &State, of: &Key) -> Option<Value> {
-    let record = manifest::record_of_slice(&of.name).filter(|_| of.kind == Kind::EndpointSlice)?;
-    let record = Key::new(Kind::Endpoints, &of.namespace, record);
+pub fn find_derived_slice(state: &State, key: &Key) -> Option<Value> {
+    let record = manifest::record_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice)?;
+    let record = Key::new(Kind::Endpoints, &key.namespace, record);
     let slices = state.get(&record).map(|object| View::Slices.render(&object)).unwrap_or_default();
-    slices.into_iter().find(|slice| slice.pointer("/metadata/name").is_some_and(|name| *name == of.name))
+    slices.into_iter().find(|slice| slice.pointer("/metadata/name").is_some_and(|name| *name == key.name))
 }
 
 /// Synthesizes the `containerStatuses` that a kubelet would report. Readiness is tracked per pod, so all containers
 /// share it.
-fn containers(pod: &Pod) -> Value {
+fn container_statuses(pod: &Pod) -> Value {
     let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
     let conditions = status.map(|status| status.conditions.as_slice()).unwrap_or_default();
     let ready = conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True");
     let containers = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
-    let one = |container: &Container| {
+    let container_status = |container: &Container| {
         json!({
             "name": container.name, "image": container.image, "imageID": "", "restartCount": 0,
             "ready": ready, "started": ready, "state": if ready { json!({"running": {}}) } else { json!({}) },
         })
     };
-    containers.iter().map(one).collect()
+    containers.iter().map(container_status).collect()
 }
 
 /// Renders a Service's ClusterIPs as IPAddresses (KEP-1880), each named after its address and with the Service as its
 /// parent.
-fn addresses(object: &Object) -> Vec<Value> {
+fn ip_addresses(object: &Object) -> Vec<Value> {
     let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) else { return Vec::new() };
     let metadata = object.metadata();
-    let held = spec.cluster_ips.iter().filter(|address| !address.is_empty() && *address != "None");
-    let one = |address: &String| {
+    let cluster_ips = spec.cluster_ips.iter().filter(|address| !address.is_empty() && *address != "None");
+    let ip_address = |address: &String| {
         let family = if address.contains(':') { "IPv6" } else { "IPv4" };
         json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
@@ -175,12 +178,12 @@ fn addresses(object: &Object) -> Vec<Value> {
             }},
         })
     };
-    held.map(one).collect()
+    cluster_ips.map(ip_address).collect()
 }
 
 /// Selects the items of a [`View`] for a list or a watch.
 #[derive(Clone)]
-pub struct Selected {
+pub struct ViewSelector {
     /// The view to select from.
     pub view: View,
     /// The base selections of stored objects, one per source kind. Objects that are served directly need no further
@@ -192,34 +195,34 @@ pub struct Selected {
     fields: Vec<(Vec<String>, bool, String)>,
 }
 
-impl Selected {
+impl ViewSelector {
     /// Parses the label and field selectors of a request.
     ///
     /// # Errors
     /// Fails with Kubernetes' message if a selector is invalid.
-    pub fn parse(view: View, namespace: &str, selectors: (&str, &str)) -> Result<Self, crate::api::list::Unlisted> {
+    pub fn parse(view: View, namespace: &str, selectors: (&str, &str)) -> Result<Self, crate::api::list::ListError> {
         if let View::Own(kind) = view {
             let bases = vec![Selection::parse(kind, namespace, selectors)?];
             return Ok(Self { view, bases, labels: LabelSelector::default(), fields: Vec::new() });
         }
-        bounded(selectors)?;
+        check_selector_lengths(selectors)?;
         let namespace = if view == View::Slices { namespace } else { "" };
         let mut bases = Vec::new();
-        for kind in view.kinds() {
-            let own = if view.shows(kind) { selectors } else { ("", "") };
-            bases.push(Selection { beyond_slices: true, ..Selection::parse(kind, namespace, own)? });
+        for kind in view.source_kinds() {
+            let source_selectors = if view.serves_directly(kind) { selectors } else { ("", "") };
+            bases.push(Selection { beyond_slices: true, ..Selection::parse(kind, namespace, source_selectors)? });
         }
         // Fast path for the most common query, the slices of one Service: its derived slices all come from the
         // Endpoints record with the same name.
         if let (View::Slices, Some(service)) = (view, selectors.0.strip_prefix("kubernetes.io/service-name=")) {
             let service = service.split(',').next().unwrap_or_default();
             let service = service.strip_prefix('=').unwrap_or(service);
-            let rendered = bases.iter_mut().filter(|base| !view.shows(base.kind));
-            rendered.for_each(|base| service.clone_into(&mut base.name));
+            let derived_bases = bases.iter_mut().filter(|selection| !view.serves_directly(selection.kind));
+            derived_bases.for_each(|selection| service.clone_into(&mut selection.name));
         }
         // Label selector syntax is the same for every kind, so any kind will do for parsing it.
         let labels = Selection::parse(Kind::Namespace, "", (selectors.0, ""))?.labels;
-        let fields = fields(selectors.1).map_err(crate::api::list::Unlisted::BadRequest)?;
+        let fields = parse_field_selector(selectors.1).map_err(crate::api::list::ListError::BadRequest)?;
         Ok(Self { view, bases, labels, fields })
     }
 
@@ -227,23 +230,26 @@ impl Selected {
     ///
     /// # Errors
     /// See [`Self::parse`].
-    pub fn of_made(selectors: (&str, &str)) -> Result<Self, crate::api::list::Unlisted> {
+    pub fn for_synthetic(selectors: (&str, &str)) -> Result<Self, crate::api::list::ListError> {
         Ok(Self { bases: Vec::new(), ..Self::parse(View::Slices, "", selectors)? })
     }
 
     /// Restricts the selection to objects written after `revision` (see [`crate::api::history::since`]).
-    pub fn since(&mut self, revision: u64) {
-        self.bases.iter_mut().for_each(|base| base.since = revision);
+    pub fn set_since(&mut self, revision: u64) {
+        self.bases.iter_mut().for_each(|selection| selection.since = revision);
     }
 
     /// Restricts the selection to one name, unless `name` is empty.
     #[must_use]
-    pub fn named(mut self, name: &str) -> Self {
+    pub fn with_name(mut self, name: &str) -> Self {
         if name.is_empty() {
             return self;
         }
         let view = self.view;
-        self.bases.iter_mut().filter(|base| view.shows(base.kind)).for_each(|base| name.clone_into(&mut base.name));
+        self.bases
+            .iter_mut()
+            .filter(|selection| view.serves_directly(selection.kind))
+            .for_each(|selection| name.clone_into(&mut selection.name));
         if !matches!(view, View::Own(_)) {
             self.fields.push((vec!["metadata".into(), "name".into()], true, name.to_owned()));
         }
@@ -265,38 +271,38 @@ impl Selected {
             .filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())))
             .collect();
         self.labels.matches(&labels)
-            && self.fields.iter().all(|(path, is, value)| {
-                let found = path.iter().try_fold(rendered, |place, step| place.get(step)).and_then(Value::as_str);
-                (found.unwrap_or_default() == value) == *is
+            && self.fields.iter().all(|(path, must_equal, value)| {
+                let found = path.iter().try_fold(rendered, |parent, key| parent.get(key)).and_then(Value::as_str);
+                (found.unwrap_or_default() == value) == *must_equal
             })
     }
 
     /// Returns the watch events that `change` produces in this view.
     #[must_use]
-    pub fn changed(&self, change: &Change) -> Vec<(EventType, Seen)> {
+    pub fn events_for(&self, change: &Change) -> Vec<(EventType, EventObject)> {
         if matches!(self.view, View::Own(_)) {
-            return self.bases.iter().filter_map(|base| shown(base, change)).collect();
+            return self.bases.iter().filter_map(|selection| stored_event(selection, change)).collect();
         }
-        let Some(base) = self.bases.iter().find(|base| base.kind == change.key.kind) else {
+        let Some(selection) = self.bases.iter().find(|selection| selection.kind == change.key.kind) else {
             return Vec::new();
         };
-        if self.view.shows(base.kind) {
-            return shown(base, change).into_iter().collect();
+        if self.view.serves_directly(selection.kind) {
+            return stored_event(selection, change).into_iter().collect();
         }
-        let old = self.rendered(base, change.old.as_ref());
-        let mut new = self.rendered(base, change.new.as_ref());
+        let old = self.render_matching(selection, change.old.as_ref());
+        let mut new = self.render_matching(selection, change.new.as_ref());
         let mut events = Vec::new();
-        for (name, mut was) in old {
+        for (name, mut previous) in old {
             match new.remove(&name) {
-                Some(is) if same(&was, &is) => {}
-                Some(is) => events.push((EventType::Modified, is)),
+                Some(current) if eq_ignoring_revision(&previous, &current) => {}
+                Some(current) => events.push((EventType::Modified, current)),
                 None => {
-                    set_revision(&mut was, change.revision);
-                    events.push((EventType::Deleted, was));
+                    set_revision(&mut previous, change.revision);
+                    events.push((EventType::Deleted, previous));
                 }
             }
         }
-        events.extend(new.into_values().map(|is| (EventType::Added, is)));
+        events.extend(new.into_values().map(|current| (EventType::Added, current)));
         // These events all belong to one revision, and a client that disconnects between them resumes after the last
         // revision it saw. Only the final event carries the new revision, so that such a client receives the whole
         // change again.
@@ -304,26 +310,26 @@ impl Selected {
         for (_, value) in events.iter_mut().take(last) {
             set_revision(value, change.revision.saturating_sub(1));
         }
-        events.into_iter().map(|(kind, value)| (kind, Seen::Value(value))).collect()
+        events.into_iter().map(|(kind, value)| (kind, EventObject::Value(value))).collect()
     }
 
-    fn rendered(&self, base: &Selection, object: Option<&ObjectRef>) -> BTreeMap<String, Value> {
-        let object = object.filter(|object| base.matches(object));
+    fn render_matching(&self, selection: &Selection, object: Option<&ObjectRef>) -> BTreeMap<String, Value> {
+        let object = object.filter(|object| selection.matches(object));
         let values = object.map(|object| self.view.render(object)).unwrap_or_default();
-        values.into_iter().filter(|value| self.matches(value)).map(|value| (key_of(&value), value)).collect()
+        values.into_iter().filter(|value| self.matches(value)).map(|value| (namespaced_name(&value), value)).collect()
     }
 }
 
-fn shown(base: &Selection, change: &Change) -> Option<(EventType, Seen)> {
-    let (kind, object) = seen(base, change)?;
+fn stored_event(selection: &Selection, change: &Change) -> Option<(EventType, EventObject)> {
+    let (kind, object) = watch_event(selection, change)?;
     // An object that still exists but no longer matches is sent as its old content with the new revision. Render it
     // here: in the cache, that revision identifies the new content.
-    let is_left = kind == EventType::Deleted && change.new.is_some();
-    Some((kind, if is_left { Seen::Value(render(&object)) } else { Seen::Object(object) }))
+    let left_selection = kind == EventType::Deleted && change.new.is_some();
+    Some((kind, if left_selection { EventObject::Value(render(&object)) } else { EventObject::Object(object) }))
 }
 
 /// The object carried by a watch event.
-pub enum Seen {
+pub enum EventObject {
     /// A stored object, whose rendering can be shared through the cache.
     Object(ObjectRef),
     /// A value rendered for this event only.
@@ -331,13 +337,13 @@ pub enum Seen {
 }
 
 /// Returns whether two items are equal apart from `resourceVersion`.
-fn same(one: &Value, other: &Value) -> bool {
-    let bare = |value: &Value| {
+fn eq_ignoring_revision(left: &Value, right: &Value) -> bool {
+    let without_revision = |value: &Value| {
         let mut value = value.clone();
         set_revision(&mut value, 0);
         value
     };
-    bare(one) == bare(other)
+    without_revision(left) == without_revision(right)
 }
 
 fn set_revision(value: &mut Value, revision: u64) {
@@ -348,16 +354,16 @@ fn set_revision(value: &mut Value, revision: u64) {
 
 /// Returns the `namespace/name` of a rendered item.
 #[must_use]
-pub fn key_of(value: &Value) -> String {
-    let text = |field: &str| value.pointer(field).and_then(Value::as_str).unwrap_or_default();
-    format!("{}/{}", text("/metadata/namespace"), text("/metadata/name"))
+pub fn namespaced_name(value: &Value) -> String {
+    let str_at = |field: &str| value.pointer(field).and_then(Value::as_str).unwrap_or_default();
+    format!("{}/{}", str_at("/metadata/namespace"), str_at("/metadata/name"))
 }
 
 /// Parses a field selector for derived items. Only `metadata.name` and `metadata.namespace` are supported.
-fn fields(text: &str) -> Result<Vec<(Vec<String>, bool, String)>, String> {
+fn parse_field_selector(text: &str) -> Result<Vec<(Vec<String>, bool, String)>, String> {
     let mut fields = Vec::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
-        let (path, is, value) = match (part.split_once("!="), part.split_once("=")) {
+        let (path, must_equal, value) = match (part.split_once("!="), part.split_once("=")) {
             (Some((path, value)), _) => (path, false, value),
             (None, Some((path, value))) => (path, true, value.strip_prefix('=').unwrap_or(value)),
             (None, None) => return Err(format!("invalid selector: '{text}'; can't understand '{part}'")),
@@ -365,7 +371,7 @@ fn fields(text: &str) -> Result<Vec<(Vec<String>, bool, String)>, String> {
         if !["metadata.name", "metadata.namespace"].contains(&path) {
             return Err(format!("field label not supported: {path}"));
         }
-        fields.push((path.split('.').map(str::to_owned).collect(), is, value.to_owned()));
+        fields.push((path.split('.').map(str::to_owned).collect(), must_equal, value.to_owned()));
     }
     Ok(fields)
 }
@@ -373,7 +379,7 @@ fn fields(text: &str) -> Result<Vec<(Vec<String>, bool, String)>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::list::{self, Page};
+    use crate::api::list::{self, PageRequest};
     use crate::machine::Encoded;
     use crate::machine::Snapshot;
     use crate::machine::fixtures::{World, random};
@@ -386,14 +392,14 @@ mod tests {
     fn record(revision: u64, addresses: &[&str]) -> ObjectRef {
         let metadata = ObjectMeta { name: "web".into(), namespace: "a".into(), revision, ..ObjectMeta::default() };
         let port = EndpointPort { name: "http".into(), port: 80, protocol: "TCP".into(), app_protocol: None };
-        let one = |address: &&str| Endpoint {
+        let endpoint = |address: &&str| Endpoint {
             address: (*address).to_owned(),
             ready: true,
             serving: true,
             ports: vec![port.clone()],
             ..Endpoint::default()
         };
-        let endpoints = addresses.iter().map(one).collect();
+        let endpoints = addresses.iter().map(endpoint).collect();
         Arc::new(Endpoints { metadata: Some(metadata), endpoints, derived: true, ..Endpoints::default() }.into())
     }
 
@@ -402,38 +408,40 @@ mod tests {
         Change { revision, key, old, new, at_ms: 0, by, encoded }
     }
 
-    fn told(selected: &Selected, change: &Change) -> Vec<(EventType, String, String)> {
-        let events = selected.changed(change).into_iter();
-        let text =
+    fn event_summaries(selector: &ViewSelector, change: &Change) -> Vec<(EventType, String, String)> {
+        let events = selector.events_for(change).into_iter();
+        let str_at =
             |value: &Value, field: &str| value.pointer(field).and_then(Value::as_str).unwrap_or_default().to_owned();
         events
-            .map(|(kind, seen)| match seen {
-                Seen::Value(value) => (kind, text(&value, "/addressType"), text(&value, "/metadata/resourceVersion")),
-                Seen::Object(_) => panic!("expected a derived slice"),
+            .map(|(kind, event_object)| match event_object {
+                EventObject::Value(value) => {
+                    (kind, str_at(&value, "/addressType"), str_at(&value, "/metadata/resourceVersion"))
+                }
+                EventObject::Object(_) => panic!("expected a derived slice"),
             })
             .collect()
     }
 
     #[test]
     fn emits_only_changed_slices_with_revision_on_last_event() {
-        let all = Selected::parse(View::Slices, "", ("", "")).unwrap();
-        let both = record(5, &["10.0.0.1", "fd00::1"]);
-        let events = told(&all, &change(None, Some(both.clone()), 5));
+        let all = ViewSelector::parse(View::Slices, "", ("", "")).unwrap();
+        let dual_stack = record(5, &["10.0.0.1", "fd00::1"]);
+        let events = event_summaries(&all, &change(None, Some(dual_stack.clone()), 5));
         assert_eq!(
             events,
             [(EventType::Added, "IPv4".into(), "4".into()), (EventType::Added, "IPv6".into(), "5".into())]
         );
         let grown = record(6, &["10.0.0.1", "10.0.0.2", "fd00::1"]);
-        let events = told(&all, &change(Some(both.clone()), Some(grown), 6));
+        let events = event_summaries(&all, &change(Some(dual_stack.clone()), Some(grown), 6));
         assert_eq!(events, [(EventType::Modified, "IPv4".into(), "6".into())]);
-        let events = told(&all, &change(Some(both), None, 9));
+        let events = event_summaries(&all, &change(Some(dual_stack), None, 9));
         assert_eq!(
             events,
             [(EventType::Deleted, "IPv4".into(), "8".into()), (EventType::Deleted, "IPv6".into(), "9".into())]
         );
     }
 
-    fn hand_written(name: &str, service: &str, revision: u64) -> ObjectRef {
+    fn client_slice(name: &str, service: &str, revision: u64) -> ObjectRef {
         let labels = [("kubernetes.io/service-name".to_owned(), service.to_owned())].into();
         let metadata =
             ObjectMeta { name: name.into(), namespace: "a".into(), revision, labels, ..ObjectMeta::default() };
@@ -443,81 +451,91 @@ mod tests {
 
     #[test]
     fn serves_client_slices_without_deriving_duplicates() {
-        let all = Selected::parse(View::Slices, "", ("", "")).unwrap();
-        let own = hand_written("web-1", "web", 7);
-        let told = |selected: &Selected, change: &Change| -> Vec<(EventType, String)> {
-            let name = |seen: Seen| match seen {
-                Seen::Object(object) => object.metadata().name.clone(),
-                Seen::Value(value) => value["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
+        let all = ViewSelector::parse(View::Slices, "", ("", "")).unwrap();
+        let slice = client_slice("web-1", "web", 7);
+        let event_names = |selector: &ViewSelector, change: &Change| -> Vec<(EventType, String)> {
+            let name = |event_object: EventObject| match event_object {
+                EventObject::Object(object) => object.metadata().name.clone(),
+                EventObject::Value(value) => value["metadata"]["name"].as_str().unwrap_or_default().to_owned(),
             };
-            selected.changed(change).into_iter().map(|(kind, seen)| (kind, name(seen))).collect()
+            selector.events_for(change).into_iter().map(|(kind, event_object)| (kind, name(event_object))).collect()
         };
-        let made = Change { key: own.key(), ..change(None, Some(own.clone()), 7) };
-        assert_eq!(told(&all, &made), [(EventType::Added, "web-1".into())]);
+        let created = Change { key: slice.key(), ..change(None, Some(slice.clone()), 7) };
+        assert_eq!(event_names(&all, &created), [(EventType::Added, "web-1".into())]);
         // The resulting change to the Endpoints record affects no derived slice.
         let before = record(5, &["10.0.0.1"]);
         let Some(object::Kind::Endpoints(mut after)) = record(8, &["10.0.0.1", "fd00::9"]).kind.clone() else {
             panic!("expected an Endpoints record")
         };
         after.endpoints[1].slice = "web-1".into();
-        assert_eq!(told(&all, &change(Some(before), Some(Arc::new(after.into())), 8)), []);
-        let moved = hand_written("web-1", "other", 9);
-        let change = Change { key: own.key(), ..change(Some(own), Some(moved.clone()), 9) };
-        let of = |labels: &str| Selected::parse(View::Slices, "a", (labels, "")).unwrap();
-        assert_eq!(told(&of("kubernetes.io/service-name=web"), &change), [(EventType::Deleted, "web-1".into())]);
-        assert_eq!(told(&of("kubernetes.io/service-name=other"), &change), [(EventType::Added, "web-1".into())]);
-        assert_eq!(told(&all.clone().named("web-1"), &change).len(), 1);
-        assert_eq!(told(&all.named("web-2"), &change).len(), 0);
+        assert_eq!(event_names(&all, &change(Some(before), Some(Arc::new(after.into())), 8)), []);
+        let moved = client_slice("web-1", "other", 9);
+        let change = Change { key: slice.key(), ..change(Some(slice), Some(moved.clone()), 9) };
+        let with_labels = |labels: &str| ViewSelector::parse(View::Slices, "a", (labels, "")).unwrap();
+        assert_eq!(
+            event_names(&with_labels("kubernetes.io/service-name=web"), &change),
+            [(EventType::Deleted, "web-1".into())]
+        );
+        assert_eq!(
+            event_names(&with_labels("kubernetes.io/service-name=other"), &change),
+            [(EventType::Added, "web-1".into())]
+        );
+        assert_eq!(event_names(&all.clone().with_name("web-1"), &change).len(), 1);
+        assert_eq!(event_names(&all.with_name("web-2"), &change).len(), 0);
         assert_eq!(View::Slices.render(&moved)[0]["endpoints"], json!([]));
     }
 
     #[test]
     fn selects_derived_slices_by_their_labels() {
-        let of = |labels: &str| Selected::parse(View::Slices, "a", (labels, "")).unwrap();
-        let made = change(None, Some(record(5, &["10.0.0.1"])), 5);
-        assert_eq!(told(&of("kubernetes.io/service-name=web"), &made).len(), 1);
-        assert_eq!(told(&of("kubernetes.io/service-name=other"), &made).len(), 0);
-        assert!(Selected::parse(View::Slices, "a", ("a in", "")).is_err());
-        assert!(Selected::parse(View::Slices, "a", ("", "spec.x=1")).is_err());
+        let with_labels = |labels: &str| ViewSelector::parse(View::Slices, "a", (labels, "")).unwrap();
+        let created = change(None, Some(record(5, &["10.0.0.1"])), 5);
+        assert_eq!(event_summaries(&with_labels("kubernetes.io/service-name=web"), &created).len(), 1);
+        assert_eq!(event_summaries(&with_labels("kubernetes.io/service-name=other"), &created).len(), 0);
+        assert!(ViewSelector::parse(View::Slices, "a", ("a in", "")).is_err());
+        assert!(ViewSelector::parse(View::Slices, "a", ("", "spec.x=1")).is_err());
     }
 
     /// Applies `events` to `items`, which is keyed by name, and returns their revisions. Revisions of derived items are
     /// zeroed, because a watcher gets no event for an item whose content is unchanged.
-    fn shown_as(selected: &Selected, events: Vec<(EventType, Seen)>, into: &mut BTreeMap<String, Value>) -> Vec<u64> {
+    fn apply_events(
+        selector: &ViewSelector,
+        events: Vec<(EventType, EventObject)>,
+        items: &mut BTreeMap<String, Value>,
+    ) -> Vec<u64> {
         let mut revisions = Vec::new();
-        for (kind, seen) in events {
-            let (mut value, own) = match seen {
-                Seen::Object(object) => (selected.view.render(&object).remove(0), true),
-                Seen::Value(value) => (value, false),
+        for (kind, event_object) in events {
+            let (mut value, is_stored) = match event_object {
+                EventObject::Object(object) => (selector.view.render(&object).remove(0), true),
+                EventObject::Value(value) => (value, false),
             };
             revisions.push(value["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap());
-            if !own {
+            if !is_stored {
                 set_revision(&mut value, 0);
             }
             match kind {
-                EventType::Deleted => drop(into.remove(&key_of(&value))),
-                _ => drop(into.insert(key_of(&value), value)),
+                EventType::Deleted => drop(items.remove(&namespaced_name(&value))),
+                _ => drop(items.insert(namespaced_name(&value), value)),
             }
         }
         revisions
     }
 
-    fn listed(selected: &Selected, snapshot: &Snapshot) -> BTreeMap<String, Value> {
-        let page = list::page(snapshot, &selected.bases, &Page::default()).unwrap();
-        let (mut all, mut count) = (BTreeMap::new(), 0);
+    fn list_items(selector: &ViewSelector, snapshot: &Snapshot) -> BTreeMap<String, Value> {
+        let page = list::page(snapshot, &selector.bases, &PageRequest::default()).unwrap();
+        let (mut items, mut count) = (BTreeMap::new(), 0);
         for object in &page.items {
-            for mut value in selected.view.render(object) {
-                if !selected.view.shows(object.object_kind()) {
+            for mut value in selector.view.render(object) {
+                if !selector.view.serves_directly(object.object_kind()) {
                     set_revision(&mut value, 0);
                 }
-                if selected.matches(&value) {
+                if selector.matches(&value) {
                     count += 1;
-                    all.insert(key_of(&value), value);
+                    items.insert(namespaced_name(&value), value);
                 }
             }
         }
-        assert_eq!(all.len(), count, "item names must be unique");
-        all
+        assert_eq!(items.len(), count, "item names must be unique");
+        items
     }
 
     proptest! {
@@ -527,20 +545,20 @@ mod tests {
         #[test]
         fn slice_watch_converges_to_list(history in prop::collection::vec(random::commands(), 1..40), labels in 0..3_usize, dual in any::<bool>()) {
             let labels = ["", "kubernetes.io/service-name=s1", "kubernetes.io/service-name notin (s1)"][labels];
-            let selected = Selected::parse(View::Slices, "", (labels, "")).unwrap();
+            let selector = ViewSelector::parse(View::Slices, "", (labels, "")).unwrap();
             let mut world = if dual { World::dual_stack() } else { World::newest() };
-            let (start, mut folded) = (world.snapshot.state.revision(), listed(&selected, &world.snapshot));
+            let (start, mut folded) = (world.snapshot.state.revision(), list_items(&selector, &world.snapshot));
             for command in history {
                 world.run(command);
             }
-            let expected = listed(&selected, &world.snapshot);
+            let expected = list_items(&selector, &world.snapshot);
             let after = |revision: u64| world.snapshot.history.after(revision).unwrap();
             for change in after(start) {
-                for event in selected.changed(&change) {
-                    let revisions = shown_as(&selected, vec![event], &mut folded);
+                for event in selector.events_for(&change) {
+                    let revisions = apply_events(&selector, vec![event], &mut folded);
                     let mut resumed = folded.clone();
                     for change in after(revisions[0]) {
-                        shown_as(&selected, selected.changed(&change), &mut resumed);
+                        apply_events(&selector, selector.events_for(&change), &mut resumed);
                     }
                     prop_assert_eq!(&resumed, &expected, "resumed after {}", revisions[0]);
                 }
@@ -555,7 +573,7 @@ mod tests {
         let metadata = ObjectMeta { name: "web".into(), namespace: "a".into(), revision: 3, ..ObjectMeta::default() };
         let service: Object = Service { metadata: Some(metadata), spec: Some(spec), ..Service::default() }.into();
         let addresses = View::Addresses.render(&service);
-        let names: Vec<_> = addresses.iter().map(key_of).collect();
+        let names: Vec<_> = addresses.iter().map(namespaced_name).collect();
         assert_eq!(names, ["/10.96.0.9", "/fd00::9"]);
         assert_eq!(addresses[0]["spec"]["parentRef"]["name"], "web");
         let headless = ServiceSpec { cluster_ips: vec!["None".into()], ..ServiceSpec::default() };

@@ -2,21 +2,23 @@
 //! same format share the serialized objects.
 
 use crate::api::history;
-use crate::api::watch::lost;
-use crate::api::watch::stream::{self, Lens, STREAM_BUFFER, Watcher};
-use crate::kube::Kube;
+use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
+use crate::api::watch::wait_for_access_loss;
+use crate::kube::RestApi;
 use crate::kube::failure::Failure;
-use crate::kube::read::{form, read_key, seconds, selected, table_of, unlisted};
-use crate::kube::render_cache::{self, Form, Rendered};
-use crate::kube::request::{Asked, Revision, Target};
-use crate::kube::view::{Seen, Selected, View};
+use crate::kube::read::{
+    authorization_key, item_format_for, list_failure, now_seconds, parse_selector, table_kind_for,
+};
+use crate::kube::render_cache::{self, ItemFormat, RenderCache};
+use crate::kube::request::{QueryOptions, ReadRevision, Target};
+use crate::kube::view::{EventObject, View, ViewSelector};
 use crate::machine::{Change, Snapshot};
 use crate::pki::Identity;
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, header};
 use bytes::{BufMut as _, Bytes, BytesMut};
-use fairlead_kube::accept::Wanted;
-use fairlead_kube::table::{self, Include};
+use fairlead_kube::accept::ResponseFormat;
+use fairlead_kube::table::{self, IncludeObject};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{EventType, Kind};
 use futures::StreamExt as _;
@@ -30,73 +32,82 @@ use tokio_stream::wrappers::ReceiverStream;
 
 /// A watch without `timeoutSeconds` ends after a random number of seconds in this range (one to two times
 /// kube-apiserver's `--min-request-timeout`).
-const LIFE_SECONDS: std::ops::Range<u64> = 1_800..3_600;
+const DEFAULT_TIMEOUT_SECONDS: std::ops::Range<u64> = 1_800..3_600;
 
 /// Encodes the events of one watch as lines of JSON.
-struct Lines {
-    selected: Selected,
+struct EventEncoder {
+    selector: ViewSelector,
     /// Synthetic items, which are sent with the initial state and never updated.
-    made: Vec<Value>,
-    rendered: Arc<Rendered>,
-    wanted: Wanted,
-    include: Include,
+    synthetic: Vec<Value>,
+    cache: Arc<RenderCache>,
+    format: ResponseFormat,
+    include: IncludeObject,
     /// The `apiVersion` and `kind` of the watched resource, for bookmarks.
-    named: (String, &'static str),
+    type_meta: (String, &'static str),
     bookmarks: bool,
     /// Whether to send a bookmark at the end of the initial events.
-    initial_end: bool,
-    of: table::Of,
+    mark_initial_end: bool,
+    table_kind: table::TableKind,
     /// Whether the table's column definitions have been sent.
-    headed: AtomicBool,
+    columns_sent: AtomicBool,
 }
 
-impl Kube {
+impl RestApi {
     /// Starts a watch and returns its streaming response.
     pub(super) async fn watch(
         &self,
-        who: &Identity,
+        identity: &Identity,
         target: &Target,
-        (asked, wanted): (&Asked, Wanted),
+        query: &QueryOptions,
+        format: ResponseFormat,
     ) -> Result<Response<Body>, Failure> {
-        let (mut selected, made) = match View::of(target.resource) {
+        let (mut selector, synthetic) = match View::for_resource(target.resource) {
             Some(view) => {
-                self.may_read(who, view, target)?;
-                (selected(view, target, asked)?, Vec::new())
+                self.authorize_read(identity, view, target)?;
+                (parse_selector(view, target, query)?, Vec::new())
             }
             None => {
-                let made = self.made(who, target, &Asked { revision: Revision::Any, ..asked.clone() }).await?;
-                (Selected::of_made((&asked.labels, &asked.fields)).map_err(unlisted)?, made.items)
+                let synthetic = self
+                    .list_synthetic(identity, target, &QueryOptions { revision: ReadRevision::Any, ..query.clone() })
+                    .await?;
+                (ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?, synthetic.items)
             }
         };
-        let from = self.start(asked).await?;
-        selected.since(history::since(&self.consensus.local(), who, &target.namespace));
-        let lens = Lines {
-            selected,
-            made,
-            rendered: self.rendered.clone(),
-            wanted,
-            include: asked.include,
-            named: (target.resource.api_version(), target.resource.kind),
-            bookmarks: asked.bookmarks,
-            initial_end: asked.initial_events == Some(true) && asked.bookmarks,
-            of: table_of(target),
-            headed: AtomicBool::new(false),
+        let start = self.start_revision(query).await?;
+        selector.set_since(history::hidden_through(&self.consensus.local_snapshot(), identity, &target.namespace));
+        let encoder = EventEncoder {
+            selector,
+            synthetic,
+            cache: self.render_cache.clone(),
+            format,
+            include: query.include,
+            type_meta: (target.resource.api_version(), target.resource.kind),
+            bookmarks: query.bookmarks,
+            mark_initial_end: query.initial_events == Some(true) && query.bookmarks,
+            table_kind: table_kind_for(target),
+            columns_sent: AtomicBool::new(false),
         };
-        let (to, lines) = mpsc::channel(STREAM_BUFFER);
-        let key = View::of(target.resource).map_or_else(|| Key::new(Kind::Node, "", ""), |view| read_key(view, target));
-        let lost = lost(self.consensus.clone(), who.clone(), key);
-        tokio::spawn(Watcher { lens, from, to }.run(self.consensus.subscribe(), lost, self.cancel.clone()));
-        let life = asked.timeout_seconds.unwrap_or_else(|| rand::rng().random_range(LIFE_SECONDS));
-        let until = Box::pin(tokio::time::sleep(Duration::from_secs(life.min(u64::from(u32::MAX)))));
+        let (sender, lines) = mpsc::channel(STREAM_BUFFER);
+        let key = View::for_resource(target.resource)
+            .map_or_else(|| Key::new(Kind::Node, "", ""), |view| authorization_key(view, target));
+        let access_lost = wait_for_access_loss(self.consensus.clone(), identity.clone(), key);
+        tokio::spawn(Watcher { lens: encoder, from: start, to: sender }.run(
+            self.consensus.subscribe(),
+            access_lost,
+            self.cancel.clone(),
+        ));
+        let timeout_seconds =
+            query.timeout_seconds.unwrap_or_else(|| rand::rng().random_range(DEFAULT_TIMEOUT_SECONDS));
+        let deadline = Box::pin(tokio::time::sleep(Duration::from_secs(timeout_seconds.min(u64::from(u32::MAX)))));
         let lines = ReceiverStream::new(lines).filter_map(|line| async move {
             match line {
                 Ok(line) => Some(Ok::<Bytes, std::convert::Infallible>(line)),
                 // If the server becomes unavailable, end the stream without an error; the client starts a new watch.
-                Err(ended) if ended.code() == tonic::Code::Unavailable => None,
-                Err(ended) => Some(Ok(error(&Failure::from(ended)))),
+                Err(status) if status.code() == tonic::Code::Unavailable => None,
+                Err(status) => Some(Ok(error_event(&Failure::from(status)))),
             }
         });
-        let mut response = Response::new(Body::from_stream(lines.take_until(until)));
+        let mut response = Response::new(Body::from_stream(lines.take_until(deadline)));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
         Ok(response)
@@ -104,94 +115,99 @@ impl Kube {
 
     /// Returns the revision after which the watch starts, or `None` if it starts with the current state. That state is
     /// at least as new as the query requires.
-    async fn start(&self, asked: &Asked) -> Result<Option<u64>, Failure> {
-        let with_state = match (asked.initial_events, asked.revision) {
-            (Some(wanted), _) => wanted,
-            (None, Revision::At(_)) => false,
-            (None, Revision::Newest | Revision::Any) => true,
+    async fn start_revision(&self, query: &QueryOptions) -> Result<Option<u64>, Failure> {
+        let send_initial_state = match (query.initial_events, query.revision) {
+            (Some(requested), _) => requested,
+            (None, ReadRevision::At(_)) => false,
+            (None, ReadRevision::Newest | ReadRevision::Any) => true,
         };
-        let snapshot = self.snapshot(asked).await?;
-        if with_state {
+        let snapshot = self.snapshot(query).await?;
+        if send_initial_state {
             return Ok(None);
         }
         // A compacted revision is not rejected here. As in kube-apiserver, the watch starts and then reports the error
         // as an event (see `Watcher`), which makes clients relist.
-        match asked.revision {
-            Revision::At(revision) => Ok(Some(revision)),
-            Revision::Newest | Revision::Any => Ok(Some(snapshot.state.revision())),
+        match query.revision {
+            ReadRevision::At(revision) => Ok(Some(revision)),
+            ReadRevision::Newest | ReadRevision::Any => Ok(Some(snapshot.state.revision())),
         }
     }
 }
 
-impl Lines {
-    fn form(&self) -> Form {
-        form(self.wanted, self.include, seconds())
+impl EventEncoder {
+    fn item_format(&self) -> ItemFormat {
+        item_format_for(self.format, self.include, now_seconds())
     }
 
-    fn object(&self, kind: EventType, object: &ObjectRef) -> Vec<Bytes> {
-        let parts = self.rendered.all((self.selected.view, self.form()), std::slice::from_ref(object));
-        parts.iter().map(|part| self.line(kind, part)).collect()
+    fn encode_object(&self, kind: EventType, object: &ObjectRef) -> Vec<Bytes> {
+        let items = self.cache.get_or_render(self.selector.view, self.item_format(), std::slice::from_ref(object));
+        items.iter().map(|item| self.encode_event(kind, item)).collect()
     }
 
-    fn value(&self, kind: EventType, value: &Value) -> Bytes {
-        self.line(kind, &render_cache::bytes(self.of, self.form(), value))
+    fn encode_value(&self, kind: EventType, value: &Value) -> Bytes {
+        self.encode_event(kind, &render_cache::serialize(self.table_kind, self.item_format(), value))
     }
 
     /// Wraps an already serialized item in a watch event.
-    fn line(&self, kind: EventType, part: &[u8]) -> Bytes {
+    fn encode_event(&self, kind: EventType, item: &[u8]) -> Bytes {
         let kind = match kind {
             EventType::Added => "ADDED",
             EventType::Deleted => "DELETED",
             _ => "MODIFIED",
         };
-        let mut line = BytesMut::with_capacity(part.len() + 160);
+        let mut line = BytesMut::with_capacity(item.len() + 160);
         line.put_slice(format!("{{\"type\":\"{kind}\",\"object\":").as_bytes());
-        if let Wanted::Table { version } = self.wanted {
+        if let ResponseFormat::Table { version } = self.format {
             // Clients reuse the column definitions from the first event.
-            let columns = if self.headed.swap(true, Ordering::Relaxed) { Value::Null } else { table::columns(self.of) };
-            let head = format!("{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{{}}", version.api_version());
-            line.put_slice(format!("{head},\"columnDefinitions\":{columns},\"rows\":[").as_bytes());
-            line.put_slice(part);
+            let columns = if self.columns_sent.swap(true, Ordering::Relaxed) {
+                Value::Null
+            } else {
+                table::column_definitions(self.table_kind)
+            };
+            let prefix = format!("{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{{}}", version.api_version());
+            line.put_slice(format!("{prefix},\"columnDefinitions\":{columns},\"rows\":[").as_bytes());
+            line.put_slice(item);
             line.put_slice(b"]}");
         } else {
-            line.put_slice(part);
+            line.put_slice(item);
         }
         line.put_slice(b"}\n");
         line.freeze()
     }
 }
 
-impl Lens for Lines {
+impl WatchView for EventEncoder {
     type Item = Bytes;
 
     fn since(&self) -> u64 {
-        self.selected.bases.first().map_or(0, |base| base.since)
+        self.selector.bases.first().map_or(0, |selection| selection.since)
     }
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Bytes> + Send + 'a> {
-        let view = self.selected.view;
-        let made = self.made.iter().map(|value| self.value(EventType::Added, value));
-        let objects = self.selected.bases.iter().flat_map(move |base| stream::selected(base, snapshot));
-        Box::new(made.chain(objects.flat_map(move |object| {
-            if view.shows(object.object_kind()) {
-                return self.object(EventType::Added, &object);
+        let view = self.selector.view;
+        let synthetic = self.synthetic.iter().map(|value| self.encode_value(EventType::Added, value));
+        let objects =
+            self.selector.bases.iter().flat_map(move |selection| stream::selected_objects(selection, snapshot));
+        Box::new(synthetic.chain(objects.flat_map(move |object| {
+            if view.serves_directly(object.object_kind()) {
+                return self.encode_object(EventType::Added, &object);
             }
-            let matching = view.render(&object).into_iter().filter(|value| self.selected.matches(value));
-            matching.map(|value| self.value(EventType::Added, &value)).collect()
+            let matching = view.render(&object).into_iter().filter(|value| self.selector.matches(value));
+            matching.map(|value| self.encode_value(EventType::Added, &value)).collect()
         })))
     }
 
     fn change(&self, change: &Change) -> Vec<Bytes> {
-        let events = self.selected.changed(change).into_iter();
-        let lines = events.map(|(kind, seen)| match seen {
-            Seen::Object(object) => self.object(kind, &object),
-            Seen::Value(value) => vec![self.value(kind, &value)],
+        let events = self.selector.events_for(change).into_iter();
+        let lines = events.map(|(kind, event_object)| match event_object {
+            EventObject::Object(object) => self.encode_object(kind, &object),
+            EventObject::Value(value) => vec![self.encode_value(kind, &value)],
         });
         lines.flatten().collect()
     }
 
     fn bookmark(&self, revision: u64, initial_end: bool) -> Option<Bytes> {
-        if !self.bookmarks || (initial_end && !self.initial_end) {
+        if !self.bookmarks || (initial_end && !self.mark_initial_end) {
             return None;
         }
         let mut metadata = json!({"resourceVersion": revision.to_string(), "creationTimestamp": null});
@@ -199,13 +215,13 @@ impl Lens for Lines {
             metadata["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
         let partial = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
-        let object = match self.wanted {
-            Wanted::Table { version } => json!({
+        let object = match self.format {
+            ResponseFormat::Table { version } => json!({
                 "kind": "Table", "apiVersion": version.api_version(), "metadata": {"resourceVersion": revision.to_string()},
                 "columnDefinitions": null, "rows": [{"cells": [], "object": partial}],
             }),
-            Wanted::PartialObjectMetadata { .. } | Wanted::PartialObjectMetadataList { .. } => partial,
-            _ => json!({"kind": self.named.1, "apiVersion": self.named.0, "metadata": metadata}),
+            ResponseFormat::PartialObjectMetadata { .. } | ResponseFormat::PartialObjectMetadataList { .. } => partial,
+            _ => json!({"kind": self.type_meta.1, "apiVersion": self.type_meta.0, "metadata": metadata}),
         };
         let line = json!({"type": "BOOKMARK", "object": object});
         Some(Bytes::from(format!("{line}\n")))
@@ -213,6 +229,6 @@ impl Lens for Lines {
 }
 
 /// Encodes the `ERROR` event that ends a failed watch.
-pub(super) fn error(failure: &Failure) -> Bytes {
+pub(super) fn error_event(failure: &Failure) -> Bytes {
     Bytes::from(format!("{}\n", json!({"type": "ERROR", "object": failure.status()})))
 }

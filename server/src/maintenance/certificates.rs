@@ -7,14 +7,14 @@
 //! change. New connections use the newest certificate; open connections are unaffected.
 
 use crate::machine::State;
-use crate::machine::access::AUTHORITIES;
+use crate::machine::access::AUTHORITY_PREFIX;
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::pki::authority::{self, SignError, Subject};
-use crate::pki::files::Folder;
-use crate::pki::identity::ADMINS;
+use crate::pki::files::PkiDir;
+use crate::pki::identity::ADMINS_GROUP;
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
+use crate::raft::proposer::Proposer;
 use crate::runtime::time::now_ms;
 use crate::transport::listener::Security;
 use fairlead_proto::internal::v1::{AccessRecord, Authority, PutAccess, access_record, command};
@@ -28,9 +28,9 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Lifetime of the administrator certificate in `admin.yaml`.
-const ADMIN_LIFE: Duration = Duration::from_secs(365 * 86_400);
+const ADMIN_CERT_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
 /// Maximum interval between certificate checks.
-const LOOK: Duration = Duration::from_secs(600);
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A member's certificate settings.
 #[derive(Clone, Debug)]
@@ -72,103 +72,103 @@ pub enum PkiError {
 }
 
 /// A member's certificates and the TLS configurations built from them.
-pub struct Keeper {
+pub struct MemberCertificates {
     config: PkiConfig,
-    folder: Folder,
-    held: Mutex<[Credentials; 2]>,
-    faces: [RwLock<Arc<ServerConfig>>; 2],
+    dir: PkiDir,
+    current: Mutex<[Credentials; 2]>,
+    server_configs: [RwLock<Arc<ServerConfig>>; 2],
     /// The transport for connections to other members.
     pub peers: Transport,
 }
 
-impl Keeper {
+impl MemberCertificates {
     /// Loads the existing certificates, or signs new ones with the bootstrap CAs.
     ///
     /// # Errors
     /// See [`PkiError`].
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
-        let folder = Folder::of(&config.data_dir)?;
-        let mut held = [folder.credentials(Purpose::Peer)?, folder.credentials(Purpose::Client)?];
-        if held.iter().any(Option::is_none) {
+        let dir = PkiDir::open(&config.data_dir)?;
+        let mut current = [dir.credentials(Purpose::Peer)?, dir.credentials(Purpose::Client)?];
+        if current.iter().any(Option::is_none) {
             let authorities =
-                [founding(&folder, Purpose::Peer, &config)?, founding(&folder, Purpose::Client, &config)?];
-            for (at, purpose) in Purpose::ALL.into_iter().enumerate() {
-                let own = own(&config, purpose, std::slice::from_ref(&authorities[at]))?;
-                folder.keep(purpose, &own)?;
-                held[at] = Some(own);
+                [load_or_create_ca(&dir, Purpose::Peer, &config)?, load_or_create_ca(&dir, Purpose::Client, &config)?];
+            for (slot, purpose) in Purpose::ALL.into_iter().enumerate() {
+                let issued = issue_own_certificate(&config, purpose, std::slice::from_ref(&authorities[slot]))?;
+                dir.save_credentials(purpose, &issued)?;
+                current[slot] = Some(issued);
             }
             write_admin(&config, std::slice::from_ref(&authorities[1]), std::slice::from_ref(&config.grpc_address))?;
         }
-        let [Some(peer), Some(client)] = held else {
-            return Err(PkiError::Nothing(folder.authorities().display().to_string()));
+        let [Some(peer), Some(client)] = current else {
+            return Err(PkiError::Nothing(dir.ca_dir().display().to_string()));
         };
-        Self::holding(config, folder, [peer, client])
+        Self::from_credentials(config, dir, [peer, client])
     }
 
     /// Saves and uses the certificates that a joining member received from the cluster.
     ///
     /// # Errors
     /// See [`PkiError`].
-    pub fn joined(config: PkiConfig, held: [Credentials; 2]) -> Result<Self, PkiError> {
-        let folder = Folder::of(&config.data_dir)?;
-        for (purpose, credentials) in Purpose::ALL.into_iter().zip(&held) {
-            folder.keep(purpose, credentials)?;
+    pub fn from_enrollment(config: PkiConfig, current: [Credentials; 2]) -> Result<Self, PkiError> {
+        let dir = PkiDir::open(&config.data_dir)?;
+        for (purpose, credentials) in Purpose::ALL.into_iter().zip(&current) {
+            dir.save_credentials(purpose, credentials)?;
         }
-        Self::holding(config, folder, held)
+        Self::from_credentials(config, dir, current)
     }
 
     /// Returns whether `data_dir` contains certificates, or bootstrap CAs to sign them with.
     ///
     /// # Errors
     /// Fails if the files cannot be accessed.
-    pub fn is_there(data_dir: &Path) -> Result<bool, PkiError> {
-        let folder = Folder::of(data_dir)?;
-        Ok(folder.credentials(Purpose::Peer)?.is_some() || folder.authority(Purpose::Peer)?.is_some())
+    pub fn exists_in(data_dir: &Path) -> Result<bool, PkiError> {
+        let dir = PkiDir::open(data_dir)?;
+        Ok(dir.credentials(Purpose::Peer)?.is_some() || dir.authority(Purpose::Peer)?.is_some())
     }
 
-    fn holding(config: PkiConfig, folder: Folder, held: [Credentials; 2]) -> Result<Self, PkiError> {
-        let faces = [
-            RwLock::new(Arc::new(face(Purpose::Peer, &held[0])?)),
-            RwLock::new(Arc::new(face(Purpose::Client, &held[1])?)),
+    fn from_credentials(config: PkiConfig, dir: PkiDir, current: [Credentials; 2]) -> Result<Self, PkiError> {
+        let server_configs = [
+            RwLock::new(Arc::new(build_server_config(Purpose::Peer, &current[0])?)),
+            RwLock::new(Arc::new(build_server_config(Purpose::Client, &current[1])?)),
         ];
-        let peers = Transport::tls(tls::client_config(&held[0])?);
-        Ok(Self { config, folder, held: Mutex::new(held), faces, peers })
+        let peers = Transport::tls(tls::client_config(&current[0])?);
+        Ok(Self { config, dir, current: Mutex::new(current), server_configs, peers })
     }
 
     /// Returns the TLS settings for the listener of `purpose`. They always use the newest certificate.
     #[must_use]
     pub fn security(self: &Arc<Self>, purpose: Purpose) -> Security {
-        let keeper = self.clone();
+        let certificates = self.clone();
         Security::Tls(Arc::new(move || {
-            keeper.faces[index(purpose)].read().unwrap_or_else(PoisonError::into_inner).clone()
+            certificates.server_configs[index(purpose)].read().unwrap_or_else(PoisonError::into_inner).clone()
         }))
     }
 
     /// Returns the current key, certificate chain and trust roots for `purpose`.
     #[must_use]
     pub fn credentials(&self, purpose: Purpose) -> Credentials {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)].clone()
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)].clone()
     }
 
     /// Renews the certificates as needed, and stores the bootstrap CAs in the replicated state.
-    pub async fn run(self: Arc<Self>, consensus: Consensus, writer: Writer, cancel: CancellationToken) {
+    pub async fn run(self: Arc<Self>, consensus: Consensus, writer: Proposer, cancel: CancellationToken) {
         let mut states = consensus.subscribe();
         loop {
             let state = states.borrow_and_update().state.clone();
-            if let Err(error) = self.look(&state, &consensus, &writer).await {
+            if let Err(error) = self.reconcile(&state, &consensus, &writer).await {
                 tracing::error!(%error, "failed to renew this member's certificates");
             }
-            let known = fingerprint(&state);
-            let changed = states.wait_for(|snapshot| fingerprint(&snapshot.state) != known);
+            let previous = fingerprint(&state);
+            let changed = states.wait_for(|snapshot| fingerprint(&snapshot.state) != previous);
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(self.pause()) => {}
+                () = tokio::time::sleep(self.check_interval()) => {}
                 changed = changed => if changed.is_err() { return },
             }
         }
     }
 
-    async fn look(&self, state: &State, consensus: &Consensus, writer: &Writer) -> Result<(), PkiError> {
+    async fn reconcile(&self, state: &State, consensus: &Consensus, writer: &Proposer) -> Result<(), PkiError> {
         if state.settings().cluster_id.is_empty() {
             return Ok(());
         }
@@ -176,7 +176,7 @@ impl Keeper {
             let authorities = authorities(state, purpose);
             if authorities.is_empty() {
                 if consensus.is_leader()
-                    && let Some(authority) = self.folder.authority(purpose)?
+                    && let Some(authority) = self.dir.authority(purpose)?
                 {
                     let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(authority)) });
                     let put = command::Kind::PutAccess(PutAccess { record, create: true });
@@ -186,59 +186,60 @@ impl Keeper {
                 }
                 continue;
             }
-            let is_new = self.freshen(purpose, &authorities)?;
+            let was_renewed = self.renew_if_needed(purpose, &authorities)?;
             if purpose == Purpose::Client {
                 // A member that was just restored has no members in its state, not even itself.
-                let own = std::iter::once(self.config.grpc_address.clone());
+                let own_address = std::iter::once(self.config.grpc_address.clone());
                 let others = state.members().map(|member| member.grpc_address.clone());
-                let servers: BTreeSet<String> = own.chain(others).filter(|address| !address.is_empty()).collect();
+                let servers: BTreeSet<String> =
+                    own_address.chain(others).filter(|address| !address.is_empty()).collect();
                 let servers: Vec<String> = servers.into_iter().collect();
-                let known = std::fs::read_to_string(admin_file(&self.config)).unwrap_or_default();
-                if is_new || !servers.iter().all(|server| known.contains(server)) {
+                let admin_yaml = std::fs::read_to_string(admin_file(&self.config)).unwrap_or_default();
+                if was_renewed || !servers.iter().all(|server| admin_yaml.contains(server)) {
                     write_admin(&self.config, &authorities, &servers)?;
                 }
             }
         }
         if Purpose::ALL.into_iter().all(|purpose| !authorities(state, purpose).is_empty()) {
-            self.folder.drop_authorities()?;
+            self.dir.remove_authorities()?;
         }
         Ok(())
     }
 
     /// Renews this member's certificate if it is due or the CAs have changed. Returns whether it was renewed.
-    fn freshen(&self, purpose: Purpose, authorities: &[Authority]) -> Result<bool, PkiError> {
-        let held = self.credentials(purpose);
-        if held.ca == authority::bundle(authorities)
-            && !tls::is_due(&held.certificate, i64::try_from(now_ms() / 1_000).unwrap_or(i64::MAX))
+    fn renew_if_needed(&self, purpose: Purpose, authorities: &[Authority]) -> Result<bool, PkiError> {
+        let current = self.credentials(purpose);
+        if current.ca == authority::bundle(authorities)
+            && !tls::is_renewal_due(&current.certificate, i64::try_from(now_ms() / 1_000).unwrap_or(i64::MAX))
         {
             return Ok(false);
         }
-        let fresh = own(&self.config, purpose, authorities)?;
-        self.folder.keep(purpose, &fresh)?;
-        let config = Arc::new(face(purpose, &fresh)?);
-        *self.faces[index(purpose)].write().unwrap_or_else(PoisonError::into_inner) = config;
+        let renewed = issue_own_certificate(&self.config, purpose, authorities)?;
+        self.dir.save_credentials(purpose, &renewed)?;
+        let config = Arc::new(build_server_config(purpose, &renewed)?);
+        *self.server_configs[index(purpose)].write().unwrap_or_else(PoisonError::into_inner) = config;
         if purpose == Purpose::Peer {
-            self.peers.renew(tls::client_config(&fresh)?);
+            self.peers.renew(tls::client_config(&renewed)?);
         }
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)] = fresh;
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)] = renewed;
         tracing::info!(purpose = purpose.name(), "renewed this member's certificate");
         Ok(true)
     }
 
-    fn pause(&self) -> Duration {
-        (self.config.life / 12).clamp(Duration::from_secs(1), LOOK)
+    fn check_interval(&self) -> Duration {
+        (self.config.life / 12).clamp(Duration::from_secs(1), MAX_CHECK_INTERVAL)
     }
 
     /// Returns the lifetime of the certificates that this member signs for members and nodes.
     #[must_use]
-    pub fn life(&self) -> Duration {
+    pub fn lifetime(&self) -> Duration {
         self.config.life
     }
 }
 
 /// Returns a value that changes when the cluster is initialized or its CAs change.
 fn fingerprint(state: &State) -> (bool, Vec<String>) {
-    let keys = state.access(AUTHORITIES).map(|(key, _)| key.clone()).collect();
+    let keys = state.access(AUTHORITY_PREFIX).map(|(key, _)| key.clone()).collect();
     (state.settings().cluster_id.is_empty(), keys)
 }
 
@@ -250,43 +251,48 @@ fn index(purpose: Purpose) -> usize {
 }
 
 /// Returns the bootstrap CA from `dir`, or generates one if this member founds the cluster alone.
-fn founding(folder: &Folder, purpose: Purpose, config: &PkiConfig) -> Result<Authority, PkiError> {
-    if let Some(authority) = folder.authority(purpose)? {
+fn load_or_create_ca(dir: &PkiDir, purpose: Purpose, config: &PkiConfig) -> Result<Authority, PkiError> {
+    if let Some(authority) = dir.authority(purpose)? {
         return Ok(authority);
     }
     if !config.alone {
-        return Err(PkiError::Nothing(folder.authorities().display().to_string()));
+        return Err(PkiError::Nothing(dir.ca_dir().display().to_string()));
     }
-    let made = authority::new_authority(purpose, None, now_ms())?;
-    folder.put_authority(&made)?;
-    Ok(made)
+    let created = authority::new_authority(purpose, None, now_ms())?;
+    dir.save_authority(&created)?;
+    Ok(created)
 }
 
 /// Generates a key and signs this member's own certificate.
-fn own(config: &PkiConfig, purpose: Purpose, authorities: &[Authority]) -> Result<Credentials, PkiError> {
+fn issue_own_certificate(
+    config: &PkiConfig,
+    purpose: Purpose,
+    authorities: &[Authority],
+) -> Result<Credentials, PkiError> {
     let (subject, names) = match purpose {
         Purpose::Peer => (Subject::Peer(config.name.clone()), Vec::new()),
         Purpose::Client => (Subject::Server(config.name.clone()), config.names.clone()),
     };
     let (key, request) = tls::certificate_request(&names)?;
-    let certificate = authority::sign(authorities, &subject, &request, (now_ms(), config.life))?;
+    let certificate = authority::sign_request(authorities, &subject, &request, now_ms(), config.life)?;
     Ok(Credentials { ca: authority::bundle(authorities), certificate, key })
 }
 
 /// Builds a listener's TLS configuration. The peer port requires a certificate from the peer CA. On other ports a
 /// client certificate is optional, but must be valid if presented.
-fn face(purpose: Purpose, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
-    let verifier = WebPkiClientVerifier::builder_with_provider(tls::roots(&credentials.ca)?, tls::provider());
+fn build_server_config(purpose: Purpose, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(tls::parse_root_store(&credentials.ca)?, tls::provider());
     let verifier = match purpose {
         Purpose::Peer => verifier.build(),
         Purpose::Client => verifier.allow_unauthenticated().build(),
     };
     let verifier = verifier.map_err(|error| TlsError::Verifier(error.to_string()))?;
-    let chain = tls::certificates(&credentials.certificate, "the certificate")?;
+    let chain = tls::parse_certificates(&credentials.certificate, "the certificate")?;
     let mut config = ServerConfig::builder_with_provider(tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(chain, tls::private_key(&credentials.key)?)?;
+        .with_single_cert(chain, tls::parse_private_key(&credentials.key)?)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -308,15 +314,15 @@ fn admin_file(config: &PkiConfig) -> PathBuf {
 /// See [`PkiError`].
 pub fn admin_config(authorities: &[Authority], servers: &[String]) -> Result<String, PkiError> {
     let (key, request) = tls::certificate_request(&[])?;
-    let subject = Subject::User("admin".into(), vec![ADMINS.into()]);
-    let certificate = authority::sign(authorities, &subject, &request, (now_ms(), ADMIN_LIFE))?;
+    let subject = Subject::User("admin".into(), vec![ADMINS_GROUP.into()]);
+    let certificate = authority::sign_request(authorities, &subject, &request, now_ms(), ADMIN_CERT_LIFETIME)?;
     let credentials = Credentials { ca: authority::bundle(authorities), certificate, key };
-    Ok(client_config(("fairlead", "admin"), servers, &credentials))
+    Ok(render_client_config("fairlead", "admin", servers, &credentials))
 }
 
 /// Renders a kubeconfig-shaped client configuration with one context.
 #[must_use]
-pub fn client_config((cluster, user): (&str, &str), servers: &[String], credentials: &Credentials) -> String {
+pub fn render_client_config(cluster: &str, user: &str, servers: &[String], credentials: &Credentials) -> String {
     let urls: Vec<String> = servers.iter().map(|server| format!("https://{server}")).collect();
     let value = serde_json::json!({
         "apiVersion": "v1",
@@ -340,24 +346,24 @@ fn base64(pem: &str) -> String {
 ///
 /// # Errors
 /// See [`PkiError`]. Also fails if the `ca` subdirectory is not empty.
-pub fn init(folder: &Path, servers: &[String]) -> Result<(), PkiError> {
-    let ca = folder.join("ca");
+pub fn init(dir: &Path, servers: &[String]) -> Result<(), PkiError> {
+    let ca = dir.join("ca");
     std::fs::create_dir_all(&ca)?;
     if std::fs::read_dir(&ca)?.next().is_some() {
-        let why = format!(
+        let message = format!(
             "{} is not empty; refusing to overwrite existing CAs, so use them or choose another directory",
             ca.display()
         );
-        return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, why).into());
+        return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, message).into());
     }
     for purpose in Purpose::ALL {
-        let made = authority::new_authority(purpose, None, now_ms())?;
+        let created = authority::new_authority(purpose, None, now_ms())?;
         tls::write_private(
             &ca.join(format!("{}.pem", purpose.name())),
-            &format!("{}{}", made.certificate_pem, made.key_pem),
+            &format!("{}{}", created.certificate_pem, created.key_pem),
         )?;
         if purpose == Purpose::Client {
-            tls::write_private(&folder.join("admin.yaml"), &admin_config(std::slice::from_ref(&made), servers)?)?;
+            tls::write_private(&dir.join("admin.yaml"), &admin_config(std::slice::from_ref(&created), servers)?)?;
         }
     }
     Ok(())

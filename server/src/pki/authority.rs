@@ -5,8 +5,8 @@
 //! a parameter.
 
 use crate::machine::State;
-use crate::machine::access::AUTHORITIES;
-use crate::pki::identity::{MEMBER_PREFIX, MEMBERS, NODE_PREFIX, NODES};
+use crate::machine::access::AUTHORITY_PREFIX;
+use crate::pki::identity::{MEMBER_PREFIX, MEMBERS_GROUP, NODE_PREFIX, NODES_GROUP};
 use fairlead_proto::internal::v1::Authority;
 use fairlead_proto::internal::v1::{AccessRecord, access_record};
 use fairlead_proto::tls::SERVER_NAME;
@@ -18,13 +18,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
 
+#[doc(hidden)]
+pub use crate::compat::pki::authority::*;
+
 /// Lifetime of a CA certificate.
-const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Maximum number of generations of a CA that are trusted at once. A client that trusts only the oldest must follow the
 /// cross-certificates through all of them, and rustls allows at most six intermediates.
-pub const GENERATIONS: usize = 6;
+pub const MAX_GENERATIONS: usize = 6;
 /// How far certificates are backdated, to tolerate clock skew between hosts.
-const EARLIER: Duration = Duration::from_secs(300);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(300);
 /// Maximum number of DNS names and IP addresses that a CSR may request.
 const MAX_NAMES: usize = 64;
 
@@ -52,8 +55,8 @@ impl Purpose {
 
     /// Returns the purpose called `name`, if there is one.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|one| one.name() == name)
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|purpose| purpose.name() == name)
     }
 }
 
@@ -92,22 +95,23 @@ pub fn peer_name(member: &str) -> String {
 /// # Errors
 /// Returns [`SignError::Authority`] if generating the key or signing fails.
 pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64) -> Result<Authority, SignError> {
-    let failed = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
+    let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
     let generation = previous.map_or(1, |previous| previous.generation + 1);
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(ca_error)?;
     let mut params = CertificateParams::default();
     // A random suffix keeps the CAs of different clusters from having the same name.
-    let own = uuid::Uuid::new_v4().simple().to_string();
-    params.distinguished_name = name(&format!("Fairlead {} CA {generation} {}", purpose.name(), &own[..8]), &[]);
+    let suffix = uuid::Uuid::new_v4().simple().to_string();
+    params.distinguished_name =
+        distinguished_name(&format!("Fairlead {} CA {generation} {}", purpose.name(), &suffix[..8]), &[]);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let now = at(now_ms).map_err(|why| SignError::Authority(purpose.name(), why))?;
-    (params.not_before, params.not_after) = (now - EARLIER, now + AUTHORITY_LIFE);
+    let now = to_datetime(now_ms).map_err(|message| SignError::Authority(purpose.name(), message))?;
+    (params.not_before, params.not_after) = (now - CLOCK_SKEW_ALLOWANCE, now + CA_LIFETIME);
     let cross_pem = match previous {
-        Some(previous) => params.signed_by(&key, &issuer(purpose, previous)?).map_err(failed)?.pem(),
+        Some(previous) => params.signed_by(&key, &issuer(purpose, previous)?).map_err(ca_error)?.pem(),
         None => String::new(),
     };
-    let certificate_pem = params.self_signed(&key).map_err(failed)?.pem();
+    let certificate_pem = params.self_signed(&key).map_err(ca_error)?.pem();
     Ok(Authority {
         purpose: purpose.name().to_owned(),
         generation,
@@ -131,66 +135,69 @@ pub fn bundle(authorities: &[Authority]) -> String {
 ///
 /// # Errors
 /// See [`SignError`].
-pub fn sign(
+pub fn sign_request(
     authorities: &[Authority],
     subject: &Subject,
     request: &str,
-    (now_ms, life): (u64, Duration),
+    now_ms: u64,
+    lifetime: Duration,
 ) -> Result<String, SignError> {
     let purpose = if matches!(subject, Subject::Peer(_)) { Purpose::Peer } else { Purpose::Client };
-    let refuse = |why: &str| SignError::Request(why.to_owned());
+    let request_error = |message: &str| SignError::Request(message.to_owned());
     let newest = authorities.last().ok_or_else(|| SignError::Authority(purpose.name(), "it does not exist".into()))?;
-    let asked = CertificateSigningRequestParams::from_pem(request).map_err(|error| refuse(&error.to_string()))?;
+    let csr = CertificateSigningRequestParams::from_pem(request).map_err(|error| request_error(&error.to_string()))?;
     let mut params = CertificateParams::default();
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    let now = at(now_ms).map_err(|why| refuse(&why))?;
-    (params.not_before, params.not_after) = (now - EARLIER, now + life);
-    let dns = |name: &str| {
-        name.try_into().map(SanType::DnsName).map_err(|_| refuse(&format!("{name:?} is not a valid DNS name")))
+    let now = to_datetime(now_ms).map_err(|message| request_error(&message))?;
+    (params.not_before, params.not_after) = (now - CLOCK_SKEW_ALLOWANCE, now + lifetime);
+    let dns_name = |name: &str| {
+        name.try_into().map(SanType::DnsName).map_err(|_| request_error(&format!("{name:?} is not a valid DNS name")))
     };
     match subject {
         Subject::Server(member) => {
-            if asked.params.subject_alt_names.len() > MAX_NAMES {
-                return Err(refuse("it lists too many DNS names and IP addresses"));
+            if csr.params.subject_alt_names.len() > MAX_NAMES {
+                return Err(request_error("it lists too many DNS names and IP addresses"));
             }
-            let allowed = |name: &SanType| match name {
+            let is_allowed = |name: &SanType| match name {
                 SanType::DnsName(name) => !name.as_str().ends_with(".fairlead.internal"),
                 SanType::IpAddress(_) => true,
                 _ => false,
             };
-            params.distinguished_name = self::name(&format!("{MEMBER_PREFIX}{member}"), &[MEMBERS]);
-            params.subject_alt_names = vec![dns(SERVER_NAME)?];
-            params.subject_alt_names.extend(asked.params.subject_alt_names.into_iter().filter(allowed));
+            params.distinguished_name = self::distinguished_name(&format!("{MEMBER_PREFIX}{member}"), &[MEMBERS_GROUP]);
+            params.subject_alt_names = vec![dns_name(SERVER_NAME)?];
+            params.subject_alt_names.extend(csr.params.subject_alt_names.into_iter().filter(is_allowed));
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         Subject::Peer(member) => {
-            params.distinguished_name = self::name(&format!("{MEMBER_PREFIX}{member}"), &[MEMBERS]);
-            params.subject_alt_names = vec![dns(&peer_name(member))?];
+            params.distinguished_name = self::distinguished_name(&format!("{MEMBER_PREFIX}{member}"), &[MEMBERS_GROUP]);
+            params.subject_alt_names = vec![dns_name(&peer_name(member))?];
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
-        Subject::Node(node) => params.distinguished_name = self::name(&format!("{NODE_PREFIX}{node}"), &[NODES]),
+        Subject::Node(node) => {
+            params.distinguished_name = self::distinguished_name(&format!("{NODE_PREFIX}{node}"), &[NODES_GROUP])
+        }
         Subject::User(user, groups) => {
             let groups: Vec<&str> = groups.iter().map(String::as_str).collect();
-            params.distinguished_name = self::name(user, &groups);
+            params.distinguished_name = self::distinguished_name(user, &groups);
         }
     }
-    let failed = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
-    let signed = params.signed_by(&asked.public_key, &issuer(purpose, newest)?).map_err(failed)?;
-    let crossed = authorities.iter().rev().map(|authority| authority.cross_pem.as_str());
-    Ok(std::iter::once(signed.pem().as_str()).chain(crossed).collect::<String>() + &bundle(authorities))
+    let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
+    let signed = params.signed_by(&csr.public_key, &issuer(purpose, newest)?).map_err(ca_error)?;
+    let cross_certificates = authorities.iter().rev().map(|authority| authority.cross_pem.as_str());
+    Ok(std::iter::once(signed.pem().as_str()).chain(cross_certificates).collect::<String>() + &bundle(authorities))
 }
 
 fn issuer(purpose: Purpose, authority: &Authority) -> Result<Issuer<'static, KeyPair>, SignError> {
-    let failed = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
-    let key = KeyPair::from_pem(&authority.key_pem).map_err(failed)?;
-    Issuer::from_ca_cert_pem(&authority.certificate_pem, key).map_err(failed)
+    let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
+    let key = KeyPair::from_pem(&authority.key_pem).map_err(ca_error)?;
+    Issuer::from_ca_cert_pem(&authority.certificate_pem, key).map_err(ca_error)
 }
 
-fn name(common: &str, organisations: &[&str]) -> DistinguishedName {
+fn distinguished_name(common_name: &str, organisations: &[&str]) -> DistinguishedName {
     let mut name = DistinguishedName::new();
-    name.push(DnType::CommonName, common);
+    name.push(DnType::CommonName, common_name);
     // rcgen stores only one value per attribute type, so join the groups with commas.
     if !organisations.is_empty() {
         name.push(DnType::OrganizationName, organisations.join(","));
@@ -198,7 +205,7 @@ fn name(common: &str, organisations: &[&str]) -> DistinguishedName {
     name
 }
 
-fn at(ms: u64) -> Result<OffsetDateTime, String> {
+fn to_datetime(ms: u64) -> Result<OffsetDateTime, String> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
         .map_err(|_| "the system clock is out of range; check this host's time".to_owned())
@@ -207,7 +214,7 @@ fn at(ms: u64) -> Result<OffsetDateTime, String> {
 /// Returns the stored CAs for `purpose`, oldest generation first.
 #[must_use]
 pub fn authorities(state: &State, purpose: Purpose) -> Vec<Authority> {
-    let records = state.access(&format!("{AUTHORITIES}{}/", purpose.name()));
+    let records = state.access(&format!("{AUTHORITY_PREFIX}{}/", purpose.name()));
     let authority = |record: &Arc<AccessRecord>| match &record.kind {
         Some(access_record::Kind::Authority(authority)) => Some(authority.clone()),
         _ => None,
@@ -224,20 +231,20 @@ mod tests {
 
     #[test]
     fn oldest_generation_verifies_certificate_from_newest() {
-        let (now_ms, life) = (1_800_000_000_000, Duration::from_secs(3600));
+        let (now_ms, lifetime) = (1_800_000_000_000, Duration::from_secs(3600));
         let mut authorities = vec![new_authority(Purpose::Client, None, now_ms).unwrap()];
-        while authorities.len() < GENERATIONS {
+        while authorities.len() < MAX_GENERATIONS {
             authorities.push(new_authority(Purpose::Client, authorities.last(), now_ms).unwrap());
         }
         let (_, request) = tls::certificate_request(&[]).unwrap();
-        let chain = sign(&authorities, &Subject::Node("a".to_owned()), &request, (now_ms, life)).unwrap();
-        let chain = tls::certificates(&chain, "chain").unwrap();
-        for known in &authorities {
-            let roots = tls::roots(&known.certificate_pem).unwrap();
+        let chain = sign_request(&authorities, &Subject::Node("a".to_owned()), &request, now_ms, lifetime).unwrap();
+        let chain = tls::parse_certificates(&chain, "chain").unwrap();
+        for trusted in &authorities {
+            let roots = tls::parse_root_store(&trusted.certificate_pem).unwrap();
             let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider()).build().unwrap();
             let now = UnixTime::since_unix_epoch(Duration::from_millis(now_ms));
-            let found = verifier.verify_client_cert(&chain[0], &chain[1..], now);
-            assert!(found.is_ok(), "generation {}: {found:?}", known.generation);
+            let result = verifier.verify_client_cert(&chain[0], &chain[1..], now);
+            assert!(result.is_ok(), "generation {}: {result:?}", trusted.generation);
         }
     }
 }

@@ -11,31 +11,34 @@ use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::compat::pki::files::*;
+
 /// Maximum number of bytes read from a file.
-const MOST: u64 = 1024 * 1024;
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
 /// A member's `pki` directory.
 #[derive(Clone, Debug)]
-pub struct Folder(PathBuf);
+pub struct PkiDir(PathBuf);
 
-impl Folder {
+impl PkiDir {
     /// Opens the `pki` directory in `data_dir`, creating it if necessary, and restricts `data_dir` to its owner.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or the permissions cannot be set. The error includes the path.
-    pub fn of(data_dir: &Path) -> io::Result<Self> {
-        let folder = Self(data_dir.join("pki"));
-        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder.authorities());
-        made.map_err(|error| named(&folder.0, &error))?;
+    pub fn open(data_dir: &Path) -> io::Result<Self> {
+        let dir = Self(data_dir.join("pki"));
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.ca_dir());
+        created.map_err(|error| with_path(&dir.0, &error))?;
         // The database in the data directory contains the CA keys.
         let private = std::fs::Permissions::from_mode(0o700);
-        std::fs::set_permissions(data_dir, private).map_err(|error| named(data_dir, &error))?;
-        Ok(folder)
+        std::fs::set_permissions(data_dir, private).map_err(|error| with_path(data_dir, &error))?;
+        Ok(dir)
     }
 
     /// Returns the directory for the bootstrap CAs, which stay there until the replicated state contains them.
     #[must_use]
-    pub fn authorities(&self) -> PathBuf {
+    pub fn ca_dir(&self) -> PathBuf {
         self.0.join("ca")
     }
 
@@ -44,24 +47,25 @@ impl Folder {
     /// # Errors
     /// Fails if a file cannot be read.
     pub fn credentials(&self, purpose: Purpose) -> io::Result<Option<Credentials>> {
-        let (Some(own), Some(ca)) = (read(&self.own(purpose))?, read(&self.trusted(purpose))?) else {
+        let (Some(pem), Some(ca)) = (read(&self.certificate_path(purpose))?, read(&self.ca_bundle_path(purpose))?)
+        else {
             return Ok(None);
         };
-        Ok(Some(Credentials { ca, certificate: own.clone(), key: own }))
+        Ok(Some(Credentials { ca, certificate: pem.clone(), key: pem }))
     }
 
     /// Saves the credentials for `purpose`.
     ///
     /// # Errors
     /// Fails if a file cannot be written.
-    pub fn keep(&self, purpose: Purpose, credentials: &Credentials) -> io::Result<()> {
-        write_private(&self.trusted(purpose), &credentials.ca)?;
-        let whole = if credentials.certificate == credentials.key {
+    pub fn save_credentials(&self, purpose: Purpose, credentials: &Credentials) -> io::Result<()> {
+        write_private(&self.ca_bundle_path(purpose), &credentials.ca)?;
+        let combined_pem = if credentials.certificate == credentials.key {
             credentials.key.clone()
         } else {
             format!("{}{}", credentials.certificate, credentials.key)
         };
-        write_private(&self.own(purpose), &whole)
+        write_private(&self.certificate_path(purpose), &combined_pem)
     }
 
     /// Loads the bootstrap CA for `purpose`, or returns `None` if there is none.
@@ -69,10 +73,10 @@ impl Folder {
     /// # Errors
     /// Fails if the file cannot be read or has no private key.
     pub fn authority(&self, purpose: Purpose) -> io::Result<Option<Authority>> {
-        let path = self.authorities().join(format!("{}.pem", purpose.name()));
+        let path = self.ca_dir().join(format!("{}.pem", purpose.name()));
         let Some(text) = read(&path)? else { return Ok(None) };
-        let at = text.find("-----BEGIN PRIVATE KEY-----");
-        let (certificate, key) = at.map(|at| text.split_at(at)).ok_or_else(|| {
+        let key_start = text.find("-----BEGIN PRIVATE KEY-----");
+        let (certificate, key) = key_start.map(|key_start| text.split_at(key_start)).ok_or_else(|| {
             io::Error::new(ErrorKind::InvalidData, format!("{}: the CA file contains no private key", path.display()))
         })?;
         Ok(Some(Authority {
@@ -88,8 +92,8 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn put_authority(&self, authority: &Authority) -> io::Result<()> {
-        let path = self.authorities().join(format!("{}.pem", authority.purpose));
+    pub fn save_authority(&self, authority: &Authority) -> io::Result<()> {
+        let path = self.ca_dir().join(format!("{}.pem", authority.purpose));
         write_private(&path, &format!("{}{}", authority.certificate_pem, authority.key_pem))
     }
 
@@ -97,9 +101,9 @@ impl Folder {
     ///
     /// # Errors
     /// Fails if a file cannot be removed.
-    pub fn drop_authorities(&self) -> io::Result<()> {
+    pub fn remove_authorities(&self) -> io::Result<()> {
         for purpose in Purpose::ALL {
-            match std::fs::remove_file(self.authorities().join(format!("{}.pem", purpose.name()))) {
+            match std::fs::remove_file(self.ca_dir().join(format!("{}.pem", purpose.name()))) {
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
@@ -107,14 +111,14 @@ impl Folder {
         Ok(())
     }
 
-    fn own(&self, purpose: Purpose) -> PathBuf {
+    fn certificate_path(&self, purpose: Purpose) -> PathBuf {
         self.0.join(match purpose {
             Purpose::Peer => "peer.pem",
             Purpose::Client => "server.pem",
         })
     }
 
-    fn trusted(&self, purpose: Purpose) -> PathBuf {
+    fn ca_bundle_path(&self, purpose: Purpose) -> PathBuf {
         self.0.join(format!("{}-ca.pem", purpose.name()))
     }
 }
@@ -123,13 +127,13 @@ fn read(path: &Path) -> io::Result<Option<String>> {
     let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(named(path, &error)),
+        Err(error) => return Err(with_path(path, &error)),
     };
     let mut text = String::new();
-    file.take(MOST).read_to_string(&mut text).map_err(|error| named(path, &error))?;
+    file.take(MAX_FILE_BYTES).read_to_string(&mut text).map_err(|error| with_path(path, &error))?;
     Ok(Some(text))
 }
 
-fn named(path: &Path, error: &io::Error) -> io::Error {
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -4,18 +4,21 @@ use rustls::pki_types::CertificateDer;
 use std::fmt;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+#[doc(hidden)]
+pub use crate::compat::pki::identity::*;
+
 /// Prefix of the common name in node certificates, as in Kubernetes.
 pub const NODE_PREFIX: &str = "system:node:";
 /// Prefix of the common name in member certificates.
 pub const MEMBER_PREFIX: &str = "system:member:";
 /// The group of all nodes.
-pub const NODES: &str = "system:nodes";
+pub const NODES_GROUP: &str = "system:nodes";
 /// The group of all members.
-pub const MEMBERS: &str = "system:members";
+pub const MEMBERS_GROUP: &str = "system:members";
 /// The built-in group whose users have full access.
-pub const ADMINS: &str = "fairlead:admins";
+pub const ADMINS_GROUP: &str = "fairlead:admins";
 /// Prefixes that user-chosen user and group names must not have.
-pub const RESERVED: [&str; 2] = ["system:", "fairlead:"];
+pub const RESERVED_PREFIXES: [&str; 2] = ["system:", "fairlead:"];
 
 /// The identity of a caller.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -36,13 +39,13 @@ pub enum Identity {
         /// The user's groups.
         groups: Vec<String>,
         /// How the user authenticated.
-        proof: Proof,
+        proof: AuthMethod,
     },
 }
 
 /// How a user authenticated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Proof {
+pub enum AuthMethod {
     /// With a client certificate.
     #[default]
     Certificate,
@@ -58,7 +61,7 @@ impl Identity {
     /// The common name is the name, and the organizations, split at commas, are the groups. A certificate that cannot
     /// be parsed is anonymous.
     #[must_use]
-    pub fn of_certificate(certificate: &CertificateDer<'_>) -> Self {
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Self {
         let Ok((_, parsed)) = X509Certificate::from_der(certificate) else {
             return Self::Anonymous;
         };
@@ -66,10 +69,10 @@ impl Identity {
         let name = subject.iter_common_name().next().and_then(|name| name.as_str().ok()).unwrap_or_default();
         let organisations = subject.iter_organization().filter_map(|group| group.as_str().ok());
         let groups: Vec<String> = organisations.flat_map(|text| text.split(',')).map(str::to_owned).collect();
-        let is_in = |group: &str| groups.iter().any(|one| one == group);
+        let is_in_group = |group: &str| groups.iter().any(|candidate| candidate == group);
         match (name.strip_prefix(NODE_PREFIX), name.strip_prefix(MEMBER_PREFIX)) {
-            (Some(node), _) if is_in(NODES) => Self::Node(node.to_owned()),
-            (_, Some(member)) if is_in(MEMBERS) => Self::Member(member.to_owned()),
+            (Some(node), _) if is_in_group(NODES_GROUP) => Self::Node(node.to_owned()),
+            (_, Some(member)) if is_in_group(MEMBERS_GROUP) => Self::Member(member.to_owned()),
             (None, None) if !name.is_empty() => Self::user(name, groups),
             _ => Self::Anonymous,
         }
@@ -78,14 +81,14 @@ impl Identity {
     /// Creates a user that authenticated with a certificate.
     #[must_use]
     pub fn user(name: &str, groups: Vec<String>) -> Self {
-        Self::User { name: name.to_owned(), groups, proof: Proof::Certificate }
+        Self::User { name: name.to_owned(), groups, proof: AuthMethod::Certificate }
     }
 
     /// Returns the ID of the caller's bearer token, if it used one.
     #[must_use]
     pub fn token(&self) -> Option<&str> {
         match self {
-            Self::User { proof: Proof::Token(id), .. } => Some(id),
+            Self::User { proof: AuthMethod::Token(id), .. } => Some(id),
             _ => None,
         }
     }
@@ -96,8 +99,8 @@ impl Identity {
     pub fn authentication(&self) -> String {
         match self {
             Self::Anonymous | Self::Unsecured => "none".to_owned(),
-            Self::User { proof: Proof::Token(id), .. } => format!("token {id}"),
-            Self::User { proof: Proof::Word(by), .. } => format!("word of {by}"),
+            Self::User { proof: AuthMethod::Token(id), .. } => format!("token {id}"),
+            Self::User { proof: AuthMethod::Word(impersonator), .. } => format!("word of {impersonator}"),
             Self::Member(_) | Self::Node(_) | Self::User { .. } => "certificate".to_owned(),
         }
     }
@@ -105,7 +108,7 @@ impl Identity {
     /// Returns this identity with the authentication method normalized, so that a user compares equal however it
     /// authenticated.
     #[must_use]
-    pub fn person(&self) -> Self {
+    pub fn principal(&self) -> Self {
         match self {
             Self::User { name, groups, .. } => Self::user(name, groups.clone()),
             other => other.clone(),
@@ -152,7 +155,7 @@ impl fmt::Display for Identity {
 /// Returns why a user or group name is invalid, or `None` if it is valid. Names are restricted because they appear in
 /// storage keys and certificates.
 #[must_use]
-pub fn bad_name(name: &str) -> Option<&'static str> {
+pub fn name_error(name: &str) -> Option<&'static str> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@+".contains(&byte);
     match name {
         _ if name.is_empty() || name.len() > 64 => Some("must have 1 to 64 characters"),

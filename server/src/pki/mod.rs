@@ -11,3 +11,6 @@ pub mod identity;
 
 pub use authority::{Purpose, Subject};
 pub use identity::Identity;
+
+#[doc(hidden)]
+pub use crate::compat::pki::*;

@@ -5,13 +5,13 @@ use fairlead_proto::mutant::{self, Mutant};
 use openraft::SnapshotPolicy;
 
 /// Builds the openraft configuration. Elections are disabled on a rejoining member.
-pub(super) fn raft_config(config: &ConsensusConfig, returning: bool) -> Result<openraft::Config, String> {
+pub(super) fn raft_config(config: &ConsensusConfig, rejoining: bool) -> Result<openraft::Config, String> {
     let raft = openraft::Config {
         cluster_name: "fairlead".into(),
         heartbeat_interval: config.heartbeat_ms,
         election_timeout_min: config.election_ms.0,
         election_timeout_max: config.election_ms.1,
-        enable_elect: !returning,
+        enable_elect: !rejoining,
         enable_pre_vote: Some(true),
         // A leader replicates entries before it has stored them itself. If it restarted without them and resumed its
         // term, it would reuse their log IDs for other entries. It must therefore win an election in a new term, which

@@ -8,18 +8,18 @@
 //! soon as another member can take it.
 
 use crate::raft::Consensus;
-use crate::raft::membership::{ManageError, Managed, changed};
+use crate::raft::membership::{ManageError, ManageResult, changed_response};
 use fairlead_proto::internal::v1::{SetDrained, command};
 use fairlead_proto::v1::DrainRequest;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// First machine version that stores the drained flag in the replicated state.
-const KEPT_SINCE: u32 = 2;
+const PERSISTED_DRAIN_VERSION: u32 = 2;
 /// How long a drained member waits without a leader before it campaigns. This gives the others several elections.
-const NOBODY_ELSE: Duration = Duration::from_secs(5);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a drained member checks for a leader.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Consensus {
     /// Returns whether this member is drained and so avoids being the leader.
@@ -29,72 +29,72 @@ impl Consensus {
     }
 
     /// Drains this member, or undoes the drain.
-    pub(super) async fn drain(&self, drain: &DrainRequest) -> Managed {
-        if drain.name != self.inner.name {
-            return Err(ManageError::Refused(format!("this member is {}, not {}", self.inner.name, drain.name)));
+    pub(super) async fn drain(&self, request: &DrainRequest) -> ManageResult {
+        if request.name != self.inner.name {
+            return Err(ManageError::Refused(format!("this member is {}, not {}", self.inner.name, request.name)));
         }
-        if drain.undo {
-            self.keep_drained(false).await?;
-            return Ok(changed(format!("{} is no longer drained and may become the leader", drain.name)));
+        if request.undo {
+            self.persist_drained(false).await?;
+            return Ok(changed_response(format!("{} is no longer drained and may become the leader", request.name)));
         }
-        self.others_may_lead().await?;
-        let kept = self.keep_drained(true).await?;
+        self.check_other_leader_candidates().await?;
+        let persisted = self.persist_drained(true).await?;
         if self.is_leader() {
-            let handed = match self.heir().await {
-                Some(heir) => self.hand_over(heir).await.map(|_| ()),
+            let transferred = match self.choose_successor().await {
+                Some(successor) => self.transfer_leadership(successor).await.map(|_| ()),
                 None => Err(ManageError::Refused("no other voter is available to take over leadership".into())),
             };
-            if let Err(error) = handed {
-                self.keep_drained(false).await?;
+            if let Err(error) = transferred {
+                self.persist_drained(false).await?;
                 return Err(error);
             }
         }
-        let until = if kept { "until --undo" } else { "until --undo or a restart" };
-        Ok(changed(format!("{} is drained: it votes but does not lead, {until}", drain.name)))
+        let until = if persisted { "until --undo" } else { "until --undo or a restart" };
+        Ok(changed_response(format!("{} is drained: it votes but does not lead, {until}", request.name)))
     }
 
     /// Sets the drained flag. Returns whether it was also replicated, which requires [`PERSISTED_DRAIN_VERSION`].
-    async fn keep_drained(&self, drained: bool) -> Result<bool, ManageError> {
-        let kept = self.local().state.machine_version() >= KEPT_SINCE;
-        if kept {
-            self.settle(command::Kind::SetDrained(SetDrained { id: self.inner.id, drained })).await?;
+    async fn persist_drained(&self, drained: bool) -> Result<bool, ManageError> {
+        let persisted = self.local_snapshot().state.machine_version() >= PERSISTED_DRAIN_VERSION;
+        if persisted {
+            self.propose_checked(command::Kind::SetDrained(SetDrained { id: self.inner.id, drained })).await?;
         }
         self.set_drained(drained);
-        Ok(kept)
+        Ok(persisted)
     }
 
     fn set_drained(&self, drained: bool) {
         self.inner.drained.store(drained, Ordering::Release);
-        self.may_elect();
+        self.update_election_eligibility();
     }
 
     /// Enables or disables elections on this member according to [`Consensus::may_lead`].
-    pub(super) fn may_elect(&self) {
+    pub(super) fn update_election_eligibility(&self) {
         self.inner.raft.runtime_config().elect(self.may_lead());
     }
 
     /// Returns whether this member may become the leader: it is not drained, rejoining or failed.
     pub(super) fn may_lead(&self) -> bool {
-        !self.is_drained() && !self.is_returning() && self.failure().is_none()
+        !self.is_drained() && !self.is_rejoining() && self.failure().is_none()
     }
 
     /// Keeps this member's in-memory drained flag in sync with the replicated state.
-    pub(super) async fn follow_drained(self) {
+    pub(super) async fn watch_drained_flag(self) {
         let mut snapshots = self.subscribe();
-        let mut known = None;
+        let mut previous = None;
         loop {
-            let told = {
+            let current = {
                 let state = &snapshots.borrow_and_update().state;
-                let own = state.member(self.inner.id).map(|member| member.drained);
-                own.filter(|_| state.machine_version() >= KEPT_SINCE)
+                let flag = state.member(self.inner.id).map(|member| member.drained);
+                flag.filter(|_| state.machine_version() >= PERSISTED_DRAIN_VERSION)
             };
-            match (known, told) {
+            match (previous, current) {
                 // Preserve a drain that was requested before the machine version could store it.
                 (None, Some(false)) => {}
-                (_, Some(drained)) if known != told => self.set_drained(drained),
+                (_, Some(drained)) if previous != current => self.set_drained(drained),
                 _ => {}
             }
-            known = told.or(known);
+            previous = current.or(previous);
             tokio::select! {
                 () = self.inner.cancel.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
@@ -103,36 +103,36 @@ impl Consensus {
     }
 
     /// Campaigns while drained if no other member gets elected, then transfers leadership as soon as possible.
-    pub(super) async fn stand_in(self) {
+    pub(super) async fn lead_as_last_resort(self) {
         let mut leaderless = Duration::ZERO;
         loop {
             tokio::select! {
                 () = self.inner.cancel.cancelled() => return,
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            if !self.is_drained() || self.is_returning() || self.failure().is_some() {
+            if !self.is_drained() || self.is_rejoining() || self.failure().is_some() {
                 leaderless = Duration::ZERO;
                 continue;
             }
             let leader = *self.inner.leader.borrow();
             match leader {
                 None => {
-                    leaderless += LOOK_EVERY;
-                    if leaderless == NOBODY_ELSE {
+                    leaderless += POLL_INTERVAL;
+                    if leaderless == LEADERLESS_TIMEOUT {
                         tracing::warn!("no other member was elected; campaigning although this member is drained");
                         self.inner.raft.runtime_config().elect(true);
                     }
                 }
                 Some(leader) if leader == self.inner.id => {
-                    if let Some(heir) = self.heir().await
-                        && let Err(error) = self.hand_over(heir).await
+                    if let Some(successor) = self.choose_successor().await
+                        && let Err(error) = self.transfer_leadership(successor).await
                     {
                         tracing::debug!(%error, "failed to transfer leadership from this drained member; retrying");
                     }
                 }
                 Some(_) if leaderless > Duration::ZERO => {
                     leaderless = Duration::ZERO;
-                    self.may_elect();
+                    self.update_election_eligibility();
                 }
                 Some(_) => {}
             }
@@ -141,16 +141,16 @@ impl Consensus {
 
     /// Checks that enough other voters are reachable and undrained: two, so that one may fail, or one in a smaller
     /// cluster.
-    async fn others_may_lead(&self) -> Result<(), ManageError> {
+    async fn check_other_leader_candidates(&self) -> Result<(), ManageError> {
         let voters = self.status().voters;
         let others = voters.iter().filter(|id| **id != self.inner.id);
-        let asked = futures::future::join_all(others.map(|id| self.status_of(*id))).await;
-        let willing = asked.into_iter().flatten().filter(|status| !status.drained).count();
-        if willing >= 2.min(voters.len().saturating_sub(1)).max(1) {
+        let statuses = futures::future::join_all(others.map(|id| self.fetch_member_status(*id))).await;
+        let eligible = statuses.into_iter().flatten().filter(|status| !status.drained).count();
+        if eligible >= 2.min(voters.len().saturating_sub(1)).max(1) {
             return Ok(());
         }
         Err(ManageError::Refused(format!(
-            "too few other voters are reachable and undrained ({willing}); restore or undrain one first"
+            "too few other voters are reachable and undrained ({eligible}); restore or undrain one first"
         )))
     }
 }

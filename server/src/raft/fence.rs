@@ -4,17 +4,17 @@ use fairlead_proto::tls::write_private;
 use std::io;
 use std::path::Path;
 
-const FILE: &str = "fenced";
+const MARKER_FILE: &str = "fenced";
 
 /// Writes the fence marker, recording `reason`.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub(super) fn note(data_dir: &Path, why: &str) -> io::Result<()> {
-    write_private(&data_dir.join(FILE), why)
+pub(super) fn write_marker(data_dir: &Path, reason: &str) -> io::Result<()> {
+    write_private(&data_dir.join(MARKER_FILE), reason)
 }
 
 /// Returns why this data directory was fenced, or `None` if it has no readable marker.
-pub(super) fn noted(data_dir: &Path) -> Option<String> {
-    std::fs::read_to_string(data_dir.join(FILE)).ok()
+pub(super) fn read_marker(data_dir: &Path) -> Option<String> {
+    std::fs::read_to_string(data_dir.join(MARKER_FILE)).ok()
 }

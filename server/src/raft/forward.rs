@@ -7,12 +7,12 @@
 //! own write, unless [`LOCAL_APPLY_TIMEOUT`] expires first.
 
 use crate::pki::Identity;
-use crate::raft::peers::{Peers, never_sent};
-use crate::raft::propose::DECIDED_WITHIN;
+use crate::raft::peers::{Peers, was_never_sent};
+use crate::raft::propose::PROPOSAL_TIMEOUT;
 use crate::raft::service::PeerService;
 use crate::raft::{Consensus, ProposeError};
 use crate::storage::Published;
-use crate::storage::raft_types::Logged;
+use crate::storage::raft_types::EncodedEntry;
 use fairlead_proto::internal::v1::{
     Decision, ForwardRequest, ForwardResponse, Outcome, PeerHeader, Proposal, peer_client::PeerClient,
 };
@@ -27,26 +27,26 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 /// Maximum number of proposals waiting to be sent.
-const QUEUE: usize = 1_024;
+const QUEUE_CAPACITY: usize = 1_024;
 /// Maximum number of proposals in one request.
-const MOST: usize = 512;
+const MAX_BATCH_PROPOSALS: usize = 512;
 /// Soft limit on the bytes of proposals or outcomes in one message.
-const BYTES: usize = 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// Maximum number of responses waiting to be sent on one stream.
-const ANSWERS: usize = 64;
+const RESPONSE_QUEUE_CAPACITY: usize = 64;
 /// How long a committed write waits to be applied on this member. After that it is acknowledged anyway, and the caller
 /// must read at the outcome's revision to see it.
-const LAG: Duration = Duration::from_secs(1);
+const LOCAL_APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for overdue local applies and for a stalled stream.
-const LOOK: Duration = Duration::from_millis(500);
+const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The outcome of a proposal, or the reason why there is none.
-type Decided = Result<Outcome, ProposeError>;
-type Reply = oneshot::Sender<Decided>;
+type ProposalResult = Result<Outcome, ProposeError>;
+type Reply = oneshot::Sender<ProposalResult>;
 
 /// A proposal waiting to be sent.
-struct Waiting {
-    logged: Logged,
+struct QueuedProposal {
+    logged: EncodedEntry,
     reply: Reply,
 }
 
@@ -54,104 +54,105 @@ struct Waiting {
 pub(crate) struct Forwarder {
     peers: Arc<Peers>,
     published: watch::Receiver<Published>,
-    line: Mutex<Option<(u64, mpsc::Sender<Waiting>)>>,
+    stream: Mutex<Option<(u64, mpsc::Sender<QueuedProposal>)>>,
 }
 
 impl Forwarder {
     pub(crate) fn new(peers: Arc<Peers>, published: watch::Receiver<Published>) -> Self {
-        Self { peers, published, line: Mutex::default() }
+        Self { peers, published, stream: Mutex::default() }
     }
 
     /// Forwards a proposal to `leader` and waits for its outcome.
-    pub(crate) async fn propose(&self, leader: u64, logged: Logged) -> Decided {
-        let broke = || ProposeError::NotProposed("the connection to the leader broke before the write was sent".into());
-        let (reply, decided) = oneshot::channel();
-        let queue = self.queue(leader)?;
-        queue.send(Waiting { logged, reply }).await.map_err(|_| broke())?;
+    pub(crate) async fn propose(&self, leader: u64, logged: EncodedEntry) -> ProposalResult {
+        let stream_broke =
+            || ProposeError::NotProposed("the connection to the leader broke before the write was sent".into());
+        let (reply, reply_rx) = oneshot::channel();
+        let queue = self.queue_for(leader)?;
+        queue.send(QueuedProposal { logged, reply }).await.map_err(|_| stream_broke())?;
         // A sent proposal always gets a reply, so a dropped sender means that it was never sent.
-        decided.await.map_err(|_| broke())?
+        reply_rx.await.map_err(|_| stream_broke())?
     }
 
     /// Returns the proposal queue of the stream to `leader`, opening the stream if necessary.
-    fn queue(&self, leader: u64) -> Result<mpsc::Sender<Waiting>, ProposeError> {
-        let mut line = self.line.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((to, queue)) = &*line
-            && *to == leader
+    fn queue_for(&self, leader: u64) -> Result<mpsc::Sender<QueuedProposal>, ProposeError> {
+        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((stream_leader, queue)) = &*stream
+            && *stream_leader == leader
             && !queue.is_closed()
         {
             return Ok(queue.clone());
         }
-        let unknown =
+        let unknown_leader =
             || ProposeError::NotProposed(format!("the address of leader {leader} is not known to this member yet"));
-        let client = self.peers.client(leader).ok_or_else(unknown)?;
-        let (queue, waiting) = mpsc::channel(QUEUE);
-        let body = Body { waiting, sent: Arc::default(), header: self.peers.header(leader) };
-        tokio::spawn(run(client, body, self.published.clone()));
-        *line = Some((leader, queue.clone()));
+        let client = self.peers.client(leader).ok_or_else(unknown_leader)?;
+        let (queue, queue_rx) = mpsc::channel(QUEUE_CAPACITY);
+        let body = RequestBody { queue: queue_rx, in_flight: Arc::default(), header: self.peers.header(leader) };
+        tokio::spawn(run_stream(client, body, self.published.clone()));
+        *stream = Some((leader, queue.clone()));
         Ok(queue)
     }
 }
 
 /// Proposals that were sent and await a response, keyed by their ID within the stream.
 #[derive(Default)]
-struct Sent(Mutex<State>);
+struct InFlight(Mutex<InFlightState>);
 
 #[derive(Default)]
-struct State {
+struct InFlightState {
     closed: bool,
-    next: u64,
+    last_id: u64,
     replies: BTreeMap<u64, (Instant, Reply)>,
 }
 
-impl Sent {
-    fn lock(&self) -> MutexGuard<'_, State> {
+impl InFlight {
+    fn lock(&self) -> MutexGuard<'_, InFlightState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Fails every in-flight proposal and prevents more from being sent.
-    fn close(&self, why: impl Fn() -> ProposeError) {
+    fn close(&self, make_error: impl Fn() -> ProposeError) {
         let mut state = self.lock();
         state.closed = true;
         for (_, reply) in std::mem::take(&mut state.replies).into_values() {
-            let _ = reply.send(Err(why()));
+            let _ = reply.send(Err(make_error()));
         }
     }
 
     /// Returns whether the oldest proposal has waited longer than the leader can take to respond.
     fn is_stalled(&self) -> bool {
-        let oldest = self.lock().replies.first_key_value().map(|(_, (at, _))| *at);
-        oldest.is_some_and(|at| at.elapsed() > DECIDED_WITHIN + LAG)
+        let oldest = self.lock().replies.first_key_value().map(|(_, (sent_at, _))| *sent_at);
+        oldest.is_some_and(|sent_at| sent_at.elapsed() > PROPOSAL_TIMEOUT + LOCAL_APPLY_TIMEOUT)
     }
 }
 
 /// Fails the remaining proposals with an unknown outcome. They may have been executed, so their callers must not treat
 /// them as unsent.
-impl Drop for Sent {
+impl Drop for InFlight {
     fn drop(&mut self) {
         self.close(|| ProposeError::Unknown("the stream to the leader was closed".into()));
     }
 }
 
 /// The stream's request body, which batches queued proposals.
-struct Body {
-    waiting: mpsc::Receiver<Waiting>,
-    sent: Arc<Sent>,
+struct RequestBody {
+    queue: mpsc::Receiver<QueuedProposal>,
+    in_flight: Arc<InFlight>,
     header: PeerHeader,
 }
 
-impl Body {
+impl RequestBody {
     async fn next(mut self) -> Option<(ForwardRequest, Self)> {
         loop {
-            let mut taken = vec![self.waiting.recv().await?];
+            let mut batch = vec![self.queue.recv().await?];
             let mut bytes = 0;
-            while bytes < BYTES
-                && taken.len() < MOST
-                && let Ok(next) = self.waiting.try_recv()
+            while bytes < MAX_BATCH_BYTES
+                && batch.len() < MAX_BATCH_PROPOSALS
+                && let Ok(next) = self.queue.try_recv()
             {
                 bytes += next.logged.encoded().len();
-                taken.push(next);
+                batch.push(next);
             }
-            let proposals = self.take(taken)?;
+            let proposals = self.mark_sent(batch)?;
             if !proposals.is_empty() {
                 return Some((ForwardRequest { header: Some(self.header.clone()), proposals }, self));
             }
@@ -159,77 +160,78 @@ impl Body {
     }
 
     /// Registers a batch as in flight, skipping cancelled proposals. Returns `None` if the stream has closed.
-    fn take(&self, taken: Vec<Waiting>) -> Option<Vec<Proposal>> {
-        let mut state = self.sent.lock();
+    fn mark_sent(&self, batch: Vec<QueuedProposal>) -> Option<Vec<Proposal>> {
+        let mut state = self.in_flight.lock();
         if state.closed {
             return None; // Dropping the batch reports it to its callers as not proposed.
         }
         let now = Instant::now();
-        let wanted = taken.into_iter().filter(|one| !one.reply.is_closed());
-        let proposals = wanted.map(|one| {
-            state.next += 1;
-            let id = state.next;
-            state.replies.insert(id, (now, one.reply));
-            Proposal { id, entry: one.logged.encoded().clone() }
+        let uncancelled = batch.into_iter().filter(|proposal| !proposal.reply.is_closed());
+        let proposals = uncancelled.map(|proposal| {
+            state.last_id += 1;
+            let id = state.last_id;
+            state.replies.insert(id, (now, proposal.reply));
+            Proposal { id, entry: proposal.logged.encoded().clone() }
         });
         Some(proposals.collect())
     }
 }
 
 /// Drives one forwarding stream until it ends, then fails the proposals still in flight.
-async fn run(mut client: PeerClient<Channel>, body: Body, published: watch::Receiver<Published>) {
-    let sent = body.sent.clone();
-    match client.forward(futures::stream::unfold(body, Body::next)).await {
-        Ok(answers) => {
-            let mut line = Line { sent: sent.clone(), published, decided: BTreeMap::new() };
-            let why = line.receive(answers.into_inner()).await;
-            sent.close(|| ProposeError::Unknown(format!("the leader did not respond: {why}")));
+async fn run_stream(mut client: PeerClient<Channel>, body: RequestBody, published: watch::Receiver<Published>) {
+    let in_flight = body.in_flight.clone();
+    match client.forward(futures::stream::unfold(body, RequestBody::next)).await {
+        Ok(responses) => {
+            let mut reader =
+                ResponseReader { in_flight: in_flight.clone(), published, awaiting_apply: BTreeMap::new() };
+            let reason = reader.receive(responses.into_inner()).await;
+            in_flight.close(|| ProposeError::Unknown(format!("the leader did not respond: {reason}")));
         }
-        Err(status) if never_sent(&status) => {
-            sent.close(|| ProposeError::NotProposed(format!("the leader is unreachable: {}", status.message())))
+        Err(status) if was_never_sent(&status) => {
+            in_flight.close(|| ProposeError::NotProposed(format!("the leader is unreachable: {}", status.message())))
         }
         Err(status) => {
-            sent.close(|| ProposeError::Unknown(format!("the leader did not respond: {}", status.message())));
+            in_flight.close(|| ProposeError::Unknown(format!("the leader did not respond: {}", status.message())));
         }
     }
 }
 
 /// Reads the leader's responses and replies to the callers.
-struct Line {
-    sent: Arc<Sent>,
+struct ResponseReader {
+    in_flight: Arc<InFlight>,
     published: watch::Receiver<Published>,
     /// Committed proposals that this member has not applied yet, keyed by log index and proposal ID.
-    decided: BTreeMap<(u64, u64), (Instant, Outcome, Reply)>,
+    awaiting_apply: BTreeMap<(u64, u64), (Instant, Outcome, Reply)>,
 }
 
 /// Replies to every committed proposal, even if this member has not applied it yet.
-impl Drop for Line {
+impl Drop for ResponseReader {
     fn drop(&mut self) {
-        self.release(Some(Duration::ZERO));
+        self.reply_to_applied(Some(Duration::ZERO));
     }
 }
 
-impl Line {
+impl ResponseReader {
     /// Dispatches responses until the stream ends, and returns the reason why it ended.
-    async fn receive(&mut self, mut answers: Streaming<ForwardResponse>) -> String {
-        let mut look = tokio::time::interval(LOOK);
-        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    async fn receive(&mut self, mut responses: Streaming<ForwardResponse>) -> String {
+        let mut ticker = tokio::time::interval(TIMEOUT_CHECK_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(answer)) => answer.decisions.into_iter().for_each(|decision| self.hear(decision)),
+                response = responses.message() => match response {
+                    Ok(Some(response)) => response.decisions.into_iter().for_each(|decision| self.record_decision(decision)),
                     Ok(None) => return "the stream was closed".into(),
                     Err(status) => return status.message().to_owned(),
                 },
-                changed = self.published.changed(), if !self.decided.is_empty() => {
+                changed = self.published.changed(), if !self.awaiting_apply.is_empty() => {
                     if changed.is_err() {
                         return "this member is shutting down".into();
                     }
-                    self.release(None);
+                    self.reply_to_applied(None);
                 }
-                _ = look.tick() => {
-                    self.release(Some(LAG));
-                    if self.sent.is_stalled() {
+                _ = ticker.tick() => {
+                    self.reply_to_applied(Some(LOCAL_APPLY_TIMEOUT));
+                    if self.in_flight.is_stalled() {
                         return "the request timed out".into();
                     }
                 }
@@ -237,26 +239,26 @@ impl Line {
         }
     }
 
-    fn hear(&mut self, decision: Decision) {
-        let Some((_, reply)) = self.sent.lock().replies.remove(&decision.id) else {
+    fn record_decision(&mut self, decision: Decision) {
+        let Some((_, reply)) = self.in_flight.lock().replies.remove(&decision.id) else {
             return; // The proposal already has a reply, or its ID is unknown.
         };
         let (id, index) = (decision.id, decision.index);
-        match decided(decision) {
+        match decode_decision(decision) {
             Ok(outcome) if self.published.borrow().index < index => {
-                self.decided.insert((index, id), (Instant::now(), outcome, reply));
+                self.awaiting_apply.insert((index, id), (Instant::now(), outcome, reply));
             }
-            answer => drop(reply.send(answer)),
+            result => drop(reply.send(result)),
         }
     }
 
     /// Replies to the proposals that this member has applied, and to those that have waited at least `max_wait`.
-    fn release(&mut self, late: Option<Duration>) {
+    fn reply_to_applied(&mut self, max_wait: Option<Duration>) {
         let applied = self.published.borrow_and_update().index;
         let mut behind = 0_u64;
-        while let Some(first) = self.decided.first_entry() {
+        while let Some(first) = self.awaiting_apply.first_entry() {
             if first.key().0 > applied {
-                if late.is_none_or(|late| first.get().0.elapsed() < late) {
+                if max_wait.is_none_or(|max_wait| first.get().0.elapsed() < max_wait) {
                     break;
                 }
                 behind += 1;
@@ -274,7 +276,7 @@ impl Line {
     }
 }
 
-fn decided(decision: Decision) -> Decided {
+fn decode_decision(decision: Decision) -> ProposalResult {
     match decision.outcome {
         Some(outcome) => Ok(outcome),
         None if !decision.not_proposed.is_empty() => Err(ProposeError::NotProposed(decision.not_proposed)),
@@ -282,51 +284,57 @@ fn decided(decision: Decision) -> Decided {
     }
 }
 
-fn decision(id: u64, decided: Result<(Outcome, u64), ProposeError>) -> Decision {
-    let none = Decision { id, ..Decision::default() };
-    match decided {
-        Ok((outcome, index)) => Decision { outcome: Some(outcome), index, ..none },
-        Err(ProposeError::NotProposed(why)) => Decision { not_proposed: why, ..none },
-        Err(ProposeError::Unknown(why)) => Decision { unknown: why, ..none },
+fn encode_decision(id: u64, result: Result<(Outcome, u64), ProposeError>) -> Decision {
+    let base = Decision { id, ..Decision::default() };
+    match result {
+        Ok((outcome, index)) => Decision { outcome: Some(outcome), index, ..base },
+        Err(ProposeError::NotProposed(reason)) => Decision { not_proposed: reason, ..base },
+        Err(ProposeError::Unknown(reason)) => Decision { unknown: reason, ..base },
     }
 }
 
 /// Serves a forwarding stream on the leader: proposes each entry and streams back the decisions.
-pub(crate) fn answer(
+pub(crate) fn serve_stream(
     service: &PeerService,
-    (who, requests): (Identity, Streaming<ForwardRequest>),
+    (caller, requests): (Identity, Streaming<ForwardRequest>),
 ) -> impl Stream<Item = Result<ForwardResponse, Status>> + use<> {
-    let (to, answers) = mpsc::channel(ANSWERS);
-    tokio::spawn(take(service.clone(), (who, requests), to));
-    tokio_stream::wrappers::ReceiverStream::new(answers)
+    let (response_tx, responses) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
+    tokio::spawn(receive_proposals(service.clone(), caller, requests, response_tx));
+    tokio_stream::wrappers::ReceiverStream::new(responses)
 }
 
-type Answers = mpsc::Sender<Result<ForwardResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<ForwardResponse, Status>>;
 
-async fn take(service: PeerService, (who, mut requests): (Identity, Streaming<ForwardRequest>), to: Answers) {
+async fn receive_proposals(
+    service: PeerService,
+    caller: Identity,
+    mut requests: Streaming<ForwardRequest>,
+    response_tx: ResponseSender,
+) {
     while let Ok(Some(request)) = requests.message().await {
         // Report rejections as decisions. A gRPC error would leave the follower unsure whether anything was proposed.
-        let consensus = service.check(&who, request.header.as_ref()).and_then(|()| service.consensus().cloned());
-        let (decisions, entries) = sort_out(request.proposals, consensus.as_ref().err());
-        if !decisions.is_empty() && to.send(Ok(ForwardResponse { decisions })).await.is_err() {
+        let consensus =
+            service.check_sender(&caller, request.header.as_ref()).and_then(|()| service.consensus().cloned());
+        let (decisions, entries) = validate_proposals(request.proposals, consensus.as_ref().err());
+        if !decisions.is_empty() && response_tx.send(Ok(ForwardResponse { decisions })).await.is_err() {
             return;
         }
         if let (Ok(consensus), false) = (consensus, entries.0.is_empty()) {
-            propose(&consensus, entries, &to).await;
+            propose_batch(&consensus, entries, &response_tx).await;
         }
     }
 }
 
 /// Proposal IDs and their entries, in matching order.
-type Entries = (Vec<u64>, Vec<Logged>);
+type EntryBatch = (Vec<u64>, Vec<EncodedEntry>);
 
 /// Splits proposals into immediate rejections and entries to propose. If `rejection` is set, all are rejected.
-fn sort_out(proposals: Vec<Proposal>, refused: Option<&Status>) -> (Vec<Decision>, Entries) {
+fn validate_proposals(proposals: Vec<Proposal>, rejection: Option<&Status>) -> (Vec<Decision>, EntryBatch) {
     let (mut decisions, mut ids, mut entries) = (Vec::new(), Vec::new(), Vec::new());
     for proposal in proposals {
-        let entry = match (refused, Logged::decode(&proposal.entry)) {
-            (Some(why), _) => Err(why.message().to_owned()),
-            (None, Ok(entry)) if entry.is_known() => Ok(entry),
+        let entry = match (rejection, EncodedEntry::decode(&proposal.entry)) {
+            (Some(reason), _) => Err(reason.message().to_owned()),
+            (None, Ok(entry)) if entry.has_known_command() => Ok(entry),
             (None, Ok(_)) => {
                 Err("the leader does not support this command; it may be running an older version".to_owned())
             }
@@ -337,31 +345,31 @@ fn sort_out(proposals: Vec<Proposal>, refused: Option<&Status>) -> (Vec<Decision
                 ids.push(proposal.id);
                 entries.push(entry);
             }
-            Err(why) => decisions.push(decision(proposal.id, Err(ProposeError::NotProposed(why)))),
+            Err(reason) => decisions.push(encode_decision(proposal.id, Err(ProposeError::NotProposed(reason)))),
         }
     }
     (decisions, (ids, entries))
 }
 
 /// Proposes a batch in stream order and spawns a task that sends the decisions.
-async fn propose(consensus: &Consensus, (ids, entries): Entries, to: &Answers) {
-    let results = consensus.propose_many_here(entries).await;
+async fn propose_batch(consensus: &Consensus, (ids, entries): EntryBatch, response_tx: &ResponseSender) {
+    let results = consensus.propose_batch_locally(entries).await;
     // Zipping keeps each ID with its result, even when a poll below finds no result ready.
     let mut decisions =
-        Box::pin(futures::stream::iter(ids).zip(results).map(|(id, result)| decision(id, result)).fuse());
-    let to = to.clone();
+        Box::pin(futures::stream::iter(ids).zip(results).map(|(id, result)| encode_decision(id, result)).fuse());
+    let response_tx = response_tx.clone();
     tokio::spawn(async move {
         while let Some(first) = decisions.next().await {
             let mut bytes = first.encoded_len();
-            let mut together = vec![first];
+            let mut batch = vec![first];
             // Add decisions that are already available to the same response.
-            while bytes < BYTES
+            while bytes < MAX_BATCH_BYTES
                 && let Some(Some(next)) = decisions.next().now_or_never()
             {
                 bytes += next.encoded_len();
-                together.push(next);
+                batch.push(next);
             }
-            if to.send(Ok(ForwardResponse { decisions: together })).await.is_err() {
+            if response_tx.send(Ok(ForwardResponse { decisions: batch })).await.is_err() {
                 return;
             }
         }
@@ -375,23 +383,24 @@ mod tests {
 
     #[tokio::test]
     async fn drop_fails_in_flight_as_unknown_and_acknowledges_committed() {
-        let (_queue, waiting) = mpsc::channel(1);
-        let body = Body { waiting, sent: Arc::default(), header: PeerHeader::default() };
+        let (_queue, queue_rx) = mpsc::channel(1);
+        let body = RequestBody { queue: queue_rx, in_flight: Arc::default(), header: PeerHeader::default() };
         let propose = || {
-            let (reply, decided) = oneshot::channel();
-            (Waiting { logged: Logged::from(Entry::default()), reply }, decided)
+            let (reply, committed_rx) = oneshot::channel();
+            (QueuedProposal { logged: EncodedEntry::from(Entry::default()), reply }, committed_rx)
         };
-        let (sent, forgotten) = propose();
-        let (known, decided) = propose();
-        assert_eq!(body.take(vec![sent, known]).unwrap().len(), 2);
-        let nothing = Published { snapshot: Arc::default(), index: 0, digests: Arc::default() };
-        let published = watch::channel(nothing).1;
-        let mut line = Line { sent: body.sent.clone(), published, decided: BTreeMap::new() };
+        let (sent, unanswered_rx) = propose();
+        let (committed, committed_rx) = propose();
+        assert_eq!(body.mark_sent(vec![sent, committed]).unwrap().len(), 2);
+        let initial = Published { snapshot: Arc::default(), index: 0, digests: Arc::default() };
+        let published = watch::channel(initial).1;
+        let mut reader =
+            ResponseReader { in_flight: body.in_flight.clone(), published, awaiting_apply: BTreeMap::new() };
         let outcome = Outcome { revision: 7, ..Outcome::default() };
-        line.hear(Decision { id: 2, index: 9, outcome: Some(outcome), ..Decision::default() });
+        reader.record_decision(Decision { id: 2, index: 9, outcome: Some(outcome), ..Decision::default() });
         // Simulate a panic: both halves are dropped without being closed.
-        drop((line, body));
-        assert!(matches!(forgotten.await, Ok(Err(ProposeError::Unknown(_)))));
-        assert_eq!(decided.await.unwrap().unwrap().revision, 7);
+        drop((reader, body));
+        assert!(matches!(unanswered_rx.await, Ok(Err(ProposeError::Unknown(_)))));
+        assert_eq!(committed_rx.await.unwrap().unwrap().revision, 7);
     }
 }

@@ -21,24 +21,27 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
+#[doc(hidden)]
+pub use crate::compat::raft::membership::*;
+
 /// Maximum number of log entries by which a learner may lag when it is promoted.
-const CAUGHT_UP: u64 = 1_000;
+const MAX_PROMOTION_LAG: u64 = 1_000;
 /// Timeout for a member status request.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for one membership change.
-const CHANGED_WITHIN: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for another membership change to finish.
-const TURN: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an election or a leadership transfer.
-const HANDED_WITHIN: Duration = Duration::from_secs(3);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many times to poll a removed member while waiting for it to apply its own removal.
-const HEARS_WITHIN_ROUNDS: u32 = 20;
+const REMOVAL_POLL_ATTEMPTS: u32 = 20;
 /// Delay between those polls.
-const HEARS_ROUND: Duration = Duration::from_millis(100);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of successive leaders to which a change is sent.
-const ATTEMPTS: u32 = 4;
+const MAX_LEADER_ATTEMPTS: u32 = 4;
 /// Maximum number of members, including learners.
-const MOST: usize = 16;
+const MAX_MEMBERS: usize = 16;
 
 /// Error returned when a membership change fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,38 +72,38 @@ impl From<ProposeError> for ManageError {
     }
 }
 
-pub(super) type Managed = Result<ManageResponse, ManageError>;
+pub(super) type ManageResult = Result<ManageResponse, ManageError>;
 
 impl Consensus {
     /// Executes a membership change, forwarding it to the leader or, for a drain, to the member being drained.
     ///
     /// # Errors
     /// See [`ManageError`].
-    pub async fn manage(&self, change: Change) -> Managed {
+    pub async fn manage(&self, change: Change) -> ManageResult {
         if let Change::Drain(drain) = &change {
-            let id = self.member_called(&drain.name)?;
+            let id = self.find_member_id(&drain.name)?;
             return if id == self.inner.id {
                 self.drain(drain).await
             } else {
-                self.manage_at(id, change.clone()).await
+                self.manage_remotely(id, change.clone()).await
             };
         }
         let mut leadership = self.subscribe_leadership();
-        for _ in 0..ATTEMPTS {
-            let leader = timeout(HANDED_WITHIN, leadership.wait_for(Option::is_some)).await;
+        for _ in 0..MAX_LEADER_ATTEMPTS {
+            let leader = timeout(TRANSFER_TIMEOUT, leadership.wait_for(Option::is_some)).await;
             let leader = leader.ok().and_then(Result::ok).and_then(|leader| *leader);
             let leader = leader.ok_or_else(|| ManageError::Unavailable("no leader is elected".into()))?;
-            let here = leader == self.inner.id;
-            let made = if here {
-                self.manage_here(change.clone()).await
+            let is_local = leader == self.inner.id;
+            let result = if is_local {
+                self.manage_locally(change.clone()).await
             } else {
-                self.manage_at(leader, change.clone()).await
+                self.manage_remotely(leader, change.clone()).await
             };
-            if made != Err(ManageError::Moved) {
-                return made;
+            if result != Err(ManageError::Moved) {
+                return result;
             }
-            let moved = leadership.wait_for(|now| now.is_some_and(|now| now != leader));
-            let _ = timeout(HANDED_WITHIN, moved).await;
+            let leader_changed = leadership.wait_for(|current| current.is_some_and(|current| current != leader));
+            let _ = timeout(TRANSFER_TIMEOUT, leader_changed).await;
         }
         Err(ManageError::Unavailable("leadership keeps changing; try again".into()))
     }
@@ -109,7 +112,7 @@ impl Consensus {
     ///
     /// # Errors
     /// See [`ManageError`].
-    pub async fn manage_here(&self, change: Change) -> Managed {
+    pub async fn manage_locally(&self, change: Change) -> ManageResult {
         if let Change::Drain(drain) = &change {
             return self.drain(drain).await;
         }
@@ -117,34 +120,34 @@ impl Consensus {
             return Err(ManageError::Moved);
         }
         // Wait briefly so that concurrent joins succeed in turn, but do not queue behind a slow change.
-        let Ok(_guard) = timeout(TURN, self.inner.managing.lock()).await else {
+        let Ok(_guard) = timeout(LOCK_TIMEOUT, self.inner.membership_lock.lock()).await else {
             return Err(ManageError::Refused(
                 "another membership change is in progress; try again when it has finished".into(),
             ));
         };
-        let made = async {
+        let operation = async {
             match change {
-                Change::Join(join) => self.take_in(&join).await,
+                Change::Join(join) => self.add_learner(&join).await,
                 Change::Promote(promote) => self.promote(&promote).await,
                 Change::Remove(remove) => self.remove(&remove).await,
                 Change::Transfer(transfer) => self.transfer(&transfer).await,
                 Change::Drain(drain) => self.drain(&drain).await,
             }
         };
-        let late = |_| {
+        let timed_out = |_| {
             ManageError::Unavailable(
                 "the membership change did not finish within 20 s; check `fairlead member list` before retrying".into(),
             )
         };
-        timeout(CHANGED_WITHIN, made).await.map_err(late)?
+        timeout(CHANGE_TIMEOUT, operation).await.map_err(timed_out)?
     }
 
-    async fn manage_at(&self, id: u64, change: Change) -> Managed {
-        let mut peer = self.peer(id).await?;
-        let request = ManageRequest { header: Some(self.header(id)), change: Some(change) };
-        let asked = timeout(CHANGED_WITHIN, peer.manage(request)).await;
-        let answer = asked.map_err(|_| ManageError::Unavailable("the member did not respond within 20 s".into()))?;
-        answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
+    async fn manage_remotely(&self, id: u64, change: Change) -> ManageResult {
+        let mut peer = self.peer_client(id).await?;
+        let request = ManageRequest { header: Some(self.peer_header(id)), change: Some(change) };
+        let result = timeout(CHANGE_TIMEOUT, peer.manage(request)).await;
+        let response = result.map_err(|_| ManageError::Unavailable("the member did not respond within 20 s".into()))?;
+        response.map(tonic::Response::into_inner).map_err(|status| match status.code() {
             tonic::Code::NotFound => ManageError::NoMember(status.message().to_owned()),
             tonic::Code::FailedPrecondition => ManageError::Refused(status.message().to_owned()),
             tonic::Code::Aborted => ManageError::Moved,
@@ -155,30 +158,30 @@ impl Consensus {
     /// Returns the members that are in the replicated state but not in Raft's membership. They are either still joining
     /// or were dropped by a recovery.
     #[must_use]
-    pub fn strays(&self) -> Vec<Member> {
-        let known = self.known_to_raft();
-        self.local().state.members().filter(|member| !known.contains_key(&member.id)).cloned().collect()
+    pub fn members_outside_raft(&self) -> Vec<Member> {
+        let raft_members = self.raft_members();
+        self.local_snapshot().state.members().filter(|member| !raft_members.contains_key(&member.id)).cloned().collect()
     }
 
-    fn member_called(&self, name: &str) -> Result<u64, ManageError> {
+    fn find_member_id(&self, name: &str) -> Result<u64, ManageError> {
         let found = self.members().into_iter().find(|member| member.name == name);
         // Members dropped by a recovery remain only in the replicated state.
-        let state = self.local().state.clone();
+        let state = self.local_snapshot().state.clone();
         let found = found.or_else(|| state.members().find(|member| member.name == name).cloned());
         found.map(|member| member.id).ok_or_else(|| ManageError::NoMember(name.to_owned()))
     }
 
-    async fn take_in(&self, join: &JoinRequest) -> Managed {
+    async fn add_learner(&self, join: &JoinRequest) -> ManageResult {
         let state = self.read().await?.state.clone();
-        let member = joining(&state, join)?;
+        let member = validate_join(&state, join)?;
         let address = MemberAddress { name: member.name.clone(), peer_address: member.peer_address.clone() };
-        self.settle(command::Kind::SetMember(SetMember { member: Some(member.clone()), join: true })).await?;
-        if !self.known_to_raft().contains_key(&member.id) {
+        self.propose_checked(command::Kind::SetMember(SetMember { member: Some(member.clone()), join: true })).await?;
+        if !self.raft_members().contains_key(&member.id) {
             let added = self.inner.raft.add_learner(member.id, address, false).await;
-            added.map_err(|error| refused(&error))?;
+            added.map_err(|error| to_manage_error(&error))?;
         }
-        let known = self.known_to_raft();
-        let members = known.into_iter().map(|(id, address)| KnownMember {
+        let raft_members = self.raft_members();
+        let members = raft_members.into_iter().map(|(id, address)| KnownMember {
             id,
             name: address.name,
             peer_address: address.peer_address,
@@ -189,88 +192,89 @@ impl Consensus {
         Ok(ManageResponse { joined: Some(joined), changed: None })
     }
 
-    async fn promote(&self, promote: &PromoteRequest) -> Managed {
-        let id = self.member_called(&promote.name)?;
+    async fn promote(&self, promote: &PromoteRequest) -> ManageResult {
+        let id = self.find_member_id(&promote.name)?;
         if self.status().voters.contains(&id) {
             return Err(ManageError::Refused(format!("{} is already a voter", promote.name)));
         }
-        if self.strays().iter().any(|member| member.id == id) {
-            return Err(ManageError::Refused(why_lost(&promote.name)));
+        if self.members_outside_raft().iter().any(|member| member.id == id) {
+            return Err(ManageError::Refused(describe_member_outside_raft(&promote.name)));
         }
-        let (last, matched) = self.progress(id);
-        let behind = matched.map(|index| last.saturating_sub(index));
-        if behind.is_none_or(|behind| behind > CAUGHT_UP) {
-            let how = behind.map_or("it has not received any log entries".to_owned(), |behind| {
-                format!("it is {behind} entries behind, and the limit is {CAUGHT_UP}")
+        let (last_index, matched) = self.replication_progress(id);
+        let lag = matched.map(|index| last_index.saturating_sub(index));
+        if lag.is_none_or(|lag| lag > MAX_PROMOTION_LAG) {
+            let detail = lag.map_or("it has not received any log entries".to_owned(), |lag| {
+                format!("it is {lag} entries behind, and the limit is {MAX_PROMOTION_LAG}")
             });
-            return Err(ManageError::Refused(format!("{} has not caught up: {how}; try again later", promote.name)));
+            return Err(ManageError::Refused(format!("{} has not caught up: {detail}; try again later", promote.name)));
         }
-        if self.status_of(id).await.is_none() {
+        if self.fetch_member_status(id).await.is_none() {
             return Err(ManageError::Refused(format!(
                 "{} is unreachable; make sure that it is running before promoting it",
                 promote.name
             )));
         }
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
-        Ok(changed(format!("{} is now a voter", promote.name)))
+        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
+        Ok(changed_response(format!("{} is now a voter", promote.name)))
     }
 
-    async fn remove(&self, remove: &RemoveRequest) -> Managed {
-        let id = self.member_called(&remove.name)?;
+    async fn remove(&self, remove: &RemoveRequest) -> ManageResult {
+        let id = self.find_member_id(&remove.name)?;
         let voters = self.status().voters;
         if voters.contains(&id) {
-            let rest: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
-            self.would_go_on(&rest, &remove.name).await?;
+            let remaining: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
+            self.check_remaining_quorum(&remaining, &remove.name).await?;
             // A leader does not remove itself. It transfers leadership, and the request is retried on its successor.
             if id == self.inner.id {
-                let nobody = || {
+                let no_successor = || {
                     ManageError::Refused("cannot remove the leader: no other voter is available to take over".into())
                 };
-                self.hand_over(self.heir().await.ok_or_else(nobody)?).await?;
+                self.transfer_leadership(self.choose_successor().await.ok_or_else(no_successor)?).await?;
                 return Err(ManageError::Moved);
             }
-            self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await?;
+            self.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await?;
         }
         // The member still replicates as a learner, so it learns of its removal from its own log.
-        self.settle(command::Kind::RemoveMember(RemoveMember { id })).await?;
-        for _ in 0..HEARS_WITHIN_ROUNDS {
+        self.propose_checked(command::Kind::RemoveMember(RemoveMember { id })).await?;
+        for _ in 0..REMOVAL_POLL_ATTEMPTS {
             // The member stops responding once it has applied its removal.
-            if self.status_of(id).await.is_none() {
+            if self.fetch_member_status(id).await.is_none() {
                 break;
             }
-            tokio::time::sleep(HEARS_ROUND).await;
+            tokio::time::sleep(REMOVAL_POLL_INTERVAL).await;
         }
-        if self.known_to_raft().contains_key(&id) {
-            self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await?;
+        if self.raft_members().contains_key(&id) {
+            self.change_membership(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await?;
         }
-        Ok(changed(format!("{} was removed from the cluster", remove.name)))
+        Ok(changed_response(format!("{} was removed from the cluster", remove.name)))
     }
 
-    async fn transfer(&self, transfer: &TransferRequest) -> Managed {
-        let heir = if transfer.name.is_empty() {
-            self.heir()
+    async fn transfer(&self, transfer: &TransferRequest) -> ManageResult {
+        let successor = if transfer.name.is_empty() {
+            self.choose_successor()
                 .await
                 .ok_or_else(|| ManageError::Refused("no other voter is available to take over leadership".into()))?
         } else {
-            self.member_called(&transfer.name)?
+            self.find_member_id(&transfer.name)?
         };
-        if heir == self.inner.id {
-            return Ok(changed(format!("{} is already the leader", self.inner.name)));
+        if successor == self.inner.id {
+            return Ok(changed_response(format!("{} is already the leader", self.inner.name)));
         }
-        if !self.status().voters.contains(&heir) {
+        if !self.status().voters.contains(&successor) {
             return Err(ManageError::Refused(format!("{} is not a voter; promote it first", transfer.name)));
         }
-        let heard = self.status_of(heir).await;
-        let heard = heard.ok_or_else(|| ManageError::Refused(format!("{} is unreachable", self.name_of(heir))))?;
-        if heard.drained {
-            let name = heard.name;
+        let status = self.fetch_member_status(successor).await;
+        let status =
+            status.ok_or_else(|| ManageError::Refused(format!("{} is unreachable", self.member_name(successor))))?;
+        if status.drained {
+            let name = status.name;
             return Err(ManageError::Refused(format!(
                 "{name} is drained; run `fairlead member drain {name} --undo` to let it lead"
             )));
         }
-        let leader = self.hand_over(heir).await?;
-        let name = self.name_of(leader);
-        if leader != heir {
+        let leader = self.transfer_leadership(successor).await?;
+        let name = self.member_name(leader);
+        if leader != successor {
             return Err(ManageError::Unavailable(format!("{name} became the leader instead; try again")));
         }
         Ok(ManageResponse {
@@ -280,73 +284,80 @@ impl Consensus {
     }
 
     /// Transfers leadership to `successor` and returns the ID of the new leader, which may be a different member.
-    pub(super) async fn hand_over(&self, heir: u64) -> Result<u64, ManageError> {
+    pub(super) async fn transfer_leadership(&self, successor: u64) -> Result<u64, ManageError> {
         let mut leadership = self.subscribe_leadership();
-        let handing = self.inner.raft.trigger().transfer_leader(heir).await;
-        handing.map_err(|error| ManageError::Unavailable(error.to_string()))?;
-        let own = self.inner.id;
-        let taken = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != own));
-        let leader = timeout(HANDED_WITHIN, taken).await.ok().and_then(Result::ok).and_then(|leader| *leader);
+        let result = self.inner.raft.trigger().transfer_leader(successor).await;
+        result.map_err(|error| ManageError::Unavailable(error.to_string()))?;
+        let own_id = self.inner.id;
+        let transferred = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != own_id));
+        let leader = timeout(TRANSFER_TIMEOUT, transferred).await.ok().and_then(Result::ok).and_then(|leader| *leader);
         leader.ok_or_else(|| ManageError::Unavailable("leadership transfer timed out".into()))
     }
 
     /// Requests the status of member `id`. Returns `None` if the request fails or times out.
-    pub(crate) async fn status_of(&self, id: u64) -> Option<MemberStatus> {
-        let mut peer = self.peer(id).await.ok()?;
-        let answer = timeout(ANSWERS_WITHIN, peer.member_status(MemberStatusRequest {})).await;
-        Some(answer.ok()?.ok()?.into_inner())
+    pub(crate) async fn fetch_member_status(&self, id: u64) -> Option<MemberStatus> {
+        let mut peer = self.peer_client(id).await.ok()?;
+        let response = timeout(STATUS_TIMEOUT, peer.member_status(MemberStatusRequest {})).await;
+        Some(response.ok()?.ok()?.into_inner())
     }
 
     /// Checks that a majority of the `remaining` voters is reachable now. A membership change cannot be cancelled once
     /// it has started, and would wait for its quorum forever.
-    async fn would_go_on(&self, rest: &BTreeSet<u64>, name: &str) -> Result<(), ManageError> {
-        if rest.is_empty() {
+    async fn check_remaining_quorum(&self, remaining: &BTreeSet<u64>, name: &str) -> Result<(), ManageError> {
+        if remaining.is_empty() {
             return Err(ManageError::Refused(format!("cannot remove {name}: it is the last voter")));
         }
-        let asked = rest.iter().map(|id| async move { *id == self.inner.id || self.status_of(*id).await.is_some() });
-        let answering = futures::future::join_all(asked).await.into_iter().filter(|answers| *answers).count();
-        if answering * 2 > rest.len() {
+        let probes = remaining
+            .iter()
+            .map(|id| async move { *id == self.inner.id || self.fetch_member_status(*id).await.is_some() });
+        let reachable =
+            futures::future::join_all(probes).await.into_iter().filter(|is_reachable| *is_reachable).count();
+        if reachable * 2 > remaining.len() {
             return Ok(());
         }
         Err(ManageError::Refused(format!(
-            "without {name} the cluster would have no quorum: of the {} other voters, {answering} responded",
-            rest.len()
+            "without {name} the cluster would have no quorum: of the {} other voters, {reachable} responded",
+            remaining.len()
         )))
     }
 
-    async fn change(&self, change: ChangeMembers<u64, MemberAddress>, retain: bool) -> Result<(), ManageError> {
-        let done = self.inner.raft.change_membership(change, retain).await;
-        done.map(drop).map_err(|error| refused(&error))
+    async fn change_membership(
+        &self,
+        change: ChangeMembers<u64, MemberAddress>,
+        retain: bool,
+    ) -> Result<(), ManageError> {
+        let result = self.inner.raft.change_membership(change, retain).await;
+        result.map(drop).map_err(|error| to_manage_error(&error))
     }
 
     /// Proposes a command and turns a state machine rejection into an error.
-    pub(super) async fn settle(&self, command: command::Kind) -> Result<(), ManageError> {
+    pub(super) async fn propose_checked(&self, command: command::Kind) -> Result<(), ManageError> {
         let outcome = self.propose(stamp(command, None)).await?;
         outcome.rejection.map_or(Ok(()), |rejection| Err(ManageError::Refused(rejection.message)))
     }
 
-    fn known_to_raft(&self) -> BTreeMap<u64, MemberAddress> {
+    fn raft_members(&self) -> BTreeMap<u64, MemberAddress> {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node.clone())).collect()
     }
 
     /// Returns the leader's last log index and the last index replicated to member `id`.
-    fn progress(&self, id: u64) -> (u64, Option<u64>) {
+    fn replication_progress(&self, id: u64) -> (u64, Option<u64>) {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         let matched = metrics.replication.as_ref().and_then(|log| log.get(&id).copied().flatten());
         (metrics.last_log_index.unwrap_or(0), matched.map(|id| id.index))
     }
 
-    fn name_of(&self, id: u64) -> String {
+    fn member_name(&self, id: u64) -> String {
         self.members().into_iter().find(|member| member.id == id).map(|member| member.name).unwrap_or_default()
     }
 }
 
 /// Returns the user-facing explanation for a member that is in the replicated state but not in Raft's membership.
 #[must_use]
-pub fn why_lost(name: &str) -> String {
+pub fn describe_member_outside_raft(name: &str) -> String {
     format!(
         "{name} is either still joining or was lost in a recovery; if it was lost, run `fairlead member remove \
          {name}` to free its name"
@@ -355,10 +366,10 @@ pub fn why_lost(name: &str) -> String {
 
 /// Validates a join request and returns the member record to store. A retry with the same nonce gets the existing
 /// record.
-fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
-    if let Some(known) = state.members().find(|member| member.name == join.name) {
-        if !join.nonce.is_empty() && known.nonce == join.nonce {
-            return Ok(known.clone());
+fn validate_join(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
+    if let Some(existing) = state.members().find(|member| member.name == join.name) {
+        if !join.nonce.is_empty() && existing.nonce == join.nonce {
+            return Ok(existing.clone());
         }
         return Err(ManageError::Refused(format!(
             "a member named {0:?} already exists, and this server does not have its data; if its disk was \
@@ -366,10 +377,10 @@ fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
             join.name
         )));
     }
-    let (in_force, supported) = (state.machine_version(), join.machine_version.max(1));
-    if supported < in_force {
+    let (cluster_version, supported) = (state.machine_version(), join.machine_version.max(1));
+    if supported < cluster_version {
         return Err(ManageError::Refused(format!(
-            "the cluster uses machine version {in_force}, but {} supports only up to {supported}; upgrade \
+            "the cluster uses machine version {cluster_version}, but {} supports only up to {supported}; upgrade \
                  fairlead on that server",
             join.name
         )));
@@ -387,10 +398,10 @@ fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
             join.peer_address, other.name
         )));
     }
-    if state.members().count() >= MOST {
-        return Err(ManageError::Refused(format!("the cluster already has the maximum of {MOST} members")));
+    if state.members().count() >= MAX_MEMBERS {
+        return Err(ManageError::Refused(format!("the cluster already has the maximum of {MAX_MEMBERS} members")));
     }
-    let id = free_id(state, member_id(&join.name), |round| member_id(&format!("{} {round}", join.name)));
+    let id = free_id(state, member_id(&join.name), |attempt| member_id(&format!("{} {attempt}", join.name)));
     Ok(Member {
         id,
         name: join.name.clone(),
@@ -401,13 +412,13 @@ fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
     })
 }
 
-fn refused(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ManageError {
+fn to_manage_error(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ManageError {
     match error {
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(why)) => ManageError::Refused(why.to_string()),
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(cause)) => ManageError::Refused(cause.to_string()),
         other => ManageError::Unavailable(other.to_string()),
     }
 }
 
-pub(super) fn changed(message: String) -> ManageResponse {
+pub(super) fn changed_response(message: String) -> ManageResponse {
     ManageResponse { changed: Some(MemberChanged { message, leader: String::new() }), joined: None }
 }

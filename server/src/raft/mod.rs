@@ -25,17 +25,17 @@ pub use service::PeerApi;
 pub use start::{ConsensusConfig, StartError};
 
 use crate::machine::Snapshot;
-use crate::runtime::trace_contexts::Traced;
+use crate::runtime::trace_contexts::TraceContexts;
 use crate::storage::disk;
 use crate::storage::log_size::LogSize;
 use crate::storage::raft_types::TypeConfig;
-use crate::storage::{Held, Published, StateMachine};
+use crate::storage::{OpenTracker, Published, StateMachine};
 use fairlead_proto::internal::v1::{Member, PeerHeader, peer_client::PeerClient};
-use fast_failover::Suspicion;
+use fast_failover::FailoverState;
 use forward::Forwarder;
-use liveness::Applying;
+use liveness::ApplyProgress;
 use peers::Peers;
-use read::Rounds;
+use read::ReadQueue;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -44,17 +44,20 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+#[doc(hidden)]
+pub use crate::compat::raft::*;
+
 /// [`openraft::Raft`] with Fairlead's type parameters.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// A leader counts as active only if a quorum has acknowledged it within this time.
-const LED_WITHIN: Duration = Duration::from_secs(3);
+const ACTIVE_LEADER_WINDOW: Duration = Duration::from_secs(3);
 /// How long a stopping leader waits for its leadership transfer to complete.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member stops reporting itself as the leader after this long without a quorum acknowledgement.
-const DOUBT: Duration = Duration::from_secs(5);
+const REPORTED_LEADER_WINDOW: Duration = Duration::from_secs(5);
 /// How long to wait for storage to close after Raft has stopped.
-const CLOSE: Duration = Duration::from_secs(5);
+const STORAGE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Handle to this member's Raft node. Cheap to clone.
 #[derive(Clone)]
@@ -72,23 +75,23 @@ struct Inner {
     published: watch::Receiver<Published>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     leader: watch::Receiver<Option<u64>>,
-    rounds: Rounds,
+    read_queue: ReadQueue,
     /// Limits the number of proposals in flight.
-    slots: Semaphore,
+    proposal_permits: Semaphore,
     forwarder: Forwarder,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
     /// Set while this member is recovering lost data from its peers and must not vote.
-    returning: Arc<AtomicBool>,
+    rejoining: Arc<AtomicBool>,
     /// Set while this member is drained and should not be the leader.
     drained: Arc<AtomicBool>,
-    suspicion: Suspicion,
+    failover: FailoverState,
     /// Serializes membership changes.
-    managing: tokio::sync::Mutex<()>,
+    membership_lock: tokio::sync::Mutex<()>,
     /// Trace contexts of recently applied changes.
-    traced: Arc<Traced>,
-    held: Held,
-    applying: Mutex<Applying>,
+    trace_contexts: Arc<TraceContexts>,
+    storage_open: OpenTracker,
+    apply_progress: Mutex<ApplyProgress>,
     #[cfg(test)]
     database: std::sync::Weak<crate::storage::Database>,
 }
@@ -115,13 +118,13 @@ pub struct RaftStatus {
 impl Consensus {
     /// Returns this member's latest published state. It may be stale; [`Consensus::read`] is linearizable.
     #[must_use]
-    pub fn local(&self) -> Arc<Snapshot> {
+    pub fn local_snapshot(&self) -> Arc<Snapshot> {
         self.inner.published.borrow().snapshot.clone()
     }
 
     /// Returns the latest published state, with the current term and the log index that the state reflects.
     #[must_use]
-    pub fn position(&self) -> (Arc<Snapshot>, (u64, u64)) {
+    pub fn snapshot_with_position(&self) -> (Arc<Snapshot>, (u64, u64)) {
         let term = self.status().term;
         let published = self.inner.published.borrow();
         (published.snapshot.clone(), (term, published.index))
@@ -141,11 +144,11 @@ impl Consensus {
     /// Fences this member because its state diverged from its peers'. It stops and cannot restart from this data
     /// directory.
     pub fn fence(&self, index: u64, reason: &str) {
-        let why = format!("the state of this member diverged from its peers at index {index}: {reason}");
-        if let Err(error) = fence::note(&self.inner.data_dir, &why) {
+        let message = format!("the state of this member diverged from its peers at index {index}: {reason}");
+        if let Err(error) = fence::write_marker(&self.inner.data_dir, &message) {
             tracing::error!(%error, "failed to write the fence marker");
         }
-        self.inner.failure.send_replace(Some(why));
+        self.inner.failure.send_replace(Some(message));
         self.inner.raft.runtime_config().elect(false);
     }
 
@@ -157,8 +160,8 @@ impl Consensus {
 
     /// Returns the trace contexts of recently applied changes.
     #[must_use]
-    pub fn traced(&self) -> &Traced {
-        &self.inner.traced
+    pub fn trace_contexts(&self) -> &TraceContexts {
+        &self.inner.trace_contexts
     }
 
     /// Returns whether this member believes that it is the leader.
@@ -171,23 +174,23 @@ impl Consensus {
     ///
     /// [`Consensus::is_leader`] alone is not enough: a partitioned leader still believes that it leads.
     #[must_use]
-    pub fn is_followed(&self, within: Duration) -> bool {
+    pub fn is_leader_with_quorum(&self, within: Duration) -> bool {
         use openraft::Instant as _;
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
         // A single voter is its own quorum.
-        let alone = metrics.membership_config.membership().voter_ids().count() == 1;
-        let answered = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < within);
-        metrics.current_leader == Some(self.inner.id) && (alone || answered)
+        let is_only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
+        let quorum_acked = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < within);
+        metrics.current_leader == Some(self.inner.id) && (is_only_voter || quorum_acked)
     }
 
     /// Returns whether a leader contacted this member recently, or this member leads and has a quorum.
     ///
     /// Raft's own leader ID does not show this: it names a dead leader until another is elected.
     #[must_use]
-    pub fn is_led(&self) -> bool {
-        self.inner.peers.is_led() || self.is_followed(LED_WITHIN)
+    pub fn has_active_leader(&self) -> bool {
+        self.inner.peers.has_recent_leader_contact() || self.is_leader_with_quorum(ACTIVE_LEADER_WINDOW)
     }
 
     /// Subscribes to the current leader's ID.
@@ -204,7 +207,9 @@ impl Consensus {
         RaftStatus {
             id: self.inner.id,
             name: self.inner.name.clone(),
-            leader: metrics.current_leader.filter(|leader| *leader != self.inner.id || self.is_followed(DOUBT)),
+            leader: metrics
+                .current_leader
+                .filter(|leader| *leader != self.inner.id || self.is_leader_with_quorum(REPORTED_LEADER_WINDOW)),
             term: metrics.current_term,
             applied_index: self.inner.published.borrow().index,
             last_log_index: metrics.last_log_index.unwrap_or(0),
@@ -214,20 +219,20 @@ impl Consensus {
 
     /// Returns whether this member is recovering lost data from its peers. It does not vote until it has caught up.
     #[must_use]
-    pub fn is_returning(&self) -> bool {
-        self.inner.returning.load(Ordering::Acquire)
+    pub fn is_rejoining(&self) -> bool {
+        self.inner.rejoining.load(Ordering::Acquire)
     }
 
     /// Returns all members. One that has not registered in the replicated state yet has only its ID, name and peer
     /// address.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        let told = self.local();
-        let known = self.inner.peers.members();
-        known
+        let snapshot = self.local_snapshot();
+        let addresses = self.inner.peers.members();
+        addresses
             .into_iter()
             .map(|(id, address)| {
-                told.state.members().find(|member| member.id == id).cloned().unwrap_or(Member {
+                snapshot.state.members().find(|member| member.id == id).cloned().unwrap_or(Member {
                     id,
                     name: address.name,
                     peer_address: address.peer_address,
@@ -241,13 +246,13 @@ impl Consensus {
     ///
     /// # Errors
     /// Fails if `id` is not a member.
-    pub async fn peer(&self, id: u64) -> Result<PeerClient<Channel>, ReadError> {
+    pub async fn peer_client(&self, id: u64) -> Result<PeerClient<Channel>, ReadError> {
         self.inner.peers.client(id).ok_or_else(|| ReadError::NoLeader(format!("member {id} is not in the cluster")))
     }
 
     /// Returns the header for a request to member `to`.
     #[must_use]
-    pub fn header(&self, to: u64) -> PeerHeader {
+    pub fn peer_header(&self, to: u64) -> PeerHeader {
         self.inner.peers.header(to)
     }
 
@@ -260,14 +265,14 @@ impl Consensus {
 
     /// Returns the number of proposals from this member that are waiting for an outcome.
     #[must_use]
-    pub fn proposals(&self) -> usize {
-        propose::MAX_PROPOSALS.saturating_sub(self.inner.slots.available_permits())
+    pub fn in_flight_proposals(&self) -> usize {
+        propose::MAX_PROPOSALS.saturating_sub(self.inner.proposal_permits.available_permits())
     }
 
     /// Returns the free bytes on the data directory's file system, or `None` if they cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
-        disk::free(&self.inner.data_dir).ok()
+        disk::free_disk_bytes(&self.inner.data_dir).ok()
     }
 
     /// Returns the fatal failure that stopped this member, if any.
@@ -279,8 +284,8 @@ impl Consensus {
     /// Waits for a fatal failure, such as a storage error, fencing or removal from the cluster, and returns its reason.
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.failure.subscribe();
-        let found = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
-        match found {
+        let reason = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
+        match reason {
             Some(failure) => failure,
             None => std::future::pending().await,
         }
@@ -288,13 +293,13 @@ impl Consensus {
 
     /// Transfers leadership if this member is the leader, stops Raft, and waits up to 5 s for storage to close.
     pub async fn shutdown(&self) {
-        if let Some(heir) = self.heir().await
-            && self.inner.raft.trigger().transfer_leader(heir).await.is_ok()
+        if let Some(successor) = self.choose_successor().await
+            && self.inner.raft.trigger().transfer_leader(successor).await.is_ok()
         {
             let mut leader = self.inner.leader.clone();
-            let own = Some(self.inner.id);
-            let handed = leader.wait_for(|leader| leader.is_some() && *leader != own);
-            if tokio::time::timeout(HAND_OVER, handed).await.is_err() {
+            let own_id = Some(self.inner.id);
+            let transferred = leader.wait_for(|leader| leader.is_some() && *leader != own_id);
+            if tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, transferred).await.is_err() {
                 tracing::warn!("leadership transfer timed out; the remaining members will hold an election");
             }
         }
@@ -303,11 +308,11 @@ impl Consensus {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
         let closed = async {
-            while self.inner.held.is_held() {
+            while self.inner.storage_open.is_open() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        if tokio::time::timeout(CLOSE, closed).await.is_err() {
+        if tokio::time::timeout(STORAGE_CLOSE_TIMEOUT, closed).await.is_err() {
             tracing::warn!("storage is still open after Raft shut down");
         }
     }
@@ -316,44 +321,46 @@ impl Consensus {
     ///
     /// openraft limits only the number of entries, and a few thousand large ones can fill a disk. Call this
     /// periodically: one call may only trigger the snapshot that the purge requires.
-    pub async fn trim_log(&self, most: u64) {
+    pub async fn trim_log(&self, max_bytes: u64) {
         use openraft::async_runtime::WatchReceiver as _;
-        let Some(through) = self.inner.log_size.surplus(most) else { return };
-        let covered = self.inner.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+        let Some(purge_index) = self.inner.log_size.purge_target(max_bytes) else { return };
+        let snapshot_index = self.inner.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let trigger = self.inner.raft.trigger();
         // This fails only if Raft has stopped, which is reported elsewhere.
-        let _ = if covered < through { trigger.snapshot().await } else { trigger.purge_log(through).await };
+        let _ =
+            if snapshot_index < purge_index { trigger.snapshot().await } else { trigger.purge_log(purge_index).await };
     }
 
     /// Chooses the next leader: the reachable, undrained voter with the most up-to-date log.
     ///
     /// Returns `None` if this member is not the leader or no other voter qualifies.
-    async fn heir(&self) -> Option<u64> {
+    async fn choose_successor(&self) -> Option<u64> {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         if !metrics.state.is_leader() {
             return None;
         }
-        let log = metrics.replication?;
+        let matched = metrics.replication?;
         let voters = metrics.membership_config.membership().voter_ids();
-        let others = voters.filter(|id| *id != self.inner.id && self.answers(*id, HAND_OVER));
+        let others =
+            voters.filter(|id| *id != self.inner.id && self.has_responded_within(*id, SHUTDOWN_TRANSFER_TIMEOUT));
         let mut others: Vec<u64> = others.collect();
-        others.sort_by_key(|id| std::cmp::Reverse(log.get(id).copied().flatten()));
+        others.sort_by_key(|id| std::cmp::Reverse(matched.get(id).copied().flatten()));
         // A drained member would reject the transfer, forcing a slower election.
-        let asked = others.iter().map(|id| async move { (*id, self.status_of(*id).await) });
-        let asked = futures::future::join_all(asked).await;
-        let willing = asked.iter().find(|(_, status)| status.as_ref().is_some_and(|status| !status.drained));
-        willing.map(|(id, _)| *id)
+        let statuses = others.iter().map(|id| async move { (*id, self.fetch_member_status(*id).await) });
+        let statuses = futures::future::join_all(statuses).await;
+        let eligible = statuses.iter().find(|(_, status)| status.as_ref().is_some_and(|status| !status.drained));
+        eligible.map(|(id, _)| *id)
     }
 
     /// Returns whether member `id` has acknowledged this leader's heartbeats in the last `within`.
-    fn answers(&self, id: u64, within: Duration) -> bool {
+    fn has_responded_within(&self, id: u64, within: Duration) -> bool {
         use openraft::{Instant as _, async_runtime::WatchReceiver as _};
         if id == self.inner.id {
             return true;
         }
-        let heard = self.inner.raft.metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
-        heard.get(&id).copied().flatten().is_some_and(|heard| heard.elapsed() < within)
+        let last_ack = self.inner.raft.metrics().borrow_watched().heartbeat.clone().unwrap_or_default();
+        last_ack.get(&id).copied().flatten().is_some_and(|last_ack| last_ack.elapsed() < within)
     }
 }
 

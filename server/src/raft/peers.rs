@@ -6,7 +6,7 @@ use crate::pki::Identity;
 use crate::pki::authority::peer_name;
 use crate::storage::raft_types::MemberAddress;
 use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
-use fairlead_proto::MAX_MESSAGE;
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::{PeerHeader, peer_client::PeerClient};
 use fairlead_proto::tls::Transport;
 use std::collections::BTreeMap;
@@ -16,81 +16,82 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-const CONNECT_WITHIN: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// HTTP/2 keepalive interval and timeout. A middlebox may drop an idle connection silently, which would otherwise stall
 /// forwarded reads and writes.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 /// Number of consecutive timeouts after which a connection is recreated. TCP alone may take minutes to recover after a
 /// partition heals.
-const UNHEARD: u32 = 5;
+const MAX_CONSECUTIVE_TIMEOUTS: u32 = 5;
 /// How long a leader counts as active after its last message, in milliseconds. Several election timeouts long.
-const LED_FOR_MS: u64 = 3_000;
+const LEADER_CONTACT_WINDOW_MS: u64 = 3_000;
 /// Error returned to a removed member. Peers compare this text exactly, so it must stay the same across versions.
-pub(crate) const REMOVED: &str =
+pub(crate) const REMOVED_MESSAGE: &str =
     "this member was removed from the cluster and can't come back: stop it, and remove its data directory";
 
 /// The cluster's members, including this one, with a lazily opened connection to each.
 ///
 /// The set comes from `--initial-cluster` or the join response at first, and then follows Raft's membership.
 pub(crate) struct Peers {
-    own: u64,
+    own_id: u64,
     fingerprint: String,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     transport: Transport,
     /// Set when another member reports that this one was removed.
     removed: watch::Sender<bool>,
-    begun: Instant,
+    created_at: Instant,
     /// Time of the last contact with a known leader, in milliseconds since `created_at`; 0 means never.
-    led_at: AtomicU64,
+    last_leader_contact_ms: AtomicU64,
 }
 
 struct Peer {
     address: MemberAddress,
     endpoint: Endpoint,
     channel: Mutex<Channel>,
-    unheard: AtomicU32,
+    consecutive_timeouts: AtomicU32,
 }
 
 impl Peers {
     /// Creates the peer set. Must be called within a Tokio runtime.
     pub(crate) fn new(
-        own: u64,
-        (fingerprint, transport): (String, &Transport),
+        own_id: u64,
+        fingerprint: String,
+        transport: &Transport,
         members: BTreeMap<u64, MemberAddress>,
     ) -> Result<Self, tonic::transport::Error> {
         let peers = RwLock::default();
-        let made = Self {
-            own,
+        let this = Self {
+            own_id,
             fingerprint,
             peers,
             transport: transport.clone(),
             removed: watch::Sender::new(false),
-            begun: Instant::now(),
-            led_at: AtomicU64::new(0),
+            created_at: Instant::now(),
+            last_leader_contact_ms: AtomicU64::new(0),
         };
-        made.set(members)?;
-        Ok(made)
+        this.set_members(members)?;
+        Ok(this)
     }
 
     /// Replaces the set of members, retaining the connections to unchanged ones.
-    pub(crate) fn set(&self, members: BTreeMap<u64, MemberAddress>) -> Result<(), tonic::transport::Error> {
+    pub(crate) fn set_members(&self, members: BTreeMap<u64, MemberAddress>) -> Result<(), tonic::transport::Error> {
         let mut peers = self.write();
-        let (mut next, mut unusable) = (BTreeMap::new(), None);
+        let (mut updated, mut last_error) = (BTreeMap::new(), None);
         for (id, address) in members {
-            let known = peers.get(&id).filter(|peer| peer.address == address).cloned();
+            let existing = peers.get(&id).filter(|peer| peer.address == address).cloned();
             // One invalid address must not prevent the other members from being updated.
-            match known.map_or_else(|| self.peer(address).map(Arc::new), Ok) {
-                Ok(peer) => drop(next.insert(id, peer)),
-                Err(error) => unusable = Some(error),
+            match existing.map_or_else(|| self.new_peer(address).map(Arc::new), Ok) {
+                Ok(peer) => drop(updated.insert(id, peer)),
+                Err(error) => last_error = Some(error),
             }
         }
-        *peers = next;
-        unusable.map_or(Ok(()), Err)
+        *peers = updated;
+        last_error.map_or(Ok(()), Err)
     }
 
-    fn peer(&self, address: MemberAddress) -> Result<Peer, tonic::transport::Error> {
+    fn new_peer(&self, address: MemberAddress) -> Result<Peer, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{}", address.peer_address))?
-            .connect_timeout(CONNECT_WITHIN)
+            .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE)
             .keep_alive_timeout(KEEPALIVE)
@@ -98,7 +99,7 @@ impl Peers {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let channel = Mutex::new(self.transport.connect_lazy(&endpoint, peer_name(&address.name)));
-        Ok(Peer { address, channel, endpoint, unheard: AtomicU32::new(0) })
+        Ok(Peer { address, channel, endpoint, consecutive_timeouts: AtomicU32::new(0) })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
@@ -123,13 +124,13 @@ impl Peers {
     }
 
     /// Returns the IDs of the other members.
-    pub(crate) fn others(&self) -> Vec<u64> {
-        self.read().keys().copied().filter(|id| *id != self.own).collect()
+    pub(crate) fn other_ids(&self) -> Vec<u64> {
+        self.read().keys().copied().filter(|id| *id != self.own_id).collect()
     }
 
     /// Marks this member as removed if a peer's error reports that.
-    pub(crate) fn heed(&self, status: &tonic::Status) {
-        if status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED {
+    pub(crate) fn detect_removal(&self, status: &tonic::Status) {
+        if status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED_MESSAGE {
             self.removed.send_replace(true);
         }
     }
@@ -143,23 +144,23 @@ impl Peers {
         let peer = self.get(id)?;
         let channel = peer.channel.lock().unwrap_or_else(PoisonError::into_inner);
         let client = PeerClient::new(channel.clone());
-        Some(client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
+        Some(client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
     /// Records a response from member `id`, resetting its timeout count.
-    pub(crate) fn heard(&self, id: u64) {
+    pub(crate) fn record_response(&self, id: u64) {
         if let Some(peer) = self.get(id) {
-            peer.unheard.store(0, Ordering::Relaxed);
+            peer.consecutive_timeouts.store(0, Ordering::Relaxed);
         }
     }
 
     /// Records a timeout for member `id`, and recreates its connection after [`MAX_CONSECUTIVE_TIMEOUTS`].
-    pub(crate) fn unheard(&self, id: u64) {
+    pub(crate) fn record_timeout(&self, id: u64) {
         let Some(peer) = self.get(id) else {
             return;
         };
-        if peer.unheard.fetch_add(1, Ordering::Relaxed) + 1 >= UNHEARD {
-            peer.unheard.store(0, Ordering::Relaxed);
+        if peer.consecutive_timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_CONSECUTIVE_TIMEOUTS {
+            peer.consecutive_timeouts.store(0, Ordering::Relaxed);
             let mut channel = peer.channel.lock().unwrap_or_else(PoisonError::into_inner);
             *channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
             tracing::debug!(peer = peer.address.name, "peer is unresponsive; reconnecting");
@@ -169,65 +170,65 @@ impl Peers {
     pub(crate) fn header(&self, to: u64) -> PeerHeader {
         PeerHeader {
             cluster_id: self.fingerprint.clone(),
-            from: self.own,
+            from: self.own_id,
             to,
             machine_version: crate::machine::MACHINE_VERSION,
         }
     }
 
     /// Records contact with leader `from`, if it is a known member. A leader with a quorum passes its own ID.
-    pub(crate) fn note_leader(&self, from: u64) {
+    pub(crate) fn record_leader_contact(&self, from: u64) {
         if self.read().contains_key(&from) {
-            self.led_at.store(self.elapsed_ms(), Ordering::Relaxed);
+            self.last_leader_contact_ms.store(self.elapsed_ms(), Ordering::Relaxed);
         }
     }
 
     /// Returns whether a known leader made contact within [`LEADER_CONTACT_WINDOW_MS`].
-    pub(crate) fn is_led(&self) -> bool {
-        let at = self.led_at.load(Ordering::Relaxed);
-        at != 0 && self.elapsed_ms().saturating_sub(at) < LED_FOR_MS
+    pub(crate) fn has_recent_leader_contact(&self) -> bool {
+        let last_contact_ms = self.last_leader_contact_ms.load(Ordering::Relaxed);
+        last_contact_ms != 0 && self.elapsed_ms().saturating_sub(last_contact_ms) < LEADER_CONTACT_WINDOW_MS
     }
 
     /// Returns the milliseconds since `created_at` plus one, so that the result is never 0.
     fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
+        u64::try_from(self.created_at.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 
     /// Validates the cluster, recipient and sender of a peer request. The sender must match the caller's certificate.
-    pub(crate) fn check(&self, caller: &Identity, header: Option<&PeerHeader>) -> Result<(), tonic::Status> {
+    pub(crate) fn check_header(&self, caller: &Identity, header: Option<&PeerHeader>) -> Result<(), tonic::Status> {
         let Some(header) = header else {
             return Err(tonic::Status::invalid_argument("the peer request has no header"));
         };
-        let refuse = |what: &str| {
-            tracing::warn!(from = header.from, to = header.to, "rejected a peer request: {what}");
-            Err(tonic::Status::failed_precondition(what))
+        let reject = |reason: &str| {
+            tracing::warn!(from = header.from, to = header.to, "rejected a peer request: {reason}");
+            Err(tonic::Status::failed_precondition(reason))
         };
         if header.cluster_id != self.fingerprint {
-            return refuse("the sender belongs to another cluster or has a different --initial-cluster");
+            return reject("the sender belongs to another cluster or has a different --initial-cluster");
         }
-        if header.to != self.own {
-            return refuse("the request is addressed to another member; check the peer addresses");
+        if header.to != self.own_id {
+            return reject("the request is addressed to another member; check the peer addresses");
         }
         let Some(sender) = self.get(header.from) else {
             // The sender may have joined after this member's log ends and be the only source of newer entries. Accept
             // it, unless a known leader is already replicating to this member.
             let is_member = matches!(caller, Identity::Unsecured | Identity::Member(_));
-            return if is_member && !self.is_led() {
+            return if is_member && !self.has_recent_leader_contact() {
                 Ok(())
             } else {
-                refuse("the sender is not a member of the cluster")
+                reject("the sender is not a member of the cluster")
             };
         };
         match caller {
             Identity::Unsecured => Ok(()),
             Identity::Member(name) if *name == sender.address.name => Ok(()),
-            _ => refuse("the sender's certificate belongs to another member"),
+            _ => reject("the sender's certificate belongs to another member"),
         }
     }
 }
 
 /// Returns whether a request was definitely never sent because no connection could be established.
-pub(crate) fn never_sent(status: &tonic::Status) -> bool {
+pub(crate) fn was_never_sent(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
         if error.is::<tonic::ConnectError>() {
@@ -250,21 +251,21 @@ mod tests {
     async fn accepts_unknown_members_only_without_leader() {
         let address = |name: &str| MemberAddress { name: name.into(), peer_address: "127.0.0.1:1".into() };
         let known = BTreeMap::from([(1, address("n1")), (2, address("n2"))]);
-        let peers = Peers::new(1, ("f".into(), &Transport::plain()), known).unwrap();
+        let peers = Peers::new(1, "f".into(), &Transport::plain(), known).unwrap();
         let member = |name: &str| Identity::Member(name.into());
-        let takes = |who: &Identity, from: u64| peers.check(who, Some(&header(from))).is_ok();
+        let accepts = |caller: &Identity, from: u64| peers.check_header(caller, Some(&header(from))).is_ok();
         // Without a leader, the log may be empty or outdated, and the current leader may be an unknown member.
-        assert!(takes(&member("n9"), 9) && takes(&Identity::Unsecured, 9));
-        for who in [Identity::Anonymous, Identity::Node("n9".into())] {
-            assert!(!takes(&who, 9), "{who}");
+        assert!(accepts(&member("n9"), 9) && accepts(&Identity::Unsecured, 9));
+        for caller in [Identity::Anonymous, Identity::Node("n9".into())] {
+            assert!(!accepts(&caller, 9), "{caller}");
         }
-        assert!(!takes(&member("n9"), 2), "the certificate name must match the member's name");
+        assert!(!accepts(&member("n9"), 2), "the certificate name must match the member's name");
         // Contact from an unknown member does not count as leader contact.
-        peers.note_leader(9);
-        assert!(takes(&member("n9"), 9));
-        peers.note_leader(2);
-        assert!(!takes(&member("n9"), 9) && takes(&member("n2"), 2));
-        peers.led_at.store(0, Ordering::Relaxed);
-        assert!(takes(&member("n9"), 9));
+        peers.record_leader_contact(9);
+        assert!(accepts(&member("n9"), 9));
+        peers.record_leader_contact(2);
+        assert!(!accepts(&member("n9"), 9) && accepts(&member("n2"), 2));
+        peers.last_leader_contact_ms.store(0, Ordering::Relaxed);
+        assert!(accepts(&member("n9"), 9));
     }
 }

@@ -9,11 +9,11 @@ use fairlead_proto::v1::RequestId;
 
 /// Proposes commands to Raft.
 #[derive(Clone)]
-pub struct Writer {
+pub struct Proposer {
     consensus: Consensus,
 }
 
-impl Writer {
+impl Proposer {
     /// Creates a proposer that submits commands through `consensus`.
     #[must_use]
     pub fn new(consensus: Consensus) -> Self {
@@ -35,10 +35,10 @@ impl Writer {
     /// Returns a [`ProposeError`] if the command was not proposed or its outcome is unknown.
     pub fn propose_for(
         &self,
-        who: &Identity,
+        caller: &Identity,
         request_id: Option<RequestId>,
         command: command::Kind,
     ) -> impl Future<Output = Result<Outcome, ProposeError>> + Send {
-        self.consensus.propose(Entry { by: who.to_string(), ..stamp(command, request_id) })
+        self.consensus.propose(Entry { by: caller.to_string(), ..stamp(command, request_id) })
     }
 }

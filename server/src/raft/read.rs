@@ -16,13 +16,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Timeout for a read, including any election that it has to wait for.
-const READ_WITHIN: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one attempt within a round.
-const ATTEMPT_WITHIN: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts within a round.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of readers waiting for the next round.
-const WAITING: usize = 65_536;
+const MAX_QUEUED_READERS: usize = 65_536;
 
 /// Error returned when a linearizable read fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,13 +47,13 @@ pub(crate) type Waiter = oneshot::Sender<Result<u64, ReadError>>;
 
 /// Queue of readers waiting for the next ReadIndex round.
 #[derive(Clone)]
-pub(crate) struct Rounds {
+pub(crate) struct ReadQueue {
     waiters: mpsc::Sender<Waiter>,
 }
 
-impl Rounds {
+impl ReadQueue {
     pub(crate) fn new() -> (Self, mpsc::Receiver<Waiter>) {
-        let (waiters, queue) = mpsc::channel(WAITING);
+        let (waiters, queue) = mpsc::channel(MAX_QUEUED_READERS);
         (Self { waiters }, queue)
     }
 }
@@ -80,20 +80,20 @@ impl Consensus {
     /// # Errors
     /// Returns a [`ReadError`] after at most 3 s.
     pub async fn read_at_least(&self, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
-        self.read_until(Instant::now() + READ_WITHIN, revision).await
+        self.read_until(Instant::now() + READ_TIMEOUT, revision).await
     }
 
-    async fn read_until(&self, until: Instant, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
+    async fn read_until(&self, deadline: Instant, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
         if mutant::is_on(Mutant::StaleRead) {
-            return Ok(self.local());
+            return Ok(self.local_snapshot());
         }
-        let mut index = self.read_index(until).await?;
+        let mut index = self.read_index(deadline).await?;
         if mutant::is_on(Mutant::ReadBeforeApply) {
             index = 0;
         }
         let mut published = self.inner.published.clone();
         let reached = published.wait_for(|published| published.index >= index);
-        match timeout_at(until, reached).await {
+        match timeout_at(deadline, reached).await {
             Ok(Ok(published)) if published.snapshot.state.revision() >= revision => {
                 return Ok(published.snapshot.clone());
             }
@@ -101,7 +101,7 @@ impl Consensus {
             _ => return Err(ReadError::Behind { applied: self.inner.published.borrow().index, index }),
         }
         let reached = published.wait_for(|published| published.snapshot.state.revision() >= revision);
-        match timeout_at(until, reached).await {
+        match timeout_at(deadline, reached).await {
             Ok(Ok(published)) => Ok(published.snapshot.clone()),
             _ => Err(ReadError::Refused(format!("revision {revision} has not been reached yet"))),
         }
@@ -109,14 +109,14 @@ impl Consensus {
 
     /// Returns a read index that a quorum confirmed after this call. The leader uses it to serve followers' reads.
     pub(crate) async fn confirmed_index(&self) -> Result<u64, ReadError> {
-        self.read_index(Instant::now() + READ_WITHIN).await
+        self.read_index(Instant::now() + READ_TIMEOUT).await
     }
 
-    pub(crate) async fn read_index(&self, until: Instant) -> Result<u64, ReadError> {
-        let (waiter, answer) = oneshot::channel();
-        let queued = self.inner.rounds.waiters.try_send(waiter);
+    pub(crate) async fn read_index(&self, deadline: Instant) -> Result<u64, ReadError> {
+        let (waiter, index_rx) = oneshot::channel();
+        let queued = self.inner.read_queue.waiters.try_send(waiter);
         queued.map_err(|_| ReadError::Refused("too many reads are waiting".into()))?;
-        match timeout_at(until, answer).await {
+        match timeout_at(deadline, index_rx).await {
             Ok(Ok(index)) => index,
             Ok(Err(_)) => Err(ReadError::Refused("this member is shutting down".into())),
             Err(_) => Err(ReadError::NoLeader("no leader confirmed the read in time".into())),
@@ -124,63 +124,70 @@ impl Consensus {
     }
 
     /// Serves queued readers until this member shuts down.
-    pub(crate) async fn run_rounds(self, queue: mpsc::Receiver<Waiter>) {
+    pub(crate) async fn serve_reads(self, queue: mpsc::Receiver<Waiter>) {
         tokio::select! {
             () = self.inner.cancel.cancelled() => {}
-            () = rounds(queue, || self.round()) => {}
+            () = batch_reads(queue, || self.run_round()) => {}
         }
     }
 
-    async fn round(&self) -> Result<u64, ReadError> {
-        let until = Instant::now() + READ_WITHIN;
-        let mut why = String::from("no leader is elected");
-        while Instant::now() < until {
+    async fn run_round(&self) -> Result<u64, ReadError> {
+        let deadline = Instant::now() + READ_TIMEOUT;
+        let mut last_error = String::from("no leader is elected");
+        while Instant::now() < deadline {
             let mut leader = self.subscribe_leadership();
-            let found = timeout_at(until, leader.wait_for(Option::is_some)).await;
+            let found = timeout_at(deadline, leader.wait_for(Option::is_some)).await;
             let Some(leader) = found.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 break;
             };
             let attempt = async {
-                if leader == self.inner.id { self.index_here().await } else { self.index_there(leader).await }
+                if leader == self.inner.id {
+                    self.local_read_index().await
+                } else {
+                    self.remote_read_index(leader).await
+                }
             };
-            match timeout(ATTEMPT_WITHIN, attempt).await {
+            match timeout(ATTEMPT_TIMEOUT, attempt).await {
                 Ok(Ok(index)) => return Ok(index),
-                Ok(Err(error)) => why = error,
-                Err(_) => "the leader did not confirm in time".clone_into(&mut why),
+                Ok(Err(error)) => last_error = error,
+                Err(_) => "the leader did not confirm in time".clone_into(&mut last_error),
             }
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        Err(ReadError::NoLeader(why))
+        Err(ReadError::NoLeader(last_error))
     }
 
-    async fn index_here(&self) -> Result<u64, String> {
+    async fn local_read_index(&self) -> Result<u64, String> {
         let confirmed = self.inner.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         let linearizer = confirmed.map_err(|error| error.to_string())?;
         Ok(linearizer.read_log_id().index())
     }
 
-    async fn index_there(&self, leader: u64) -> Result<u64, String> {
+    async fn remote_read_index(&self, leader: u64) -> Result<u64, String> {
         let peer = self.inner.peers.client(leader);
         let mut peer = peer.ok_or("the leader's address is not known to this member")?;
-        let request = ReadIndexRequest { header: Some(self.header(leader)) };
-        let answer = peer.read_index(request).await;
-        let answer = answer.map_err(|status| status.message().to_owned())?;
-        Ok(answer.into_inner().index)
+        let request = ReadIndexRequest { header: Some(self.peer_header(leader)) };
+        let response = peer.read_index(request).await;
+        let response = response.map_err(|status| status.message().to_owned())?;
+        Ok(response.into_inner().index)
     }
 }
 
 /// Runs one round at a time. Readers that arrive during a round wait for the next one.
-async fn rounds<F: Future<Output = Result<u64, ReadError>>>(mut queue: mpsc::Receiver<Waiter>, round: impl Fn() -> F) {
+async fn batch_reads<F: Future<Output = Result<u64, ReadError>>>(
+    mut queue: mpsc::Receiver<Waiter>,
+    round: impl Fn() -> F,
+) {
     let mut waiters = Vec::new();
-    while queue.recv_many(&mut waiters, WAITING).await > 0 {
-        let answer = round().await;
+    while queue.recv_many(&mut waiters, MAX_QUEUED_READERS).await > 0 {
+        let result = round().await;
         if mutant::is_on(Mutant::LateRound) {
-            tokio::time::sleep(LOOK_AGAIN).await;
-            let _ = timeout(Duration::ZERO, queue.recv_many(&mut waiters, WAITING)).await;
+            tokio::time::sleep(RETRY_DELAY).await;
+            let _ = timeout(Duration::ZERO, queue.recv_many(&mut waiters, MAX_QUEUED_READERS)).await;
         }
         for waiter in waiters.drain(..) {
             // The reader may have been cancelled; the others still need the result.
-            let _ = waiter.send(answer.clone());
+            let _ = waiter.send(result.clone());
         }
     }
 }
@@ -192,11 +199,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reader_never_joins_round_in_progress() {
-        let (to, queue) = mpsc::channel(16);
-        let began = Arc::new(AtomicU64::new(0));
-        let count = began.clone();
+        let (queue_tx, queue) = mpsc::channel(16);
+        let started_rounds = Arc::new(AtomicU64::new(0));
+        let count = started_rounds.clone();
         // Each round returns its sequence number, which shows when it started relative to each reader.
-        tokio::spawn(rounds(queue, move || {
+        tokio::spawn(batch_reads(queue, move || {
             let number = count.fetch_add(1, Ordering::SeqCst) + 1;
             async move {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -206,17 +213,20 @@ mod tests {
         let mut readers = Vec::new();
         for pause in [0, 0, 3, 3, 3, 3, 9, 1, 0, 20, 5, 5] {
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let (waiter, answer) = oneshot::channel();
-            let before = began.load(Ordering::SeqCst);
-            to.send(waiter).await.unwrap();
-            readers.push((before, answer));
+            let (waiter, index_rx) = oneshot::channel();
+            let started_before = started_rounds.load(Ordering::SeqCst);
+            queue_tx.send(waiter).await.unwrap();
+            readers.push((started_before, index_rx));
         }
-        let mut shared = std::collections::BTreeMap::new();
-        for (before, answer) in readers {
-            let number = answer.await.unwrap().unwrap();
-            assert!(number > before, "round {number} started before the reader arrived");
-            *shared.entry(number).or_insert(0) += 1;
+        let mut readers_per_round = std::collections::BTreeMap::new();
+        for (started_before, index_rx) in readers {
+            let number = index_rx.await.unwrap().unwrap();
+            assert!(number > started_before, "round {number} started before the reader arrived");
+            *readers_per_round.entry(number).or_insert(0) += 1;
         }
-        assert!(shared.values().any(|count| *count > 1), "queued readers should share a round: {shared:?}");
+        assert!(
+            readers_per_round.values().any(|count| *count > 1),
+            "queued readers should share a round: {readers_per_round:?}"
+        );
     }
 }

@@ -12,7 +12,7 @@ use crate::raft::peers::Peers;
 use crate::raft::start::StartError;
 use crate::raft::{Consensus, ConsensusConfig};
 use crate::storage::raft_types::Vote;
-use crate::storage::{EndOfReturn, Storage, codec};
+use crate::storage::{RejoinMarker, Storage, codec};
 use fairlead_proto::internal::v1::{RecallRequest, RecallResponse};
 use futures::StreamExt as _;
 use openraft::storage::RaftLogStorage as _;
@@ -22,11 +22,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Timeout for a `Recall` request, which returns a peer's vote and whether it knows this member.
-const RECALL_WITHIN: Duration = Duration::from_secs(1);
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between rounds of peer queries.
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of query rounds between warnings in the log.
-const SAY_AGAIN: u32 = 25;
+const ROUNDS_PER_WARNING: u32 = 25;
 
 /// Detects whether a member with empty storage has lost its data. If so, durably marks it as rejoining and saves its
 /// peers' highest vote. Waits until enough peers respond.
@@ -41,108 +41,108 @@ pub(super) async fn prepare(
     if !storage.pristine {
         return Ok(());
     }
-    if !storage.returning && is_new(peers, config.initial_cluster.len()).await {
+    if !storage.returning && is_new_member(peers, config.initial_cluster.len()).await {
         return Ok(());
     }
-    let founders: BTreeSet<u64> = peers.members().keys().copied().collect();
-    if ask(peers).await.iter().any(|(_, answer)| is_other(answer, &founders)) {
+    let initial_members: BTreeSet<u64> = peers.members().keys().copied().collect();
+    if query_peers(peers).await.iter().any(|(_, response)| has_different_voters(response, &initial_members)) {
         return Err(StartError::Founding(format!(
             "this member lost its data and cannot rejoin safely, because the voters no longer match \
                  --initial-cluster; remove it (`fairlead member remove {}`) and start it with --join",
             config.name
         )));
     }
-    let failed = |error: std::io::Error| StartError::Raft(error.to_string());
-    storage.set_returning().await.map_err(failed)?;
+    let to_start_error = |error: std::io::Error| StartError::Raft(error.to_string());
+    storage.mark_rejoining().await.map_err(to_start_error)?;
     // Wait out any election in which this member voted before it lost its data.
     tokio::time::sleep(Duration::from_millis(config.election_ms.1 * 2)).await;
     let vote = highest_vote(peers, config.initial_cluster.len()).await;
     if let Some(vote) = vote {
-        storage.log.save_vote(&vote).await.map_err(failed)?;
+        storage.log.save_vote(&vote).await.map_err(to_start_error)?;
     }
     Ok(())
 }
 
 /// Returns whether a peer reports a voter set that differs from the initial members.
-fn is_other(answer: &RecallResponse, founders: &BTreeSet<u64>) -> bool {
-    !answer.voters.is_empty() && answer.voters.iter().copied().collect::<BTreeSet<u64>>() != *founders
+fn has_different_voters(response: &RecallResponse, initial_members: &BTreeSet<u64>) -> bool {
+    !response.voters.is_empty() && response.voters.iter().copied().collect::<BTreeSet<u64>>() != *initial_members
 }
 
 /// Returns whether this member, whose storage is empty, is starting for the first time.
 ///
 /// Waits until a peer recognizes it or a majority, counting itself, does not. Fewer responses are not enough, because
 /// an unreachable peer may hold entries that this member acknowledged.
-async fn is_new(peers: &Arc<Peers>, members: usize) -> bool {
-    let quorum = members / 2 + 1;
+async fn is_new_member(peers: &Arc<Peers>, member_count: usize) -> bool {
+    let quorum = member_count / 2 + 1;
     for round in 0_u32.. {
-        let answers = ask(peers).await;
-        if answers.iter().any(|(_, answer)| answer.known) {
+        let responses = query_peers(peers).await;
+        if responses.iter().any(|(_, response)| response.known) {
             return false;
         }
-        if answers.len() + 1 >= quorum {
+        if responses.len() + 1 >= quorum {
             break;
         }
-        if round % SAY_AGAIN == SAY_AGAIN - 1 {
+        if round % ROUNDS_PER_WARNING == ROUNDS_PER_WARNING - 1 {
             tracing::warn!(
                 "the data directory is empty; waiting for {} of the other members to confirm whether this \
                      member is new or lost its data ({} responded); check that they are running with the same \
                      --initial-cluster",
                 quorum - 1,
-                answers.len()
+                responses.len()
             );
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     true
 }
 
 /// Returns the highest vote among enough peers to intersect every quorum that includes this member.
-async fn highest_vote(peers: &Arc<Peers>, members: usize) -> Option<Vote> {
-    let quorum = members / 2 + 1;
-    let enough = members - quorum + 1;
+async fn highest_vote(peers: &Arc<Peers>, member_count: usize) -> Option<Vote> {
+    let quorum = member_count / 2 + 1;
+    let required = member_count - quorum + 1;
     let mut votes = BTreeMap::new();
     for round in 0_u32.. {
-        for (id, answer) in ask(peers).await {
-            if !answer.returning {
-                votes.insert(id, answer.vote.as_ref().map(codec::to_vote));
+        for (id, response) in query_peers(peers).await {
+            if !response.returning {
+                votes.insert(id, response.vote.as_ref().map(codec::decode_vote));
             }
         }
-        if votes.len() >= enough {
+        if votes.len() >= required {
             break;
         }
-        if round % SAY_AGAIN == 0 {
+        if round % ROUNDS_PER_WARNING == 0 {
             tracing::warn!(
-                "this member is known to the cluster but its data directory is empty; waiting for {enough} of \
+                "this member is known to the cluster but its data directory is empty; waiting for {required} of \
                      the other members before recovering its data ({} responded)",
                 votes.len()
             );
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
     let votes = votes.into_values().flatten();
-    votes.reduce(|one, other| if other > one { other } else { one })
+    votes.reduce(|highest, vote| if vote > highest { vote } else { highest })
 }
 
 /// Sends a `Recall` request to every other member and returns the successful responses.
-pub(super) async fn ask(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
-    let one = |id: u64| {
+pub(super) async fn query_peers(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
+    let query = |id: u64| {
         let peers = peers.clone();
         async move {
             let header = Some(peers.header(id));
             let mut peer = peers.client(id)?;
-            let answer = peer.recall(RecallRequest { header });
-            let answer = tokio::time::timeout(RECALL_WITHIN, answer).await.ok()?;
-            let answer = answer.inspect_err(|status| peers.heed(status));
-            Some((id, answer.ok()?.into_inner()))
+            let response = peer.recall(RecallRequest { header });
+            let response = tokio::time::timeout(RECALL_TIMEOUT, response).await.ok()?;
+            let response = response.inspect_err(|status| peers.detect_removal(status));
+            Some((id, response.ok()?.into_inner()))
         }
     };
-    let answers = futures::stream::iter(peers.others()).map(one).buffer_unordered(8);
-    answers.filter_map(std::future::ready).collect().await
+    let responses = futures::stream::iter(peers.other_ids()).map(query).buffer_unordered(8);
+    responses.filter_map(std::future::ready).collect().await
 }
 
 impl Consensus {
     /// Waits until this member holds everything that was committed when it returned, then lets it vote again.
-    pub(super) async fn come_back(self, ended: EndOfReturn) {
+    pub(super) async fn finish_rejoin(self, marker: RejoinMarker) {
         tracing::warn!("this member lost its data; it will not vote until it has caught up with its peers");
         let cancel = self.inner.cancel.clone();
         loop {
@@ -158,12 +158,12 @@ impl Consensus {
             }
         }
         // A write failure is a storage failure, which stops the member. Until then it remains unable to vote.
-        if let Err(error) = ended.note().await {
+        if let Err(error) = marker.clear().await {
             tracing::error!(%error, "failed to clear the rejoin marker");
             return;
         }
-        self.inner.returning.store(false, Ordering::Release);
-        self.may_elect();
+        self.inner.rejoining.store(false, Ordering::Release);
+        self.update_election_eligibility();
         tracing::info!("this member has caught up and can vote again");
     }
 }

@@ -1,10 +1,10 @@
 //! The `Peer` gRPC service: Raft RPCs, forwarded writes and reads, and other modules' requests between members.
 
 use crate::pki::Identity;
-use crate::raft::fast_failover::Incoming;
+use crate::raft::fast_failover::AppendStreamGuard;
 use crate::raft::forward;
 use crate::raft::membership::ManageError;
-use crate::raft::peers::{Peers, REMOVED};
+use crate::raft::peers::{Peers, REMOVED_MESSAGE};
 use crate::raft::{Consensus, Raft};
 use crate::storage::raft_types::TypeConfig;
 use crate::storage::{SnapshotStore, codec};
@@ -21,11 +21,11 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Maximum size of a received snapshot in bytes.
-const MAX_SNAPSHOT: u64 = 4 * 1024 * 1024 * 1024;
+const MAX_SNAPSHOT_BYTES: u64 = 4 * 1024 * 1024 * 1024;
 /// Maximum number of snapshots received concurrently: one from the leader and one from a partitioned former leader.
-pub(crate) const MAX_INCOMING: usize = 2;
+pub(crate) const MAX_INCOMING_SNAPSHOTS: usize = 2;
 /// A leader without a quorum acknowledgement in this time may have been replaced.
-const FOLLOWED_FOR: Duration = Duration::from_secs(1);
+const QUORUM_ACK_WINDOW: Duration = Duration::from_secs(1);
 
 /// Handlers for the peer requests that are not part of Raft.
 #[tonic::async_trait]
@@ -48,13 +48,13 @@ pub(crate) struct PeerService {
     pub(crate) peers: Arc<Peers>,
     pub(crate) api: Arc<dyn PeerApi>,
     pub(crate) snapshots: SnapshotStore,
-    pub(crate) incoming: Arc<Semaphore>,
+    pub(crate) snapshot_permits: Arc<Semaphore>,
     /// Cluster fingerprints from before single-survivor recoveries. A peer that still sends one was removed.
-    pub(crate) former: Vec<String>,
+    pub(crate) former_fingerprints: Vec<String>,
     /// Whether storage was empty at startup. If so, `Recall` is served even before Raft has started.
     pub(crate) pristine: bool,
     /// Set while this member is recovering lost data. It then rejects votes and leadership transfers.
-    pub(crate) returning: Arc<AtomicBool>,
+    pub(crate) rejoining: Arc<AtomicBool>,
     /// Set once Raft has started.
     pub(crate) consensus: Arc<OnceLock<Consensus>>,
 }
@@ -70,93 +70,98 @@ impl PeerService {
 
     /// Rejects a request unless it comes from a member and is addressed to this one. A removed member gets
     /// [`REMOVED_MESSAGE`].
-    pub(crate) fn check(&self, who: &Identity, header: Option<&wire::PeerHeader>) -> Result<(), Status> {
-        if header.is_some_and(|header| self.former.contains(&header.cluster_id)) {
-            return Err(Status::permission_denied(REMOVED));
+    pub(crate) fn check_sender(&self, caller: &Identity, header: Option<&wire::PeerHeader>) -> Result<(), Status> {
+        if header.is_some_and(|header| self.former_fingerprints.contains(&header.cluster_id)) {
+            return Err(Status::permission_denied(REMOVED_MESSAGE));
         }
-        let ours = header.filter(|header| header.cluster_id == self.peers.fingerprint());
-        let state = self.consensus.get().map(|consensus| consensus.local());
-        if ours.zip(state).is_some_and(|(header, snapshot)| snapshot.state.is_retired(header.from)) {
-            return Err(Status::permission_denied(REMOVED));
+        let same_cluster = header.filter(|header| header.cluster_id == self.peers.fingerprint());
+        let state = self.consensus.get().map(|consensus| consensus.local_snapshot());
+        if same_cluster.zip(state).is_some_and(|(header, snapshot)| snapshot.state.is_retired(header.from)) {
+            return Err(Status::permission_denied(REMOVED_MESSAGE));
         }
-        self.note_own_lead();
-        self.peers.check(who, header)
+        self.record_own_leadership();
+        self.peers.check_header(caller, header)
     }
 
     /// Counts this member's own leadership as leader contact, so that a leader with a quorum also rejects unknown
     /// senders.
-    fn note_own_lead(&self) {
-        if let Some(consensus) = self.consensus.get().filter(|consensus| consensus.is_followed(FOLLOWED_FOR)) {
-            self.peers.note_leader(consensus.inner.id);
+    fn record_own_leadership(&self) {
+        if let Some(consensus) =
+            self.consensus.get().filter(|consensus| consensus.is_leader_with_quorum(QUORUM_ACK_WINDOW))
+        {
+            self.peers.record_leader_contact(consensus.inner.id);
         }
     }
 
-    fn may_vote(&self) -> Result<(), Status> {
-        if self.returning.load(Ordering::Acquire) {
+    fn check_can_vote(&self) -> Result<(), Status> {
+        if self.rejoining.load(Ordering::Acquire) {
             return Err(Status::unavailable("this member lost its data and has not caught up yet"));
         }
         Ok(())
     }
 }
 
-fn fatal(error: impl std::fmt::Display) -> Status {
+fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(error.to_string())
 }
 
-fn bad(error: impl std::fmt::Display) -> Status {
+fn invalid_argument(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn vote_request(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
+fn decode_vote_request(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
     Ok(VoteRequest {
-        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?,
-        last_log_id: request.last_log_id.as_ref().map(codec::to_log_id),
+        vote: request.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?,
+        last_log_id: request.last_log_id.as_ref().map(codec::decode_log_id),
         leadership_transfer: request.leadership_transfer,
     })
 }
 
-fn vote_response(answer: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
+fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
     wire::VoteResponse {
-        vote: Some(codec::vote(&answer.vote)),
-        granted: answer.vote_granted,
-        last_log_id: answer.last_log_id.as_ref().map(codec::log_id),
+        vote: Some(codec::encode_vote(&response.vote)),
+        granted: response.vote_granted,
+        last_log_id: response.last_log_id.as_ref().map(codec::encode_log_id),
     }
 }
 
-fn append_request(request: wire::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let entries: Result<Vec<_>, _> = request.entries.into_iter().map(codec::to_entry).collect();
-    let entries = entries.map_err(bad)?;
-    let prev_log_id = request.prev_log_id.as_ref().map(codec::to_log_id);
+fn decode_append_request(request: wire::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+    let entries: Result<Vec<_>, _> = request.entries.into_iter().map(codec::decode_entry).collect();
+    let entries = entries.map_err(invalid_argument)?;
+    let prev_log_id = request.prev_log_id.as_ref().map(codec::decode_log_id);
     // openraft assumes that entries are contiguous and would append them with a gap.
     let first = prev_log_id.map_or(0, |prev| prev.index + 1);
-    if let Some((place, entry)) = (first..).zip(&entries).find(|(place, entry)| entry.log_id.index != *place) {
-        return Err(bad(format!("gap in the log: received entry {}, expected {place}", entry.log_id.index)));
+    if let Some((expected, entry)) = (first..).zip(&entries).find(|(expected, entry)| entry.log_id.index != *expected) {
+        return Err(invalid_argument(format!(
+            "gap in the log: received entry {}, expected {expected}",
+            entry.log_id.index
+        )));
     }
     Ok(AppendEntriesRequest {
-        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?,
+        vote: request.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?,
         prev_log_id,
         entries,
-        leader_commit: request.leader_commit.as_ref().map(codec::to_log_id),
+        leader_commit: request.leader_commit.as_ref().map(codec::decode_log_id),
     })
 }
 
-fn append_response(result: openraft::raft::StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
+fn encode_append_response(result: openraft::raft::StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
     use wire::append_response::Result as Wire;
-    let mut answer = wire::AppendResponse::default();
-    answer.result = Some(match result {
-        Ok(Some(id)) => Wire::PartialSuccess(codec::log_id(&id)),
+    let mut response = wire::AppendResponse::default();
+    response.result = Some(match result {
+        Ok(Some(id)) => Wire::PartialSuccess(codec::encode_log_id(&id)),
         Ok(None) => Wire::Success(true),
-        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(codec::vote(&vote)),
+        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(codec::encode_vote(&vote)),
         Err(StreamAppendError::Conflict(id)) => {
-            answer.conflict_log_id = Some(codec::log_id(&id));
+            response.conflict_log_id = Some(codec::encode_log_id(&id));
             Wire::Conflict(true)
         }
     });
-    answer
+    response
 }
 
 /// Splits a request into the caller's identity and the message.
-fn opened<T>(request: Request<T>) -> (Identity, T) {
+fn split_request<T>(request: Request<T>) -> (Identity, T) {
     let caller = request.extensions().get::<Caller>();
     (caller.map_or(Identity::Anonymous, |caller| caller.identity.clone()), request.into_inner())
 }
@@ -164,26 +169,26 @@ fn opened<T>(request: Request<T>) -> (Identity, T) {
 #[tonic::async_trait]
 impl peer_server::Peer for PeerService {
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
-        self.may_vote()?;
-        let mut request = vote_request(&request)?;
-        request.leadership_transfer |= self.consensus()?.has_no_leader_but(request.vote.leader_id.node_id);
-        let answer = self.raft()?.vote(request).await.map_err(fatal)?;
-        Ok(Response::new(vote_response(&answer)))
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
+        self.check_can_vote()?;
+        let mut request = decode_vote_request(&request)?;
+        request.leadership_transfer |= self.consensus()?.can_ignore_leader_lease(request.vote.leader_id.node_id);
+        let response = self.raft()?.vote(request).await.map_err(unavailable)?;
+        Ok(Response::new(encode_vote_response(&response)))
     }
 
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
-        self.may_vote()?;
-        let (consensus, request) = (self.consensus()?, vote_request(&request)?);
-        let answer = if consensus.has_no_leader_but(request.vote.leader_id.node_id) {
-            consensus.would_vote(&request).await
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
+        self.check_can_vote()?;
+        let (consensus, request) = (self.consensus()?, decode_vote_request(&request)?);
+        let response = if consensus.can_ignore_leader_lease(request.vote.leader_id.node_id) {
+            consensus.pre_vote_ignoring_lease(&request).await
         } else {
-            self.raft()?.pre_vote(request).await.map_err(fatal)?
+            self.raft()?.pre_vote(request).await.map_err(unavailable)?
         };
-        Ok(Response::new(vote_response(&answer)))
+        Ok(Response::new(encode_vote_response(&response)))
     }
 
     type AppendStream = Pin<Box<dyn Stream<Item = Result<wire::AppendResponse, Status>> + Send>>;
@@ -192,84 +197,88 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        self.note_own_lead();
+        self.record_own_leadership();
         let peers = self.peers.clone();
         // An invalid message ends the stream, and the leader retries on a new one.
-        let (who, messages) = opened(request);
-        let incoming = Incoming::new(self.consensus()?.clone());
-        let ended = futures::stream::once(futures::future::ready(None));
-        let requests = messages.map(Some).chain(ended).scan(incoming, move |incoming, message| {
+        let (caller, messages) = split_request(request);
+        let stream_guard = AppendStreamGuard::new(self.consensus()?.clone());
+        let end_marker = futures::stream::once(futures::future::ready(None));
+        let requests = messages.map(Some).chain(end_marker).scan(stream_guard, move |stream_guard, message| {
             let Some(message) = message else {
-                incoming.ended = true;
+                stream_guard.ended = true;
                 return futures::future::ready(None);
             };
-            let taken = message.and_then(|message| {
-                peers.check(&who, message.header.as_ref())?;
-                incoming.from = message.header.as_ref().map(|header| header.from);
-                incoming.from.into_iter().for_each(|from| peers.note_leader(from));
-                append_request(message)
+            let decoded = message.and_then(|message| {
+                peers.check_header(&caller, message.header.as_ref())?;
+                stream_guard.from = message.header.as_ref().map(|header| header.from);
+                stream_guard.from.into_iter().for_each(|from| peers.record_leader_contact(from));
+                decode_append_request(message)
             });
-            if let Err(status) = &taken {
+            if let Err(status) = &decoded {
                 tracing::debug!(%status, "closing the append stream");
             }
-            futures::future::ready(taken.ok())
+            futures::future::ready(decoded.ok())
         });
         // Either stream may be polled again after its end, which makes openraft's streams panic.
-        let answers = self.raft()?.stream_append(requests.fuse()).fuse();
-        let answers = answers.map(|answer| answer.map(append_response).map_err(fatal));
-        Ok(Response::new(Box::pin(answers)))
+        let responses = self.raft()?.stream_append(requests.fuse()).fuse();
+        let responses = responses.map(|response| response.map(encode_append_response).map_err(unavailable));
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn install_snapshot(
         &self,
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
-        let (who, mut chunks) = opened(request);
-        let first = chunks.message().await?.ok_or_else(|| bad("the snapshot stream is empty"))?;
-        self.check(&who, first.header.as_ref())?;
-        let vote = first.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?;
-        let meta = codec::to_snapshot_meta(&first.meta.unwrap_or_default()).map_err(bad)?;
+        let (caller, mut chunks) = split_request(request);
+        let first = chunks.message().await?.ok_or_else(|| invalid_argument("the snapshot stream is empty"))?;
+        self.check_sender(&caller, first.header.as_ref())?;
+        let vote = first.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?;
+        let meta = codec::decode_snapshot_meta(&first.meta.unwrap_or_default()).map_err(invalid_argument)?;
         let raft = self.raft()?;
         let _permit = self
-            .incoming
+            .snapshot_permits
             .try_acquire()
             .map_err(|_| Status::resource_exhausted("too many concurrent snapshot transfers"))?;
-        let mut incoming = self.snapshots.receive().await.map_err(fatal)?;
-        let (mut length, mut sum) = (0, None);
+        let mut incoming = self.snapshots.receive().await.map_err(unavailable)?;
+        let (mut length, mut checksum) = (0, None);
         while let Some(chunk) = chunks.message().await? {
             length += chunk.data.len() as u64;
-            if length > MAX_SNAPSHOT {
+            if length > MAX_SNAPSHOT_BYTES {
                 return Err(Status::resource_exhausted("the snapshot is too large"));
             }
-            incoming.write(&chunk.data).await.map_err(fatal)?;
+            incoming.write(&chunk.data).await.map_err(unavailable)?;
             if !chunk.sha256.is_empty() {
-                sum = Some(chunk.sha256);
+                checksum = Some(chunk.sha256);
             }
         }
-        let received = incoming.finish(&sum.unwrap_or_default()).await;
+        let received = incoming.finish(&checksum.unwrap_or_default()).await;
         let snapshot = received.map_err(|error| Status::data_loss(error.to_string()))?;
         if snapshot.meta != meta {
             return Err(Status::data_loss("the snapshot does not match its announced metadata"));
         }
-        let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(fatal)?;
-        Ok(Response::new(wire::SnapshotResponse { vote: Some(codec::vote(&answer.vote)) }))
+        let response = raft.install_full_snapshot(vote, snapshot).await.map_err(unavailable)?;
+        Ok(Response::new(wire::SnapshotResponse { vote: Some(codec::encode_vote(&response.vote)) }))
     }
 
     async fn transfer_leader(
         &self,
         request: Request<wire::TransferLeaderRequest>,
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
-        self.may_vote()?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
+        self.check_can_vote()?;
         if self.consensus()?.is_drained() {
             return Err(Status::failed_precondition("this member is drained"));
         }
-        let from = request.from_leader.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?;
-        let request =
-            TransferLeaderRequest::new(from, request.to_node_id, request.last_log_id.as_ref().map(codec::to_log_id));
-        let answer = self.raft()?.handle_transfer_leader(request).await.map_err(fatal)?;
-        answer.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let from =
+            request.from_leader.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?;
+        let request = TransferLeaderRequest::new(
+            from,
+            request.to_node_id,
+            request.last_log_id.as_ref().map(codec::decode_log_id),
+        );
+        let response = self.raft()?.handle_transfer_leader(request).await.map_err(unavailable)?;
+        response.map_err(|error| Status::failed_precondition(error.to_string()))?;
         Ok(Response::new(wire::TransferLeaderResponse {}))
     }
 
@@ -279,20 +288,20 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        Ok(Response::new(Box::pin(forward::answer(self, opened(request)))))
+        Ok(Response::new(Box::pin(forward::serve_stream(self, split_request(request)))))
     }
 
     async fn read_index(
         &self,
         request: Request<wire::ReadIndexRequest>,
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         let consensus = self.consensus()?;
         if !consensus.is_leader() {
             return Err(Status::failed_precondition("this member is not the leader"));
         }
-        let index = consensus.confirmed_index().await.map_err(fatal)?;
+        let index = consensus.confirmed_index().await.map_err(unavailable)?;
         Ok(Response::new(wire::ReadIndexResponse { index }))
     }
 
@@ -300,54 +309,54 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<wire::ReportNodesRequest>,
     ) -> Result<Response<wire::ReportNodesResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         self.api.report_nodes(request).await.map(Response::new)
     }
 
     async fn recall(&self, request: Request<wire::RecallRequest>) -> Result<Response<wire::RecallResponse>, Status> {
-        let (who, wire::RecallRequest { header }) = opened(request);
-        self.check(&who, header.as_ref())?;
+        let (caller, wire::RecallRequest { header }) = split_request(request);
+        self.check_sender(&caller, header.as_ref())?;
         let from = header.map_or(0, |header| header.from);
         use openraft::async_runtime::WatchReceiver as _;
         if self.pristine && self.consensus.get().is_none() {
-            let nothing = wire::RecallResponse { returning: true, ..wire::RecallResponse::default() };
-            return Ok(Response::new(nothing));
+            let empty = wire::RecallResponse { returning: true, ..wire::RecallResponse::default() };
+            return Ok(Response::new(empty));
         }
-        let local = self.consensus()?.local();
-        let vote = codec::vote(&self.raft()?.metrics().borrow_watched().vote);
+        let local = self.consensus()?.local_snapshot();
+        let vote = codec::encode_vote(&self.raft()?.metrics().borrow_watched().vote);
         Ok(Response::new(wire::RecallResponse {
             known: local.state.members().any(|member| member.id == from),
             vote: Some(vote),
-            returning: self.returning.load(Ordering::Acquire),
+            returning: self.rejoining.load(Ordering::Acquire),
             voters: self.consensus()?.status().voters.into_iter().collect(),
         }))
     }
 
     async fn manage(&self, request: Request<wire::ManageRequest>) -> Result<Response<wire::ManageResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
-        let change = request.change.ok_or_else(|| bad("missing membership change"))?;
-        let made = self.consensus()?.manage_here(change).await;
-        made.map(Response::new).map_err(|error| match error {
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
+        let change = request.change.ok_or_else(|| invalid_argument("missing membership change"))?;
+        let result = self.consensus()?.manage_locally(change).await;
+        result.map(Response::new).map_err(|error| match error {
             ManageError::NoMember(name) => Status::not_found(name),
             ManageError::Moved => Status::aborted(error.to_string()),
-            ManageError::Refused(why) => Status::failed_precondition(why),
-            ManageError::Unavailable(why) => Status::unavailable(why),
+            ManageError::Refused(reason) => Status::failed_precondition(reason),
+            ManageError::Unavailable(reason) => Status::unavailable(reason),
         })
     }
 
     async fn digests(&self, request: Request<wire::DigestsRequest>) -> Result<Response<wire::DigestsResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         let digests = self.consensus()?.digests().into_iter();
         let digests = digests.map(|(index, digest)| wire::DigestAt { index, digest }).collect();
         Ok(Response::new(wire::DigestsResponse { digests }))
     }
 
     async fn fence(&self, request: Request<wire::FenceRequest>) -> Result<Response<wire::FenceResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         let from = request.header.map_or(0, |header| header.from);
         let consensus = self.consensus()?;
         // Only the current leader may fence this member.
@@ -359,24 +368,24 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn lost(&self, request: Request<wire::LostRequest>) -> Result<Response<wire::LostResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
-        self.may_vote()?;
-        Ok(Response::new(self.consensus()?.lost(request).await))
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
+        self.check_can_vote()?;
+        Ok(Response::new(self.consensus()?.confirm_leader_failure(request).await))
     }
 
     async fn member_status(&self, _: Request<wire::MemberStatusRequest>) -> Result<Response<MemberStatus>, Status> {
         // A removed member finishes its in-flight requests, which may include its own removal. That request waits for
         // this RPC to fail, so fail as soon as the member is stopping.
-        if let Some(why) = self.consensus.get().and_then(Consensus::failure) {
-            return Err(Status::unavailable(why));
+        if let Some(reason) = self.consensus.get().and_then(Consensus::failure) {
+            return Err(Status::unavailable(reason));
         }
         self.api.member_status().await.map(Response::new)
     }
 
     async fn board(&self, request: Request<wire::BoardRequest>) -> Result<Response<wire::BoardResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         self.api.board(request).await.map(Response::new)
     }
 
@@ -385,8 +394,8 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn drift(&self, request: Request<wire::DriftRequest>) -> Result<Response<wire::DriftResponse>, Status> {
-        let (who, request) = opened(request);
-        self.check(&who, request.header.as_ref())?;
+        let (caller, request) = split_request(request);
+        self.check_sender(&caller, request.header.as_ref())?;
         self.api.drift().await.map(Response::new)
     }
 }

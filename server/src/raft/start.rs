@@ -1,30 +1,30 @@
 //! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
 use crate::machine::ranges::Cidrs;
-use crate::machine::version::needed;
+use crate::machine::version::required_version;
 use crate::machine::{MACHINE_VERSION, Snapshot, members};
 use crate::raft::config::raft_config;
-use crate::raft::fast_failover::Suspicion;
+use crate::raft::fast_failover::FailoverState;
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
 use crate::raft::network::Network;
-use crate::raft::peers::{Peers, REMOVED};
+use crate::raft::peers::{Peers, REMOVED_MESSAGE};
 use crate::raft::propose::MAX_PROPOSALS;
-use crate::raft::read::{Rounds, Waiter};
+use crate::raft::read::{ReadQueue, Waiter};
 use crate::raft::rejoin;
-use crate::raft::service::{MAX_INCOMING, PeerApi, PeerService};
+use crate::raft::service::{MAX_INCOMING_SNAPSHOTS, PeerApi, PeerService};
 use crate::raft::{Consensus, Inner};
 use crate::runtime::time::stamp;
-use crate::storage::joined::Joined;
+use crate::storage::joined::JoinRecord;
 use crate::storage::raft_types::fingerprint;
 use crate::storage::raft_types::{MemberAddress, member_id};
 use crate::storage::{Identity, OpenError, Storage, backup, recover};
 use crate::transport::grpc;
-use crate::transport::listener::{Connection, Port, Security, connections};
-use crate::transport::trace_layer::Tracer;
-use fairlead_proto::MAX_MESSAGE;
+use crate::transport::listener::{Connection, ListenSocket, Security, connections};
+use crate::transport::trace_layer::TraceLayer;
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::{InitCluster, Member, SetMember, command, peer_server::PeerServer};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,10 +39,10 @@ use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
 /// How long peer connections may stay open after shutdown starts.
-const LINGER: Duration = Duration::from_millis(200);
+const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(200);
 /// How often a member without a leader checks with its peers whether it was removed.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
-const INTRODUCE_AGAIN: Duration = Duration::from_millis(50);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Configuration of a Raft member.
 #[derive(Clone, Debug)]
@@ -70,7 +70,7 @@ pub struct ConsensusConfig {
     /// Number of log entries retained before the snapshot, so that slightly lagging members can catch up from the log.
     pub keep_entries: u64,
     /// The join record, or `None` for a member listed in `initial_cluster`.
-    pub joined: Option<Joined>,
+    pub joined: Option<JoinRecord>,
     /// Notified once the listener and storage are open, before waiting for peers or an election.
     pub opened: Option<Arc<Notify>>,
     /// TLS settings of the peer listener.
@@ -142,41 +142,43 @@ impl Consensus {
     /// See [`StartError`].
     pub async fn start(config: ConsensusConfig, api: Arc<dyn PeerApi>) -> Result<Self, StartError> {
         if config.joined.is_none() {
-            check_founding(&config)?;
+            validate_initial_cluster(&config)?;
         }
         let address = config.listen_peer;
-        let listener = Port::open(address).await;
+        let listener = ListenSocket::open(address).await;
         let listener = listener.map_err(|error| StartError::Listen { address, error })?;
         let id = config.id();
-        if let Some(why) = fence::noted(&config.data_dir) {
-            return Err(StartError::Fenced(config.data_dir.clone(), why));
+        if let Some(reason) = fence::read_marker(&config.data_dir) {
+            return Err(StartError::Fenced(config.data_dir.clone(), reason));
         }
-        let mark = backup::mark(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
-        let (founding, fingerprint, known) = place(&config, mark.as_deref());
-        let mut former = recover::former(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
+        let restore_id =
+            backup::read_restore_id(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
+        let (cluster, fingerprint, members) = resolve_cluster(&config, restore_id.as_deref());
+        let mut former = recover::read_former_fingerprints(&config.data_dir)
+            .map_err(|error| StartError::Founding(error.to_string()))?;
         former.retain(|candidate| *candidate != fingerprint);
-        let peers = Peers::new(id, (fingerprint, &config.transport), known);
+        let peers = Peers::new(id, fingerprint, &config.transport, members);
         let peers = Arc::new(peers.map_err(|error| StartError::Founding(format!("--initial-cluster: {error}")))?);
         if let Some(joined) = &config.joined {
             joined.check_database(&config.data_dir, &config.name).map_err(StartError::Founding)?;
         }
-        let mut storage = open(&config, founding).await?;
+        let mut storage = open_storage(&config, cluster).await?;
         if let Some(joined) = &config.joined {
-            joined.note_start(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
+            joined.mark_started(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
         }
         let cancel = CancellationToken::new();
         // Release the port if startup fails or is cancelled.
-        let unfinished = cancel.clone().drop_guard();
-        let (absent, whole) = (Arc::new(AtomicBool::new(true)), Arc::new(OnceLock::new()));
+        let cancel_on_error = cancel.clone().drop_guard();
+        let (rejoining, started) = (Arc::new(AtomicBool::new(true)), Arc::new(OnceLock::new()));
         let service = PeerService {
             peers: peers.clone(),
             api,
             snapshots: storage.snapshots.clone(),
-            incoming: Arc::new(Semaphore::new(MAX_INCOMING)),
-            former,
+            snapshot_permits: Arc::new(Semaphore::new(MAX_INCOMING_SNAPSHOTS)),
+            former_fingerprints: former,
             pristine: storage.pristine && !storage.returning && config.joined.is_none(),
-            returning: absent.clone(),
-            consensus: whole.clone(),
+            rejoining: rejoining.clone(),
+            consensus: started.clone(),
         };
         tokio::spawn(serve(connections(listener, config.security.clone()), service, cancel.clone()));
         if let Some(opened) = &config.opened {
@@ -186,38 +188,40 @@ impl Consensus {
         if config.joined.is_none() {
             rejoin::prepare(&mut storage, &peers, &config).await?;
         }
-        absent.store(storage.returning, Ordering::Release);
-        let ended = storage.end_of_return();
-        let (consensus, queue) = Self::assemble(&config, peers, (storage, cancel, absent.clone())).await?;
-        unfinished.disarm();
-        let _ = whole.set(consensus.clone());
-        tokio::spawn(consensus.clone().run_rounds(queue));
-        tokio::spawn(consensus.clone().follow_drained());
-        tokio::spawn(consensus.clone().stand_in());
-        tokio::spawn(consensus.clone().follow_suspicion());
-        if absent.load(Ordering::Acquire) {
-            tokio::spawn(consensus.clone().come_back(ended));
+        rejoining.store(storage.returning, Ordering::Release);
+        let marker = storage.rejoin_marker();
+        let (consensus, queue) = Self::start_raft(&config, peers, storage, cancel, rejoining.clone()).await?;
+        cancel_on_error.disarm();
+        let _ = started.set(consensus.clone());
+        tokio::spawn(consensus.clone().serve_reads(queue));
+        tokio::spawn(consensus.clone().watch_drained_flag());
+        tokio::spawn(consensus.clone().lead_as_last_resort());
+        tokio::spawn(consensus.clone().run_fast_failover());
+        if rejoining.load(Ordering::Acquire) {
+            tokio::spawn(consensus.clone().finish_rejoin(marker));
         } else if config.joined.is_none()
             && let Err(error) = consensus.initialize(&config).await
         {
             consensus.shutdown().await;
             return Err(error);
         }
-        tokio::spawn(consensus.clone().stand_again());
-        tokio::spawn(consensus.clone().introduce(config));
+        tokio::spawn(consensus.clone().campaign_after_restart());
+        tokio::spawn(consensus.clone().register(config));
         Ok(consensus)
     }
 
     /// Starts Raft on the opened storage and spawns the tasks that monitor it.
-    async fn assemble(
+    async fn start_raft(
         config: &ConsensusConfig,
         peers: Arc<Peers>,
-        (storage, cancel, returning): (Storage, CancellationToken, Arc<AtomicBool>),
+        storage: Storage,
+        cancel: CancellationToken,
+        rejoining: Arc<AtomicBool>,
     ) -> Result<(Self, mpsc::Receiver<Waiter>), StartError> {
         let id = config.id();
         let (published, snapshots) = storage.machine.subscribe();
-        let traced = storage.machine.traced();
-        let (held, mut broken) = (storage.held(), storage.failure());
+        let trace_contexts = storage.machine.trace_contexts();
+        let (storage_open, mut storage_failure) = (storage.open_tracker(), storage.failure());
         #[cfg(test)]
         let database = storage.database.clone();
         let raft_config = Arc::new(raft_config(config, storage.returning).map_err(StartError::Raft)?);
@@ -225,19 +229,19 @@ impl Consensus {
         let log_size = storage.log.size.clone();
         let raft = openraft::Raft::new(id, raft_config, network, storage.log, storage.machine);
         let raft = raft.await.map_err(|error| StartError::Raft(error.to_string()))?;
-        let (rounds, queue) = Rounds::new();
-        let (leader_to, leader) = watch::channel(None);
+        let (read_queue, queue) = ReadQueue::new();
+        let (leader_tx, leader) = watch::channel(None);
         let failure = watch::Sender::new(None);
-        let followed = (leader_to, failure.clone());
-        tokio::spawn(follow((raft.clone(), peers.clone()), followed, cancel.clone()));
-        let stops = failure.clone();
+        let senders = (leader_tx, failure.clone());
+        tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), senders, cancel.clone()));
+        let failure_tx = failure.clone();
         tokio::spawn(async move {
-            if let Ok(why) = broken.wait_for(Option::is_some).await {
-                stops.send_replace(why.as_ref().map(|why| format!("storage failed: {why}")));
+            if let Ok(reason) = storage_failure.wait_for(Option::is_some).await {
+                failure_tx.send_replace(reason.as_ref().map(|reason| format!("storage failed: {reason}")));
             }
         });
-        let (seen, told) = ((snapshots.clone(), leader.clone()), failure.clone());
-        tokio::spawn(leave_if_removed((id, peers.clone()), (seen, told), cancel.clone()));
+        let (watches, removal_tx) = ((snapshots.clone(), leader.clone()), failure.clone());
+        tokio::spawn(stop_if_removed(id, peers.clone(), watches, removal_tx, cancel.clone()));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
         let inner = Inner {
             name: config.name.clone(),
@@ -249,18 +253,18 @@ impl Consensus {
             published,
             snapshots,
             leader,
-            rounds,
-            slots: Semaphore::new(MAX_PROPOSALS),
+            read_queue,
+            proposal_permits: Semaphore::new(MAX_PROPOSALS),
             forwarder,
             failure,
             cancel,
-            returning,
+            rejoining,
             drained: Arc::default(),
-            suspicion: Suspicion::default(),
-            managing: tokio::sync::Mutex::new(()),
-            traced,
-            held,
-            applying: std::sync::Mutex::default(),
+            failover: FailoverState::default(),
+            membership_lock: tokio::sync::Mutex::new(()),
+            trace_contexts,
+            storage_open,
+            apply_progress: std::sync::Mutex::default(),
             #[cfg(test)]
             database,
         };
@@ -288,9 +292,9 @@ impl Consensus {
 
     /// Registers this member in the replicated state, first initializing the cluster if necessary. Retries until the
     /// registration is applied or rejected.
-    async fn introduce(self, config: ConsensusConfig) {
+    async fn register(self, config: ConsensusConfig) {
         let address = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-        let own = Member {
+        let own_member = Member {
             id: self.inner.id,
             name: config.name.clone(),
             peer_address: address.map(|(_, address)| address.clone()).unwrap_or_default(),
@@ -301,45 +305,45 @@ impl Consensus {
         let mut published = self.inner.published.clone();
         while !self.inner.cancel.is_cancelled() {
             let snapshot = published.borrow_and_update().snapshot.clone();
-            let founded = !snapshot.state.settings().cluster_id.is_empty();
-            let told = snapshot.state.member(own.id).map(members::identity);
-            if founded && told.as_ref() == Some(&own) {
+            let initialized = !snapshot.state.settings().cluster_id.is_empty();
+            let registered = snapshot.state.member(own_member.id).map(members::identity);
+            if initialized && registered.as_ref() == Some(&own_member) {
                 return;
             }
-            let command = if founded {
-                let member = Some(own.clone());
+            let command = if initialized {
+                let member = Some(own_member.clone());
                 Some(command::Kind::SetMember(SetMember { member, join: false }))
             } else {
                 // Wait until the machine version that the command requires is active.
                 let init = command::Kind::InitCluster(init_cluster(&config));
-                (self.is_leader() && snapshot.state.machine_version() >= needed(&init)).then_some(init)
+                (self.is_leader() && snapshot.state.machine_version() >= required_version(&init)).then_some(init)
             };
-            let answer = match command {
-                Some(command) => self.propose(stamp(command, None)).await.map(|done| done.rejection),
+            let result = match command {
+                Some(command) => self.propose(stamp(command, None)).await.map(|outcome| outcome.rejection),
                 None => Ok(None),
             };
-            match answer {
+            match result {
                 Ok(None) => {}
-                Ok(Some(why)) => {
-                    let why = format!("the cluster rejected this member: {}", why.message);
-                    self.inner.failure.send_replace(Some(why));
+                Ok(Some(rejection)) => {
+                    let rejection = format!("the cluster rejected this member: {}", rejection.message);
+                    self.inner.failure.send_replace(Some(rejection));
                     return;
                 }
                 Err(error) => tracing::debug!(%error, "member registration was not committed; retrying"),
             }
             // Wake on the next applied entry. The timeout covers a leader change that publishes no new state.
-            if matches!(tokio::time::timeout(INTRODUCE_AGAIN, published.changed()).await, Ok(Err(_))) {
+            if matches!(tokio::time::timeout(REGISTER_RETRY_DELAY, published.changed()).await, Ok(Err(_))) {
                 return; // Raft has stopped.
             }
         }
     }
 }
 
-async fn open(config: &ConsensusConfig, founding: String) -> Result<Storage, StartError> {
+async fn open_storage(config: &ConsensusConfig, cluster: String) -> Result<Storage, StartError> {
     let path = config.data_dir.clone();
     let name = config.name.clone();
-    let opening = move || Storage::open(&path, &Identity { name, founding });
-    let opened = aside(opening).await;
+    let opening = move || Storage::open(&path, &Identity { name, founding: cluster });
+    let opened = spawn_blocking(opening).await;
     Ok(opened.map_err(|error| StartError::Raft(error.to_string()))??)
 }
 
@@ -351,18 +355,21 @@ impl ConsensusConfig {
 }
 
 /// Returns the cluster identity stored in the data directory, the cluster fingerprint and the initially known members.
-fn place(config: &ConsensusConfig, restored: Option<&str>) -> (String, String, BTreeMap<u64, MemberAddress>) {
+fn resolve_cluster(
+    config: &ConsensusConfig,
+    restore_id: Option<&str>,
+) -> (String, String, BTreeMap<u64, MemberAddress>) {
     let address = |name: &String, address: &String| MemberAddress { name: name.clone(), peer_address: address.clone() };
     match &config.joined {
         Some(joined) => {
-            let known = joined.members.iter().map(|(id, name, peer)| (*id, address(name, peer)));
-            (format!("joined {} as {}", joined.fingerprint, joined.id), joined.fingerprint.clone(), known.collect())
+            let members = joined.members.iter().map(|(id, name, peer)| (*id, address(name, peer)));
+            (format!("joined {} as {}", joined.fingerprint, joined.id), joined.fingerprint.clone(), members.collect())
         }
         None => {
-            let founding = backup::founding(&config.initial_cluster, restored);
-            let known = config.initial_cluster.iter().map(|(name, peer)| (member_id(name), address(name, peer)));
-            let fingerprint = fingerprint(&founding);
-            (founding, fingerprint, known.collect())
+            let cluster = backup::cluster_identity(&config.initial_cluster, restore_id);
+            let members = config.initial_cluster.iter().map(|(name, peer)| (member_id(name), address(name, peer)));
+            let fingerprint = fingerprint(&cluster);
+            (cluster, fingerprint, members.collect())
         }
     }
 }
@@ -378,7 +385,7 @@ fn init_cluster(config: &ConsensusConfig) -> InitCluster {
     }
 }
 
-fn check_founding(config: &ConsensusConfig) -> Result<(), StartError> {
+fn validate_initial_cluster(config: &ConsensusConfig) -> Result<(), StartError> {
     let list = &config.initial_cluster;
     let names: BTreeSet<&String> = list.iter().map(|(name, _)| name).collect();
     let ids: BTreeSet<u64> = list.iter().map(|(name, _)| member_id(name)).collect();
@@ -398,26 +405,28 @@ fn check_founding(config: &ConsensusConfig) -> Result<(), StartError> {
 }
 
 async fn serve(connections: ReceiverStream<Connection>, service: PeerService, cancel: CancellationToken) {
-    let service =
-        PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
-    let service = Tracer { begins: false }.layer(service);
-    let serving = grpc::serve(connections, (service, grpc::Limits::MEMBERS), cancel.clone());
+    let service = PeerServer::new(service)
+        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let service = TraceLayer { begins: false }.layer(service);
+    let serving = grpc::run_server(connections, service, grpc::Limits::MEMBERS, cancel.clone());
     // Peer streams never end on their own, so cut them off after a grace period.
-    let cut = async {
+    let grace_period = async {
         cancel.cancelled().await;
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await;
     };
     tokio::select! {
         () = serving => {}
-        () = cut => {}
+        () = grace_period => {}
     }
 }
 
 /// Tracks the leader and the membership, and reports a failure if Raft stops unexpectedly.
 ///
 /// Watches only openraft's server metrics, because the full metrics change several times per entry.
-async fn follow(
-    (raft, peers): (super::Raft, Arc<Peers>),
+async fn watch_raft_metrics(
+    raft: super::Raft,
+    peers: Arc<Peers>,
     (leader, failure): (watch::Sender<Option<u64>>, watch::Sender<Option<String>>),
     cancel: CancellationToken,
 ) {
@@ -427,31 +436,31 @@ async fn follow(
         let current = {
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
-            let known: BTreeMap<u64, MemberAddress> = nodes.map(|(id, node)| (*id, node.clone())).collect();
+            let members: BTreeMap<u64, MemberAddress> = nodes.map(|(id, node)| (*id, node.clone())).collect();
             // Keep the initial peers until Raft has a membership.
-            if !known.is_empty()
-                && let Err(error) = peers.set(known)
+            if !members.is_empty()
+                && let Err(error) = peers.set_members(members)
             {
                 tracing::error!(%error, "invalid peer address in the Raft membership");
             }
             metrics.current_leader
         };
-        leader.send_if_modified(|old| {
-            let changed = *old != current;
+        leader.send_if_modified(|previous| {
+            let changed = *previous != current;
             if changed {
                 log_leader_change(current, &peers);
                 metrics::counter!("fairlead_raft_leader_changes_total").increment(1);
             }
-            *old = current;
+            *previous = current;
             changed
         });
         tokio::select! {
             biased; // A requested shutdown is not a failure.
             () = cancel.cancelled() => return,
             changed = metrics.changed() => if changed.is_err() {
-                let ended = raft.metrics().borrow_watched().running_state.clone();
-                let why = ended.map_or_else(|fatal| fatal.to_string(), |()| "Raft stopped".into());
-                failure.send_replace(Some(why));
+                let running_state = raft.metrics().borrow_watched().running_state.clone();
+                let reason = running_state.map_or_else(|fatal| fatal.to_string(), |()| "Raft stopped".into());
+                failure.send_replace(Some(reason));
                 return;
             },
         }
@@ -470,31 +479,33 @@ fn log_leader_change(leader: Option<u64>, peers: &Peers) {
 }
 
 /// Receivers for the published state and the current leader.
-type Seen = (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Option<u64>>);
+type ClusterWatches = (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Option<u64>>);
 
 /// Stops this member once its own log or a peer reports that it was removed.
-async fn leave_if_removed(
-    (own, peers): (u64, Arc<Peers>),
-    ((mut states, leader), failure): (Seen, watch::Sender<Option<String>>),
+async fn stop_if_removed(
+    own_id: u64,
+    peers: Arc<Peers>,
+    (mut snapshots, leader): ClusterWatches,
+    failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
 ) {
-    let mut told = peers.subscribe_removed();
+    let mut removed_by_peer = peers.subscribe_removed();
     // A removed member may only notice that it has no leader. Its peers then reject this query with the reason.
-    let asking = async {
+    let poll_peers = async {
         loop {
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
             if leader.borrow().is_none() {
-                rejoin::ask(&peers).await;
+                rejoin::query_peers(&peers).await;
             }
         }
     };
     let removed = tokio::select! {
-        () = asking => false,
+        () = poll_peers => false,
         () = cancel.cancelled() => return,
-        removed = states.wait_for(|snapshot| snapshot.state.is_retired(own)) => removed.is_ok(),
-        removed = told.wait_for(|removed| *removed) => removed.is_ok(),
+        removed = snapshots.wait_for(|snapshot| snapshot.state.is_retired(own_id)) => removed.is_ok(),
+        removed = removed_by_peer.wait_for(|removed| *removed) => removed.is_ok(),
     };
     if removed {
-        failure.send_replace(Some(REMOVED.into()));
+        failure.send_replace(Some(REMOVED_MESSAGE.into()));
     }
 }

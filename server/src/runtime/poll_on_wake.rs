@@ -10,27 +10,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 /// Wraps `future` so that after the first poll it is polled only when its own waker has fired.
-pub fn seldom<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
+pub fn poll_on_wake<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
     let mut future = Box::pin(future);
-    let woken = Arc::new(Woken { is: AtomicBool::new(true), task: AtomicWaker::new() });
+    let woken = Arc::new(WakeFlag { is_set: AtomicBool::new(true), task: AtomicWaker::new() });
     let waker = Waker::from(woken.clone());
     poll_fn(move |cx| {
         woken.task.register(cx.waker());
-        if !woken.is.swap(false, Ordering::AcqRel) {
+        if !woken.is_set.swap(false, Ordering::AcqRel) {
             return Poll::Pending;
         }
         future.as_mut().poll(&mut Context::from_waker(&waker))
     })
 }
 
-struct Woken {
-    is: AtomicBool,
+struct WakeFlag {
+    is_set: AtomicBool,
     task: AtomicWaker,
 }
 
-impl Wake for Woken {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
-        self.is.store(true, Ordering::Release);
+        self.is_set.store(true, Ordering::Release);
         self.task.wake();
     }
 }
@@ -42,17 +42,17 @@ mod tests {
 
     #[tokio::test]
     async fn polls_only_initially_and_after_wake() {
-        let (say, mut said) = tokio::sync::oneshot::channel();
+        let (sender, mut receiver) = tokio::sync::oneshot::channel();
         let mut polls = 0;
-        let mut rare = seldom(poll_fn(|cx| {
+        let mut wrapped = poll_on_wake(poll_fn(|cx| {
             polls += 1;
-            said.poll_unpin(cx)
+            receiver.poll_unpin(cx)
         }));
         for _ in 0..10 {
-            assert_eq!((&mut rare).now_or_never(), None);
+            assert_eq!((&mut wrapped).now_or_never(), None);
         }
-        tokio::spawn(async move { say.send(7) });
-        assert_eq!(rare.await, Ok(7));
+        tokio::spawn(async move { sender.send(7) });
+        assert_eq!(wrapped.await, Ok(7));
         assert_eq!(polls, 2);
     }
 }

@@ -19,6 +19,6 @@ pub fn now_ms() -> u64 {
 /// Formats a Unix time in milliseconds as RFC 3339, truncated to seconds.
 #[must_use]
 pub fn rfc3339(at_ms: u64) -> String {
-    let at = i64::try_from(at_ms / 1_000).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
-    at.map(|at| at.to_string()).unwrap_or_default()
+    let timestamp = i64::try_from(at_ms / 1_000).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
+    timestamp.map(|timestamp| timestamp.to_string()).unwrap_or_default()
 }

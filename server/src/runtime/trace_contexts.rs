@@ -3,26 +3,26 @@
 //! The buffer is bounded and in memory only. It is not replicated state, so tracing cannot affect the state machine. A
 //! context is recorded before its change is published, so any reader that sees the revision also finds the context.
 
-use fairlead_proto::trace::MOST;
+use fairlead_proto::trace::MAX_CONTEXTS_PER_DELTA;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 /// Maximum number of contexts retained.
-const KEPT: usize = 256;
+const CAPACITY: usize = 256;
 
 /// The trace contexts of the most recent traced changes, by revision.
 #[derive(Default)]
-pub struct Traced {
+pub struct TraceContexts {
     newest: AtomicU64,
     changes: Mutex<VecDeque<(u64, String)>>,
 }
 
-impl Traced {
+impl TraceContexts {
     /// Records the trace context of an entry under its last revision. Revisions must increase from call to call.
-    pub fn note(&self, revision: u64, traceparent: String) {
+    pub fn record(&self, revision: u64, traceparent: String) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
-        if changes.len() == KEPT {
+        if changes.len() == CAPACITY {
             changes.pop_front();
         }
         changes.push_back((revision, traceparent));
@@ -37,7 +37,11 @@ impl Traced {
         }
         let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         let newest = changes.iter().rev().take_while(|(revision, _)| *revision > after);
-        newest.filter(|(revision, _)| *revision <= through).take(MOST).map(|(_, context)| context.clone()).collect()
+        newest
+            .filter(|(revision, _)| *revision <= through)
+            .take(MAX_CONTEXTS_PER_DELTA)
+            .map(|(_, context)| context.clone())
+            .collect()
     }
 }
 
@@ -47,18 +51,18 @@ mod tests {
 
     #[test]
     fn returns_newest_contexts_in_revision_range() {
-        let traced = Traced::default();
-        assert!(traced.between(0, u64::MAX).is_empty());
+        let contexts = TraceContexts::default();
+        assert!(contexts.between(0, u64::MAX).is_empty());
         for revision in [3, 5, 9] {
-            traced.note(revision, format!("of {revision}"));
+            contexts.record(revision, format!("of {revision}"));
         }
-        assert_eq!(traced.between(3, 9), ["of 9", "of 5"]);
-        assert_eq!(traced.between(0, 4), ["of 3"]);
-        assert!(traced.between(9, 20).is_empty() && traced.between(5, 8).is_empty());
+        assert_eq!(contexts.between(3, 9), ["of 9", "of 5"]);
+        assert_eq!(contexts.between(0, 4), ["of 3"]);
+        assert!(contexts.between(9, 20).is_empty() && contexts.between(5, 8).is_empty());
         for revision in 10..1_000 {
-            traced.note(revision, format!("of {revision}"));
+            contexts.record(revision, format!("of {revision}"));
         }
-        assert_eq!(traced.between(0, 1_000).len(), MOST);
-        assert!(traced.between(0, 500).is_empty(), "old contexts are evicted");
+        assert_eq!(contexts.between(0, 1_000).len(), MAX_CONTEXTS_PER_DELTA);
+        assert!(contexts.between(0, 500).is_empty(), "old contexts are evicted");
     }
 }

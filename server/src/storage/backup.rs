@@ -9,7 +9,7 @@ use crate::machine::DecodeError;
 use crate::machine::Snapshot;
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
-use crate::pki::files::Folder;
+use crate::pki::files::PkiDir;
 use crate::storage::raft_types::{SnapshotMeta, Vote, member_id};
 use crate::storage::snapshot::{self, SnapshotFile};
 use crate::storage::{Identity, OpenError, Storage, codec};
@@ -25,8 +25,11 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+#[doc(hidden)]
+pub use crate::compat::storage::backup::*;
+
 /// File that holds the restore ID, which is part of the cluster identity.
-const RESTORED: &str = "restored";
+const RESTORE_ID_FILE: &str = "restored";
 
 /// Error returned when a restore fails.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +63,7 @@ pub enum RestoreError {
 
 /// Summary of a backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Contents {
+pub struct BackupInfo {
     /// File size in bytes.
     pub bytes: u64,
     /// Hex-encoded SHA-256 of the file.
@@ -81,25 +84,25 @@ pub struct Contents {
 ///
 /// # Errors
 /// Returns any I/O error from `writer`.
-pub fn write(to: impl Write, view: &Snapshot, position: (u64, u64)) -> io::Result<()> {
-    snapshot::encode(to, &meta(position, &[])?, view).map(drop)
+pub fn write(writer: impl Write, snapshot: &Snapshot, position: (u64, u64)) -> io::Result<()> {
+    snapshot::encode(writer, &build_snapshot_meta(position, &[])?, snapshot).map(drop)
 }
 
 /// Reads and verifies a whole backup, and returns its summary.
 ///
 /// # Errors
 /// Fails if the file is unreadable, corrupt or written by a newer version.
-pub fn inspect(path: &Path) -> io::Result<Contents> {
-    let (_, view, sha256) = read(path)?;
-    let count = |kind: ObjectKind| (kind.plural().to_owned(), view.state.count_of(kind));
-    Ok(Contents {
+pub fn inspect(path: &Path) -> io::Result<BackupInfo> {
+    let (_, snapshot, sha256) = read(path)?;
+    let count = |kind: ObjectKind| (kind.plural().to_owned(), snapshot.state.count_of(kind));
+    Ok(BackupInfo {
         bytes: std::fs::metadata(path)?.len(),
         sha256,
-        cluster_id: view.state.settings().cluster_id.clone(),
-        revision: view.state.revision(),
-        machine_version: view.state.machine_version(),
+        cluster_id: snapshot.state.settings().cluster_id.clone(),
+        revision: snapshot.state.revision(),
+        machine_version: snapshot.state.machine_version(),
         objects: ObjectKind::ALL.into_iter().map(count).collect(),
-        digest: view.state.digest_hex(),
+        digest: snapshot.state.digest_hex(),
     })
 }
 
@@ -108,8 +111,8 @@ fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
     io::copy(&mut File::open(path)?, &mut hasher)?;
     // With an empty temporary path, dropping the handle deletes nothing.
     let file = SnapshotFile::new(File::open(path)?, PathBuf::new())?;
-    let (meta, view) = file.decode()?;
-    Ok((meta, view, hex(&hasher.finalize())))
+    let (meta, snapshot) = file.decode()?;
+    Ok((meta, snapshot, hex(&hasher.finalize())))
 }
 
 /// Creates the data directory of member `name` from a backup. Returns the new revision, which is the backup's plus
@@ -117,67 +120,70 @@ fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
 ///
 /// # Errors
 /// See [`RestoreError`]. On failure, `data_dir` is left unchanged.
-pub async fn restore(
+pub async fn restore_data_dir(
     backup: &Path,
     data_dir: &Path,
-    (name, founders): (&str, &[(String, String)]),
-    bump: u64,
+    name: &str,
+    initial_cluster: &[(String, String)],
+    revision_bump: u64,
 ) -> Result<u64, RestoreError> {
-    let directory = |error| RestoreError::Directory { path: data_dir.to_owned(), error };
-    if !founders.iter().any(|(founder, _)| founder == name) {
+    let directory_error = |error| RestoreError::Directory { path: data_dir.to_owned(), error };
+    if !initial_cluster.iter().any(|(member, _)| member == name) {
         return Err(RestoreError::Founding(format!("--initial-cluster does not list this member ({name})")));
     }
     if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
-        let why = "the directory is not empty; restore into a new or empty directory";
-        return Err(directory(io::Error::new(io::ErrorKind::AlreadyExists, why)));
+        let reason = "the directory is not empty; restore into a new or empty directory";
+        return Err(directory_error(io::Error::new(io::ErrorKind::AlreadyExists, reason)));
     }
-    let (found, view, sha256) =
+    let (backup_meta, snapshot, sha256) =
         read(backup).map_err(|error| RestoreError::Backup { path: backup.to_owned(), error })?;
-    let restored = moved_on(&view, bump)?;
+    let restored = reset_for_new_cluster(&snapshot, revision_bump)?;
     let mut staged = data_dir.as_os_str().to_owned();
     staged.push(".restoring");
     let staged = PathBuf::from(staged);
     let _ = std::fs::remove_dir_all(&staged);
-    let made = fill(&staged, (&restored, &found), (name, founders), &sha256[..16]).await;
-    let kept = match made {
-        Ok(()) => std::fs::rename(&staged, data_dir).map_err(directory),
+    let populated = populate_data_dir(&staged, &restored, &backup_meta, name, initial_cluster, &sha256[..16]).await;
+    let result = match populated {
+        Ok(()) => std::fs::rename(&staged, data_dir).map_err(directory_error),
         Err(error) => Err(error),
     };
-    if kept.is_err() {
+    if result.is_err() {
         let _ = std::fs::remove_dir_all(&staged);
     }
-    kept.map(|()| restored.state.revision())
+    result.map(|()| restored.state.revision())
 }
 
-async fn fill(
+async fn populate_data_dir(
     staged: &Path,
-    (view, found): (&Snapshot, &SnapshotMeta),
-    (name, founders): (&str, &[(String, String)]),
-    mark: &str,
+    snapshot: &Snapshot,
+    backup_meta: &SnapshotMeta,
+    name: &str,
+    initial_cluster: &[(String, String)],
+    restore_id: &str,
 ) -> Result<(), RestoreError> {
-    let directory = |error| RestoreError::Directory { path: staged.to_owned(), error };
-    let folder = Folder::of(staged).map_err(directory)?;
+    let directory_error = |error| RestoreError::Directory { path: staged.to_owned(), error };
+    let folder = PkiDir::open(staged).map_err(directory_error)?;
     for purpose in Purpose::ALL {
-        if let Some(newest) = authorities(&view.state, purpose).last() {
-            folder.put_authority(newest).map_err(directory)?;
+        if let Some(newest) = authorities(&snapshot.state, purpose).last() {
+            folder.save_authority(newest).map_err(directory_error)?;
         }
     }
-    write_mark(staged, mark).map_err(directory)?;
-    let position = found.last_log_id.as_ref().map(codec::log_id).unwrap_or_default();
+    write_restore_id(staged, restore_id).map_err(directory_error)?;
+    let position = backup_meta.last_log_id.as_ref().map(codec::encode_log_id).unwrap_or_default();
     let position = (position.term.max(1), position.index.max(1));
-    let meta = meta(position, founders).map_err(directory)?;
+    let meta = build_snapshot_meta(position, initial_cluster).map_err(directory_error)?;
     let snapshots = staged.join("snapshot");
-    std::fs::create_dir_all(&snapshots).map_err(directory)?;
-    let file = File::create(snapshots.join("current")).map_err(directory)?;
-    snapshot::write(file, &meta, view).map_err(directory)?;
-    let identity = Identity { name: name.to_owned(), founding: founding(founders, Some(mark)) };
+    std::fs::create_dir_all(&snapshots).map_err(directory_error)?;
+    let file = File::create(snapshots.join("current")).map_err(directory_error)?;
+    snapshot::write(file, &meta, snapshot).map_err(directory_error)?;
+    let identity = Identity { name: name.to_owned(), founding: cluster_identity(initial_cluster, Some(restore_id)) };
     let mut storage = Storage::open(staged, &identity)?;
     // Start from the backup's term, so that the new cluster's elections use later terms.
-    let vote: Vote = codec::to_vote(&wire::Vote { term: position.0, node_id: 0, committed: false });
-    storage.log.save_vote(&vote).await.map_err(directory)?;
-    let held = storage.held();
+    let vote: Vote = codec::decode_vote(&wire::Vote { term: position.0, node_id: 0, committed: false });
+    storage.log.save_vote(&vote).await.map_err(directory_error)?;
+    let storage_open = storage.open_tracker();
     drop(storage);
-    while held.is_held() {
+    while storage_open.is_open() {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     Ok(())
@@ -185,27 +191,27 @@ async fn fill(
 
 /// Returns the cluster identity stored in each data directory: the sorted initial members, plus the restore ID if any.
 #[must_use]
-pub fn founding(list: &[(String, String)], mark: Option<&str>) -> String {
+pub fn cluster_identity(list: &[(String, String)], restore_id: Option<&str>) -> String {
     let mut members: Vec<String> = list.iter().map(|(name, address)| format!("{name}={address}")).collect();
     members.sort();
     let list = members.join(",");
-    mark.map_or(list.clone(), |mark| format!("{list} restored from {mark}"))
+    restore_id.map_or(list.clone(), |restore_id| format!("{list} restored from {restore_id}"))
 }
 
 /// Writes the restore ID of a data directory, which changes its cluster fingerprint.
 ///
 /// # Errors
 /// Fails if the file cannot be written.
-pub fn write_mark(data_dir: &Path, mark: &str) -> io::Result<()> {
-    write_private(&data_dir.join(RESTORED), mark)
+pub fn write_restore_id(data_dir: &Path, restore_id: &str) -> io::Result<()> {
+    write_private(&data_dir.join(RESTORE_ID_FILE), restore_id)
 }
 
 /// Reads the restore ID of a data directory. Returns `None` if it was never restored or recovered.
 ///
 /// # Errors
 /// Fails if the file exists but cannot be read.
-pub fn mark(data_dir: &Path) -> io::Result<Option<String>> {
-    match std::fs::read_to_string(data_dir.join(RESTORED)) {
+pub fn read_restore_id(data_dir: &Path) -> io::Result<Option<String>> {
+    match std::fs::read_to_string(data_dir.join(RESTORE_ID_FILE)) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
@@ -214,11 +220,11 @@ pub fn mark(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Derives a new cluster's state: raises the revision by `revision_bump`, and drops the members, the event history and
 /// the request deduplication sessions.
-fn moved_on(view: &Snapshot, bump: u64) -> Result<Snapshot, DecodeError> {
-    let records = view.records().filter_map(|mut record| {
+fn reset_for_new_cluster(snapshot: &Snapshot, revision_bump: u64) -> Result<Snapshot, DecodeError> {
+    let records = snapshot.records().filter_map(|mut record| {
         match &mut record.kind {
             Some(Kind::Meta(meta)) => {
-                meta.revision = meta.revision.saturating_add(bump);
+                meta.revision = meta.revision.saturating_add(revision_bump);
                 meta.compacted = meta.revision;
                 meta.dedupe_floor = meta.revision;
                 meta.members.clear();
@@ -232,22 +238,22 @@ fn moved_on(view: &Snapshot, bump: u64) -> Result<Snapshot, DecodeError> {
     Snapshot::from_records(records)
 }
 
-fn meta((term, index): (u64, u64), founders: &[(String, String)]) -> io::Result<SnapshotMeta> {
+fn build_snapshot_meta((term, index): (u64, u64), initial_cluster: &[(String, String)]) -> io::Result<SnapshotMeta> {
     let id = wire::LogId { term, node_id: 0, index };
-    let nodes = founders.iter().map(|(name, address)| wire::MemberNode {
+    let nodes = initial_cluster.iter().map(|(name, address)| wire::MemberNode {
         id: member_id(name),
         name: name.clone(),
         peer_address: address.clone(),
     });
-    let ids = founders.iter().map(|(name, _)| member_id(name)).collect();
-    let configs = if founders.is_empty() { Vec::new() } else { vec![wire::IdSet { ids }] };
+    let ids = initial_cluster.iter().map(|(name, _)| member_id(name)).collect();
+    let configs = if initial_cluster.is_empty() { Vec::new() } else { vec![wire::IdSet { ids }] };
     let membership = wire::Membership { configs, nodes: nodes.collect() };
     let wire = wire::SnapshotMeta {
         last_log_id: Some(id),
         last_membership: Some(wire::StoredMembership { log_id: Some(id), membership: Some(membership) }),
         ..wire::SnapshotMeta::default()
     };
-    codec::to_snapshot_meta(&wire).map_err(io::Error::other)
+    codec::decode_snapshot_meta(&wire).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -267,18 +273,18 @@ mod tests {
     fn backup_round_trips_and_detects_any_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
-        let view = world().snapshot;
+        let snapshot = world().snapshot;
         let mut bytes = Vec::new();
-        write(&mut bytes, &view, (3, 9)).unwrap();
+        write(&mut bytes, &snapshot, (3, 9)).unwrap();
         std::fs::write(&path, &bytes).unwrap();
         let contents = inspect(&path).unwrap();
-        assert_eq!((contents.revision, contents.digest), (view.state.revision(), view.state.digest_hex()));
+        assert_eq!((contents.revision, contents.digest), (snapshot.state.revision(), snapshot.state.digest_hex()));
         assert_eq!(contents.objects["namespaces"], 3);
-        for at in 0..bytes.len() {
-            let mut harmed = bytes.clone();
-            harmed[at] ^= 1;
-            std::fs::write(&path, &harmed).unwrap();
-            assert!(inspect(&path).is_err(), "byte {at}");
+        for offset in 0..bytes.len() {
+            let mut corrupted = bytes.clone();
+            corrupted[offset] ^= 1;
+            std::fs::write(&path, &corrupted).unwrap();
+            assert!(inspect(&path).is_err(), "byte {offset}");
         }
         for length in 0..bytes.len() {
             std::fs::write(&path, &bytes[..length]).unwrap();
@@ -289,7 +295,7 @@ mod tests {
     #[test]
     fn restore_bumps_revision_and_drops_members() {
         let old = world().snapshot;
-        let new = moved_on(&old, 1_000).unwrap();
+        let new = reset_for_new_cluster(&old, 1_000).unwrap();
         assert_eq!(new.state.revision(), old.state.revision() + 1_000);
         assert!(new.history.after(old.state.revision()).is_err() && new.history.after(new.state.revision()).is_ok());
         assert_eq!((new.state.members().count(), new.state.list(ObjectKind::Namespace, "").count()), (0, 3));
@@ -300,16 +306,16 @@ mod tests {
     async fn restore_is_all_or_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (backup, data) = (dir.path().join("backup"), dir.path().join("data"));
-        let founders = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
+        let initial_cluster = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
         let mut bytes = Vec::new();
         write(&mut bytes, &world().snapshot, (3, 9)).unwrap();
         std::fs::write(&backup, &bytes[..bytes.len() - 1]).unwrap();
-        assert!(restore(&backup, &data, ("n1", &founders), 10).await.is_err() && !data.exists());
+        assert!(restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.is_err() && !data.exists());
         std::fs::write(&backup, &bytes).unwrap();
-        assert!(restore(&backup, &data, ("n2", &founders), 10).await.is_err() && !data.exists());
-        restore(&backup, &data, ("n1", &founders), 10).await.unwrap();
-        let again = restore(&backup, &data, ("n1", &founders), 10).await.unwrap_err().to_string();
-        assert!(again.contains("not empty"), "{again}");
+        assert!(restore_data_dir(&backup, &data, "n2", &initial_cluster, 10).await.is_err() && !data.exists());
+        restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap();
+        let error = restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap_err().to_string();
+        assert!(error.contains("not empty"), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the staging directory should be removed");
     }
 }

@@ -2,7 +2,7 @@
 //! stable.
 
 use crate::storage::raft_types::{
-    Entry, LogId, Logged, MemberAddress, Membership, SnapshotMeta, StoredMembership, Vote,
+    EncodedEntry, Entry, LogId, MemberAddress, Membership, SnapshotMeta, StoredMembership, Vote,
 };
 use fairlead_proto::internal::v1 as wire;
 use openraft::EntryPayload;
@@ -10,6 +10,9 @@ use openraft::vote::RaftLeaderId as _;
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
+
+#[doc(hidden)]
+pub use crate::compat::storage::codec::*;
 
 /// Error returned when stored or received bytes cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,31 +42,31 @@ pub fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> 
 
 /// Converts a [`LogId`] to its protobuf form.
 #[must_use]
-pub fn log_id(id: &LogId) -> wire::LogId {
+pub fn encode_log_id(id: &LogId) -> wire::LogId {
     wire::LogId { term: id.leader_id.term, node_id: id.leader_id.node_id, index: id.index }
 }
 
 /// Converts a [`LogId`] from its protobuf form.
 #[must_use]
-pub fn to_log_id(id: &wire::LogId) -> LogId {
+pub fn decode_log_id(id: &wire::LogId) -> LogId {
     LogId::new(LeaderId::new(id.term, id.node_id), id.index)
 }
 
 /// Converts a [`Vote`] to its protobuf form.
 #[must_use]
-pub fn vote(vote: &Vote) -> wire::Vote {
+pub fn encode_vote(vote: &Vote) -> wire::Vote {
     wire::Vote { term: vote.leader_id.term, node_id: vote.leader_id.node_id, committed: vote.committed }
 }
 
 /// Converts a [`Vote`] from its protobuf form.
 #[must_use]
-pub fn to_vote(vote: &wire::Vote) -> Vote {
+pub fn decode_vote(vote: &wire::Vote) -> Vote {
     Vote { leader_id: LeaderId::new(vote.term, vote.node_id), committed: vote.committed }
 }
 
 /// Converts a [`Membership`] to its protobuf form.
 #[must_use]
-pub fn membership(membership: &Membership) -> wire::Membership {
+pub fn encode_membership(membership: &Membership) -> wire::Membership {
     wire::Membership {
         configs: membership
             .get_joint_config()
@@ -85,7 +88,7 @@ pub fn membership(membership: &Membership) -> wire::Membership {
 ///
 /// # Errors
 /// Fails if openraft rejects the membership, for example for an empty voter set or a voter without an address.
-pub fn to_membership(membership: &wire::Membership) -> Result<Membership, CodecError> {
+pub fn decode_membership(membership: &wire::Membership) -> Result<Membership, CodecError> {
     if membership.configs.is_empty() && membership.nodes.is_empty() {
         return Ok(Membership::default());
     }
@@ -100,10 +103,10 @@ pub fn to_membership(membership: &wire::Membership) -> Result<Membership, CodecE
 
 /// Converts a [`StoredMembership`] to its protobuf form.
 #[must_use]
-pub fn stored_membership(stored: &StoredMembership) -> wire::StoredMembership {
+pub fn encode_stored_membership(stored: &StoredMembership) -> wire::StoredMembership {
     wire::StoredMembership {
-        log_id: stored.log_id().as_ref().map(log_id),
-        membership: Some(membership(stored.membership())),
+        log_id: stored.log_id().as_ref().map(encode_log_id),
+        membership: Some(encode_membership(stored.membership())),
     }
 }
 
@@ -111,20 +114,20 @@ pub fn stored_membership(stored: &StoredMembership) -> wire::StoredMembership {
 ///
 /// # Errors
 /// See [`decode_membership`].
-pub fn to_stored_membership(stored: &wire::StoredMembership) -> Result<StoredMembership, CodecError> {
-    let inner = to_membership(&stored.membership.clone().unwrap_or_default())?;
-    Ok(StoredMembership::new(stored.log_id.as_ref().map(to_log_id), inner))
+pub fn decode_stored_membership(stored: &wire::StoredMembership) -> Result<StoredMembership, CodecError> {
+    let inner = decode_membership(&stored.membership.clone().unwrap_or_default())?;
+    Ok(StoredMembership::new(stored.log_id.as_ref().map(decode_log_id), inner))
 }
 
 /// Converts an [`Entry`] to its protobuf form.
 #[must_use]
-pub fn entry(entry: &Entry) -> wire::LogEntry {
+pub fn encode_entry(entry: &Entry) -> wire::LogEntry {
     let payload = match &entry.payload {
         EntryPayload::Blank => wire::log_entry::Payload::Blank(true),
         EntryPayload::Normal(data) => wire::log_entry::Payload::Normal(data.encoded().clone()),
-        EntryPayload::Membership(inner) => wire::log_entry::Payload::Membership(membership(inner)),
+        EntryPayload::Membership(inner) => wire::log_entry::Payload::Membership(encode_membership(inner)),
     };
-    wire::LogEntry { log_id: Some(log_id(&entry.log_id)), payload: Some(payload) }
+    wire::LogEntry { log_id: Some(encode_log_id(&entry.log_id)), payload: Some(payload) }
 }
 
 /// Converts an [`Entry`] from its protobuf form.
@@ -132,24 +135,25 @@ pub fn entry(entry: &Entry) -> wire::LogEntry {
 /// # Errors
 /// Fails if the entry is malformed or this version does not know its payload type. The member must then stop rather
 /// than skip the entry.
-pub fn to_entry(entry: wire::LogEntry) -> Result<Entry, CodecError> {
-    let id = entry.log_id.as_ref().map(to_log_id).ok_or(CodecError::Missing("log entry"))?;
+pub fn decode_entry(entry: wire::LogEntry) -> Result<Entry, CodecError> {
+    let id = entry.log_id.as_ref().map(decode_log_id).ok_or(CodecError::Missing("log entry"))?;
     let payload = match entry.payload.ok_or(CodecError::Missing("log entry"))? {
         wire::log_entry::Payload::Blank(_) => EntryPayload::Blank,
         wire::log_entry::Payload::Normal(data) => EntryPayload::Normal(
-            Logged::decode(&data).map_err(|error| CodecError::Decode { what: "log entry", why: error.to_string() })?,
+            EncodedEntry::decode(&data)
+                .map_err(|error| CodecError::Decode { what: "log entry", why: error.to_string() })?,
         ),
-        wire::log_entry::Payload::Membership(inner) => EntryPayload::Membership(to_membership(&inner)?),
+        wire::log_entry::Payload::Membership(inner) => EntryPayload::Membership(decode_membership(&inner)?),
     };
     Ok(Entry { log_id: id, payload })
 }
 
 /// Converts a [`SnapshotMeta`] to its protobuf form.
 #[must_use]
-pub fn snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
+pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
     wire::SnapshotMeta {
-        last_log_id: meta.last_log_id.as_ref().map(log_id),
-        last_membership: Some(stored_membership(&meta.last_membership)),
+        last_log_id: meta.last_log_id.as_ref().map(encode_log_id),
+        last_membership: Some(encode_stored_membership(&meta.last_membership)),
         snapshot_id: String::new(),
     }
 }
@@ -158,23 +162,23 @@ pub fn snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
 ///
 /// # Errors
 /// See [`decode_membership`].
-pub fn to_snapshot_meta(meta: &wire::SnapshotMeta) -> Result<SnapshotMeta, CodecError> {
+pub fn decode_snapshot_meta(meta: &wire::SnapshotMeta) -> Result<SnapshotMeta, CodecError> {
     Ok(SnapshotMeta {
-        last_log_id: meta.last_log_id.as_ref().map(to_log_id),
-        last_membership: to_stored_membership(&meta.last_membership.clone().unwrap_or_default())?,
+        last_log_id: meta.last_log_id.as_ref().map(decode_log_id),
+        last_membership: decode_stored_membership(&meta.last_membership.clone().unwrap_or_default())?,
     })
 }
 
 /// Encodes an on-disk log record: a checksum over the index and the entry, followed by the entry.
 #[must_use]
-pub fn log_record(index: u64, one: &Entry) -> Vec<u8> {
-    let entry = entry(one);
-    let mut record = Vec::with_capacity(SUM + entry.encoded_len());
-    record.resize(SUM, 0);
+pub fn encode_log_record(index: u64, raft_entry: &Entry) -> Vec<u8> {
+    let entry = encode_entry(raft_entry);
+    let mut record = Vec::with_capacity(CHECKSUM_LEN + entry.encoded_len());
+    record.resize(CHECKSUM_LEN, 0);
     // Encoding into a `Vec` cannot fail.
     let _ = entry.encode(&mut record);
-    let (sum, bytes) = record.split_at_mut(SUM);
-    sum.copy_from_slice(&checksum(index, bytes));
+    let (checksum_bytes, bytes) = record.split_at_mut(CHECKSUM_LEN);
+    checksum_bytes.copy_from_slice(&checksum(index, bytes));
     record
 }
 
@@ -182,27 +186,27 @@ pub fn log_record(index: u64, one: &Entry) -> Vec<u8> {
 ///
 /// # Errors
 /// Fails if the checksum or index does not match, or the entry cannot be decoded.
-pub fn to_log_record(index: u64, record: &[u8]) -> Result<Entry, CodecError> {
-    let Some((sum, bytes)) = record.split_first_chunk::<SUM>() else {
+pub fn decode_log_record(index: u64, record: &[u8]) -> Result<Entry, CodecError> {
+    let Some((checksum_bytes, bytes)) = record.split_first_chunk::<CHECKSUM_LEN>() else {
         return Err(CodecError::Missing("log record"));
     };
-    if *sum != checksum(index, bytes) {
+    if *checksum_bytes != checksum(index, bytes) {
         return Err(CodecError::Checksum("log record"));
     }
-    let found = to_entry(decode("log record", bytes)?)?;
-    if found.log_id.index == index { Ok(found) } else { Err(CodecError::Checksum("log record")) }
+    let entry = decode_entry(decode("log record", bytes)?)?;
+    if entry.log_id.index == index { Ok(entry) } else { Err(CodecError::Checksum("log record")) }
 }
 
 /// Length of a log record's checksum in bytes.
-const SUM: usize = 8;
+const CHECKSUM_LEN: usize = 8;
 
-fn checksum(index: u64, bytes: &[u8]) -> [u8; SUM] {
+fn checksum(index: u64, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
     let mut hasher = Sha256::new();
     hasher.update(index.to_be_bytes());
     hasher.update(bytes);
-    let mut sum = [0; SUM];
-    sum.copy_from_slice(&hasher.finalize()[..SUM]);
-    sum
+    let mut checksum_bytes = [0; CHECKSUM_LEN];
+    checksum_bytes.copy_from_slice(&hasher.finalize()[..CHECKSUM_LEN]);
+    checksum_bytes
 }
 
 #[cfg(test)]
@@ -214,43 +218,43 @@ mod tests {
         #[test]
         fn log_record_round_trips_and_detects_bit_flips(index in 1_u64.., term in any::<u64>(), node in any::<u64>(), at in any::<u64>(), flip in any::<prop::sample::Index>()) {
             let data = wire::Entry { at_ms: at, ..wire::Entry::default() };
-            let original = Entry { log_id: LogId::new(LeaderId::new(term, node), index), payload: EntryPayload::Normal(Logged::from(data)) };
-            let record = log_record(index, &original);
-            prop_assert_eq!(&to_log_record(index, &record).unwrap().log_id, &original.log_id);
-            prop_assert!(to_log_record(index ^ 1, &record).is_err());
+            let original = Entry { log_id: LogId::new(LeaderId::new(term, node), index), payload: EntryPayload::Normal(EncodedEntry::from(data)) };
+            let record = encode_log_record(index, &original);
+            prop_assert_eq!(&decode_log_record(index, &record).unwrap().log_id, &original.log_id);
+            prop_assert!(decode_log_record(index ^ 1, &record).is_err());
             let mut corrupted = record.clone();
             let at = flip.index(corrupted.len());
             corrupted[at] ^= 1;
-            prop_assert!(to_log_record(index, &corrupted).is_err());
+            prop_assert!(decode_log_record(index, &corrupted).is_err());
         }
 
         #[test]
-        fn entry_encoding_preserves_unknown_fields(at in any::<u64>(), newer in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn entry_encoding_preserves_unknown_fields(at in any::<u64>(), unknown_field in proptest::collection::vec(any::<u8>(), 0..40)) {
             // Field 99 simulates a field added by a future version.
             let mut bytes = wire::Entry { at_ms: at, ..wire::Entry::default() }.encode_to_vec();
-            prost::encoding::bytes::encode(99, &newer, &mut bytes);
-            let logged = Logged::decode(&bytes).unwrap();
+            prost::encoding::bytes::encode(99, &unknown_field, &mut bytes);
+            let logged = EncodedEntry::decode(&bytes).unwrap();
             let id = LogId::new(LeaderId::new(1, 2), 3);
-            let record = log_record(3, &Entry { log_id: id, payload: EntryPayload::Normal(logged) });
-            let EntryPayload::Normal(read) = to_log_record(3, &record).unwrap().payload else { panic!("expected a normal entry") };
+            let record = encode_log_record(3, &Entry { log_id: id, payload: EntryPayload::Normal(logged) });
+            let EntryPayload::Normal(read) = decode_log_record(3, &record).unwrap().payload else { panic!("expected a normal entry") };
             prop_assert_eq!(&read.encoded()[..], &bytes[..]);
             prop_assert_eq!(read.take().unwrap().at_ms, at);
         }
 
         #[test]
         fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = to_log_record(1, &bytes);
+            let _ = decode_log_record(1, &bytes);
         }
     }
 
     #[test]
     fn votes_and_memberships_round_trip() {
-        let one = Vote { leader_id: LeaderId::new(7, 9), committed: true };
-        assert_eq!(to_vote(&vote(&one)), one);
+        let original = Vote { leader_id: LeaderId::new(7, 9), committed: true };
+        assert_eq!(decode_vote(&encode_vote(&original)), original);
         let nodes: BTreeMap<_, _> =
             (1..4).map(|id| (id, MemberAddress { name: format!("n{id}"), peer_address: format!("h:{id}") })).collect();
         let joint = Membership::new(vec![[1, 2].into(), [2, 3].into()], nodes).unwrap();
         let stored = StoredMembership::new(Some(LogId::new(LeaderId::new(1, 2), 3)), joint);
-        assert_eq!(to_stored_membership(&stored_membership(&stored)).unwrap(), stored);
+        assert_eq!(decode_stored_membership(&encode_stored_membership(&stored)).unwrap(), stored);
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 ///
 /// # Errors
 /// Fails if `statvfs` fails.
-pub fn free(path: &Path) -> std::io::Result<u64> {
+pub fn free_disk_bytes(path: &Path) -> std::io::Result<u64> {
     let stat = nix::sys::statvfs::statvfs(path)?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }
@@ -17,7 +17,7 @@ mod tests {
 
     #[test]
     fn reports_free_space_of_existing_paths_only() {
-        assert!(free(Path::new("/")).unwrap() > 0);
-        assert!(free(Path::new("/nowhere/at/all")).is_err());
+        assert!(free_disk_bytes(Path::new("/")).unwrap() > 0);
+        assert!(free_disk_bytes(Path::new("/nowhere/at/all")).is_err());
     }
 }

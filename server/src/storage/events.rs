@@ -13,52 +13,52 @@ use fairlead_proto::wire::begin_field;
 use std::collections::VecDeque;
 
 /// Protobuf field number of the events in a [`StoredRun`].
-const EVENTS: u32 = 15;
+const EVENTS_FIELD_TAG: u32 = 15;
 /// Maximum number of events in a run.
-const RUN: u64 = 64;
+const MAX_RUN_EVENTS: u64 = 64;
 /// A run ends with the event that takes it to this many bytes.
-const RUN_BYTES: usize = 64 * 1024;
+const MAX_RUN_BYTES: usize = 64 * 1024;
 
 /// Groups the events of one state generation into runs.
-pub(super) struct Runs {
+pub(super) struct EventRuns {
     generation: u64,
     /// Last revision of each stored run, in ascending order.
     stored: VecDeque<u64>,
     /// The encoded run being built, and its last revision.
-    open: (Vec<u8>, u64),
+    pending: (Vec<u8>, u64),
 }
 
-impl Runs {
+impl EventRuns {
     pub(super) fn new(generation: u64, stored: VecDeque<u64>) -> Self {
-        Self { generation, stored, open: (Vec::new(), 0) }
+        Self { generation, stored, pending: (Vec::new(), 0) }
     }
 
     /// Appends the next event, and adds the run to `writes` if it is full.
     pub(super) fn add(&mut self, change: &Change, writes: &mut Vec<Write>) {
-        let (event, (run, last)) = (change.encode_stored(), &mut self.open);
-        begin_field(EVENTS, event.len(), run);
+        let (event, (run, last_revision)) = (change.encode_stored(), &mut self.pending);
+        begin_field(EVENTS_FIELD_TAG, event.len(), run);
         run.extend_from_slice(&event);
-        *last = change.revision;
-        if run.len() >= RUN_BYTES || last.is_multiple_of(RUN) {
-            self.close(writes);
+        *last_revision = change.revision;
+        if run.len() >= MAX_RUN_BYTES || last_revision.is_multiple_of(MAX_RUN_EVENTS) {
+            self.flush_pending(writes);
         }
     }
 
     /// Flushes the pending run and deletes the runs that end at or before revision `compacted`.
-    pub(super) fn end(&mut self, compacted: u64, writes: &mut Vec<Write>) {
-        self.close(writes);
-        while let Some(gone) = self.stored.pop_front_if(|last| *last <= compacted) {
-            writes.push((keys::STATE, keys::events(self.generation, gone), None));
+    pub(super) fn finish_batch(&mut self, compacted: u64, writes: &mut Vec<Write>) {
+        self.flush_pending(writes);
+        while let Some(expired) = self.stored.pop_front_if(|last_revision| *last_revision <= compacted) {
+            writes.push((keys::STATE, keys::events(self.generation, expired), None));
         }
     }
 
-    fn close(&mut self, writes: &mut Vec<Write>) {
-        let (run, last) = &mut self.open;
+    fn flush_pending(&mut self, writes: &mut Vec<Write>) {
+        let (run, last_revision) = &mut self.pending;
         if !run.is_empty() {
-            writes.push((keys::STATE, keys::events(self.generation, *last), Some(run.clone())));
-            self.stored.push_back(*last);
+            writes.push((keys::STATE, keys::events(self.generation, *last_revision), Some(run.clone())));
+            self.stored.push_back(*last_revision);
             run.clear();
-            run.shrink_to(2 * RUN_BYTES);
+            run.shrink_to(2 * MAX_RUN_BYTES);
         }
     }
 }

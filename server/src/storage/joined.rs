@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// Persistent record of how this member joined its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joined {
+pub struct JoinRecord {
     /// Random value, generated before the first join request, that identifies retries.
     pub nonce: String,
     /// The assigned member ID, or 0 until the join request succeeds.
@@ -26,13 +26,13 @@ pub struct Joined {
     pub started: bool,
 }
 
-impl Joined {
+impl JoinRecord {
     /// Reads the join record from `data_dir`. Returns `None` if the member never tried to join.
     ///
     /// # Errors
     /// Fails if the file cannot be read or parsed.
     pub fn read(data_dir: &Path) -> io::Result<Option<Self>> {
-        let path = path(data_dir);
+        let path = record_path(data_dir);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -64,7 +64,7 @@ impl Joined {
     ///
     /// # Errors
     /// Fails if the file cannot be written.
-    pub fn note_start(&self, data_dir: &Path) -> io::Result<()> {
+    pub fn mark_started(&self, data_dir: &Path) -> io::Result<()> {
         if self.started { Ok(()) } else { Self { started: true, ..self.clone() }.write(data_dir) }
     }
 
@@ -74,10 +74,10 @@ impl Joined {
     /// Fails if the directory cannot be created or the file cannot be written.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         std::fs::create_dir_all(data_dir)?;
-        write_private(&path(data_dir), &serde_json::to_string(self).map_err(io::Error::other)?)
+        write_private(&record_path(data_dir), &serde_json::to_string(self).map_err(io::Error::other)?)
     }
 }
 
-fn path(data_dir: &Path) -> PathBuf {
+fn record_path(data_dir: &Path) -> PathBuf {
     data_dir.join("joined.json")
 }

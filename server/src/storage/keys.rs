@@ -74,18 +74,18 @@ pub fn log(index: u64) -> [u8; 8] {
 
 /// Returns the key of a state record.
 #[must_use]
-pub fn state(generation: u64, tag: u8, rest: &[u8]) -> Vec<u8> {
-    let mut key = Vec::with_capacity(9 + rest.len());
+pub fn state(generation: u64, tag: u8, suffix: &[u8]) -> Vec<u8> {
+    let mut key = Vec::with_capacity(9 + suffix.len());
     key.extend_from_slice(&generation.to_be_bytes());
     key.push(tag);
-    key.extend_from_slice(rest);
+    key.extend_from_slice(suffix);
     key
 }
 
 /// Returns the key of the event run that ends at `last_revision`.
 #[must_use]
-pub fn events(generation: u64, last: u64) -> Vec<u8> {
-    state(generation, tag::EVENT, &last.to_be_bytes())
+pub fn events(generation: u64, last_revision: u64) -> Vec<u8> {
+    state(generation, tag::EVENT, &last_revision.to_be_bytes())
 }
 
 /// Returns the key of an object.
@@ -98,8 +98,8 @@ pub fn object(generation: u64, key: &Key) -> Vec<u8> {
 /// Returns the key of one cached write outcome.
 #[must_use]
 pub fn session_write(generation: u64, client: &str, sequence: u64) -> Vec<u8> {
-    let mut rest = client.as_bytes().to_vec();
-    rest.push(0);
-    rest.extend_from_slice(&sequence.to_be_bytes());
-    state(generation, tag::SESSION_WRITE, &rest)
+    let mut suffix = client.as_bytes().to_vec();
+    suffix.push(0);
+    suffix.extend_from_slice(&sequence.to_be_bytes());
+    state(generation, tag::SESSION_WRITE, &suffix)
 }

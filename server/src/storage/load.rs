@@ -1,7 +1,7 @@
 //! Loads the database into memory at startup. Unreadable data is an error and is never treated as an empty store.
 
 use crate::machine::{MACHINE_VERSION, Snapshot};
-use crate::storage::log::Recent;
+use crate::storage::log::LogCache;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, StoredMembership, Vote};
@@ -15,7 +15,7 @@ use std::ops::Range;
 #[derive(Default)]
 pub struct LoadedLog {
     /// Cache of the newest entries.
-    pub recent: Recent,
+    pub recent: LogCache,
     /// ID of the last purged entry.
     pub purged: Option<LogId>,
     /// The saved vote.
@@ -51,9 +51,9 @@ pub struct LoadedState {
 ///
 /// # Errors
 /// Fails on a RocksDB error or if the value is not 8 bytes long.
-pub fn number(database: &Database, key: &[u8]) -> Result<Option<u64>, String> {
-    let found = database.get(keys::META, key)?;
-    let number = found.map(|bytes| bytes.try_into().map(u64::from_be_bytes));
+pub fn read_meta_u64(database: &Database, key: &[u8]) -> Result<Option<u64>, String> {
+    let value = database.get(keys::META, key)?;
+    let number = value.map(|bytes| bytes.try_into().map(u64::from_be_bytes));
     number.transpose().map_err(|_| format!("{} is not 8 bytes", String::from_utf8_lossy(key)))
 }
 
@@ -61,34 +61,34 @@ pub fn number(database: &Database, key: &[u8]) -> Result<Option<u64>, String> {
 ///
 /// # Errors
 /// Fails on a RocksDB error, a gap in the log or a corrupt record.
-pub fn log(database: &Database) -> Result<LoadedLog, String> {
+pub fn read_log(database: &Database) -> Result<LoadedLog, String> {
     let purged = database.get(keys::META, keys::PURGED)?;
     let purged = purged
         .map(|bytes| codec::decode::<wire::LogId>("purged log id", &bytes))
         .transpose()
         .map_err(|error| error.to_string())?
         .as_ref()
-        .map(codec::to_log_id);
+        .map(codec::decode_log_id);
     let vote = database.get(keys::META, keys::VOTE)?;
     let vote = vote
         .map(|bytes| codec::decode::<wire::Vote>("vote", &bytes))
         .transpose()
         .map_err(|error| error.to_string())?
         .as_ref()
-        .map(codec::to_vote);
-    let (mut recent, size) = (Recent::default(), LogSize::default());
+        .map(codec::decode_vote);
+    let (mut recent, size) = (LogCache::default(), LogSize::default());
     let mut expected = purged.map_or(0, |id| id.index + 1);
     let family = database.family(keys::LOG)?;
     for item in database.db.iterator_cf(&family, IteratorMode::Start) {
         let (key, value) = item.map_err(|error| error.to_string())?;
-        let index = log_index(&key)?;
+        let index = parse_log_index(&key)?;
         if purged.is_some_and(|purged| index <= purged.index) {
             return Err(format!("log entry {index} is at or below the last purged index"));
         }
         if expected != index {
             return Err(format!("log entry {expected} is missing"));
         }
-        let entry = codec::to_log_record(index, &value).map_err(|error| format!("log entry {index}: {error}"))?;
+        let entry = codec::decode_log_record(index, &value).map_err(|error| format!("log entry {index}: {error}"))?;
         size.add(index, value.len());
         recent.push(entry, value.len());
         recent.shrink(index);
@@ -97,7 +97,7 @@ pub fn log(database: &Database) -> Result<LoadedLog, String> {
     Ok(LoadedLog { recent, purged, vote, size })
 }
 
-fn log_index(key: &[u8]) -> Result<u64, String> {
+fn parse_log_index(key: &[u8]) -> Result<u64, String> {
     let key = key.try_into().map_err(|_| "a log key is not 8 bytes")?;
     Ok(u64::from_be_bytes(key))
 }
@@ -107,56 +107,56 @@ fn log_index(key: &[u8]) -> Result<u64, String> {
 ///
 /// # Errors
 /// Fails on a RocksDB error or a corrupt record.
-pub fn entries(database: &Database, range: Range<u64>, limit: usize) -> Result<(Vec<Entry>, usize), String> {
+pub fn read_entries(database: &Database, range: Range<u64>, max_bytes: usize) -> Result<(Vec<Entry>, usize), String> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::log(range.end).to_vec());
     let from = keys::log(range.start);
     let mode = IteratorMode::From(&from, Direction::Forward);
     let family = database.family(keys::LOG)?;
-    let (mut found, mut bytes) = (Vec::new(), 0);
+    let (mut entries, mut bytes) = (Vec::new(), 0);
     for item in database.db.iterator_cf_opt(&family, options, mode) {
         let (key, value) = item.map_err(|error| error.to_string())?;
-        let index = log_index(&key)?;
-        if bytes >= limit || index != range.start + found.len() as u64 {
+        let index = parse_log_index(&key)?;
+        if bytes >= max_bytes || index != range.start + entries.len() as u64 {
             break;
         }
-        let entry = codec::to_log_record(index, &value).map_err(|error| format!("log entry {index}: {error}"))?;
+        let entry = codec::decode_log_record(index, &value).map_err(|error| format!("log entry {index}: {error}"))?;
         bytes += value.len();
-        found.push(entry);
+        entries.push(entry);
     }
-    Ok((found, bytes))
+    Ok((entries, bytes))
 }
 
 /// Reads the active generation of the state and verifies its digest.
 ///
 /// # Errors
 /// Fails if the state is corrupt or was written by a newer version.
-pub fn state(database: &Database) -> Result<LoadedState, String> {
-    let generation = number(database, keys::GENERATION)?.unwrap_or(0);
+pub fn read_state(database: &Database) -> Result<LoadedState, String> {
+    let generation = read_meta_u64(database, keys::GENERATION)?.unwrap_or(0);
     let mut loaded = LoadedState { generation, ..LoadedState::default() };
-    let (mut digest, mut failed) = (None, None);
+    let (mut digest, mut read_error) = (None, None);
     let family = database.family(keys::STATE)?;
     // Scan from the meta record to the end, then wrap around, so that events load after the objects that they share.
-    let meta = keys::state(generation, keys::tag::META, &[]);
+    let meta_key = keys::state(generation, keys::tag::META, &[]);
     let (first, end) = (keys::state(generation, 0, &[]), (generation + 1).to_be_bytes());
-    let within = |from: &[u8], to: &[u8]| {
+    let scan = |from: &[u8], to: &[u8]| {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(to);
         database.db.iterator_cf_opt(&family, options, IteratorMode::From(from, Direction::Forward))
     };
-    let mut items = within(&meta, &end).chain(within(&first, &meta));
+    let mut items = scan(&meta_key, &end).chain(scan(&first, &meta_key));
     // Stream the records: holding all of them alongside the state would double memory use.
     let mut read_next = || -> Result<Option<Vec<Kind>>, String> {
         for item in items.by_ref() {
             let (key, value) = item.map_err(|error| error.to_string())?;
             match key.get(8).copied().ok_or("a state key is too short")? {
                 keys::tag::APPLIED => {
-                    let id: wire::LogId = read("last applied", &value)?;
-                    loaded.applied = Some(codec::to_log_id(&id));
+                    let id: wire::LogId = decode("last applied", &value)?;
+                    loaded.applied = Some(codec::decode_log_id(&id));
                 }
                 keys::tag::MEMBERSHIP => {
-                    let stored: wire::StoredMembership = read("membership", &value)?;
-                    loaded.membership = codec::to_stored_membership(&stored).map_err(|error| error.to_string())?;
+                    let stored: wire::StoredMembership = decode("membership", &value)?;
+                    loaded.membership = codec::decode_stored_membership(&stored).map_err(|error| error.to_string())?;
                 }
                 keys::tag::DIGEST => digest = Some(String::from_utf8_lossy(&value).into_owned()),
                 keys::tag::EVENT => {
@@ -164,49 +164,49 @@ pub fn state(database: &Database) -> Result<LoadedState, String> {
                     loaded.runs.extend(run.last().map(|last| last.revision));
                     return Ok(Some(run.into_iter().map(Kind::Event).collect()));
                 }
-                tag => return Ok(Some(vec![record(tag, &value)?])),
+                tag => return Ok(Some(vec![decode_record(tag, &value)?])),
             }
         }
         Ok(None)
     };
     let records = std::iter::from_fn(|| {
-        read_next().unwrap_or_else(|why| {
-            failed = Some(why);
+        read_next().unwrap_or_else(|reason| {
+            read_error = Some(reason);
             None
         })
     });
     let mut records = records.flatten().map(|kind| StateRecord { kind: Some(kind) }).peekable();
     let empty = records.peek().is_none();
     let snapshot = Snapshot::from_records(records);
-    if let Some(why) = failed {
-        return Err(why);
+    if let Some(reason) = read_error {
+        return Err(reason);
     }
     if empty && loaded.applied.is_none() {
         return Ok(loaded);
     }
     loaded.snapshot = snapshot.map_err(|error| error.to_string())?;
-    let found = loaded.snapshot.state.digest_hex();
-    if digest.as_ref() != Some(&found) {
+    let actual_digest = loaded.snapshot.state.digest_hex();
+    if digest.as_ref() != Some(&actual_digest) {
         return Err("the state does not match its digest".into());
     }
-    executable(&loaded.snapshot)?;
+    check_machine_version(&loaded.snapshot)?;
     Ok(loaded)
 }
 
-fn record(tag: u8, value: &[u8]) -> Result<Kind, String> {
+fn decode_record(tag: u8, value: &[u8]) -> Result<Kind, String> {
     Ok(match tag {
-        keys::tag::META => Kind::Meta(read("state meta", value)?),
-        keys::tag::OBJECT => Kind::Object(read("object", value)?),
-        keys::tag::SESSION | keys::tag::SESSION_WRITE => Kind::Session(read("session", value)?),
-        keys::tag::LEASE => Kind::Lease(read("lease", value)?),
-        keys::tag::ACCESS => Kind::Access(read("access record", value)?),
+        keys::tag::META => Kind::Meta(decode("state meta", value)?),
+        keys::tag::OBJECT => Kind::Object(decode("object", value)?),
+        keys::tag::SESSION | keys::tag::SESSION_WRITE => Kind::Session(decode("session", value)?),
+        keys::tag::LEASE => Kind::Lease(decode("lease", value)?),
+        keys::tag::ACCESS => Kind::Access(decode("access record", value)?),
         other => {
             return Err(format!("a state record has unknown tag {other}; it may have been written by a newer version"));
         }
     })
 }
 
-fn read<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T, String> {
+fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T, String> {
     codec::decode(what, bytes).map_err(|error| error.to_string())
 }
 
@@ -215,7 +215,7 @@ fn read<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result
 ///
 /// # Errors
 /// Fails if the version is newer than [`MACHINE_VERSION`].
-pub fn executable(snapshot: &Snapshot) -> Result<(), String> {
+pub fn check_machine_version(snapshot: &Snapshot) -> Result<(), String> {
     let version = snapshot.state.machine_version();
     if version <= MACHINE_VERSION {
         return Ok(());

@@ -8,10 +8,10 @@ use crate::storage::load::LoadedLog;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::storage::writer::{Done, Job, Writer};
+use crate::storage::writer::{Completion, Job, Writer};
 use crate::storage::{codec, keys, load};
 use fairlead_proto::failpoint::{self, Point};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
@@ -27,23 +27,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// further behind is served from disk.
 pub const CACHE_BYTES: usize = 2 * 1024 * 1024;
 /// Soft limit on the bytes read at once, which bounds a replication message and an apply batch.
-const READ_BYTES: usize = 2 * 1024 * 1024;
+const MAX_READ_BYTES: usize = 2 * 1024 * 1024;
 
 /// The Raft log store.
 #[derive(Clone)]
 pub struct LogStore {
     writer: Writer,
     database: Arc<Database>,
-    recent: Arc<Mutex<Recent>>,
+    recent: Arc<Mutex<LogCache>>,
     /// Last index written to disk. Updated by the writer thread.
-    written: Arc<AtomicU64>,
+    written_index: Arc<AtomicU64>,
     /// Total size of the entries.
     pub(crate) size: Arc<LogSize>,
 }
 
 /// In-memory cache of the log's tail, its bounds and the vote.
 #[derive(Default)]
-pub struct Recent {
+pub struct LogCache {
     entries: BTreeMap<u64, (Entry, usize)>,
     bytes: usize,
     /// Index of the log's first entry, whether or not it is cached.
@@ -55,7 +55,7 @@ pub struct Recent {
     truncations: u64,
 }
 
-impl Recent {
+impl LogCache {
     /// Returns whether no entries are cached.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -73,42 +73,42 @@ impl Recent {
     }
 
     /// Evicts the oldest entries until the cache fits in [`CACHE_BYTES`], but none after `written_index`.
-    pub fn shrink(&mut self, written: u64) {
+    pub fn shrink(&mut self, written_index: u64) {
         while self.bytes > CACHE_BYTES
             && let Some(oldest) = self.entries.first_entry()
-            && *oldest.key() <= written
+            && *oldest.key() <= written_index
         {
             self.bytes -= oldest.remove().1;
         }
     }
 
-    fn forget_through(&mut self, index: u64) {
-        let kept = self.entries.split_off(&index.saturating_add(1));
-        let gone = std::mem::replace(&mut self.entries, kept);
-        self.bytes -= gone.values().map(|(_, bytes)| bytes).sum::<usize>();
+    fn evict_through(&mut self, index: u64) {
+        let retained = self.entries.split_off(&index.saturating_add(1));
+        let removed = std::mem::replace(&mut self.entries, retained);
+        self.bytes -= removed.values().map(|(_, bytes)| bytes).sum::<usize>();
     }
 
-    fn forget_from(&mut self, index: u64) {
-        let gone = self.entries.split_off(&index);
-        self.bytes -= gone.values().map(|(_, bytes)| bytes).sum::<usize>();
+    fn truncate_from(&mut self, index: u64) {
+        let removed = self.entries.split_off(&index);
+        self.bytes -= removed.values().map(|(_, bytes)| bytes).sum::<usize>();
         self.truncations += 1;
     }
 
     /// Returns the cached entries in `from..to` and their size, stopping once `max_bytes` is reached.
-    fn take(&self, from: u64, to: u64, limit: usize) -> (Vec<Entry>, usize) {
+    fn get_range(&self, from: u64, to: u64, max_bytes: usize) -> (Vec<Entry>, usize) {
         let mut bytes = 0;
-        let mut taken = Vec::new();
+        let mut entries = Vec::new();
         if from >= to {
-            return (taken, bytes);
+            return (entries, bytes);
         }
-        for (entry, size) in self.entries.range(from..to).map(|(_, held)| held) {
-            if bytes >= limit {
+        for (entry, size) in self.entries.range(from..to).map(|(_, cached)| cached) {
+            if bytes >= max_bytes {
                 break;
             }
             bytes += size;
-            taken.push(entry.clone());
+            entries.push(entry.clone());
         }
-        (taken, bytes)
+        (entries, bytes)
     }
 }
 
@@ -116,8 +116,8 @@ impl LogStore {
     /// Creates a log store from the loaded log.
     #[must_use]
     pub fn new(database: Arc<Database>, writer: Writer, loaded: LoadedLog) -> Self {
-        let written = loaded.recent.last.map_or(0, |id| id.index);
-        let recent = Recent {
+        let written_index = loaded.recent.last.map_or(0, |id| id.index);
+        let cache = LogCache {
             first: loaded.purged.map_or(loaded.recent.first, |id| id.index + 1),
             last: loaded.recent.last.or(loaded.purged),
             purged: loaded.purged,
@@ -127,67 +127,69 @@ impl LogStore {
         Self {
             writer,
             database,
-            recent: Arc::new(Mutex::new(recent)),
-            written: Arc::new(AtomicU64::new(written)),
+            recent: Arc::new(Mutex::new(cache)),
+            written_index: Arc::new(AtomicU64::new(written_index)),
             size: Arc::new(loaded.size),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Recent> {
+    fn lock(&self) -> MutexGuard<'_, LogCache> {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads contiguous entries from `from..to`. Stops once `max_bytes` is reached, but returns at least one entry if
     /// the range has any.
-    async fn read(&self, from: u64, to: u64, limit: usize) -> io::Result<Vec<Entry>> {
+    async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
-        let mut read: Option<Read> = None;
+        let mut disk_read: Option<DiskRead> = None;
         loop {
-            let (truncations, on_disk) = {
-                let recent = self.lock();
-                if let Some(Read { truncations, on_disk, found }) = read.take() {
-                    let start = entries.first().map_or(on_disk.start, |first| first.log_id.index);
-                    if recent.truncations != truncations || recent.first > start {
+            let (truncations, disk_range) = {
+                let cache = self.lock();
+                if let Some(DiskRead { truncations, disk_range, result }) = disk_read.take() {
+                    let start = entries.first().map_or(disk_range.start, |first| first.log_id.index);
+                    if cache.truncations != truncations || cache.first > start {
                         // The log was truncated or purged during the read, so the result may be inconsistent. Start
                         // over.
                         (entries, bytes) = (Vec::new(), 0);
                     } else {
-                        let (more, size) = found.map_err(io::Error::other)?;
-                        if more.is_empty() {
-                            return Err(io::Error::other(format!("log entry {} is missing", on_disk.start)));
+                        let (loaded, size) = result.map_err(io::Error::other)?;
+                        if loaded.is_empty() {
+                            return Err(io::Error::other(format!("log entry {} is missing", disk_range.start)));
                         }
-                        entries.extend(more);
+                        entries.extend(loaded);
                         bytes += size;
                     }
                 }
-                let next = entries.last().map_or(from.max(recent.first), |last| last.log_id.index + 1);
-                let end = recent.last.map_or(0, |id| id.index + 1).min(to);
-                if next >= end || (bytes >= limit && !entries.is_empty()) {
+                let next = entries.last().map_or(from.max(cache.first), |last| last.log_id.index + 1);
+                let end = cache.last.map_or(0, |id| id.index + 1).min(to);
+                if next >= end || (bytes >= max_bytes && !entries.is_empty()) {
                     return Ok(entries);
                 }
                 // Check again after each disk read, because the cache may have evicted entries meanwhile.
-                let held = recent.entries.keys().next().copied().unwrap_or(end);
-                if next >= held {
-                    entries.extend(recent.take(next, to, limit - bytes).0);
+                let first_cached = cache.entries.keys().next().copied().unwrap_or(end);
+                if next >= first_cached {
+                    entries.extend(cache.get_range(next, to, max_bytes - bytes).0);
                     return Ok(entries);
                 }
-                (recent.truncations, next..held.min(end))
+                (cache.truncations, next..first_cached.min(end))
             };
-            let (database, range, left) = (self.database.clone(), on_disk.clone(), limit - bytes);
-            let found = aside(move || load::entries(&database, range, left)).await.map_err(io::Error::other)?;
-            read = Some(Read { truncations, on_disk, found });
+            let (database, range, remaining_bytes) = (self.database.clone(), disk_range.clone(), max_bytes - bytes);
+            let result = spawn_blocking(move || load::read_entries(&database, range, remaining_bytes))
+                .await
+                .map_err(io::Error::other)?;
+            disk_read = Some(DiskRead { truncations, disk_range, result });
         }
     }
 }
 
 /// The result of a disk read, with the truncation count from before it started.
-struct Read {
+struct DiskRead {
     truncations: u64,
-    on_disk: Range<u64>,
-    found: Result<(Vec<Entry>, usize), String>,
+    disk_range: Range<u64>,
+    result: Result<(Vec<Entry>, usize), String>,
 }
 
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
         Bound::Excluded(before) => before.saturating_add(1),
@@ -206,14 +208,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (from, to) = bounds(&range);
+        let (from, to) = half_open_bounds(&range);
         self.read(from, to, usize::MAX).await
     }
 
     /// Reads a bounded batch for replication. Returns no entries if `start` was purged: openraft would send later
     /// entries as if they followed `start - 1`, leaving a gap in the follower's log.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, READ_BYTES).await?;
+        let entries = self.read(start, end, MAX_READ_BYTES).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
             tracing::warn!(start, "the entries to replicate were already purged");
             return Ok(Vec::new());
@@ -226,13 +228,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (from, to) = bounds(&range);
-        let steps = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
-            let entries = log.read(from, to, READ_BYTES).await?;
+        let (from, to) = half_open_bounds(&range);
+        let batches = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
+            let entries = log.read(from, to, MAX_READ_BYTES).await?;
             let next = entries.last().map(|entry| entry.log_id.index + 1);
             Ok::<_, io::Error>(next.map(|next| (entries, (log, next))))
         });
-        steps.map_ok(|entries| futures::stream::iter(entries).map(Ok)).try_flatten()
+        batches.map_ok(|entries| futures::stream::iter(entries).map(Ok)).try_flatten()
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
@@ -244,8 +246,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let recent = self.lock();
-        Ok(LogState { last_purged_log_id: recent.purged, last_log_id: recent.last })
+        let cache = self.lock();
+        Ok(LogState { last_purged_log_id: cache.purged, last_log_id: cache.last })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -253,7 +255,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let bytes = codec::vote(vote).encode_to_vec();
+        let bytes = codec::encode_vote(vote).encode_to_vec();
         let write = (keys::META, keys::VOTE.to_vec(), Some(bytes));
         self.writer.write(vec![write], None, true).await?;
         failpoint::pass(Point::VoteWritten);
@@ -268,18 +270,18 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut writes = Vec::new();
         let last = {
-            let mut recent = self.lock();
+            let mut cache = self.lock();
             for entry in entries {
                 let index = entry.log_id.index;
-                let record = codec::log_record(index, &entry);
-                recent.push(entry, record.len());
+                let record = codec::encode_log_record(index, &entry);
+                cache.push(entry, record.len());
                 self.size.add(index, record.len());
                 writes.push((keys::LOG, keys::log(index).to_vec(), Some(record)));
             }
-            recent.shrink(self.written.load(Ordering::Acquire));
-            recent.last.map_or(0, |id| id.index)
+            cache.shrink(self.written_index.load(Ordering::Acquire));
+            cache.last.map_or(0, |id| id.index)
         };
-        let done = Done::Flushed(callback, self.written.clone(), last);
+        let done = Completion::Flushed(callback, self.written_index.clone(), last);
         let job = Job { writes, range: None, sync: true, done };
         self.writer.submit(job).await
     }
@@ -287,33 +289,33 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
         {
-            let mut recent = self.lock();
-            if recent.last.is_none_or(|last| last.index < from) {
+            let mut cache = self.lock();
+            if cache.last.is_none_or(|last| last.index < from) {
                 return Ok(());
             }
-            recent.forget_from(from);
+            cache.truncate_from(from);
             self.size.truncate(from);
-            recent.last = last_log_id.or(recent.purged);
+            cache.last = last_log_id.or(cache.purged);
         }
         let range = (keys::LOG, keys::log(from).to_vec(), keys::log(u64::MAX).to_vec());
         self.writer.write(Vec::new(), Some(range), true).await?;
         // All earlier appends are written by now, so the writer cannot raise this index concurrently.
-        self.written.store(from.saturating_sub(1), Ordering::Release);
+        self.written_index.store(from.saturating_sub(1), Ordering::Release);
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         {
-            let mut recent = self.lock();
-            recent.purged = recent.purged.max(Some(log_id));
-            recent.first = recent.first.max(log_id.index + 1);
-            if recent.last.is_none_or(|last| last.index <= log_id.index) {
-                recent.last = Some(log_id);
+            let mut cache = self.lock();
+            cache.purged = cache.purged.max(Some(log_id));
+            cache.first = cache.first.max(log_id.index + 1);
+            if cache.last.is_none_or(|last| last.index <= log_id.index) {
+                cache.last = Some(log_id);
             }
-            recent.forget_through(log_id.index);
+            cache.evict_through(log_id.index);
             self.size.purge(log_id.index);
         }
-        let bytes = codec::log_id(&log_id).encode_to_vec();
+        let bytes = codec::encode_log_id(&log_id).encode_to_vec();
         let purged = (keys::META, keys::PURGED.to_vec(), Some(bytes));
         let from = keys::log(0).to_vec();
         let range = (keys::LOG, from, keys::log(log_id.index + 1).to_vec());

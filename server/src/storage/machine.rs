@@ -5,17 +5,17 @@
 //! the batch. The cost of a batch depends on what its entries changed, not on the size of the state.
 
 use crate::machine::{Applied, Snapshot};
-use crate::runtime::trace_contexts::Traced;
-use crate::storage::events::Runs;
+use crate::runtime::trace_contexts::TraceContexts;
+use crate::storage::events::EventRuns;
 use crate::storage::load::{self, LoadedState};
 use crate::storage::raft_types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::snapshot::{self, SnapshotFile};
-use crate::storage::snapshot_store::{Built, SnapshotBuilder, SnapshotStore};
+use crate::storage::snapshot_store::{RaftSnapshot, SnapshotBuilder, SnapshotStore};
 use crate::storage::writer::{self, Write, Writer};
 use crate::storage::{codec, keys};
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::internal::v1::{Outcome, Session};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::trace;
 use futures::{Stream, StreamExt as _};
 use openraft::EntryPayload;
@@ -28,15 +28,15 @@ use tokio::sync::watch;
 use tracing::Span;
 
 /// Maximum number of entries applied and written in one batch.
-const BATCH: usize = 512;
+const MAX_BATCH_ENTRIES: usize = 512;
 /// Number of entries after which a snapshot is no longer postponed.
-const MOST_ENTRIES: u64 = 100_000;
+const MAX_ENTRIES_BETWEEN_SNAPSHOTS: u64 = 100_000;
 /// Number of entries between the state digests that members compare.
-const DIGEST_EVERY: u64 = 64;
+const DIGEST_INTERVAL: u64 = 64;
 /// Number of digests retained.
-const DIGESTS: usize = 32;
+const MAX_DIGESTS: usize = 32;
 /// Soft limit on the bytes written in one batch.
-const BATCH_BYTES: usize = 4 * 1024 * 1024;
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The newest published state and the log index it reflects.
 #[derive(Clone)]
@@ -54,7 +54,7 @@ pub type Digests = Arc<VecDeque<(u64, String)>>;
 
 /// Test hook: the member with this snapshot directory makes its state diverge.
 #[cfg(test)]
-pub static HARMED: std::sync::Mutex<Option<std::path::PathBuf>> = std::sync::Mutex::new(None);
+pub static DIVERGING_MEMBER_DIR: std::sync::Mutex<Option<std::path::PathBuf>> = std::sync::Mutex::new(None);
 
 /// The Raft state machine.
 pub struct StateMachine {
@@ -64,28 +64,28 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     generation: u64,
-    runs: Runs,
+    event_runs: EventRuns,
     /// Bytes and number of entries applied since the last snapshot was started.
-    since: (u64, u64),
+    since_snapshot: (u64, u64),
     digests: Digests,
     published: watch::Sender<Published>,
-    traced: Arc<Traced>,
+    trace_contexts: Arc<TraceContexts>,
     /// Allows non-contiguous entries, which openraft's test suite applies.
-    pub(super) takes_holes: bool,
+    pub(super) allow_gaps: bool,
     /// Spans of entries that are applied but not published yet.
     spans: Vec<Span>,
     /// Publishes the state without its index. Updated before `published`, so that a task that waited for an index sees
     /// at least that state here.
-    views: watch::Sender<Arc<Snapshot>>,
+    snapshot_tx: watch::Sender<Arc<Snapshot>>,
 }
 
-type Answers = Vec<(openraft::storage::ApplyResponder<TypeConfig>, Outcome)>;
+type Responses = Vec<(openraft::storage::ApplyResponder<TypeConfig>, Outcome)>;
 
 impl StateMachine {
     /// Creates a state machine from the loaded state.
     #[must_use]
     pub fn new(writer: Writer, snapshots: SnapshotStore, loaded: LoadedState) -> Self {
-        let first = Published {
+        let initial = Published {
             snapshot: Arc::new(loaded.snapshot.clone()),
             index: loaded.applied.map_or(0, |id| id.index),
             digests: Arc::default(),
@@ -97,51 +97,51 @@ impl StateMachine {
             applied: loaded.applied,
             membership: loaded.membership,
             generation: loaded.generation,
-            runs: Runs::new(loaded.generation, loaded.runs),
-            since: (0, 0),
+            event_runs: EventRuns::new(loaded.generation, loaded.runs),
+            since_snapshot: (0, 0),
             digests: Arc::default(),
-            traced: Arc::default(),
-            takes_holes: false,
+            trace_contexts: Arc::default(),
+            allow_gaps: false,
             spans: Vec::new(),
-            views: watch::Sender::new(first.snapshot.clone()),
-            published: watch::Sender::new(first),
+            snapshot_tx: watch::Sender::new(initial.snapshot.clone()),
+            published: watch::Sender::new(initial),
         }
     }
 
     /// Subscribes to the published state, with and without its log index.
     #[must_use]
     pub fn subscribe(&self) -> (watch::Receiver<Published>, watch::Receiver<Arc<Snapshot>>) {
-        (self.published.subscribe(), self.views.subscribe())
+        (self.published.subscribe(), self.snapshot_tx.subscribe())
     }
 
     /// Returns the trace contexts of recently applied changes.
     #[must_use]
-    pub fn traced(&self) -> Arc<Traced> {
-        self.traced.clone()
+    pub fn trace_contexts(&self) -> Arc<TraceContexts> {
+        self.trace_contexts.clone()
     }
 
     /// Starts the span of the entry being applied. The span ends when the entry is published.
-    fn begin_span(&self, traceparent: &str) -> Span {
-        if traceparent.is_empty() || !trace::is_on() {
+    fn start_apply_span(&self, traceparent: &str) -> Span {
+        if traceparent.is_empty() || !trace::is_enabled() {
             return Span::none();
         }
         let (index, revision) = (self.applied.map_or(0, |id| id.index), tracing::field::Empty);
         let span = tracing::info_span!(target: trace::TARGET, parent: None, "raft.apply", index, revision);
-        trace::child(span, traceparent)
+        trace::with_remote_parent(span, traceparent)
     }
 
     /// Saves an applied entry's trace context for later deltas, even if this member exports no traces itself.
-    fn note_span(&mut self, span: Span, traceparent: String, applied: &Applied) {
+    fn record_trace(&mut self, span: Span, traceparent: String, applied: &Applied) {
         if traceparent.is_empty() {
             return;
         }
         let revision = applied.outcome.revision;
         span.record("revision", revision);
         if !applied.changes.is_empty() {
-            let own = trace::context(&span).map(|_| trace::sampled(&span));
-            let context = own.unwrap_or(traceparent);
+            let local_context = trace::context(&span).map(|_| trace::sampled_context(&span));
+            let context = local_context.unwrap_or(traceparent);
             if !context.is_empty() {
-                self.traced.note(revision, context);
+                self.trace_contexts.record(revision, context);
             }
         }
         self.spans.push(span);
@@ -149,31 +149,31 @@ impl StateMachine {
 
     fn publish(&self) {
         let snapshot = Arc::new(self.current.clone());
-        self.views.send_replace(snapshot.clone());
+        self.snapshot_tx.send_replace(snapshot.clone());
         let (index, digests) = (self.applied.map_or(0, |id| id.index), self.digests.clone());
         self.published.send_replace(Published { snapshot, index, digests });
     }
 
     /// Applies an entry and records the state digest every [`DIGEST_INTERVAL`] entries.
-    fn execute(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
+    fn apply_and_checkpoint(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
         let index = entry.log_id.index;
-        let applied = self.execute_one(entry, writes)?;
+        let applied = self.apply_entry(entry, writes)?;
         #[cfg(test)]
-        self.harm();
-        if index.is_multiple_of(DIGEST_EVERY) {
-            let mut kept: VecDeque<_> =
-                self.digests.iter().skip((self.digests.len() + 1).saturating_sub(DIGESTS)).cloned().collect();
-            kept.push_back((index, self.current.state.digest_hex()));
-            self.digests = Arc::new(kept);
+        self.inject_divergence();
+        if index.is_multiple_of(DIGEST_INTERVAL) {
+            let mut digests: VecDeque<_> =
+                self.digests.iter().skip((self.digests.len() + 1).saturating_sub(MAX_DIGESTS)).cloned().collect();
+            digests.push_back((index, self.current.state.digest_hex()));
+            self.digests = Arc::new(digests);
         }
         Ok(applied)
     }
 
     /// Test hook: applies an extra command so that this member diverges from its peers.
     #[cfg(test)]
-    fn harm(&mut self) {
+    fn inject_divergence(&mut self) {
         use fairlead_proto::internal::v1::{Member, SetMember, command};
-        if *HARMED.lock().unwrap() == Some(self.snapshots.directory()) {
+        if *DIVERGING_MEMBER_DIR.lock().unwrap() == Some(self.snapshots.directory()) {
             let member = Some(Member { id: 1, name: "nobody".into(), ..Member::default() });
             let command = command::Kind::SetMember(SetMember { member, join: false });
             self.current.apply(crate::runtime::time::stamp(command, None));
@@ -181,9 +181,9 @@ impl StateMachine {
     }
 
     /// Applies an entry in memory and appends its changes to `writes`.
-    fn execute_one(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
+    fn apply_entry(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
         let next = self.applied.map_or(0, |id| id.index + 1);
-        if entry.log_id.index != next && !self.takes_holes {
+        if entry.log_id.index != next && !self.allow_gaps {
             // Continuing would make this member diverge from its peers.
             return Err(io::Error::other(format!(
                 "gap in the log: got entry {} to apply, expected {next}",
@@ -191,7 +191,7 @@ impl StateMachine {
             )));
         }
         self.applied = Some(entry.log_id);
-        self.since.1 += 1;
+        self.since_snapshot.1 += 1;
         match entry.payload {
             EntryPayload::Blank => Ok(Applied::default()),
             EntryPayload::Membership(membership) => {
@@ -199,7 +199,7 @@ impl StateMachine {
                 Ok(Applied::default())
             }
             EntryPayload::Normal(logged) => {
-                if !logged.is_known() {
+                if !logged.has_known_command() {
                     // Skipping it would make this member diverge from those that know the command.
                     return Err(io::Error::other(format!(
                         "log entry {} contains a command that this binary does not support; upgrade fairlead \
@@ -207,22 +207,22 @@ impl StateMachine {
                         entry.log_id.index
                     )));
                 }
-                self.since.0 += logged.encoded().len() as u64;
+                self.since_snapshot.0 += logged.encoded().len() as u64;
                 let entry = logged.take().map_err(io::Error::other)?;
                 let traceparent = entry.traceparent.clone();
-                let span = self.begin_span(&traceparent);
+                let span = self.start_apply_span(&traceparent);
                 let applied = self.current.apply(entry);
-                load::executable(&self.current).map_err(io::Error::other)?;
-                self.record(&applied, writes);
-                self.note_span(span, traceparent, &applied);
+                load::check_machine_version(&self.current).map_err(io::Error::other)?;
+                self.collect_writes(&applied, writes);
+                self.record_trace(span, traceparent, &applied);
                 Ok(applied)
             }
         }
     }
 
     /// Appends the database writes for an applied entry to `writes`.
-    fn record(&mut self, applied: &Applied, writes: &mut Vec<Write>) {
-        applied.changes.iter().for_each(|change| self.runs.add(change, writes));
+    fn collect_writes(&mut self, applied: &Applied, writes: &mut Vec<Write>) {
+        applied.changes.iter().for_each(|change| self.event_runs.add(change, writes));
         let generation = self.generation;
         let mut put = |key, value| writes.push((keys::STATE, key, value));
         for change in &applied.changes {
@@ -237,11 +237,11 @@ impl StateMachine {
             put(keys::state(generation, keys::tag::SESSION, client.as_bytes()), session);
         }
         for (client, sequence) in &applied.touched.session_writes {
-            let kept = state.session_write(client, *sequence).map(|write| {
+            let encoded_session = state.session_write(client, *sequence).map(|write| {
                 let session = Session { client: client.clone(), writes: vec![write], ..Session::default() };
                 session.encode_to_vec()
             });
-            put(keys::session_write(generation, client, *sequence), kept);
+            put(keys::session_write(generation, client, *sequence), encoded_session);
         }
         for node in &applied.touched.leases {
             let lease = state.lease(node).map(|lease| lease.encode_to_vec());
@@ -254,56 +254,57 @@ impl StateMachine {
     }
 
     /// Returns the writes that end every batch: state metadata, digest, membership and last applied log ID.
-    fn closing(&self) -> Vec<Write> {
+    fn batch_trailer(&self) -> Vec<Write> {
         let put = |tag, value: Vec<u8>| (keys::STATE, keys::state(self.generation, tag, &[]), Some(value));
-        let membership = codec::stored_membership(&self.membership).encode_to_vec();
+        let membership = codec::encode_stored_membership(&self.membership).encode_to_vec();
         let mut writes = vec![
             put(keys::tag::META, self.current.meta().encode_to_vec()),
             put(keys::tag::DIGEST, self.current.state.digest_hex().into_bytes()),
             put(keys::tag::MEMBERSHIP, membership),
         ];
         if let Some(id) = &self.applied {
-            writes.push(put(keys::tag::APPLIED, codec::log_id(id).encode_to_vec()));
+            writes.push(put(keys::tag::APPLIED, codec::encode_log_id(id).encode_to_vec()));
         }
         writes
     }
 
     /// Publishes the state, responds to the proposers, and then queues the batch without waiting for it to be written.
-    async fn settle(&mut self, mut writes: Vec<Write>, answers: Answers) -> io::Result<()> {
+    async fn publish_and_persist(&mut self, mut writes: Vec<Write>, responses: Responses) -> io::Result<()> {
         self.publish();
         self.spans.clear();
-        for (responder, outcome) in answers {
+        for (responder, outcome) in responses {
             responder.send(outcome);
         }
         failpoint::pass(Point::Answered);
-        self.runs.end(self.current.history.compacted(), &mut writes);
-        writes.extend(self.closing());
-        self.writer.write_later(writes).await
+        self.event_runs.finish_batch(self.current.history.compacted(), &mut writes);
+        writes.extend(self.batch_trailer());
+        self.writer.write_deferred(writes).await
     }
 
     /// Writes a snapshot's state as a new generation, then activates it with one synced write.
-    async fn switch(&mut self, meta: &SnapshotMeta, installed: Snapshot) -> io::Result<()> {
+    async fn switch_generation(&mut self, meta: &SnapshotMeta, installed: Snapshot) -> io::Result<()> {
         let (old, new) = (self.generation, self.generation + 1);
-        let clear = (new.to_be_bytes().to_vec(), (new + 1).to_be_bytes().to_vec());
-        let clear = (keys::STATE, clear.0, clear.1);
-        self.writer.write(Vec::new(), Some(clear), false).await?;
-        for batch in snapshot::batches(new, &installed, BATCH_BYTES) {
+        let new_range = (new.to_be_bytes().to_vec(), (new + 1).to_be_bytes().to_vec());
+        let new_range = (keys::STATE, new_range.0, new_range.1);
+        self.writer.write(Vec::new(), Some(new_range), false).await?;
+        for batch in snapshot::write_batches(new, &installed, MAX_BATCH_BYTES) {
             self.writer.write(batch, None, false).await?;
             failpoint::pass(Point::HalfInstalled);
         }
-        self.runs = Runs::new(new, (installed.history.compacted() + 1..=installed.history.newest()).collect());
+        self.event_runs =
+            EventRuns::new(new, (installed.history.compacted() + 1..=installed.history.newest()).collect());
         self.current = installed;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.generation = new;
-        let mut writes = self.closing();
-        let pointer = Some(new.to_be_bytes().to_vec());
-        writes.push((keys::META, keys::GENERATION.to_vec(), pointer));
+        let mut writes = self.batch_trailer();
+        let generation_bytes = Some(new.to_be_bytes().to_vec());
+        writes.push((keys::META, keys::GENERATION.to_vec(), generation_bytes));
         self.writer.write(writes, None, true).await?;
         failpoint::pass(Point::Installed);
         // After a crash at this point, the next start deletes the old generation.
-        let gone = (keys::STATE, old.to_be_bytes().to_vec(), new.to_be_bytes().to_vec());
-        self.writer.write(Vec::new(), Some(gone), false).await
+        let old_range = (keys::STATE, old.to_be_bytes().to_vec(), new.to_be_bytes().to_vec());
+        self.writer.write(Vec::new(), Some(old_range), false).await
     }
 }
 
@@ -319,21 +320,21 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + openraft::OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(BATCH);
+        let mut chunks = entries.ready_chunks(MAX_BATCH_ENTRIES);
         while let Some(chunk) = chunks.next().await {
             let (mut writes, mut bytes) = (Vec::new(), 0);
-            let mut answers = Answers::new();
+            let mut responses = Responses::new();
             for item in chunk {
-                let ((entry, responder), before) = (item?, writes.len());
-                let applied = self.execute(entry, &mut writes)?;
-                answers.extend(responder.map(|responder| (responder, applied.answer())));
-                bytes += writer::bytes(&writes[before..]);
-                if bytes > BATCH_BYTES {
+                let ((entry, responder), writes_before) = (item?, writes.len());
+                let applied = self.apply_and_checkpoint(entry, &mut writes)?;
+                responses.extend(responder.map(|responder| (responder, applied.full_outcome())));
+                bytes += writer::total_bytes(&writes[writes_before..]);
+                if bytes > MAX_BATCH_BYTES {
                     bytes = 0;
-                    self.settle(std::mem::take(&mut writes), std::mem::take(&mut answers)).await?;
+                    self.publish_and_persist(std::mem::take(&mut writes), std::mem::take(&mut responses)).await?;
                 }
             }
-            self.settle(writes, answers).await?;
+            self.publish_and_persist(writes, responses).await?;
         }
         Ok(())
     }
@@ -341,42 +342,42 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     /// Postpones the snapshot until the log has grown by the size of the last one, so that snapshots cost no more I/O
     /// than the log, however large the state is. `MAX_ENTRIES_BETWEEN_SNAPSHOTS` bounds the delay.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
-        let (bytes, entries) = self.since;
-        if !force && bytes < self.snapshots.length() && entries < MOST_ENTRIES {
+        let (bytes, entries) = self.since_snapshot;
+        if !force && bytes < self.snapshots.length() && entries < MAX_ENTRIES_BETWEEN_SNAPSHOTS {
             return None;
         }
         Some(self.get_snapshot_builder().await)
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        self.since = (0, 0);
+        self.since_snapshot = (0, 0);
         // This runs between batches, so the state and its log position are consistent.
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         self.snapshots.builder(meta, self.current.clone())
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotFile) -> Result<(), io::Error> {
-        let read = snapshot.clone();
-        let decoded = aside(move || read.decode()).await;
-        let (found, installed) = decoded.map_err(io::Error::other)??;
-        if found != *meta {
+        let file = snapshot.clone();
+        let decoded = spawn_blocking(move || file.decode()).await;
+        let (file_meta, installed) = decoded.map_err(io::Error::other)??;
+        if file_meta != *meta {
             return Err(io::Error::other("the snapshot does not match its announced metadata"));
         }
-        load::executable(&installed).map_err(io::Error::other)?;
+        load::check_machine_version(&installed).map_err(io::Error::other)?;
         // Store the file first. After a crash, the next start finds a snapshot ahead of the state and installs it.
         let store = self.snapshots.clone();
-        let reflects = meta.last_log_id;
-        let adopted = aside(move || store.adopt(&snapshot, reflects)).await;
+        let last_log_id = meta.last_log_id;
+        let adopted = spawn_blocking(move || store.make_current(&snapshot, last_log_id)).await;
         adopted.map_err(io::Error::other)??;
         failpoint::pass(Point::SnapshotAdopted);
-        self.switch(meta, installed).await?;
+        self.switch_generation(meta, installed).await?;
         self.publish();
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Built>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> Result<Option<RaftSnapshot>, io::Error> {
         let store = self.snapshots.clone();
-        let current = aside(move || store.current()).await;
+        let current = spawn_blocking(move || store.current()).await;
         current.map_err(io::Error::other)?
     }
 }

@@ -26,10 +26,13 @@ mod tests;
 
 pub use log::LogStore;
 #[cfg(test)]
-pub use machine::HARMED;
+pub use machine::DIVERGING_MEMBER_DIR;
 pub use machine::{Published, StateMachine};
 #[cfg(test)]
 pub use open::Database;
-pub use open::{EndOfReturn, Held, Identity, OpenError, Storage};
+pub use open::{Identity, OpenError, OpenTracker, RejoinMarker, Storage};
 pub use snapshot::SnapshotFile;
-pub use snapshot_store::{Incoming, SnapshotStore};
+pub use snapshot_store::{IncomingSnapshot, SnapshotStore};
+
+#[doc(hidden)]
+pub use crate::compat::storage::*;

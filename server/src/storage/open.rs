@@ -17,17 +17,17 @@ use std::sync::{Arc, Weak};
 /// Version 2 stores events without their new state, and version 3 groups events into runs.
 const FORMAT_VERSION: u64 = 3;
 /// Size at which a memtable is flushed to a file.
-const WRITE_BUFFER: usize = 4 * 1024 * 1024;
+const WRITE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Number of level 0 files that triggers a compaction. It is high because reads are rare and much of the data is
 /// deleted by then.
-const UNSORTED: i32 = 12;
+const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
 /// Readahead for each file being compacted.
-const READ_AHEAD: usize = 128 * 1024;
+const COMPACTION_READAHEAD_BYTES: usize = 128 * 1024;
 /// Block cache size. It is small because the state and the log's tail are in memory; the disk is read only at startup
 /// and for followers that lag far behind.
-const BLOCK_CACHE: usize = 2 * 1024 * 1024;
+const BLOCK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 /// WAL size above which the oldest memtables are flushed. This bounds disk use and startup time.
-const MAX_WAL: u64 = 128 * 1024 * 1024;
+const MAX_WAL_BYTES: u64 = 128 * 1024 * 1024;
 
 /// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub struct Database {
     /// The RocksDB handle.
     pub db: rocksdb::DBWithThreadMode<MultiThreaded>,
     /// Declared after `db`, so it is dropped only once the database is closed. See [`OpenTracker`].
-    open: Arc<()>,
+    open_token: Arc<()>,
     /// Test hook: the number of commits that still succeed. Later ones fail, simulating a crash or a disk failure.
     #[cfg(test)]
     pub commits_left: std::sync::atomic::AtomicU64,
@@ -128,12 +128,12 @@ impl Database {
 
 /// Reports whether a database is still open in this process, without keeping it open.
 #[derive(Clone)]
-pub struct Held(Weak<()>);
+pub struct OpenTracker(Weak<()>);
 
-impl Held {
+impl OpenTracker {
     /// Returns `true` until the log, the state machine and the writer are dropped and the database is closed.
     #[must_use]
-    pub fn is_held(&self) -> bool {
+    pub fn is_open(&self) -> bool {
         self.0.strong_count() > 0
     }
 }
@@ -151,7 +151,7 @@ pub struct Storage {
     /// Whether this member is rejoining after data loss. See [`Storage::mark_rejoining`].
     pub returning: bool,
     pub(super) writer: Writer,
-    held: Held,
+    open_tracker: OpenTracker,
     /// Lets tests inject faults into the database.
     #[cfg(test)]
     pub database: Weak<Database>,
@@ -163,25 +163,25 @@ impl Storage {
     /// # Errors
     /// See [`OpenError`]. A rejected directory keeps its log and state.
     pub fn open(path: &Path, identity: &Identity) -> Result<Self, OpenError> {
-        let directory = |error| OpenError::Directory { path: path.to_owned(), error };
-        std::fs::create_dir_all(path).map_err(directory)?;
+        let directory_error = |error| OpenError::Directory { path: path.to_owned(), error };
+        std::fs::create_dir_all(path).map_err(directory_error)?;
         let database = Arc::new(open_database(path)?);
-        let damaged = |why: String| OpenError::Damaged { path: path.to_owned(), why };
+        let damaged = |reason: String| OpenError::Damaged { path: path.to_owned(), why: reason };
         check_identity(&database, path, identity)?;
-        let log = load::log(&database).map_err(damaged)?;
-        let state = load::state(&database).map_err(damaged)?;
+        let log = load::read_log(&database).map_err(damaged)?;
+        let state = load::read_state(&database).map_err(damaged)?;
         let returning = database.get(keys::META, keys::RETURNING).map_err(damaged)?;
         let snapshots = SnapshotStore::open(path.join("snapshot")).map_err(damaged)?;
-        let held_through = state.applied.max(snapshots.newest()).map(|id| id.index);
-        if log.purged.map(|id| id.index) > held_through {
+        let covered_index = state.applied.max(snapshots.last_log_id()).map(|id| id.index);
+        if log.purged.map(|id| id.index) > covered_index {
             return Err(damaged("entries are missing between the stored state and the start of the log".into()));
         }
-        sweep(&database, state.generation).map_err(damaged)?;
-        let pristine = log.is_empty() && state.applied.is_none() && snapshots.newest().is_none();
-        let held = Held(Arc::downgrade(&database.open));
+        delete_inactive_generations(&database, state.generation).map_err(damaged)?;
+        let pristine = log.is_empty() && state.applied.is_none() && snapshots.last_log_id().is_none();
+        let open_tracker = OpenTracker(Arc::downgrade(&database.open_token));
         #[cfg(test)]
         let weak = Arc::downgrade(&database);
-        let writer = Writer::start(database.clone()).map_err(directory)?;
+        let writer = Writer::start(database.clone()).map_err(directory_error)?;
         Ok(Self {
             log: LogStore::new(database, writer.clone(), log),
             machine: StateMachine::new(writer.clone(), snapshots.clone(), state),
@@ -189,7 +189,7 @@ impl Storage {
             pristine,
             returning: returning.is_some(),
             writer,
-            held,
+            open_tracker,
             #[cfg(test)]
             database: weak,
         })
@@ -203,15 +203,15 @@ impl Storage {
 
     /// Returns a tracker that reports whether the database is still open.
     #[must_use]
-    pub fn held(&self) -> Held {
-        self.held.clone()
+    pub fn open_tracker(&self) -> OpenTracker {
+        self.open_tracker.clone()
     }
 
     /// Durably marks this member as rejoining after data loss. [`RejoinMarker::clear`] removes the mark.
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub async fn set_returning(&mut self) -> io::Result<()> {
+    pub async fn mark_rejoining(&mut self) -> io::Result<()> {
         self.returning = true;
         let write = (keys::META, keys::RETURNING.to_vec(), Some(vec![1]));
         self.writer.write(vec![write], None, true).await
@@ -219,20 +219,20 @@ impl Storage {
 
     /// Returns a handle for clearing the rejoin mark later.
     #[must_use]
-    pub fn end_of_return(&self) -> EndOfReturn {
-        EndOfReturn(self.writer.clone())
+    pub fn rejoin_marker(&self) -> RejoinMarker {
+        RejoinMarker(self.writer.clone())
     }
 }
 
 /// Handle for clearing the mark set by [`Storage::mark_rejoining`].
-pub struct EndOfReturn(Writer);
+pub struct RejoinMarker(Writer);
 
-impl EndOfReturn {
+impl RejoinMarker {
     /// Durably records that this member has recovered its data.
     ///
     /// # Errors
     /// Fails if the write fails.
-    pub async fn note(&self) -> io::Result<()> {
+    pub async fn clear(&self) -> io::Result<()> {
         let write = (keys::META, keys::RETURNING.to_vec(), None);
         self.0.write(vec![write], None, true).await
     }
@@ -246,47 +246,47 @@ pub(super) fn open_database(path: &Path) -> Result<Database, OpenError> {
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
-    options.set_max_total_wal_size(MAX_WAL);
+    options.set_max_total_wal_size(MAX_WAL_BYTES);
     options.set_keep_log_file_num(4);
     // The default is 2 MiB per file being compacted.
-    options.set_compaction_readahead_size(READ_AHEAD);
+    options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     // There is only one writer thread.
     options.set_allow_concurrent_memtable_write(false);
     options.set_max_open_files(512);
     let family = family_options();
     let families = [keys::META, keys::LOG, keys::STATE].map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
     let opened = rocksdb::DBWithThreadMode::open_cf_descriptors(&options, path.join("db"), families);
-    let db = opened.map_err(|error| refused(path, &error))?;
+    let db = opened.map_err(|error| to_open_error(path, &error))?;
     Ok(Database {
         db,
-        open: Arc::default(),
+        open_token: Arc::default(),
         #[cfg(test)]
         commits_left: u64::MAX.into(),
     })
 }
 
-fn refused(path: &Path, error: &rocksdb::Error) -> OpenError {
+fn to_open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
     let path = path.to_owned();
-    let why = error.to_string();
-    if why.contains("While lock file") || why.contains("lock hold by current process") {
+    let reason = error.to_string();
+    if reason.contains("While lock file") || reason.contains("lock hold by current process") {
         OpenError::Locked(path)
     } else if error.kind() == rocksdb::ErrorKind::IOError {
-        let error = io::Error::other(why);
+        let error = io::Error::other(reason);
         OpenError::Directory { path, error }
     } else {
-        OpenError::Damaged { path, why }
+        OpenError::Damaged { path, why: reason }
     }
 }
 
 fn family_options() -> Options {
     let mut options = Options::default();
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
-    options.set_write_buffer_size(WRITE_BUFFER);
-    options.set_level_zero_file_num_compaction_trigger(UNSORTED);
-    options.set_level_zero_slowdown_writes_trigger(3 * UNSORTED);
-    options.set_level_zero_stop_writes_trigger(5 * UNSORTED);
+    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    options.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
+    options.set_level_zero_slowdown_writes_trigger(3 * LEVEL0_COMPACTION_TRIGGER);
+    options.set_level_zero_stop_writes_trigger(5 * LEVEL0_COMPACTION_TRIGGER);
     let mut tables = BlockBasedOptions::default();
-    tables.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE));
+    tables.set_block_cache(&Cache::new_lru_cache(BLOCK_CACHE_BYTES));
     options.set_block_based_table_factory(&tables);
     options
 }
@@ -294,8 +294,8 @@ fn family_options() -> Options {
 /// Records the owner of a new database, or verifies the owner and format version of an existing one.
 fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Result<(), OpenError> {
     let path = path.to_owned();
-    let damaged = |why: String| OpenError::Damaged { path: path.clone(), why };
-    let format = load::number(database, keys::FORMAT).map_err(damaged)?;
+    let damaged = |reason: String| OpenError::Damaged { path: path.clone(), why: reason };
+    let format = load::read_meta_u64(database, keys::FORMAT).map_err(damaged)?;
     if format.is_some_and(|format| format > FORMAT_VERSION) {
         let format = format.unwrap_or_default();
         return Err(damaged(format!(
@@ -310,14 +310,14 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
             let mut batch = rocksdb::WriteBatch::default();
             let family = database.family(keys::META).map_err(damaged)?;
             batch.put_cf(&family, keys::FORMAT, FORMAT_VERSION.to_be_bytes());
-            synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
+            write_synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
         }
         Some(bytes) => {
             let text = String::from_utf8_lossy(&bytes).into_owned();
-            let (name, founding) = text.split_once('\n').unwrap_or((&text, ""));
+            let (name, cluster) = text.split_once('\n').unwrap_or((&text, ""));
             Err(OpenError::Foreign {
                 path,
-                was: format!("member {name} of the cluster {founding}"),
+                was: format!("member {name} of the cluster {cluster}"),
                 is: format!("member {} of {}", identity.name, identity.founding),
             })
         }
@@ -330,22 +330,22 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
             let family = database.family(keys::META).map_err(damaged)?;
             batch.put_cf(&family, keys::FORMAT, FORMAT_VERSION.to_be_bytes());
             batch.put_cf(&family, keys::IDENTITY, identity.render());
-            synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
+            write_synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
         }
     }
 }
 
 /// Deletes every state generation except the active one. An interrupted snapshot install can leave others behind.
-fn sweep(database: &Database, generation: u64) -> Result<(), String> {
+fn delete_inactive_generations(database: &Database, generation: u64) -> Result<(), String> {
     let family = database.family(keys::STATE)?;
-    let mut stray = false;
+    let mut has_inactive = false;
     for end in [rocksdb::IteratorMode::Start, rocksdb::IteratorMode::End] {
         if let Some(item) = database.db.iterator_cf(&family, end).next() {
             let (key, _) = item.map_err(|error| error.to_string())?;
-            stray |= !key.starts_with(&generation.to_be_bytes());
+            has_inactive |= !key.starts_with(&generation.to_be_bytes());
         }
     }
-    if !stray {
+    if !has_inactive {
         return Ok(());
     }
     let mut batch = rocksdb::WriteBatch::default();
@@ -353,10 +353,10 @@ fn sweep(database: &Database, generation: u64) -> Result<(), String> {
     let to = (generation + 1).to_be_bytes();
     batch.delete_range_cf(&family, 0_u64.to_be_bytes(), from);
     batch.delete_range_cf(&family, to, u64::MAX.to_be_bytes());
-    synced(database, batch).map_err(|error| error.to_string())
+    write_synced(database, batch).map_err(|error| error.to_string())
 }
 
-pub(super) fn synced(database: &Database, batch: rocksdb::WriteBatch) -> io::Result<()> {
+pub(super) fn write_synced(database: &Database, batch: rocksdb::WriteBatch) -> io::Result<()> {
     let mut options = rocksdb::WriteOptions::default();
     options.set_sync(true);
     let written = database.db.write_opt(batch, &options);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 openraft::declare_raft_types!(
     /// Fairlead's Raft types.
     pub TypeConfig:
-        D = Logged,
+        D = EncodedEntry,
         R = Outcome,
         NodeId = u64,
         Node = MemberAddress,
@@ -21,20 +21,20 @@ openraft::declare_raft_types!(
 /// Clones share both. The log and every replication stream reuse the bytes without encoding again, and the state
 /// machine takes the decoded entry.
 #[derive(Clone, Debug)]
-pub struct Logged {
+pub struct EncodedEntry {
     encoded: Bytes,
-    is_known: bool,
+    has_known_command: bool,
     /// The decoded entry. Taken when it is applied, to save memory: the log caches many applied entries.
     entry: Arc<Mutex<Option<Box<LoggedEntry>>>>,
 }
 
-impl PartialEq for Logged {
+impl PartialEq for EncodedEntry {
     fn eq(&self, other: &Self) -> bool {
         self.encoded == other.encoded
     }
 }
 
-impl Logged {
+impl EncodedEntry {
     /// Decodes an entry. Copies the bytes, because a slice would keep the whole enclosing message alive.
     ///
     /// # Errors
@@ -44,8 +44,8 @@ impl Logged {
     }
 
     fn new(entry: LoggedEntry, encoded: Bytes) -> Self {
-        let is_known = entry.command.as_ref().is_some_and(|command| command.kind.is_some());
-        Self { encoded, is_known, entry: Arc::new(Mutex::new(Some(Box::new(entry)))) }
+        let has_known_command = entry.command.as_ref().is_some_and(|command| command.kind.is_some());
+        Self { encoded, has_known_command, entry: Arc::new(Mutex::new(Some(Box::new(entry)))) }
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Box<LoggedEntry>>> {
@@ -75,19 +75,19 @@ impl Logged {
 
     /// Returns whether this binary recognizes the entry's command. It does not if the command is missing or too new.
     #[must_use]
-    pub fn is_known(&self) -> bool {
-        self.is_known
+    pub fn has_known_command(&self) -> bool {
+        self.has_known_command
     }
 }
 
-impl From<LoggedEntry> for Logged {
+impl From<LoggedEntry> for EncodedEntry {
     fn from(entry: LoggedEntry) -> Self {
         let encoded = entry.encode_to_vec().into();
         Self::new(entry, encoded)
     }
 }
 
-impl fmt::Display for Logged {
+impl fmt::Display for EncodedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "entry of {} bytes", self.encoded.len())
     }
@@ -123,7 +123,7 @@ pub fn member_id(name: &str) -> u64 {
 }
 
 /// Derives the cluster fingerprint, which peer requests must carry, from the canonical initial cluster string.
-pub(crate) fn fingerprint(founding: &str) -> String {
-    let hash = Sha256::digest(founding.as_bytes());
+pub(crate) fn fingerprint(initial_cluster: &str) -> String {
+    let hash = Sha256::digest(initial_cluster.as_bytes());
     hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }

@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8] = b"FAIRLEAD-SNAPSHOT-1\n";
-const SUM: u64 = 32;
+const CHECKSUM_LEN: u64 = 32;
 /// Maximum size of one record: enough for an event with the old and new versions of an object, with headroom.
-const MAX_RECORD: u64 = 64 * 1024 * 1024;
-const BUFFER: usize = 256 * 1024;
+const MAX_RECORD_BYTES: u64 = 64 * 1024 * 1024;
+const BUFFER_BYTES: usize = 256 * 1024;
 
 /// An open snapshot file. Replacing the file on disk does not affect reads through this handle.
 ///
@@ -35,13 +35,13 @@ struct Handle {
     file: File,
     length: u64,
     /// Path of the file until it becomes the current snapshot. Deleted on drop.
-    aside: PathBuf,
+    temp_path: PathBuf,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
         // The path no longer exists if the file became the current snapshot.
-        let _ = std::fs::remove_file(&self.aside);
+        let _ = std::fs::remove_file(&self.temp_path);
     }
 }
 
@@ -50,9 +50,9 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// Fails if the file's metadata cannot be read.
-    pub fn new(file: File, aside: PathBuf) -> io::Result<Self> {
+    pub fn new(file: File, temp_path: PathBuf) -> io::Result<Self> {
         let length = file.metadata()?.len();
-        Ok(Self(Arc::new(Handle { file, length, aside })))
+        Ok(Self(Arc::new(Handle { file, length, temp_path })))
     }
 
     /// Returns the file's length in bytes.
@@ -65,7 +65,7 @@ impl SnapshotFile {
     ///
     /// # Errors
     /// Fails on an I/O error, or with `InvalidInput` if the handle has been cloned.
-    pub fn measured(self) -> io::Result<Self> {
+    pub fn refresh_length(self) -> io::Result<Self> {
         let mut handle = Arc::try_unwrap(self.0).map_err(|_| io::ErrorKind::InvalidInput)?;
         handle.length = handle.file.metadata()?.len();
         Ok(Self(Arc::new(handle)))
@@ -73,37 +73,37 @@ impl SnapshotFile {
 
     /// Returns the path that the file has until it becomes the current snapshot.
     #[must_use]
-    pub fn aside(&self) -> &Path {
-        &self.0.aside
+    pub fn temp_path(&self) -> &Path {
+        &self.0.temp_path
     }
 
     /// Reads `max_len` bytes at `offset`, or fewer at the end of the file.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn piece(&self, offset: u64, at_most: usize) -> io::Result<Vec<u8>> {
-        let left = usize::try_from(self.0.length.saturating_sub(offset)).unwrap_or(usize::MAX);
-        let mut piece = vec![0; left.min(at_most)];
-        self.0.file.read_exact_at(&mut piece, offset)?;
-        Ok(piece)
+    pub fn read_chunk(&self, offset: u64, max_len: usize) -> io::Result<Vec<u8>> {
+        let remaining = usize::try_from(self.0.length.saturating_sub(offset)).unwrap_or(usize::MAX);
+        let mut chunk = vec![0; remaining.min(max_len)];
+        self.0.file.read_exact_at(&mut chunk, offset)?;
+        Ok(chunk)
     }
 
     /// Returns a reader that starts at the beginning of the file.
     pub fn reader(&self) -> impl Read + use<> {
-        self.position()
+        self.cursor()
     }
 
-    fn position(&self) -> Position {
-        Position { file: self.clone(), offset: 0 }
+    fn cursor(&self) -> FileCursor {
+        FileCursor { file: self.clone(), offset: 0 }
     }
 
     /// Verifies the checksum and returns the snapshot's metadata.
     ///
     /// # Errors
     /// Fails if the file is unreadable, corrupt or written by a newer version.
-    pub fn check(&self) -> io::Result<SnapshotMeta> {
-        let mut reader = Reader::open(self)?;
-        let meta = reader.meta()?;
+    pub fn verify(&self) -> io::Result<SnapshotMeta> {
+        let mut reader = ChecksumReader::open(self)?;
+        let meta = reader.read_meta()?;
         io::copy(&mut reader, &mut io::sink())?;
         reader.finish()?;
         Ok(meta)
@@ -114,15 +114,15 @@ impl SnapshotFile {
     /// # Errors
     /// Fails if the file is unreadable, corrupt or written by a newer version.
     pub fn decode(&self) -> io::Result<(SnapshotMeta, Snapshot)> {
-        let mut reader = Reader::open(self)?;
-        let meta = reader.meta()?;
-        let mut failed = None;
+        let mut reader = ChecksumReader::open(self)?;
+        let meta = reader.read_meta()?;
+        let mut read_error = None;
         let records = std::iter::from_fn(|| {
-            let next = (reader.left > 0).then(|| reader.record::<StateRecord>())?;
-            next.map_err(|error| failed = Some(error)).ok()
+            let next = (reader.remaining > 0).then(|| reader.read_record::<StateRecord>())?;
+            next.map_err(|error| read_error = Some(error)).ok()
         });
         let snapshot = Snapshot::from_records(records);
-        if let Some(error) = failed {
+        if let Some(error) = read_error {
             return Err(error);
         }
         // Trust the decoded records only after verifying the checksum.
@@ -132,17 +132,17 @@ impl SnapshotFile {
     }
 }
 
-fn damaged(why: impl std::fmt::Display) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot can't be read: {why}"))
+fn damaged(reason: impl std::fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot can't be read: {reason}"))
 }
 
 /// Writes a snapshot of `state` to `file` and syncs it.
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub fn write(file: File, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<File> {
-    let to = encode(BufWriter::with_capacity(BUFFER, file), meta, view)?;
-    let file = to.into_inner().map_err(io::IntoInnerError::into_error)?;
+pub fn write(file: File, meta: &SnapshotMeta, state: &Snapshot) -> io::Result<File> {
+    let writer = encode(BufWriter::with_capacity(BUFFER_BYTES, file), meta, state)?;
+    let file = writer.into_inner().map_err(io::IntoInnerError::into_error)?;
     file.sync_all()?;
     Ok(file)
 }
@@ -151,34 +151,34 @@ pub fn write(file: File, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<Fil
 ///
 /// # Errors
 /// Returns any I/O error from `writer`.
-pub fn encode<W: io::Write>(mut to: W, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<W> {
+pub fn encode<W: io::Write>(mut writer: W, meta: &SnapshotMeta, state: &Snapshot) -> io::Result<W> {
     let mut hasher = Sha256::new();
     let mut put = |bytes: &[u8]| {
         hasher.update(bytes);
-        to.write_all(bytes)
+        writer.write_all(bytes)
     };
     put(MAGIC)?;
-    put(&codec::snapshot_meta(meta).encode_length_delimited_to_vec())?;
+    put(&codec::encode_snapshot_meta(meta).encode_length_delimited_to_vec())?;
     let mut length = Vec::new();
-    for record in view.encoded_records() {
+    for record in state.encoded_records() {
         length.clear();
         encode_varint(record.len() as u64, &mut length);
         put(&length)?;
         put(&record)?;
     }
-    let sum = hasher.finalize();
-    to.write_all(&sum)?;
-    to.flush()?;
-    Ok(to)
+    let checksum = hasher.finalize();
+    writer.write_all(&checksum)?;
+    writer.flush()?;
+    Ok(writer)
 }
 
 /// A reader with its own offset, so that several can read one file concurrently.
-struct Position {
+struct FileCursor {
     file: SnapshotFile,
     offset: u64,
 }
 
-impl Read for Position {
+impl Read for FileCursor {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.file.0.file.read_at(buffer, self.offset)?;
         self.offset += count as u64;
@@ -187,21 +187,24 @@ impl Read for Position {
 }
 
 /// Reads and hashes a snapshot file up to its trailing checksum.
-struct Reader {
-    from: BufReader<Position>,
+struct ChecksumReader {
+    inner: BufReader<FileCursor>,
     hasher: Sha256,
     /// Number of unread bytes before the checksum.
-    left: u64,
+    remaining: u64,
 }
 
-impl Reader {
+impl ChecksumReader {
     fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
         let length = snapshot.length();
-        let Some(body) = length.checked_sub(SUM).filter(|body| *body >= MAGIC.len() as u64) else {
+        let Some(body_len) = length.checked_sub(CHECKSUM_LEN).filter(|body_len| *body_len >= MAGIC.len() as u64) else {
             return Err(damaged("the file is too short"));
         };
-        let mut reader =
-            Self { from: BufReader::with_capacity(BUFFER, snapshot.position()), hasher: Sha256::new(), left: body };
+        let mut reader = Self {
+            inner: BufReader::with_capacity(BUFFER_BYTES, snapshot.cursor()),
+            hasher: Sha256::new(),
+            remaining: body_len,
+        };
         let mut magic = [0; MAGIC.len()];
         reader.read_exact(&mut magic)?;
         if magic != MAGIC {
@@ -210,13 +213,13 @@ impl Reader {
         Ok(reader)
     }
 
-    fn meta(&mut self) -> io::Result<SnapshotMeta> {
-        let meta: wire::SnapshotMeta = self.record()?;
-        codec::to_snapshot_meta(&meta).map_err(damaged)
+    fn read_meta(&mut self) -> io::Result<SnapshotMeta> {
+        let meta: wire::SnapshotMeta = self.read_record()?;
+        codec::decode_snapshot_meta(&meta).map_err(damaged)
     }
 
     /// Reads the next length-delimited message.
-    fn record<T: Message + Default>(&mut self) -> io::Result<T> {
+    fn read_record<T: Message + Default>(&mut self) -> io::Result<T> {
         let mut length = 0_u64;
         for shift in (0..35).step_by(7) {
             let mut byte = [0];
@@ -226,7 +229,7 @@ impl Reader {
                 break;
             }
         }
-        if length > self.left.min(MAX_RECORD) {
+        if length > self.remaining.min(MAX_RECORD_BYTES) {
             return Err(damaged("a record has an invalid length"));
         }
         let mut bytes = vec![0; usize::try_from(length).map_err(damaged)?];
@@ -235,42 +238,43 @@ impl Reader {
     }
 
     fn finish(mut self) -> io::Result<()> {
-        let mut sum = [0; SUM as usize];
-        self.from.read_exact(&mut sum)?;
-        if self.left == 0 && self.hasher.finalize()[..] == sum {
+        let mut checksum = [0; CHECKSUM_LEN as usize];
+        self.inner.read_exact(&mut checksum)?;
+        if self.remaining == 0 && self.hasher.finalize()[..] == checksum {
             return Ok(());
         }
         Err(damaged("the checksum does not match"))
     }
 }
 
-impl Read for Reader {
+impl Read for ChecksumReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = usize::try_from(self.left).unwrap_or(usize::MAX).min(buffer.len());
-        let count = self.from.read(&mut buffer[..most])?;
+        let max_len = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(buffer.len());
+        let count = self.inner.read(&mut buffer[..max_len])?;
         self.hasher.update(&buffer[..count]);
-        self.left -= count as u64;
+        self.remaining -= count as u64;
         Ok(count)
     }
 }
 
 /// Converts the state's records into database writes for `generation`, in batches of about `batch_bytes`.
-pub fn batches(generation: u64, view: &Snapshot, bytes: usize) -> impl Iterator<Item = Vec<Write>> + '_ {
-    let mut writes = view.records().filter_map(|record| record.kind).flat_map(move |kind| writes(generation, kind));
+pub fn write_batches(generation: u64, state: &Snapshot, batch_bytes: usize) -> impl Iterator<Item = Vec<Write>> + '_ {
+    let mut writes =
+        state.records().filter_map(|record| record.kind).flat_map(move |kind| record_writes(generation, kind));
     std::iter::from_fn(move || {
         let mut batch = Vec::new();
         let mut size = 0;
-        while size < bytes
+        while size < batch_bytes
             && let Some(next) = writes.next()
         {
-            size += writer::bytes(std::slice::from_ref(&next));
+            size += writer::total_bytes(std::slice::from_ref(&next));
             batch.push(next);
         }
         (!batch.is_empty()).then_some(batch)
     })
 }
 
-fn writes(generation: u64, kind: Kind) -> Vec<Write> {
+fn record_writes(generation: u64, kind: Kind) -> Vec<Write> {
     let put = |key: Vec<u8>, value: Vec<u8>| (keys::STATE, key, Some(value));
     let key = |tag, rest: &[u8]| keys::state(generation, tag, rest);
     match kind {
@@ -292,15 +296,15 @@ fn writes(generation: u64, kind: Kind) -> Vec<Write> {
             None => Vec::new(),
         },
         Kind::Session(mut session) => {
-            let kept = std::mem::take(&mut session.writes);
+            let session_writes = std::mem::take(&mut session.writes);
             let header = put(key(keys::tag::SESSION, session.client.as_bytes()), session.encode_to_vec());
-            let one = |write: wire::SessionWrite| {
+            let single_write = |write: wire::SessionWrite| {
                 let key = keys::session_write(generation, &session.client, write.sequence);
                 let client = session.client.clone();
-                let one = Session { client, writes: vec![write], ..Session::default() };
-                put(key, one.encode_to_vec())
+                let single_write = Session { client, writes: vec![write], ..Session::default() };
+                put(key, single_write.encode_to_vec())
             };
-            std::iter::once(header).chain(kept.into_iter().map(one)).collect()
+            std::iter::once(header).chain(session_writes.into_iter().map(single_write)).collect()
         }
     }
 }

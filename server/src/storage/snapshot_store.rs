@@ -8,7 +8,7 @@ use crate::machine::Snapshot;
 use crate::storage::raft_types::{LogId, SnapshotMeta, TypeConfig};
 use crate::storage::snapshot::{self, SnapshotFile};
 use fairlead_proto::failpoint::{self, Point};
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
@@ -18,11 +18,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::io::AsyncWriteExt as _;
 
-const CURRENT: &str = "current";
-const ASIDE: &str = ".partial";
+const CURRENT_FILE: &str = "current";
+const TEMP_SUFFIX: &str = ".partial";
 
 /// A snapshot file with its metadata, in the form that openraft uses.
-pub type Built = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
+pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// Handle to the snapshot directory. Cheap to clone.
 #[derive(Clone)]
@@ -31,10 +31,10 @@ pub struct SnapshotStore(Arc<Inner>);
 struct Inner {
     directory: PathBuf,
     /// Last log ID in the current snapshot. The lock is held while the file is replaced.
-    newest: Mutex<Option<LogId>>,
+    last_log_id: Mutex<Option<LogId>>,
     /// Size of the current snapshot in bytes.
     length: AtomicU64,
-    count: AtomicU64,
+    next_temp_id: AtomicU64,
 }
 
 impl SnapshotStore {
@@ -46,26 +46,27 @@ impl SnapshotStore {
     pub fn open(directory: PathBuf) -> Result<Self, String> {
         let store = Self(Arc::new(Inner {
             directory,
-            newest: Mutex::new(None),
+            last_log_id: Mutex::new(None),
             length: AtomicU64::new(0),
-            count: AtomicU64::new(0),
+            next_temp_id: AtomicU64::new(0),
         }));
-        let meta = store.sweep().and_then(|()| store.current());
-        let meta = meta.map_err(|error| format!("{}: {error}", store.0.directory.join(CURRENT).display()))?;
-        if let Some(built) = &meta {
-            let length = built.snapshot.length();
+        let current = store.remove_temp_files().and_then(|()| store.current());
+        let current =
+            current.map_err(|error| format!("{}: {error}", store.0.directory.join(CURRENT_FILE).display()))?;
+        if let Some(raft_snapshot) = &current {
+            let length = raft_snapshot.snapshot.length();
             store.0.length.store(length, Ordering::Relaxed);
         }
-        let newest = meta.and_then(|built| built.meta.last_log_id);
-        *store.0.newest.lock().unwrap_or_else(PoisonError::into_inner) = newest;
+        let current_log_id = current.and_then(|raft_snapshot| raft_snapshot.meta.last_log_id);
+        *store.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner) = current_log_id;
         Ok(store)
     }
 
-    fn sweep(&self) -> io::Result<()> {
+    fn remove_temp_files(&self) -> io::Result<()> {
         std::fs::create_dir_all(&self.0.directory)?;
         for entry in std::fs::read_dir(&self.0.directory)? {
             let path = entry?.path();
-            if path.to_string_lossy().ends_with(ASIDE) {
+            if path.to_string_lossy().ends_with(TEMP_SUFFIX) {
                 std::fs::remove_file(path)?;
             }
         }
@@ -80,8 +81,8 @@ impl SnapshotStore {
 
     /// Returns the last log ID in the current snapshot.
     #[must_use]
-    pub fn newest(&self) -> Option<LogId> {
-        *self.0.newest.lock().unwrap_or_else(PoisonError::into_inner)
+    pub fn last_log_id(&self) -> Option<LogId> {
+        *self.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the size of the current snapshot in bytes, or 0 if there is none.
@@ -94,101 +95,101 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// Fails on an I/O error or if the snapshot is damaged.
-    pub fn current(&self) -> io::Result<Option<Built>> {
-        let file = match File::open(self.0.directory.join(CURRENT)) {
+    pub fn current(&self) -> io::Result<Option<RaftSnapshot>> {
+        let file = match File::open(self.0.directory.join(CURRENT_FILE)) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let snapshot = SnapshotFile::new(file, self.aside())?;
-        let meta = snapshot.check()?;
-        Ok(Some(Built { meta, snapshot }))
+        let snapshot = SnapshotFile::new(file, self.new_temp_path())?;
+        let meta = snapshot.verify()?;
+        Ok(Some(RaftSnapshot { meta, snapshot }))
     }
 
     /// Makes a complete, synced file the current snapshot, unless the current one is at least as new.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn adopt(&self, snapshot: &SnapshotFile, reflects: Option<LogId>) -> io::Result<()> {
-        let mut newest = self.0.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        if newest.is_some() && reflects <= *newest {
+    pub fn make_current(&self, snapshot: &SnapshotFile, last_log_id: Option<LogId>) -> io::Result<()> {
+        let mut current_log_id = self.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner);
+        if current_log_id.is_some() && last_log_id <= *current_log_id {
             return Ok(());
         }
-        if snapshot.aside().parent() != Some(self.0.directory.as_path()) {
-            drop(newest);
-            return self.adopt(&self.copied(snapshot)?, reflects);
+        if snapshot.temp_path().parent() != Some(self.0.directory.as_path()) {
+            drop(current_log_id);
+            return self.make_current(&self.copy_in(snapshot)?, last_log_id);
         }
-        std::fs::rename(snapshot.aside(), self.0.directory.join(CURRENT))?;
+        std::fs::rename(snapshot.temp_path(), self.0.directory.join(CURRENT_FILE))?;
         failpoint::pass(Point::SnapshotNamed);
         File::open(&self.0.directory)?.sync_all()?;
-        *newest = reflects;
+        *current_log_id = last_log_id;
         self.0.length.store(snapshot.length(), Ordering::Relaxed);
         Ok(())
     }
 
     /// Copies a snapshot from another directory to a temporary file in this one.
-    fn copied(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotFile> {
-        let aside = self.aside();
-        let mut file = readable(&aside)?;
+    fn copy_in(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotFile> {
+        let temp_path = self.new_temp_path();
+        let mut file = create_read_write(&temp_path)?;
         io::copy(&mut snapshot.reader(), &mut file)?;
         file.sync_all()?;
-        SnapshotFile::new(file, aside)
+        SnapshotFile::new(file, temp_path)
     }
 
     /// Returns an unused temporary path.
-    fn aside(&self) -> PathBuf {
-        let count = self.0.count.fetch_add(1, Ordering::Relaxed);
-        self.0.directory.join(format!("{count}{ASIDE}"))
+    fn new_temp_path(&self) -> PathBuf {
+        let temp_id = self.0.next_temp_id.fetch_add(1, Ordering::Relaxed);
+        self.0.directory.join(format!("{temp_id}{TEMP_SUFFIX}"))
     }
 
     /// Returns a builder for a snapshot of exactly this `state`.
     #[must_use]
-    pub fn builder(&self, meta: SnapshotMeta, view: Snapshot) -> SnapshotBuilder {
+    pub fn builder(&self, meta: SnapshotMeta, state: Snapshot) -> SnapshotBuilder {
         let store = self.clone();
-        SnapshotBuilder { store, meta, view }
+        SnapshotBuilder { store, meta, state }
     }
 
     /// Starts receiving a snapshot into a temporary file.
     ///
     /// # Errors
     /// Fails if the file cannot be created.
-    pub async fn receive(&self) -> io::Result<Incoming> {
-        let aside = self.aside();
-        let file = readable(&aside)?;
+    pub async fn receive(&self) -> io::Result<IncomingSnapshot> {
+        let temp_path = self.new_temp_path();
+        let file = create_read_write(&temp_path)?;
         // From here on, dropping the handle deletes the file.
-        let handle = SnapshotFile::new(file.try_clone()?, aside)?;
-        Ok(Incoming { handle, file: tokio::fs::File::from_std(file), hasher: Sha256::new() })
+        let handle = SnapshotFile::new(file.try_clone()?, temp_path)?;
+        Ok(IncomingSnapshot { handle, file: tokio::fs::File::from_std(file), hasher: Sha256::new() })
     }
 }
 
-fn readable(path: &PathBuf) -> io::Result<File> {
+fn create_read_write(path: &PathBuf) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(true).create_new(true).open(path)
 }
 
 /// A snapshot that is being received.
-pub struct Incoming {
+pub struct IncomingSnapshot {
     handle: SnapshotFile,
     file: tokio::fs::File,
     hasher: Sha256,
 }
 
-impl Incoming {
+impl IncomingSnapshot {
     /// Appends a chunk.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub async fn write(&mut self, piece: &[u8]) -> io::Result<()> {
-        self.hasher.update(piece);
-        self.file.write_all(piece).await
+    pub async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
+        self.hasher.update(chunk);
+        self.file.write_all(chunk).await
     }
 
     /// Verifies the received bytes against the sender's `checksum`, syncs the file and returns the snapshot.
     ///
     /// # Errors
     /// Fails on an I/O error or if the snapshot is damaged.
-    pub async fn finish(mut self, sum: &[u8]) -> io::Result<Built> {
-        if self.hasher.finalize()[..] != *sum {
+    pub async fn finish(mut self, checksum: &[u8]) -> io::Result<RaftSnapshot> {
+        if self.hasher.finalize()[..] != *checksum {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the received snapshot does not match its checksum",
@@ -197,10 +198,10 @@ impl Incoming {
         self.file.flush().await?;
         self.file.sync_all().await?;
         let handle = self.handle;
-        let checked = aside(move || {
-            let snapshot = handle.measured()?;
-            let meta = snapshot.check()?;
-            Ok::<_, io::Error>(Built { meta, snapshot })
+        let checked = spawn_blocking(move || {
+            let snapshot = handle.refresh_length()?;
+            let meta = snapshot.verify()?;
+            Ok::<_, io::Error>(RaftSnapshot { meta, snapshot })
         });
         checked.await.map_err(io::Error::other)?
     }
@@ -210,22 +211,22 @@ impl Incoming {
 pub struct SnapshotBuilder {
     store: SnapshotStore,
     meta: SnapshotMeta,
-    view: Snapshot,
+    state: Snapshot,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(&mut self) -> Result<Built, io::Error> {
-        let (store, meta, view) = (self.store.clone(), self.meta.clone(), self.view.clone());
-        let built = aside(move || {
-            let aside = store.aside();
-            let file = snapshot::write(readable(&aside)?, &meta, &view)?;
-            let snapshot = SnapshotFile::new(file, aside)?;
+    async fn build_snapshot(&mut self) -> Result<RaftSnapshot, io::Error> {
+        let (store, meta, state) = (self.store.clone(), self.meta.clone(), self.state.clone());
+        let raft_snapshot = spawn_blocking(move || {
+            let temp_path = store.new_temp_path();
+            let file = snapshot::write(create_read_write(&temp_path)?, &meta, &state)?;
+            let snapshot = SnapshotFile::new(file, temp_path)?;
             failpoint::pass(Point::SnapshotWritten);
-            store.adopt(&snapshot, meta.last_log_id)?;
-            Ok::<_, io::Error>(Built { meta, snapshot })
+            store.make_current(&snapshot, meta.last_log_id)?;
+            Ok::<_, io::Error>(RaftSnapshot { meta, snapshot })
         });
-        built.await.map_err(io::Error::other)?
+        raft_snapshot.await.map_err(io::Error::other)?
     }
 }

@@ -3,10 +3,10 @@
 //! A crash is simulated by copying the directory of an open database, or by making the writer fail. The reopened
 //! storage must hold a prefix of the writes that includes everything acknowledged.
 
-use super::snapshot_store::Built;
+use super::snapshot_store::RaftSnapshot;
 use super::*;
-use crate::machine::history::WINDOW;
-use crate::storage::raft_types::{Entry, LogId, Logged, SnapshotMeta, TypeConfig, Vote};
+use crate::machine::history::MAX_HISTORY_EVENTS;
+use crate::storage::raft_types::{EncodedEntry, Entry, LogId, SnapshotMeta, TypeConfig, Vote};
 use fairlead_proto::internal::v1 as wire;
 use fairlead_proto::v1::{Kind, Namespace, ObjectMeta, RequestId};
 use futures::TryStreamExt as _;
@@ -22,7 +22,7 @@ use tempfile::TempDir;
 
 type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
 
-fn id(index: u64) -> LogId {
+fn log_id(index: u64) -> LogId {
     LogId::new(LeaderId::new(1, 7), index)
 }
 
@@ -35,7 +35,7 @@ fn entry(index: u64) -> Entry {
     if index == 0 {
         let nodes: std::collections::BTreeMap<_, _> = [(7, Default::default())].into();
         let membership = crate::storage::raft_types::Membership::new(vec![[7].into()], nodes).unwrap();
-        return Entry { log_id: id(0), payload: EntryPayload::Membership(membership) };
+        return Entry { log_id: log_id(0), payload: EntryPayload::Membership(membership) };
     }
     let metadata = ObjectMeta { name: format!("n{index}"), uid: format!("uid-{index}"), ..ObjectMeta::default() };
     let object = Namespace { metadata: Some(metadata), ..Namespace::default() };
@@ -48,7 +48,7 @@ fn entry(index: u64) -> Entry {
     let request_id = RequestId { client: format!("client-{}", index % 3), sequence: index, ..RequestId::default() };
     let logged =
         wire::Entry { at_ms: index, request_id: Some(request_id), command: Some(command), ..Default::default() };
-    Entry { log_id: id(index), payload: EntryPayload::Normal(Logged::from(logged)) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(EncodedEntry::from(logged)) }
 }
 
 fn identity() -> Identity {
@@ -67,7 +67,7 @@ async fn apply(machine: &mut StateMachine, entries: impl IntoIterator<Item = Ent
     machine.apply(futures::stream::iter(entries)).await
 }
 
-async fn logged(log: &mut LogStore) -> Vec<u64> {
+async fn log_indexes(log: &mut LogStore) -> Vec<u64> {
     let entries = log.try_get_log_entries(..).await.unwrap();
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
@@ -79,7 +79,7 @@ fn digest(machine: &StateMachine) -> (u64, String, u64) {
 }
 
 /// Returns the revision and digest after applying entries `0..entries` without storage.
-fn expected(entries: u64) -> (u64, String) {
+fn expected_state(entries: u64) -> (u64, String) {
     let mut snapshot = crate::machine::Snapshot::default();
     for index in 1..entries {
         if let EntryPayload::Normal(logged) = entry(index).payload {
@@ -89,12 +89,12 @@ fn expected(entries: u64) -> (u64, String) {
     (snapshot.state.revision(), snapshot.state.digest_hex())
 }
 
-struct Node {
+struct TestStorage {
     dir: TempDir,
     storage: Option<Storage>,
 }
 
-impl Node {
+impl TestStorage {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let storage = Some(Storage::open(dir.path(), &identity()).unwrap());
@@ -102,26 +102,26 @@ impl Node {
     }
 
     /// Creates storage with entries `0..count` appended, applied one at a time and written to disk.
-    async fn with(count: u64) -> Self {
+    async fn with_entries(count: u64) -> Self {
         let mut node = Self::new();
         for index in 0..count {
-            append(&mut node.get().log, [entry(index)]).await.unwrap();
-            apply(&mut node.get().machine, [entry(index)]).await.unwrap();
+            append(&mut node.storage().log, [entry(index)]).await.unwrap();
+            apply(&mut node.storage().machine, [entry(index)]).await.unwrap();
         }
-        node.get().writer.write(Vec::new(), None, false).await.unwrap();
+        node.storage().writer.write(Vec::new(), None, false).await.unwrap();
         node
     }
 
-    fn get(&mut self) -> &mut Storage {
+    fn storage(&mut self) -> &mut Storage {
         self.storage.as_mut().unwrap()
     }
 
     /// Drops the storage, waits until the database is closed and returns the directory.
     fn close(&mut self) -> &Path {
         if let Some(storage) = self.storage.take() {
-            let held = storage.held();
+            let open_tracker = storage.open_tracker();
             drop(storage);
-            while held.is_held() {
+            while open_tracker.is_open() {
                 std::thread::yield_now();
             }
         }
@@ -131,26 +131,26 @@ impl Node {
     fn reopen(&mut self) -> &mut Storage {
         self.close();
         self.storage = Some(Storage::open(self.dir.path(), &identity()).unwrap());
-        self.get()
+        self.storage()
     }
 
     /// Opens a copy of the directory, as a crash at this moment would leave it.
-    fn crashed(&self) -> Self {
+    fn crash_copy(&self) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        copy(self.dir.path(), dir.path());
+        copy_dir(self.dir.path(), dir.path());
         let storage = Some(Storage::open(dir.path(), &identity()).unwrap());
         Self { dir, storage }
     }
 
-    fn files(&mut self, end: &str) -> Vec<PathBuf> {
+    fn files_with_suffix(&mut self, suffix: &str) -> Vec<PathBuf> {
         let db = self.close().join("db");
-        let mut found: Vec<_> = std::fs::read_dir(db).unwrap().map(|file| file.unwrap().path()).collect();
-        found.retain(|path| path.to_string_lossy().ends_with(end));
-        found.sort();
-        found
+        let mut paths: Vec<_> = std::fs::read_dir(db).unwrap().map(|file| file.unwrap().path()).collect();
+        paths.retain(|path| path.to_string_lossy().ends_with(suffix));
+        paths.sort();
+        paths
     }
 
-    fn refusal(&mut self) -> OpenError {
+    fn open_error(&mut self) -> OpenError {
         self.close();
         match Storage::open(self.dir.path(), &identity()) {
             Ok(_) => panic!("opening the damaged directory should fail"),
@@ -159,42 +159,42 @@ impl Node {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     for file in std::fs::read_dir(from).unwrap() {
         let file = file.unwrap();
         let target = to.join(file.file_name());
         if file.file_type().unwrap().is_dir() {
             std::fs::create_dir_all(&target).unwrap();
-            copy(&file.path(), &target);
+            copy_dir(&file.path(), &target);
         } else {
             std::fs::copy(file.path(), target).unwrap();
         }
     }
 }
 
-fn flip(path: &Path, at: usize) {
+fn flip_bit(path: &Path, offset: usize) {
     let mut bytes = std::fs::read(path).unwrap();
-    bytes[at] ^= 0x20;
+    bytes[offset] ^= 0x20;
     std::fs::write(path, bytes).unwrap();
 }
 
 mod crash;
 mod logs;
-mod refusals;
+mod open_errors;
 mod snapshots;
 
-struct Builder;
+struct SuiteBuilder;
 
-impl openraft::testing::log::StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+impl openraft::testing::log::StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for SuiteBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), openraft::StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let mut storage = Storage::open(dir.path(), &identity()).unwrap();
-        storage.machine.takes_holes = true;
+        storage.machine.allow_gaps = true;
         Ok((dir, storage.log, storage.machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passes_openraft_storage_suite() {
-    openraft::testing::log::Suite::test_all(Builder).await.unwrap();
+    openraft::testing::log::Suite::test_all(SuiteBuilder).await.unwrap();
 }

@@ -21,12 +21,12 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
 /// Limit on the KiB queued or being written. Callers wait when it is reached; an oversized job takes all of it.
-const ROOM: u32 = 16 * 1024;
+const QUEUE_CAPACITY_KIB: u32 = 16 * 1024;
 /// How long deferred writes accumulate before they are written. Only the last value of each key is written, and a crash
 /// means applying this much of the log again.
-const LATER: Duration = Duration::from_millis(250);
+const DEFER_DELAY: Duration = Duration::from_millis(250);
 /// Size at which deferred writes are written without further delay.
-const LATER_BYTES: usize = 2 * 1024 * 1024;
+const MAX_DEFERRED_BYTES: usize = 2 * 1024 * 1024;
 
 /// One write: a column family, a key, and a value (`None` deletes).
 pub type Write = (&'static str, Vec<u8>, Option<Vec<u8>>);
@@ -35,7 +35,7 @@ pub type Write = (&'static str, Vec<u8>, Option<Vec<u8>>);
 pub type DeleteRange = (&'static str, Vec<u8>, Vec<u8>);
 
 /// How a job's completion is reported.
-pub enum Done {
+pub enum Completion {
     /// For a log append: openraft's callback, the written index to update, and the last index of the append.
     Flushed(IOFlushed<TypeConfig>, Arc<AtomicU64>, u64),
     /// For any other write: a channel that receives the result.
@@ -51,18 +51,18 @@ pub struct Job {
     /// Whether the job must be synced to disk before it completes.
     pub sync: bool,
     /// How to report completion.
-    pub done: Done,
+    pub done: Completion,
 }
 
 impl Job {
-    fn is_log(&self) -> bool {
-        matches!(self.done, Done::Flushed(..))
+    fn is_log_append(&self) -> bool {
+        matches!(self.done, Completion::Flushed(..))
     }
 }
 
 /// Returns the total size of the keys and values in `writes`.
 #[must_use]
-pub fn bytes(writes: &[Write]) -> usize {
+pub fn total_bytes(writes: &[Write]) -> usize {
     writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum()
 }
 
@@ -76,7 +76,7 @@ struct Thread {
     handle: Option<JoinHandle<()>>,
     /// Set in simulations, which have no writer thread: the submitter writes inline. Pending deferred writes are lost
     /// on drop, as in a crash.
-    simulated: Option<Arc<Database>>,
+    simulated_database: Option<Arc<Database>>,
 }
 
 impl Drop for Thread {
@@ -96,19 +96,19 @@ impl Drop for Thread {
 
 /// The queue shared by submitters and the writer thread.
 struct Queue {
-    waiting: Mutex<Waiting>,
+    state: Mutex<QueueState>,
     wake: Condvar,
     /// Free capacity in KiB. Closed when the thread exits.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     /// The error that permanently stopped writes, if any.
     failure: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     jobs: Vec<Job>,
-    later: Later,
-    room: Vec<OwnedSemaphorePermit>,
+    deferred: DeferredWrites,
+    permits: Vec<OwnedSemaphorePermit>,
     closed: bool,
     /// Whether the thread is sleeping without a timeout, so that even a deferred write must wake it.
     asleep: bool,
@@ -116,84 +116,84 @@ struct Waiting {
 
 /// Deferred writes, coalesced to the last value of each key.
 #[derive(Default)]
-struct Later {
+struct DeferredWrites {
     writes: HashMap<(&'static str, Vec<u8>), Option<Vec<u8>>>,
     bytes: usize,
-    since: Option<Instant>,
-    room: Vec<OwnedSemaphorePermit>,
+    first_queued_at: Option<Instant>,
+    permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl Later {
-    fn add(&mut self, writes: Vec<Write>, room: OwnedSemaphorePermit) {
-        self.bytes += bytes(&writes);
+impl DeferredWrites {
+    fn add(&mut self, writes: Vec<Write>, permit: OwnedSemaphorePermit) {
+        self.bytes += total_bytes(&writes);
         self.writes.extend(writes.into_iter().map(|(family, key, value)| ((family, key), value)));
-        self.since.get_or_insert_with(Instant::now);
-        self.room.push(room);
+        self.first_queued_at.get_or_insert_with(Instant::now);
+        self.permits.push(permit);
     }
 
     /// Returns the time until these writes are due, or `None` if there are none.
-    fn left(&self) -> Option<Duration> {
-        let left = LATER.saturating_sub(self.since?.elapsed());
-        Some(if self.bytes < LATER_BYTES { left } else { Duration::ZERO })
+    fn time_until_due(&self) -> Option<Duration> {
+        let remaining = DEFER_DELAY.saturating_sub(self.first_queued_at?.elapsed());
+        Some(if self.bytes < MAX_DEFERRED_BYTES { remaining } else { Duration::ZERO })
     }
 }
 
 /// The jobs and deferred writes of one group commit.
 #[derive(Default)]
-struct Taken {
+struct WriteGroup {
     jobs: Vec<Job>,
-    later: Later,
-    _room: Vec<OwnedSemaphorePermit>,
+    deferred: DeferredWrites,
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl Waiting {
+impl QueueState {
     /// Takes the queued jobs, plus the deferred writes if they are due.
-    fn take(&mut self) -> Option<Taken> {
-        let left = self.later.left();
+    fn take(&mut self) -> Option<WriteGroup> {
+        let remaining = self.deferred.time_until_due();
         // Any job other than a log append may depend on earlier deferred writes, so it flushes them.
-        let is_due = left == Some(Duration::ZERO)
-            || left.is_some() && (self.closed || self.jobs.iter().any(|job| !job.is_log()));
+        let is_due = remaining == Some(Duration::ZERO)
+            || remaining.is_some() && (self.closed || self.jobs.iter().any(|job| !job.is_log_append()));
         if !is_due && self.jobs.is_empty() {
             return None;
         }
-        let later = if is_due { std::mem::take(&mut self.later) } else { Later::default() };
-        Some(Taken { jobs: std::mem::take(&mut self.jobs), later, _room: std::mem::take(&mut self.room) })
+        let deferred = if is_due { std::mem::take(&mut self.deferred) } else { DeferredWrites::default() };
+        Some(WriteGroup { jobs: std::mem::take(&mut self.jobs), deferred, _permits: std::mem::take(&mut self.permits) })
     }
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Blocks until there is something to write. Returns `None` once the queue is closed and empty.
-    fn take(&self) -> Option<Taken> {
-        let mut waiting = self.lock();
+    fn take(&self) -> Option<WriteGroup> {
+        let mut state = self.lock();
         loop {
-            if let Some(taken) = waiting.take() {
-                return Some(taken);
+            if let Some(group) = state.take() {
+                return Some(group);
             }
-            if waiting.closed {
+            if state.closed {
                 return None;
             }
-            let left = waiting.later.left();
-            waiting.asleep = left.is_none();
-            let woken = self.wake.wait_timeout(waiting, left.unwrap_or(Duration::MAX));
-            waiting = woken.unwrap_or_else(PoisonError::into_inner).0;
-            waiting.asleep = false;
+            let remaining = state.deferred.time_until_due();
+            state.asleep = remaining.is_none();
+            let woken = self.wake.wait_timeout(state, remaining.unwrap_or(Duration::MAX));
+            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            state.asleep = false;
         }
     }
 }
 
 /// Fails all waiting callers when the writer thread exits, even by panicking.
-struct Ending(Arc<Queue>);
+struct ExitGuard(Arc<Queue>);
 
-impl Drop for Ending {
+impl Drop for ExitGuard {
     fn drop(&mut self) {
-        self.0.room.close();
-        let mut waiting = self.0.lock();
-        waiting.jobs.clear();
-        waiting.later = Later::default();
+        self.0.capacity.close();
+        let mut state = self.0.lock();
+        state.jobs.clear();
+        state.deferred = DeferredWrites::default();
     }
 }
 
@@ -203,25 +203,25 @@ impl Writer {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start(database: Arc<Database>) -> io::Result<Self> {
-        let room = Arc::new(Semaphore::new(ROOM as usize));
+        let capacity = Arc::new(Semaphore::new(QUEUE_CAPACITY_KIB as usize));
         let failure = watch::Sender::new(None);
-        let queue = Arc::new(Queue { waiting: Mutex::default(), wake: Condvar::new(), room, failure });
-        if simulation::is_on() {
-            return Ok(Self(Arc::new(Thread { queue, handle: None, simulated: Some(database) })));
+        let queue = Arc::new(Queue { state: Mutex::default(), wake: Condvar::new(), capacity, failure });
+        if simulation::is_enabled() {
+            return Ok(Self(Arc::new(Thread { queue, handle: None, simulated_database: Some(database) })));
         }
-        let ending = Ending(queue.clone());
+        let exit_guard = ExitGuard(queue.clone());
         let handle = std::thread::Builder::new().name("storage-writer".into()).spawn(move || {
-            run(&database, &ending.0);
+            run(&database, &exit_guard.0);
             // Release the database before the exit guard wakes callers, which may reopen it.
             drop(database);
         })?;
-        Ok(Self(Arc::new(Thread { queue, handle: Some(handle), simulated: None })))
+        Ok(Self(Arc::new(Thread { queue, handle: Some(handle), simulated_database: None })))
     }
 
     /// Waits for queue capacity for `writes`.
-    async fn room(&self, writes: &[Write]) -> io::Result<OwnedSemaphorePermit> {
-        let size = u32::try_from(bytes(writes) / 1024 + 1).unwrap_or(ROOM).min(ROOM);
-        self.0.queue.room.clone().acquire_many_owned(size).await.map_err(|_| gone())
+    async fn reserve(&self, writes: &[Write]) -> io::Result<OwnedSemaphorePermit> {
+        let size = u32::try_from(total_bytes(writes) / 1024 + 1).unwrap_or(QUEUE_CAPACITY_KIB).min(QUEUE_CAPACITY_KIB);
+        self.0.queue.capacity.clone().acquire_many_owned(size).await.map_err(|_| stopped_error())
     }
 
     /// Queues a job without waiting for it to complete.
@@ -229,16 +229,16 @@ impl Writer {
     /// # Errors
     /// Fails if the writer thread has stopped.
     pub async fn submit(&self, job: Job) -> io::Result<()> {
-        let room = self.room(&job.writes).await?;
+        let permit = self.reserve(&job.writes).await?;
         {
-            let mut waiting = self.0.queue.lock();
-            waiting.jobs.push(job);
-            waiting.room.push(room);
+            let mut state = self.0.queue.lock();
+            state.jobs.push(job);
+            state.permits.push(permit);
         }
         self.0.queue.wake.notify_one();
-        if let Some(database) = &self.0.simulated {
-            let taken = self.0.queue.lock().take();
-            taken.into_iter().for_each(|taken| carry_out(database, &self.0.queue, taken));
+        if let Some(database) = &self.0.simulated_database {
+            let group = self.0.queue.lock().take();
+            group.into_iter().for_each(|group| write_group(database, &self.0.queue, group));
         }
         Ok(())
     }
@@ -249,23 +249,23 @@ impl Writer {
     /// Fails if this or an earlier write failed, or the writer thread has stopped.
     pub async fn write(&self, writes: Vec<Write>, range: Option<DeleteRange>, sync: bool) -> io::Result<()> {
         let (reply, written) = oneshot::channel();
-        let done = Done::Reply(reply);
+        let done = Completion::Reply(reply);
         self.submit(Job { writes, range, sync, done }).await?;
-        written.await.map_err(|_| gone())?
+        written.await.map_err(|_| stopped_error())?
     }
 
     /// Queues writes without waiting for them. Use this only for data that replaying the Raft log can rebuild.
     ///
     /// # Errors
     /// Fails if an earlier write failed or the writer thread has stopped.
-    pub async fn write_later(&self, writes: Vec<Write>) -> io::Result<()> {
-        let room = self.room(&writes).await?;
+    pub async fn write_deferred(&self, writes: Vec<Write>) -> io::Result<()> {
+        let permit = self.reserve(&writes).await?;
         if let Some(failure) = &*self.0.queue.failure.borrow() {
-            return Err(failed(failure));
+            return Err(failure_error(failure));
         }
-        let mut waiting = self.0.queue.lock();
-        waiting.later.add(writes, room);
-        if waiting.asleep || waiting.later.bytes >= LATER_BYTES {
+        let mut state = self.0.queue.lock();
+        state.deferred.add(writes, permit);
+        if state.asleep || state.deferred.bytes >= MAX_DEFERRED_BYTES {
             self.0.queue.wake.notify_one();
         }
         Ok(())
@@ -279,31 +279,31 @@ impl Writer {
     }
 }
 
-fn gone() -> io::Error {
+fn stopped_error() -> io::Error {
     io::Error::other("the storage writer has stopped")
 }
 
-fn failed(why: &str) -> io::Error {
-    io::Error::other(format!("storage failed: {why}"))
+fn failure_error(reason: &str) -> io::Error {
+    io::Error::other(format!("storage failed: {reason}"))
 }
 
 fn run(database: &Arc<Database>, queue: &Queue) {
-    let late = mutant::is_on(Mutant::AckBeforeWrite).then(|| late_writer(database.clone()));
-    while let Some(taken) = queue.take() {
-        if let Some(late) = &late {
-            acknowledge_early(late, taken);
+    let delayed = mutant::is_on(Mutant::AckBeforeWrite).then(|| spawn_delayed_writer(database.clone()));
+    while let Some(group) = queue.take() {
+        if let Some(delayed) = &delayed {
+            acknowledge_early(delayed, group);
             continue;
         }
-        carry_out(database, queue, taken);
+        write_group(database, queue, group);
     }
 }
 
 /// Commits a group, unless an earlier write failed, and completes its jobs.
-fn carry_out(database: &Database, queue: &Queue, taken: Taken) {
+fn write_group(database: &Database, queue: &Queue, group: WriteGroup) {
     let failure = queue.failure.borrow().clone();
     let result = match &failure {
         Some(failure) => Err(failure.clone()),
-        None => commit(database, &taken),
+        None => commit(database, &group),
     };
     if let Err(error) = &result
         && failure.is_none()
@@ -311,50 +311,53 @@ fn carry_out(database: &Database, queue: &Queue, taken: Taken) {
         tracing::error!(error, "storage failed; stopping this member");
         queue.failure.send_replace(Some(error.clone()));
     }
-    answer(taken.jobs, &result);
+    complete_jobs(group.jobs, &result);
 }
 
 /// For [`Mutant::AckBeforeWrite`]: the delay between acknowledging a write and performing it.
-const LATE: Duration = Duration::from_millis(100);
+const MUTANT_WRITE_DELAY: Duration = Duration::from_millis(100);
 
-type Late = std::sync::mpsc::Sender<(Instant, Taken)>;
+type DelayedWriter = std::sync::mpsc::Sender<(Instant, WriteGroup)>;
 
 /// For [`Mutant::AckBeforeWrite`]: spawns a thread that commits groups in order after a delay.
-fn late_writer(database: Arc<Database>) -> Late {
-    let (late, queue) = std::sync::mpsc::channel::<(Instant, Taken)>();
+fn spawn_delayed_writer(database: Arc<Database>) -> DelayedWriter {
+    let (delayed, queue) = std::sync::mpsc::channel::<(Instant, WriteGroup)>();
     std::thread::spawn(move || {
-        for (at, taken) in queue {
-            std::thread::sleep(LATE.saturating_sub(at.elapsed()));
-            let _ = commit(&database, &taken);
+        for (queued_at, group) in queue {
+            std::thread::sleep(MUTANT_WRITE_DELAY.saturating_sub(queued_at.elapsed()));
+            let _ = commit(&database, &group);
         }
     });
-    late
+    delayed
 }
 
 /// For [`Mutant::AckBeforeWrite`]: acknowledges jobs before they are written.
-fn acknowledge_early(late: &Late, taken: Taken) {
-    let kept = taken.jobs.iter().map(|job| Job {
+fn acknowledge_early(delayed: &DelayedWriter, group: WriteGroup) {
+    let copies = group.jobs.iter().map(|job| Job {
         writes: job.writes.clone(),
         range: job.range.clone(),
         sync: job.sync,
-        done: Done::Reply(oneshot::channel().0),
+        done: Completion::Reply(oneshot::channel().0),
     });
-    let _ = late.send((Instant::now(), Taken { jobs: kept.collect(), later: taken.later, ..Taken::default() }));
-    answer(taken.jobs, &Ok(()));
+    let _ = delayed.send((
+        Instant::now(),
+        WriteGroup { jobs: copies.collect(), deferred: group.deferred, ..WriteGroup::default() },
+    ));
+    complete_jobs(group.jobs, &Ok(()));
 }
 
-fn answer(group: Vec<Job>, result: &Result<(), String>) {
-    for job in group {
-        let result = result.clone().map_err(|error| failed(&error));
+fn complete_jobs(jobs: Vec<Job>, result: &Result<(), String>) {
+    for job in jobs {
+        let result = result.clone().map_err(|error| failure_error(&error));
         match job.done {
-            Done::Flushed(callback, written, last) => {
+            Completion::Flushed(callback, written, last) => {
                 if result.is_ok() {
                     written.store(last, Ordering::Release);
                 }
                 callback.io_completed(result);
             }
             // The receiver is gone if the caller was cancelled, which is harmless.
-            Done::Reply(reply) => drop(reply.send(result)),
+            Completion::Reply(reply) => drop(reply.send(result)),
         }
     }
 }
@@ -373,7 +376,7 @@ impl<'a> Batch<'a> {
 
     fn put(&mut self, family: &'static str, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
         let family = match self.families.entry(family) {
-            Entry::Occupied(known) => known.into_mut(),
+            Entry::Occupied(cached) => cached.into_mut(),
             Entry::Vacant(new) => new.insert(self.database.family(family)?),
         };
         match value {
@@ -398,34 +401,34 @@ impl<'a> Batch<'a> {
 
 /// Writes a group atomically: first the leading log appends, then the deferred writes, which may derive from them, and
 /// then the remaining jobs.
-fn commit(database: &Database, taken: &Taken) -> Result<(), String> {
+fn commit(database: &Database, group: &WriteGroup) -> Result<(), String> {
     #[cfg(test)]
     {
         use std::sync::atomic::Ordering::SeqCst;
-        let left = database.commits_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
-        left.map_err(|_| "No space left on device (tests)".to_owned())?;
+        let remaining = database.commits_left.fetch_update(SeqCst, SeqCst, |remaining| remaining.checked_sub(1));
+        remaining.map_err(|_| "No space left on device (tests)".to_owned())?;
     }
-    let size = taken.later.bytes + taken.jobs.iter().map(|job| bytes(&job.writes)).sum::<usize>();
+    let size = group.deferred.bytes + group.jobs.iter().map(|job| total_bytes(&job.writes)).sum::<usize>();
     let mut batch = Batch::new(database, size + size / 8);
-    let first = taken.jobs.iter().position(|job| !job.is_log()).unwrap_or(taken.jobs.len());
-    let (entries, rest) = taken.jobs.split_at(first);
+    let leading_appends = group.jobs.iter().position(|job| !job.is_log_append()).unwrap_or(group.jobs.len());
+    let (entries, rest) = group.jobs.split_at(leading_appends);
     batch.add(entries)?;
     // Memtable inserts are faster in key order.
-    let mut later: Vec<_> = taken.later.writes.iter().collect();
-    later.sort_unstable_by_key(|(key, _)| *key);
-    for ((family, key), value) in later {
+    let mut deferred: Vec<_> = group.deferred.writes.iter().collect();
+    deferred.sort_unstable_by_key(|(key, _)| *key);
+    for ((family, key), value) in deferred {
         batch.put(family, key, value.as_deref())?;
     }
     batch.add(rest)?;
-    let sync = taken.jobs.iter().any(|job| job.sync);
+    let sync = group.jobs.iter().any(|job| job.sync);
     let mut options = WriteOptions::default();
     options.set_sync(sync && !mutant::is_on(Mutant::NoSync));
     failpoint::pass(Point::BeforeWrite);
-    let begun = Instant::now();
+    let started = Instant::now();
     let written = database.db.write_opt(batch.batch, &options).map_err(|error| error.to_string());
     failpoint::pass(Point::Written);
     if sync {
-        metrics::histogram!("fairlead_storage_commit_seconds").record(begun.elapsed().as_secs_f64());
+        metrics::histogram!("fairlead_storage_commit_seconds").record(started.elapsed().as_secs_f64());
     }
     written
 }

@@ -6,9 +6,9 @@
 
 use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::{Snapshot, State};
-use crate::sync::delta_cache::Stamped;
-use crate::sync::encoded_delta::Told;
-use crate::sync::item::{node_endpoint, node_item, pod_item, service_item};
+use crate::sync::delta_cache::DeltaCache;
+use crate::sync::encoded_delta::EncodedDelta;
+use crate::sync::view_items::{node_endpoint, node_item, pod_item, service_item};
 use bytes::Bytes;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
@@ -20,6 +20,9 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::sync::delta::*;
+
 /// Maximum number of items in one delta message. Larger deltas are split into parts (see `NodeDelta::more`).
 pub const PART_ITEMS: usize = 2_000;
 
@@ -27,12 +30,12 @@ pub const PART_ITEMS: usize = 2_000;
 /// view.
 ///
 /// It is stored as encoded parts that all have `more` set.
-pub(crate) struct Whole {
+pub(crate) struct SharedView {
     pub(crate) revision: u64,
     parts: Vec<Bytes>,
 }
 
-impl Whole {
+impl SharedView {
     pub(crate) fn new(state: &State) -> Self {
         let revision = state.revision();
         let mut delta = NodeDelta { from: None, to: revision, ..NodeDelta::default() };
@@ -42,48 +45,49 @@ impl Whole {
             let upsert: Vec<Endpoint> = endpoints_of(state, &name).collect();
             delta.upsert_services.push(item);
             if !upsert.is_empty() {
-                delta.endpoints.push(ServiceEndpoints { upsert, ..of_service(&name) });
+                delta.endpoints.push(ServiceEndpoints { upsert, ..empty_group(&name) });
             }
         }
         delta.upsert_nodes = state.nodes().map(node_item).collect();
-        let parts = parts(delta).into_iter().map(|part| NodeDelta { more: true, ..part }.encode_to_vec().into());
+        let parts =
+            split_into_parts(delta).into_iter().map(|part| NodeDelta { more: true, ..part }.encode_to_vec().into());
         Self { revision, parts: parts.collect() }
     }
 }
 
 /// The changes between two revisions: the part that all nodes share, and the pod changes of each node. It is computed
 /// once for all nodes at the same revision.
-pub(crate) struct Step {
+pub(crate) struct RevisionDelta {
     /// The encoded parts of the shared delta. Empty if nothing shared has changed.
     shared: Vec<Bytes>,
     /// Whether an endpoint is removed from its Service while its pod keeps running.
-    pub(crate) releases: bool,
-    pods: BTreeMap<String, OwnPods>,
+    pub(crate) removes_live_endpoints: bool,
+    pods: BTreeMap<String, PodChanges>,
 }
 
 /// The changes to one node's pods.
 #[derive(Default)]
-struct OwnPods {
+struct PodChanges {
     upsert: Vec<Pod>,
     remove: Vec<String>,
 }
 
-impl Step {
+impl RevisionDelta {
     /// Computes the changes from `revision` to the snapshot's revision. Returns `None` if the history does not cover
     /// them.
     pub(crate) fn new(snapshot: &Snapshot, revision: u64) -> Option<Self> {
         let changed = changed_since(snapshot, revision)?;
         let shared = shared_delta(&snapshot.state, &changed);
-        Some(Self::of(&snapshot.state, revision, (shared, &changed)))
+        Some(Self::from_changes(&snapshot.state, revision, (shared, &changed)))
     }
 
-    pub(super) fn of(state: &State, from: u64, of: (SharedDelta, &Changed)) -> Self {
-        let (shared, changed) = of;
+    pub(super) fn from_changes(state: &State, from: u64, inputs: (SharedDelta, &PreviousObjects)) -> Self {
+        let (shared, changed) = inputs;
         let mut delta = NodeDelta { from: Some(from), to: state.revision(), ..NodeDelta::default() };
         // A replaced item needs no removal, because the upsert overwrites it.
         let replaced: BTreeSet<_> = shared.services.iter().map(|item| (&item.namespace, &item.name)).collect();
         delta.remove_services = shared
-            .services_gone
+            .removed_services
             .iter()
             .filter(|item| !replaced.contains(&(&item.namespace, &item.name)))
             .map(|item| format!("{}/{}", item.namespace, item.name))
@@ -98,40 +102,41 @@ impl Step {
                 (None, None) => {}
             }
         }
-        let releases = delta.endpoints.iter().any(|group| group.remove.iter().any(|endpoint| endpoint.alive));
-        let shared = if is_empty(&delta) { Vec::new() } else { parts(delta) };
+        let removes_live_endpoints =
+            delta.endpoints.iter().any(|group| group.remove.iter().any(|endpoint| endpoint.alive));
+        let shared = if is_empty(&delta) { Vec::new() } else { split_into_parts(delta) };
         let shared = shared.iter().map(|part| part.encode_to_vec().into()).collect();
-        Self { shared, releases, pods: own_pods(state, changed) }
+        Self { shared, removes_live_endpoints, pods: pod_changes_by_node(state, changed) }
     }
 
     /// Returns the delta for one node, or `None` if no change affects it.
-    fn of_node(&self, stamped: &Stamped, (node, from): (&str, u64)) -> Option<Told> {
-        let own = self.pods.get(node);
-        let told = match (self.shared.as_slice(), own) {
+    fn for_node(&self, cache: &DeltaCache, node: &str, from: u64) -> Option<EncodedDelta> {
+        let pod_changes = self.pods.get(node);
+        let encoded = match (self.shared.as_slice(), pod_changes) {
             ([], None) => return None,
-            ([], Some(_)) => step(stamped, node, from),
-            (shared, _) => Told::default().and(shared, &NodeDelta::default()),
+            ([], Some(_)) => empty_delta(cache, node, from),
+            (shared, _) => EncodedDelta::default().with_shared_parts(shared, &NodeDelta::default()),
         };
-        Some(told.ending(|last| {
-            if let Some(own) = own {
-                last.upsert_pods.clone_from(&own.upsert);
-                last.remove_pods.clone_from(&own.remove);
+        Some(encoded.modify_last(|last| {
+            if let Some(pod_changes) = pod_changes {
+                last.upsert_pods.clone_from(&pod_changes.upsert);
+                last.remove_pods.clone_from(&pod_changes.remove);
             }
-            last.digest = stamped.digest(node);
+            last.digest = cache.digest(node);
         }))
     }
 }
 
-fn own_pods(state: &State, changed: &Changed) -> BTreeMap<String, OwnPods> {
-    let mut pods: BTreeMap<String, OwnPods> = BTreeMap::new();
+fn pod_changes_by_node(state: &State, changed: &PreviousObjects) -> BTreeMap<String, PodChanges> {
+    let mut pods: BTreeMap<String, PodChanges> = BTreeMap::new();
     for (key, old) in changed.iter().filter(|(key, _)| key.kind == Kind::Pod) {
-        let old = old.as_ref().and_then(placed);
-        let new = state.get(key).as_ref().and_then(placed);
+        let old = old.as_ref().and_then(assigned_pod);
+        let new = state.get(key).as_ref().and_then(assigned_pod);
         if old == new {
             continue;
         }
-        let (was_on, is_on) = (old.map(|(node, _)| node), new.as_ref().map(|(node, _)| node.clone()));
-        if let Some(node) = was_on.filter(|node| Some(node) != is_on.as_ref()) {
+        let (old_node, new_node) = (old.map(|(node, _)| node), new.as_ref().map(|(node, _)| node.clone()));
+        if let Some(node) = old_node.filter(|node| Some(node) != new_node.as_ref()) {
             pods.entry(node).or_default().remove.push(key.path());
         }
         if let Some((node, pod)) = new {
@@ -142,7 +147,7 @@ fn own_pods(state: &State, changed: &Changed) -> BTreeMap<String, OwnPods> {
 }
 
 /// Returns the name of a pod's node and the pod as that node sees it, or `None` if the pod has no node.
-pub(super) fn placed(object: &Arc<Object>) -> Option<(String, Pod)> {
+pub(super) fn assigned_pod(object: &Arc<Object>) -> Option<(String, Pod)> {
     let pod = object.as_pod()?;
     let node = &pod.spec.as_ref()?.node_name;
     (!node.is_empty()).then(|| (node.clone(), pod_item(pod)))
@@ -153,40 +158,40 @@ pub(super) fn placed(object: &Arc<Object>) -> Option<(String, Pod)> {
 ///
 /// Returns `None` if no change affects the node, so that its view is also valid at the snapshot's revision.
 #[must_use]
-pub fn delta(stamped: &Stamped, node: &str, have: Option<u64>) -> Option<Told> {
-    match have.and_then(|revision| Some((revision, stamped.step_from(revision)?))) {
-        Some((revision, step)) => step.of_node(stamped, (node, revision)),
-        None => Some(anew(stamped, node)),
+pub fn delta(cache: &DeltaCache, node: &str, have: Option<u64>) -> Option<EncodedDelta> {
+    match have.and_then(|revision| Some((revision, cache.delta_from(revision)?))) {
+        Some((revision, step)) => step.for_node(cache, node, revision),
+        None => Some(full_view_delta(cache, node)),
     }
 }
 
 /// Builds a node's full view from the cached shared view, the changes since it was built, and the node's own pods. The
 /// parts after the first have `from` set to 0.
-fn anew(stamped: &Stamped, node: &str) -> Told {
-    let state = &stamped.snapshot.state;
-    let (whole, since) = stamped.whole();
-    let own = NodeDelta { from: Some(0), to: state.revision(), ..NodeDelta::default() };
+fn full_view_delta(cache: &DeltaCache, node: &str) -> EncodedDelta {
+    let state = &cache.snapshot.state;
+    let (shared_view, since) = cache.shared_view();
+    let header = NodeDelta { from: Some(0), to: state.revision(), ..NodeDelta::default() };
     let last = NodeDelta {
         upsert_pods: state.pods_on_node(node).filter_map(|object| object.as_pod().map(pod_item)).collect(),
-        digest: stamped.digest(node),
-        ..own.clone()
+        digest: cache.digest(node),
+        ..header.clone()
     };
     let since = since.as_ref().map_or(&[][..], |step| &step.shared);
-    let told = Told::default().and(&whole.parts, &NodeDelta::default());
-    told.and(since, &NodeDelta { more: true, ..own }).and(&[Bytes::new()], &last)
+    let encoded = EncodedDelta::default().with_shared_parts(&shared_view.parts, &NodeDelta::default());
+    encoded.with_shared_parts(since, &NodeDelta { more: true, ..header }).with_shared_parts(&[Bytes::new()], &last)
 }
 
 /// Returns an empty delta, which tells the agent that its view is also valid at the current revision.
 #[must_use]
-pub fn step(stamped: &Stamped, node: &str, from: u64) -> Told {
-    let to = stamped.snapshot.state.revision();
-    Told::own(NodeDelta { from: Some(from), to, digest: stamped.digest(node), ..NodeDelta::default() })
+pub fn empty_delta(cache: &DeltaCache, node: &str, from: u64) -> EncodedDelta {
+    let to = cache.snapshot.state.revision();
+    EncodedDelta::unshared(NodeDelta { from: Some(from), to, digest: cache.digest(node), ..NodeDelta::default() })
 }
 
 /// Splits a delta into messages of at most [`PART_ITEMS`] Services and endpoints. Services always precede their
 /// endpoints.
 #[must_use]
-pub fn parts(delta: NodeDelta) -> Vec<NodeDelta> {
+pub fn split_into_parts(delta: NodeDelta) -> Vec<NodeDelta> {
     let endpoints = delta.endpoints.iter().map(|group| group.remove.len() + group.upsert.len()).sum::<usize>();
     let items = delta.upsert_services.len() + endpoints;
     if items <= PART_ITEMS {
@@ -201,7 +206,7 @@ pub fn parts(delta: NodeDelta) -> Vec<NodeDelta> {
     let mut parts = vec![rest];
     let empty = || NodeDelta { from: Some(base), to, ..NodeDelta::default() };
     parts.extend(services.chunks(PART_ITEMS).map(|chunk| NodeDelta { upsert_services: chunk.to_vec(), ..empty() }));
-    parts.extend(cut(endpoints).into_iter().map(|endpoints| NodeDelta { endpoints, ..empty() }));
+    parts.extend(split_endpoints(endpoints).into_iter().map(|endpoints| NodeDelta { endpoints, ..empty() }));
     for part in &mut parts {
         part.more = true;
     }
@@ -213,23 +218,23 @@ pub fn parts(delta: NodeDelta) -> Vec<NodeDelta> {
 }
 
 /// Splits endpoint changes into batches of at most [`PART_ITEMS`]. One Service may span several batches.
-fn cut(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> {
+fn split_endpoints(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> {
     let mut parts: Vec<Vec<ServiceEndpoints>> = Vec::new();
-    let mut room = 0;
+    let mut capacity = 0;
     for group in groups {
         let (mut remove, mut upsert) = (group.remove.into_iter().peekable(), group.upsert.into_iter().peekable());
         while remove.peek().is_some() || upsert.peek().is_some() {
-            if room == 0 {
+            if capacity == 0 {
                 parts.push(Vec::new());
-                room = PART_ITEMS;
+                capacity = PART_ITEMS;
             }
-            let remove: Vec<_> = remove.by_ref().take(room).collect();
-            let upsert: Vec<_> = upsert.by_ref().take(room - remove.len()).collect();
-            room -= remove.len() + upsert.len();
+            let remove: Vec<_> = remove.by_ref().take(capacity).collect();
+            let upsert: Vec<_> = upsert.by_ref().take(capacity - remove.len()).collect();
+            capacity -= remove.len() + upsert.len();
             let (namespace, service) = (group.namespace.clone(), group.service.clone());
-            let piece = ServiceEndpoints { namespace, service, remove, upsert };
+            let group_part = ServiceEndpoints { namespace, service, remove, upsert };
             if let Some(part) = parts.last_mut() {
-                part.push(piece);
+                part.push(group_part);
             }
         }
     }
@@ -237,30 +242,30 @@ fn cut(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> {
 }
 
 /// The previous value of each changed object, or `None` if it did not exist.
-pub(super) type Changed = BTreeMap<Key, Option<Arc<Object>>>;
+pub(super) type PreviousObjects = BTreeMap<Key, Option<Arc<Object>>>;
 
 /// Returns the objects that changed after `revision`, or `None` if the history does not cover it.
-pub(super) fn changed_since(snapshot: &Snapshot, revision: u64) -> Option<Changed> {
+pub(super) fn changed_since(snapshot: &Snapshot, revision: u64) -> Option<PreviousObjects> {
     if revision > snapshot.state.revision() {
         return None;
     }
-    snapshot.history.before(revision).ok()
+    snapshot.history.objects_at(revision).ok()
 }
 
 /// The changes to the part of the view that all nodes share. A modified item is listed as both removed (old value) and
 /// added (new value).
 #[derive(Default)]
 pub(super) struct SharedDelta {
-    pub(super) services_gone: Vec<ServiceItem>,
+    pub(super) removed_services: Vec<ServiceItem>,
     pub(super) services: Vec<ServiceItem>,
-    pub(super) endpoints_gone: Vec<(NamespacedName, Endpoint)>,
+    pub(super) removed_endpoints: Vec<(NamespacedName, Endpoint)>,
     /// Addresses used by more than one of a Service's old endpoints.
-    shared_addresses: BTreeSet<(NamespacedName, String)>,
+    duplicate_addresses: BTreeSet<(NamespacedName, String)>,
     pub(super) endpoints: Vec<(NamespacedName, Endpoint)>,
     pub(super) nodes: Vec<(Option<NodeItem>, Option<NodeItem>)>,
 }
 
-pub(super) fn shared_delta(state: &State, changed: &Changed) -> SharedDelta {
+pub(super) fn shared_delta(state: &State, changed: &PreviousObjects) -> SharedDelta {
     let mut delta = SharedDelta::default();
     // Collect each Service once, whether the Service or its Endpoints changed.
     let mut names = BTreeSet::new();
@@ -285,8 +290,8 @@ pub(super) fn shared_delta(state: &State, changed: &Changed) -> SharedDelta {
     delta
 }
 
-fn service_delta(delta: &mut SharedDelta, state: &State, of: (&NamespacedName, &Changed)) {
-    let (name, changed) = of;
+fn service_delta(delta: &mut SharedDelta, state: &State, inputs: (&NamespacedName, &PreviousObjects)) {
+    let (name, changed) = inputs;
     let before = |kind: Kind| {
         let key = Key::new(kind, &name.namespace, &name.name);
         match changed.get(&key) {
@@ -299,20 +304,20 @@ fn service_delta(delta: &mut SharedDelta, state: &State, of: (&NamespacedName, &
     let new_item = state.get(&service_key).and_then(|object| object.as_service().and_then(service_item));
     let old_record = before(Kind::Endpoints);
     let old_endpoints: BTreeMap<_, _> = match (&old_item, &old_record) {
-        (Some(_), Some(record)) => record.as_endpoints().map(by_id).unwrap_or_default(),
+        (Some(_), Some(record)) => record.as_endpoints().map(index_by_id).unwrap_or_default(),
         _ => BTreeMap::new(),
     };
     let new_endpoints: BTreeMap<_, _> = match &new_item {
-        Some(_) => known(state, name),
+        Some(_) => endpoints_by_id(state, name),
         None => BTreeMap::new(),
     };
     let neighbours = old_endpoints.keys().zip(old_endpoints.keys().skip(1));
-    for ((address, _), _) in neighbours.filter(|(one, next)| one.0 == next.0) {
-        delta.shared_addresses.insert((name.clone(), address.clone()));
+    for ((address, _), _) in neighbours.filter(|(current, next)| current.0 == next.0) {
+        delta.duplicate_addresses.insert((name.clone(), address.clone()));
     }
     for (id, old) in &old_endpoints {
         if new_endpoints.get(id) != Some(old) {
-            delta.endpoints_gone.push((name.clone(), old.clone()));
+            delta.removed_endpoints.push((name.clone(), old.clone()));
         }
     }
     for (id, new) in &new_endpoints {
@@ -321,7 +326,7 @@ fn service_delta(delta: &mut SharedDelta, state: &State, of: (&NamespacedName, &
         }
     }
     if old_item != new_item {
-        delta.services_gone.extend(old_item);
+        delta.removed_services.extend(old_item);
         delta.services.extend(new_item);
     }
 }
@@ -331,29 +336,29 @@ fn endpoints_delta(shared: &SharedDelta, services_removed: &BTreeSet<String>, st
     let mut groups: BTreeMap<&NamespacedName, ServiceEndpoints> = BTreeMap::new();
     // A replaced endpoint needs no removal, because the upsert overwrites it.
     let replaced: BTreeSet<_> = shared.endpoints.iter().map(|(name, endpoint)| (name, endpoint_id(endpoint))).collect();
-    for (name, endpoint) in &shared.endpoints_gone {
+    for (name, endpoint) in &shared.removed_endpoints {
         if replaced.contains(&(name, endpoint_id(endpoint))) || services_removed.contains(&name.to_string()) {
             continue;
         }
-        let ambiguous = shared.shared_addresses.contains(&(name.clone(), endpoint.address.clone()));
-        groups.entry(name).or_insert_with(|| of_service(name)).remove.push(EndpointRef {
+        let ambiguous = shared.duplicate_addresses.contains(&(name.clone(), endpoint.address.clone()));
+        groups.entry(name).or_insert_with(|| empty_group(name)).remove.push(EndpointRef {
             address: endpoint.address.clone(),
             pod_name: if ambiguous { endpoint.pod_name.clone() } else { String::new() },
-            alive: !endpoint.terminating && !endpoint.lost && goes_on(state, name, endpoint),
+            alive: !endpoint.terminating && !endpoint.lost && is_pod_alive(state, name, endpoint),
         });
     }
     for (name, endpoint) in &shared.endpoints {
-        groups.entry(name).or_insert_with(|| of_service(name)).upsert.push(endpoint.clone());
+        groups.entry(name).or_insert_with(|| empty_group(name)).upsert.push(endpoint.clone());
     }
     groups.into_values().collect()
 }
 
 /// Returns whether the pod behind a removed endpoint is still running at the same address.
-fn goes_on(state: &State, service: &NamespacedName, endpoint: &Endpoint) -> bool {
+fn is_pod_alive(state: &State, service: &NamespacedName, endpoint: &Endpoint) -> bool {
     let pod = state.get(&Key::new(Kind::Pod, &service.namespace, &endpoint.pod_name));
     pod.as_ref().and_then(|object| object.as_pod()).is_some_and(|pod| {
-        let ending = pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
-        !ending
+        let is_terminating = pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
+        !is_terminating
             && !is_finished(pod)
             && pod_addresses(pod, state.stack()).iter().any(|address| address.to_string() == endpoint.address)
     })
@@ -370,16 +375,16 @@ fn is_empty(delta: &NodeDelta) -> bool {
 }
 
 /// Returns the endpoints of `record` as nodes see them, by ID. Among duplicates, a ready endpoint wins.
-fn by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
+fn index_by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
     let mut endpoints = BTreeMap::new();
     for endpoint in record.endpoints.iter().map(node_endpoint) {
         match endpoints.entry(endpoint_id(&endpoint)) {
-            Entry::Vacant(free) => {
-                free.insert(endpoint);
+            Entry::Vacant(vacant) => {
+                vacant.insert(endpoint);
             }
-            Entry::Occupied(mut taken) => {
+            Entry::Occupied(mut occupied) => {
                 if endpoint.ready {
-                    taken.insert(endpoint);
+                    occupied.insert(endpoint);
                 }
             }
         }
@@ -388,15 +393,15 @@ fn by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
 }
 
 pub(super) fn endpoints_of(state: &State, service: &NamespacedName) -> impl Iterator<Item = Endpoint> {
-    known(state, service).into_values()
+    endpoints_by_id(state, service).into_values()
 }
 
-fn known(state: &State, service: &NamespacedName) -> BTreeMap<EndpointId, Endpoint> {
+fn endpoints_by_id(state: &State, service: &NamespacedName) -> BTreeMap<EndpointId, Endpoint> {
     let record = state.get(&Key::new(Kind::Endpoints, &service.namespace, &service.name));
-    record.as_ref().and_then(|object| object.as_endpoints()).map(by_id).unwrap_or_default()
+    record.as_ref().and_then(|object| object.as_endpoints()).map(index_by_id).unwrap_or_default()
 }
 
-fn of_service(service: &NamespacedName) -> ServiceEndpoints {
+fn empty_group(service: &NamespacedName) -> ServiceEndpoints {
     ServiceEndpoints {
         namespace: service.namespace.clone(),
         service: service.name.clone(),
@@ -412,20 +417,20 @@ mod tests {
     use proptest::prelude::*;
 
     /// Applies an encoded delta to a view.
-    fn fold(view: &mut NodeView, told: &Told) {
-        for part in told.deltas() {
+    fn fold(view: &mut NodeView, encoded: &EncodedDelta) {
+        for part in encoded.deltas() {
             view.fold(&part).unwrap();
         }
     }
 
     /// Decodes a delta that must consist of exactly one message.
-    fn only(told: Option<Told>) -> NodeDelta {
-        let [delta] = told.unwrap().deltas().try_into().unwrap();
+    fn single_message(encoded: Option<EncodedDelta>) -> NodeDelta {
+        let [delta] = encoded.unwrap().deltas().try_into().unwrap();
         delta
     }
 
     /// Builds a node's full view directly from the state.
-    fn full(state: &State, node: &str) -> NodeView {
+    fn full_view(state: &State, node: &str) -> NodeView {
         let mut view = NodeView::default();
         let mut delta = NodeDelta { from: None, to: state.revision(), ..NodeDelta::default() };
         for object in state.list(Kind::Service, "") {
@@ -434,7 +439,7 @@ mod tests {
             delta.upsert_services.push(item);
             delta
                 .endpoints
-                .push(ServiceEndpoints { upsert: endpoints_of(state, &name).collect(), ..of_service(&name) });
+                .push(ServiceEndpoints { upsert: endpoints_of(state, &name).collect(), ..empty_group(&name) });
         }
         delta.upsert_nodes = state.nodes().map(node_item).collect();
         delta.upsert_pods = state.pods_on_node(node).filter_map(|object| object.as_pod().map(pod_item)).collect();
@@ -451,21 +456,21 @@ mod tests {
         #[test]
         fn deltas_always_fold_to_full_view(history in prop::collection::vec((random::commands(), any::<bool>()), 1..60)) {
             let mut world = World::newest();
-            let mut cache = Stamped::new(Arc::new(world.snapshot.clone()));
+            let mut cache = DeltaCache::new(Arc::new(world.snapshot.clone()));
             let node = "n1";
-            let mut view = full(world.state(), node);
+            let mut view = full_view(world.state(), node);
             let mut earlier = vec![view.clone()];
             for (command, should_sync) in history {
                 world.run(command);
                 let snapshot = Arc::new(world.snapshot.clone());
                 cache = cache.advance(snapshot.clone());
-                let expected = full(&snapshot.state, node);
+                let expected = full_view(&snapshot.state, node);
                 prop_assert_eq!(cache.digest(node), expected.digest(), "incrementally updated digest");
                 if !should_sync {
                     continue; // This step is coalesced with the next.
                 }
                 let encoded = delta(&cache, node, Some(view.revision));
-                let encoded = encoded.unwrap_or_else(|| step(&cache, node, view.revision));
+                let encoded = encoded.unwrap_or_else(|| empty_delta(&cache, node, view.revision));
                 fold(&mut view, &encoded);
                 prop_assert_eq!(&view, &expected);
                 let mut new = NodeView::default();
@@ -489,19 +494,19 @@ mod tests {
         for pod in 0..40 {
             world.create(world::pod(&format!("p{pod}"), "web", &format!("10.0.0.{pod}")));
         }
-        let mut whole = full(world.state(), "n1").to_delta();
-        let group = &mut whole.endpoints[0].upsert;
+        let mut full_delta = full_view(world.state(), "n1").to_delta();
+        let group = &mut full_delta.endpoints[0].upsert;
         let endpoint = group[0].clone();
         group.extend(
             (0..PART_ITEMS * 2).map(|number| Endpoint { pod_name: format!("more-{number}"), ..endpoint.clone() }),
         );
-        whole.digest.clear();
+        full_delta.digest.clear();
         let mut at_once = NodeView::default();
-        at_once.fold(&whole).unwrap();
-        let cut = parts(whole);
-        assert!(cut.len() > 2 && cut.iter().rev().skip(1).all(|part| part.more));
+        at_once.fold(&full_delta).unwrap();
+        let split = split_into_parts(full_delta);
+        assert!(split.len() > 2 && split.iter().rev().skip(1).all(|part| part.more));
         let mut in_parts = NodeView::default();
-        for part in &cut {
+        for part in &split {
             in_parts.fold(part).unwrap();
         }
         assert_eq!(in_parts, at_once);
@@ -517,12 +522,12 @@ mod tests {
                 world.create(world::pod(&name, &format!("s{service}"), &format!("10.0.{service}.{pod}")));
             }
         }
-        let before = Stamped::new(Arc::new(world.snapshot.clone()));
+        let before = DeltaCache::new(Arc::new(world.snapshot.clone()));
         let mut changed = world.pod("s7-1");
         changed.status.get_or_insert_default().pod_ip = "10.9.9.9".into();
         world.run(world::status_command(changed));
         let after = before.advance(Arc::new(world.snapshot.clone()));
-        let delta = only(delta(&after, "n1", Some(before.snapshot.state.revision())));
+        let delta = single_message(delta(&after, "n1", Some(before.snapshot.state.revision())));
         let [group] = delta.endpoints.as_slice() else { panic!("{:?}", delta.endpoints) };
         assert_eq!((group.service.as_str(), group.upsert.len(), group.remove.len()), ("s7", 1, 1));
         assert_eq!(group.remove[0].pod_name, "", "the address alone identifies the endpoint");
@@ -536,7 +541,7 @@ mod tests {
         for (name, address) in [("relabelled", "10.0.0.1"), ("deleted", "10.0.0.2"), ("moved", "10.0.0.3")] {
             world.create(world::pod(name, "web", address));
         }
-        let before = Stamped::new(Arc::new(world.snapshot.clone()));
+        let before = DeltaCache::new(Arc::new(world.snapshot.clone()));
         let relabelled = world.get(Kind::Pod, "relabelled").unwrap();
         world.update(world::change_metadata(&relabelled, |metadata| {
             metadata.labels.insert("app".into(), "other".into());
@@ -546,10 +551,10 @@ mod tests {
         moved.status.get_or_insert_default().pod_ip = "10.9.9.9".into();
         world.run(world::status_command(moved));
         let after = before.advance(Arc::new(world.snapshot.clone()));
-        let delta = only(delta(&after, "n1", Some(before.snapshot.state.revision())));
-        let told: BTreeMap<&str, bool> =
-            delta.endpoints[0].remove.iter().map(|one| (one.address.as_str(), one.alive)).collect();
-        assert_eq!(told, BTreeMap::from([("10.0.0.1", true), ("10.0.0.2", false), ("10.0.0.3", false)]));
+        let delta = single_message(delta(&after, "n1", Some(before.snapshot.state.revision())));
+        let alive_by_address: BTreeMap<&str, bool> =
+            delta.endpoints[0].remove.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.alive)).collect();
+        assert_eq!(alive_by_address, BTreeMap::from([("10.0.0.1", true), ("10.0.0.2", false), ("10.0.0.3", false)]));
     }
 
     #[test]
@@ -559,13 +564,13 @@ mod tests {
         for name in ["one", "two"] {
             world.create(world::pod(name, "web", "10.0.0.1"));
         }
-        let before = Stamped::new(Arc::new(world.snapshot.clone()));
-        let mut view = full(world.state(), "n1");
+        let before = DeltaCache::new(Arc::new(world.snapshot.clone()));
+        let mut view = full_view(world.state(), "n1");
         world.delete(Kind::Pod, "one");
         let after = before.advance(Arc::new(world.snapshot.clone()));
-        let told = delta(&after, "n1", Some(view.revision)).unwrap();
-        fold(&mut view, &told);
-        assert_eq!(only(Some(told)).endpoints[0].remove[0].pod_name, "one");
-        assert_eq!(view, full(world.state(), "n1"));
+        let encoded = delta(&after, "n1", Some(view.revision)).unwrap();
+        fold(&mut view, &encoded);
+        assert_eq!(single_message(Some(encoded)).endpoints[0].remove[0].pod_name, "one");
+        assert_eq!(view, full_view(world.state(), "n1"));
     }
 }

@@ -4,8 +4,10 @@
 //! Invariant: `digest(node)` equals the digest of the node's full view.
 
 use crate::machine::{Snapshot, State};
-use crate::sync::delta::{Changed, Step, Whole, changed_since, endpoints_of, placed, shared_delta};
-use crate::sync::item::{node_item, service_item};
+use crate::sync::delta::{
+    PreviousObjects, RevisionDelta, SharedView, assigned_pod, changed_since, endpoints_of, shared_delta,
+};
+use crate::sync::view_items::{node_item, service_item};
 use fairlead_proto::v1::{Kind, Object};
 use fairlead_proto::view::{NamespacedName, ViewDigest};
 use rpds::RedBlackTreeMapSync;
@@ -13,48 +15,48 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Maximum number of starting revisions for which a delta is cached. Nodes that keep up are at one of the last few.
-const STEPS: usize = 64;
+const MAX_CACHED_DELTAS: usize = 64;
 
 /// Number of revisions for which a [`SharedView`] is reused. The changes since it was built are sent along with it.
-const WHOLE_FOR: u64 = 512;
+const SHARED_VIEW_MAX_AGE: u64 = 512;
 
 /// A published snapshot with cached deltas, the digest of the data that all views share, and the digest of each node's
 /// pods.
-pub struct Stamped {
+pub struct DeltaCache {
     /// The snapshot that the cached data describes.
     pub snapshot: Arc<Snapshot>,
     /// A revision after which no lease has changed.
     pub leases_since: u64,
-    shared: ViewDigest,
-    pods: RedBlackTreeMapSync<String, ViewDigest>,
-    steps: Mutex<BTreeMap<u64, Arc<Step>>>,
+    shared_digest: ViewDigest,
+    pod_digests: RedBlackTreeMapSync<String, ViewDigest>,
+    deltas: Mutex<BTreeMap<u64, Arc<RevisionDelta>>>,
     /// Built for the first node that needs it, and reused for [`SHARED_VIEW_MAX_AGE`] revisions.
-    whole: Mutex<Option<Arc<Whole>>>,
+    shared_view: Mutex<Option<Arc<SharedView>>>,
 }
 
-impl Stamped {
+impl DeltaCache {
     /// Builds the cache for a snapshot from scratch, in O(state).
     #[must_use]
     pub fn new(snapshot: Arc<Snapshot>) -> Self {
-        let mut shared = ViewDigest::default();
+        let mut shared_digest = ViewDigest::default();
         for object in snapshot.state.list(Kind::Service, "") {
-            add_service(&mut shared, &snapshot.state, &object);
+            add_service(&mut shared_digest, &snapshot.state, &object);
         }
         for node in snapshot.state.nodes() {
-            shared.add_node(&node_item(node));
+            shared_digest.add_node(&node_item(node));
         }
-        let mut pods: BTreeMap<String, ViewDigest> = BTreeMap::new();
-        for (node, pod) in snapshot.state.list(Kind::Pod, "").filter_map(|pod| placed(&pod)) {
-            pods.entry(node).or_default().add_pod(&pod);
+        let mut pod_digests: BTreeMap<String, ViewDigest> = BTreeMap::new();
+        for (node, pod) in snapshot.state.list(Kind::Pod, "").filter_map(|pod| assigned_pod(&pod)) {
+            pod_digests.entry(node).or_default().add_pod(&pod);
         }
         let leases_since = snapshot.state.revision();
         Self {
             snapshot,
             leases_since,
-            shared,
-            pods: pods.into_iter().collect(),
-            steps: Mutex::default(),
-            whole: Mutex::default(),
+            shared_digest,
+            pod_digests: pod_digests.into_iter().collect(),
+            deltas: Mutex::default(),
+            shared_view: Mutex::default(),
         }
     }
 
@@ -64,45 +66,47 @@ impl Stamped {
     pub fn advance(&self, next: Arc<Snapshot>) -> Self {
         let from = self.snapshot.state.revision();
         let Some(changed) = changed_since(&next, from) else { return Self::new(next) };
-        let mut shared = self.shared;
+        let mut shared_digest = self.shared_digest;
         let delta = shared_delta(&next.state, &changed);
-        for gone in &delta.services_gone {
-            shared.remove_service(gone);
+        for removed in &delta.removed_services {
+            shared_digest.remove_service(removed);
         }
         for item in &delta.services {
-            shared.add_service(item);
+            shared_digest.add_service(item);
         }
-        for (service, endpoint) in &delta.endpoints_gone {
-            shared.remove_endpoint(service, endpoint);
+        for (service, endpoint) in &delta.removed_endpoints {
+            shared_digest.remove_endpoint(service, endpoint);
         }
         for (service, endpoint) in &delta.endpoints {
-            shared.add_endpoint(service, endpoint);
+            shared_digest.add_endpoint(service, endpoint);
         }
         for (old, new) in &delta.nodes {
             if let Some(old) = old {
-                shared.remove_node(old);
+                shared_digest.remove_node(old);
             }
             if let Some(new) = new {
-                shared.add_node(new);
+                shared_digest.add_node(new);
             }
         }
-        let pods = advance_pods(self.pods.clone(), &next.state, &changed);
-        let step = Step::of(&next.state, from, (delta, &changed));
-        let steps = Mutex::new(BTreeMap::from([(from, Arc::new(step))]));
+        let pod_digests = advance_pods(self.pod_digests.clone(), &next.state, &changed);
+        let revision_delta = RevisionDelta::from_changes(&next.state, from, (delta, &changed));
+        let deltas = Mutex::new(BTreeMap::from([(from, Arc::new(revision_delta))]));
         // Do not wait for a shared view that is still being built.
-        let whole = self.whole.try_lock().ok().and_then(|whole| whole.clone());
-        let whole = Mutex::new(whole.filter(|whole| next.state.revision() - whole.revision < WHOLE_FOR));
-        let same_leases = next.state.has_leases_of(&self.snapshot.state);
+        let shared_view = self.shared_view.try_lock().ok().and_then(|shared_view| shared_view.clone());
+        let shared_view = Mutex::new(
+            shared_view.filter(|shared_view| next.state.revision() - shared_view.revision < SHARED_VIEW_MAX_AGE),
+        );
+        let same_leases = next.state.has_same_leases(&self.snapshot.state);
         let leases_since = if same_leases { self.leases_since } else { next.state.revision() };
-        Self { snapshot: next, leases_since, shared, pods, steps, whole }
+        Self { snapshot: next, leases_since, shared_digest, pod_digests, deltas, shared_view }
     }
 
     /// Returns the digest of one node's full view.
     #[must_use]
     pub fn digest(&self, node: &str) -> Vec<u8> {
-        let mut digest = self.shared;
-        if let Some(pods) = self.pods.get(node) {
-            digest.add_all(*pods);
+        let mut digest = self.shared_digest;
+        if let Some(pod_digests) = self.pod_digests.get(node) {
+            digest.add_all(*pod_digests);
         }
         digest.to_bytes()
     }
@@ -111,67 +115,68 @@ impl Stamped {
     ///
     /// Many nodes may need it at once while revisions keep advancing, so the first caller builds it and the others
     /// wait.
-    pub(crate) fn whole(&self) -> (Arc<Whole>, Option<Arc<Step>>) {
-        let mut kept = self.whole.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn shared_view(&self) -> (Arc<SharedView>, Option<Arc<RevisionDelta>>) {
+        let mut cached = self.shared_view.lock().unwrap_or_else(PoisonError::into_inner);
         // Rebuild if the delta removes endpoints of running pods: the agent would retain those for established
         // connections, which a new view does not have.
-        if let Some(whole) = &*kept
-            && let Some(step) = self.step_from(whole.revision).filter(|step| !step.releases)
+        if let Some(shared_view) = &*cached
+            && let Some(revision_delta) =
+                self.delta_from(shared_view.revision).filter(|revision_delta| !revision_delta.removes_live_endpoints)
         {
-            return (whole.clone(), Some(step));
+            return (shared_view.clone(), Some(revision_delta));
         }
-        let whole = Arc::new(Whole::new(&self.snapshot.state));
-        *kept = Some(whole.clone());
-        (whole, None)
+        let shared_view = Arc::new(SharedView::new(&self.snapshot.state));
+        *cached = Some(shared_view.clone());
+        (shared_view, None)
     }
 
     /// Returns whether a node at `revision` can be updated with a delta instead of a full view.
     #[must_use]
-    pub fn has_step_from(&self, revision: Option<u64>) -> bool {
-        revision.is_some_and(|revision| self.step_from(revision).is_some())
+    pub fn has_delta_from(&self, revision: Option<u64>) -> bool {
+        revision.is_some_and(|revision| self.delta_from(revision).is_some())
     }
 
     /// Returns the delta from `revision` to this snapshot, or `None` if the history does not cover it.
-    pub(crate) fn step_from(&self, revision: u64) -> Option<Arc<Step>> {
-        let kept = || self.steps.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(step) = kept().get(&revision) {
-            return Some(step.clone());
+    pub(crate) fn delta_from(&self, revision: u64) -> Option<Arc<RevisionDelta>> {
+        let cached = || self.deltas.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(revision_delta) = cached().get(&revision) {
+            return Some(revision_delta.clone());
         }
-        let step = Arc::new(Step::new(&self.snapshot, revision)?);
-        let mut kept = kept();
-        if kept.len() < STEPS {
-            kept.insert(revision, step.clone());
+        let revision_delta = Arc::new(RevisionDelta::new(&self.snapshot, revision)?);
+        let mut cached = cached();
+        if cached.len() < MAX_CACHED_DELTAS {
+            cached.insert(revision, revision_delta.clone());
         }
-        Some(step)
+        Some(revision_delta)
     }
 }
 
 fn advance_pods(
-    mut pods: RedBlackTreeMapSync<String, ViewDigest>,
+    mut pod_digests: RedBlackTreeMapSync<String, ViewDigest>,
     state: &State,
-    changed: &Changed,
+    changed: &PreviousObjects,
 ) -> RedBlackTreeMapSync<String, ViewDigest> {
     for (key, old) in changed.iter().filter(|(key, _)| key.kind == Kind::Pod) {
-        let (old, new) = (old.as_ref().and_then(placed), state.get(key).as_ref().and_then(placed));
+        let (old, new) = (old.as_ref().and_then(assigned_pod), state.get(key).as_ref().and_then(assigned_pod));
         if old == new {
             continue;
         }
         if let Some((node, pod)) = old {
-            let mut digest = pods.get(&node).copied().unwrap_or_default();
+            let mut digest = pod_digests.get(&node).copied().unwrap_or_default();
             digest.remove_pod(&pod);
             if digest == ViewDigest::default() {
-                pods.remove_mut(&node);
+                pod_digests.remove_mut(&node);
             } else {
-                pods.insert_mut(node, digest);
+                pod_digests.insert_mut(node, digest);
             }
         }
         if let Some((node, pod)) = new {
-            let mut digest = pods.get(&node).copied().unwrap_or_default();
+            let mut digest = pod_digests.get(&node).copied().unwrap_or_default();
             digest.add_pod(&pod);
-            pods.insert_mut(node, digest);
+            pod_digests.insert_mut(node, digest);
         }
     }
-    pods
+    pod_digests
 }
 
 fn add_service(digest: &mut ViewDigest, state: &State, object: &Object) {

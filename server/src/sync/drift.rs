@@ -8,30 +8,33 @@ use fairlead_proto::v1::{DriftReport, HistoryEvent, Kind};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+#[doc(hidden)]
+pub use crate::compat::sync::drift::*;
+
 /// Maximum number of events retained.
-pub const KEPT: usize = 256;
+pub const MAX_EVENTS: usize = 256;
 /// Maximum number of names listed in one event.
-const NAMES: usize = 20;
+const MAX_NAMES: usize = 20;
 /// Maximum length of a name, in characters.
-const NAME: usize = 200;
+const MAX_NAME_CHARS: usize = 200;
 
 /// A bounded log of the most recent drift events.
 #[derive(Default)]
-pub struct Drifts(Mutex<VecDeque<HistoryEvent>>);
+pub struct DriftLog(Mutex<VecDeque<HistoryEvent>>);
 
-impl Drifts {
+impl DriftLog {
     /// Records a node's drift report as an event with the given revision and RFC 3339 time.
-    pub fn note(&self, node: &str, report: &DriftReport, (revision, time): (u64, String)) {
+    pub fn record(&self, node: &str, report: &DriftReport, (revision, time): (u64, String)) {
         let event = HistoryEvent {
             revision,
             time,
             r#type: "Warning".to_owned(),
             reason: "DriftRepaired".to_owned(),
             key: Some(Key::new(Kind::Node, "", node).to_wire()),
-            message: message(report),
+            message: event_message(report),
         };
         let mut events = self.lock();
-        if events.len() >= KEPT {
+        if events.len() >= MAX_EVENTS {
             events.pop_front();
         }
         events.push_back(event);
@@ -48,11 +51,12 @@ impl Drifts {
     }
 }
 
-fn message(report: &DriftReport) -> String {
-    let names: Vec<String> = report.names.iter().take(NAMES).map(|name| name.chars().take(NAME).collect()).collect();
-    let more = report.count.saturating_sub(names.len() as u64);
-    let rest = if more > 0 { format!("; and {more} more") } else { String::new() };
-    format!("kernel rules were modified externally and have been repaired: {}{rest}", names.join("; "))
+fn event_message(report: &DriftReport) -> String {
+    let names: Vec<String> =
+        report.names.iter().take(MAX_NAMES).map(|name| name.chars().take(MAX_NAME_CHARS).collect()).collect();
+    let omitted = report.count.saturating_sub(names.len() as u64);
+    let suffix = if omitted > 0 { format!("; and {omitted} more") } else { String::new() };
+    format!("kernel rules were modified externally and have been repaired: {}{suffix}", names.join("; "))
 }
 
 #[cfg(test)]
@@ -61,14 +65,14 @@ mod tests {
 
     #[test]
     fn limits_event_count_and_name_length() {
-        let drifts = Drifts::default();
+        let drifts = DriftLog::default();
         let report = DriftReport { names: vec!["x".repeat(1_000), "chain b missing".into()], count: 5 };
-        for revision in 0..KEPT as u64 + 2 {
-            drifts.note("n1", &report, (revision, String::new()));
+        for revision in 0..MAX_EVENTS as u64 + 2 {
+            drifts.record("n1", &report, (revision, String::new()));
         }
         let events = drifts.events();
-        assert_eq!((events.len(), events[0].revision), (KEPT, 2));
-        let said = &events[0].message;
-        assert!(said.ends_with("; chain b missing; and 3 more") && said.len() < 300, "{said}");
+        assert_eq!((events.len(), events[0].revision), (MAX_EVENTS, 2));
+        let text = &events[0].message;
+        assert!(text.ends_with("; chain b missing; and 3 more") && text.len() < 300, "{text}");
     }
 }

@@ -5,11 +5,11 @@ use bytes::Bytes;
 use fairlead_proto::v1::NodeDelta;
 
 /// The field number of `delta` in `ServerMessage`.
-const DELTA: u32 = 2;
+const DELTA_TAG: u32 = 2;
 
 /// An update to one node's view, as one or more messages.
 #[derive(Clone, Default)]
-pub struct Told(Vec<Part>);
+pub struct EncodedDelta(Vec<Part>);
 
 /// One message, made of pre-encoded shared fields followed by this node's own fields.
 ///
@@ -20,32 +20,32 @@ struct Part {
     own: NodeDelta,
 }
 
-impl Told {
+impl EncodedDelta {
     /// Creates a single-message delta with no shared data.
     #[must_use]
-    pub fn own(own: NodeDelta) -> Self {
+    pub fn unshared(own: NodeDelta) -> Self {
         Self(vec![Part { own, ..Part::default() }])
     }
 
     /// Appends one message for each pre-encoded part in `shared`, each combined with the fields of `own`.
     #[must_use]
-    pub fn and(mut self, shared: &[Bytes], own: &NodeDelta) -> Self {
+    pub fn with_shared_parts(mut self, shared: &[Bytes], own: &NodeDelta) -> Self {
         self.0.extend(shared.iter().map(|shared| Part { shared: shared.clone(), own: own.clone() }));
         self
     }
 
     /// Modifies the node's own fields in the last message.
     #[must_use]
-    pub fn ending(mut self, add: impl FnOnce(&mut NodeDelta)) -> Self {
+    pub fn modify_last(mut self, modify: impl FnOnce(&mut NodeDelta)) -> Self {
         if let Some(last) = self.0.last_mut() {
-            add(&mut last.own);
+            modify(&mut last.own);
         }
         self
     }
 
     /// Returns the framed messages in order.
     pub fn framed(&self) -> impl Iterator<Item = Framed> + '_ {
-        self.0.iter().map(|part| Framed::of_field((DELTA, &part.shared), &part.own))
+        self.0.iter().map(|part| Framed::nested_in_field(DELTA_TAG, &part.shared, &part.own))
     }
 
     /// Decodes the messages as the node would.

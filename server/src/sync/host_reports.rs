@@ -4,7 +4,7 @@
 //! proposals, leader changes, a machine version that rises later, and a client that overwrites the Node's status.
 
 use crate::machine::hosts;
-use crate::machine::version::HOST_NETWORKS;
+use crate::machine::version::HOST_NETWORKS_VERSION;
 use crate::pki::Identity;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportHost, command};
@@ -31,7 +31,7 @@ const FIRST_REPORT: Duration = Duration::from_secs(30);
 pub(super) struct HostReports {
     latest: watch::Sender<Option<HostReport>>,
     /// The proposer task, which is not spawned until it has work.
-    unstarted: Option<Proposer>,
+    unstarted: Option<ReportProposer>,
     /// Cancelled when a report is rejected. The agent must then open a new stream.
     pub(super) rejected: CancellationToken,
 }
@@ -39,9 +39,10 @@ pub(super) struct HostReports {
 impl HostReports {
     /// `stream` is the UID of the stream's `NodeUp` command.
     pub(super) fn new(shared: Arc<Sessions>, node: String, stream: String) -> Self {
-        let has_report = shared.consensus.local().state.node(&node).is_some_and(|node| !node.host_report.is_empty());
+        let has_report =
+            shared.consensus.local_snapshot().state.node(&node).is_some_and(|node| !node.host_report.is_empty());
         let rejected = CancellationToken::new();
-        let unstarted = Some(Proposer { shared, node, stream, rejected: rejected.clone() });
+        let unstarted = Some(ReportProposer { shared, node, stream, rejected: rejected.clone() });
         let mut reports = Self { latest: watch::Sender::new(None), unstarted, rejected };
         if has_report {
             reports.start();
@@ -62,22 +63,22 @@ impl HostReports {
     }
 }
 
-struct Proposer {
+struct ReportProposer {
     shared: Arc<Sessions>,
     node: String,
     stream: String,
     rejected: CancellationToken,
 }
 
-impl Proposer {
+impl ReportProposer {
     async fn run(self, mut latest: watch::Receiver<Option<HostReport>>) {
         let _ = timeout(FIRST_REPORT, latest.wait_for(Option::is_some)).await;
         let mut limit = RateLimit::new(Instant::now());
         while latest.has_changed().is_ok() {
             let report = latest.borrow_and_update().clone().unwrap_or_default();
             let (supported, stored) = {
-                let state = &self.shared.consensus.local().state;
-                (state.machine_version() >= HOST_NETWORKS, hosts::is_stored(state, &self.node, &report))
+                let state = &self.shared.consensus.local_snapshot().state;
+                (state.machine_version() >= HOST_NETWORKS_VERSION, hosts::is_stored(state, &self.node, &report))
             };
             if stored {
                 let _ = timeout(RECHECK, latest.changed()).await;
@@ -88,10 +89,10 @@ impl Proposer {
                 continue;
             }
             let command = ReportHost { node: self.node.clone(), stream: self.stream.clone(), report: Some(report) };
-            let who = Identity::Node(self.node.clone());
+            let identity = Identity::Node(self.node.clone());
             // Boxed, because every idle node has this task.
             let outcome =
-                Box::pin(self.shared.writer.propose_for(&who, None, command::Kind::ReportHost(command))).await;
+                Box::pin(self.shared.writer.propose_for(&identity, None, command::Kind::ReportHost(command))).await;
             match outcome.map(|outcome| outcome.rejection) {
                 Ok(None) => sleep_until(limit.spend(Instant::now())).await,
                 Ok(Some(rejection)) => {

@@ -6,17 +6,20 @@
 //! Agents receive state, not events: a delta takes a view from one revision to another and coalesces all changes in
 //! between.
 
+pub mod cache_updater;
 pub mod delta;
 pub mod delta_cache;
 pub mod drift;
 pub mod duplicate_agents;
 pub mod encoded_delta;
 mod host_reports;
-pub mod item;
-pub mod links;
-pub mod newest;
 pub mod node_progress;
+mod pod_reports;
 pub mod quorum_check;
-mod reports;
 pub mod service;
 pub mod session;
+pub mod stream_registry;
+pub mod view_items;
+
+#[doc(hidden)]
+pub use crate::compat::sync::*;

@@ -5,7 +5,7 @@
 //! message; node clocks are never used. A new leader starts with an empty table and gives every node a fresh grace
 //! period.
 
-use crate::sync::duplicate_agents::Twins;
+use crate::sync::duplicate_agents::DuplicateAgents;
 use fairlead_proto::internal::v1::NodeReport;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{NodeProgress, WorkloadReport};
@@ -17,13 +17,13 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 /// Maximum number of workload problems retained per node.
-const PROBLEMS: usize = 20;
+const MAX_PROBLEMS: usize = 20;
 /// Maximum length of a workload problem, in characters.
-const PROBLEM: usize = 500;
+const MAX_PROBLEM_CHARS: usize = 500;
 
 /// The latest known status of one node's agent.
 #[derive(Clone, Debug)]
-pub struct Word {
+pub struct AgentStatus {
     /// The highest revision programmed into the node's kernel.
     pub acknowledged: u64,
     /// The data plane mode.
@@ -50,18 +50,18 @@ pub struct Word {
     pub address: String,
 }
 
-impl Word {
+impl AgentStatus {
     /// Stores a workload report, truncating its problems and dropping unknown sources.
-    pub fn take_workloads(&mut self, mut report: WorkloadReport) {
-        report.problems.truncate(PROBLEMS);
+    pub fn set_workloads(&mut self, mut report: WorkloadReport) {
+        report.problems.truncate(MAX_PROBLEMS);
         for problem in &mut report.problems {
-            *problem = problem.chars().take(PROBLEM).collect();
+            *problem = problem.chars().take(MAX_PROBLEM_CHARS).collect();
         }
-        report.found.retain(|source, _| Source::named(source).is_some());
+        report.found.retain(|source, _| Source::from_name(source).is_some());
         self.workloads = Some(report);
     }
 
-    fn report(&self, node: String, now: Instant) -> NodeReport {
+    fn to_report(&self, node: String, now: Instant) -> NodeReport {
         NodeReport {
             node,
             acknowledged: self.acknowledged,
@@ -81,43 +81,43 @@ impl Word {
 
 /// The latest [`AgentStatus`] of each node.
 #[derive(Default)]
-pub struct Board {
-    table: Mutex<Table>,
+pub struct ProgressTable {
+    table: Mutex<Entries>,
     /// When this member, as leader, started to evaluate leases from this table.
-    judged_since: Mutex<Option<Instant>>,
-    twins: Mutex<Twins>,
+    leader_since: Mutex<Option<Instant>>,
+    duplicates: Mutex<DuplicateAgents>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Table {
-    words: HashMap<String, Word>,
+struct Entries {
+    statuses: HashMap<String, AgentStatus>,
     /// Nodes whose status changed since it was last reported.
-    news: HashSet<String>,
+    changed_nodes: HashSet<String>,
 }
 
-impl Board {
+impl ProgressTable {
     /// Sets a node's status and wakes the waiters.
-    pub fn hear(&self, node: &str, word: Word) {
-        self.lock().words.insert(node.to_owned(), word);
-        self.change(node, |_| true);
+    pub fn insert(&self, node: &str, status: AgentStatus) {
+        self.lock().statuses.insert(node.to_owned(), status);
+        self.modify(node, |_| true);
     }
 
     /// Modifies the status of a known node and records that it was heard from now.
-    pub fn update(&self, node: &str, change: impl FnOnce(&mut Word)) {
-        self.change(node, |word| {
-            word.heard = Instant::now();
-            change(word);
+    pub fn update(&self, node: &str, change: impl FnOnce(&mut AgentStatus)) {
+        self.modify(node, |status| {
+            status.heard = Instant::now();
+            change(status);
             true
         });
     }
 
     /// Advances a node's acknowledged revision past changes that did not affect it. This does not count as a heartbeat.
     pub fn advance(&self, node: &str, revision: u64) {
-        self.change(node, |word| {
-            let advances = word.acknowledged < revision && word.error.is_empty();
+        self.modify(node, |status| {
+            let advances = status.acknowledged < revision && status.error.is_empty();
             if advances {
-                word.acknowledged = revision;
+                status.acknowledged = revision;
             }
             advances
         });
@@ -125,38 +125,38 @@ impl Board {
 
     /// Modifies the status of a known node. If `change` returns `true`, marks the node as changed and wakes the
     /// waiters.
-    fn change(&self, node: &str, change: impl FnOnce(&mut Word) -> bool) {
+    fn modify(&self, node: &str, change: impl FnOnce(&mut AgentStatus) -> bool) {
         let mut table = self.lock();
-        if table.words.get_mut(node).is_some_and(change) {
-            table.news.insert(node.to_owned());
+        if table.statuses.get_mut(node).is_some_and(change) {
+            table.changed_nodes.insert(node.to_owned());
             drop(table);
             self.changed.notify_waiters();
         }
     }
 
     /// Removes a node whose stream has ended, unless its stream has since moved from `server` to another server.
-    pub fn forget(&self, node: &str, server: &str) {
-        let words = &mut self.lock().words;
-        if words.get(node).is_some_and(|word| word.server == server) {
-            words.remove(node);
+    pub fn remove(&self, node: &str, server: &str) {
+        let statuses = &mut self.lock().statuses;
+        if statuses.get(node).is_some_and(|status| status.server == server) {
+            statuses.remove(node);
         }
     }
 
     /// Records when this member became the leader. A node that it never hears from counts as silent since then.
-    pub fn begin(&self, now: Instant) {
-        *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    pub fn start_leading(&self, now: Instant) {
+        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
     /// Removes all nodes and resets the start of leadership.
     pub fn clear(&self) {
-        self.lock().words.clear();
-        self.lock_twins().clear();
-        *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.lock().statuses.clear();
+        self.lock_duplicates().clear();
+        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Calls `f` with the status of all nodes. Updates are blocked while it runs.
-    pub fn look<T>(&self, at: impl FnOnce(&HashMap<String, Word>) -> T) -> T {
-        at(&self.lock().words)
+    pub fn with_statuses<T>(&self, f: impl FnOnce(&HashMap<String, AgentStatus>) -> T) -> T {
+        f(&self.lock().statuses)
     }
 
     /// Returns a future that completes on the first change after this call, even if it is first polled later.
@@ -167,43 +167,42 @@ impl Board {
     /// Returns the number of nodes in the table.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().words.len()
+        self.lock().statuses.len()
     }
 
     /// Returns `true` if the table has no nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lock().words.is_empty()
+        self.lock().statuses.is_empty()
     }
 
     /// Returns a report for every node, to be sent to the leader, and clears the set of changed nodes.
     #[must_use]
-    pub fn reports(&self) -> Vec<NodeReport> {
+    pub fn full_report(&self) -> Vec<NodeReport> {
         let (now, mut table) = (Instant::now(), self.lock());
-        table.news.clear();
-        table.words.iter().map(|(node, word)| word.report(node.clone(), now)).collect()
+        table.changed_nodes.clear();
+        table.statuses.iter().map(|(node, status)| status.to_report(node.clone(), now)).collect()
     }
 
     /// Returns reports for the nodes that changed since the last call to this method or [`Self::full_report`].
     #[must_use]
-    pub fn news(&self) -> Vec<NodeReport> {
-        let (now, Table { words, news }) = (Instant::now(), &mut *self.lock());
-        news.drain().filter_map(|node| words.get(&node).map(|word| word.report(node, now))).collect()
+    pub fn incremental_report(&self) -> Vec<NodeReport> {
+        let (now, Entries { statuses, changed_nodes }) = (Instant::now(), &mut *self.lock());
+        changed_nodes.drain().filter_map(|node| statuses.get(&node).map(|status| status.to_report(node, now))).collect()
     }
 
     /// Merges the reports of `server`. If a node has moved to another server, an older report does not replace its
     /// newer status.
-    pub fn take_report(&self, server: &str, reports: Vec<NodeReport>) {
+    pub fn merge_reports(&self, server: &str, reports: Vec<NodeReport>) {
         let now = Instant::now();
-        let (mut table, mut twins) = (self.lock(), self.lock_twins());
+        let (mut table, mut duplicates) = (self.lock(), self.lock_duplicates());
         for report in reports {
-            let heard = now.checked_sub(Duration::from_millis(report.silent_ms)).unwrap_or(now);
-            twins.hear(&report.node, (&report.run, &report.address), (report.acknowledged, heard));
-            let place = table.words.entry(report.node);
-            let is_older =
-                matches!(&place, Entry::Occupied(known) if known.get().server != server && known.get().heard > heard);
+            let last_heard = now.checked_sub(Duration::from_millis(report.silent_ms)).unwrap_or(now);
+            duplicates.record(&report.node, (&report.run, &report.address), report.acknowledged, last_heard);
+            let entry = table.statuses.entry(report.node);
+            let is_older = matches!(&entry, Entry::Occupied(existing) if existing.get().server != server && existing.get().heard > last_heard);
             if !is_older {
-                place.insert_entry(Word {
+                entry.insert_entry(AgentStatus {
                     acknowledged: report.acknowledged,
                     mode: report.mode,
                     error: report.error,
@@ -211,7 +210,7 @@ impl Board {
                     metrics: report.metrics_address,
                     certificate_ends_s: report.certificate_ends_s,
                     grace: Duration::from_secs(u64::from(report.grace_seconds)),
-                    heard,
+                    heard: last_heard,
                     server: server.to_owned(),
                     workloads: report.workloads,
                     run: report.run,
@@ -219,41 +218,42 @@ impl Board {
                 });
             }
         }
-        drop((table, twins));
+        drop((table, duplicates));
         self.changed.notify_waiters();
     }
 
     /// Returns the alarm message if several agents claim to be the same node.
     #[must_use]
-    pub fn twins(&self) -> Option<String> {
-        self.lock_twins().alarm(Instant::now())
+    pub fn duplicate_agents_alarm(&self) -> Option<String> {
+        self.lock_duplicates().alarm(Instant::now())
     }
 
     /// Returns the progress of each node for display. `nodes` maps the cluster's nodes to whether their lease is live.
     #[must_use]
     pub fn progress(&self, nodes: &BTreeMap<String, bool>, revision: u64) -> Vec<NodeProgress> {
         let now = Instant::now();
-        let since = *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let (table, twins) = (self.lock(), self.lock_twins());
+        let since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let (table, duplicates) = (self.lock(), self.lock_duplicates());
         // With duplicate agents, a revision counts only if all of them have acknowledged it.
-        let acknowledged =
-            |name: &str, word: &Word| twins.of(name, now).map_or(word.acknowledged, |(_, by_all)| by_all);
+        let acknowledged = |name: &str, status: &AgentStatus| {
+            duplicates.find(name, now).map_or(status.acknowledged, |(_, common_revision)| common_revision)
+        };
         nodes
             .iter()
-            .map(|(name, live)| match table.words.get(name) {
-                Some(word) => NodeProgress {
+            .map(|(name, live)| match table.statuses.get(name) {
+                Some(status) => NodeProgress {
                     name: name.clone(),
                     live: *live,
-                    acknowledged: acknowledged(name, word),
-                    lag: revision.saturating_sub(acknowledged(name, word)),
-                    mode: word.mode.clone(),
-                    error: word.error.clone(),
-                    server: word.server.clone(),
-                    silent_ms: millis(now.saturating_duration_since(word.heard)),
-                    version: word.version.clone(),
-                    metrics_address: word.metrics.clone(),
-                    certificate_ends_s: word.certificate_ends_s,
-                    workloads: word.workloads.clone(),
+                    acknowledged: acknowledged(name, status),
+                    lag: revision.saturating_sub(acknowledged(name, status)),
+                    mode: status.mode.clone(),
+                    error: status.error.clone(),
+                    server: status.server.clone(),
+                    silent_ms: millis(now.saturating_duration_since(status.heard)),
+                    version: status.version.clone(),
+                    metrics_address: status.metrics.clone(),
+                    certificate_ends_s: status.certificate_ends_s,
+                    workloads: status.workloads.clone(),
                     host_conditions: Vec::new(),
                 },
                 None => NodeProgress {
@@ -268,12 +268,12 @@ impl Board {
             .collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Table> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Entries> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lock_twins(&self) -> std::sync::MutexGuard<'_, Twins> {
-        self.twins.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_duplicates(&self) -> std::sync::MutexGuard<'_, DuplicateAgents> {
+        self.duplicates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -291,13 +291,13 @@ mod tests {
 
     #[test]
     fn older_report_from_other_server_is_ignored() {
-        let board = Board::default();
-        board.take_report("n1", vec![report("node1", 7, 0)]);
-        board.take_report("n2", vec![report("node1", 3, 4_000)]);
-        assert_eq!(board.look(|words| words["node1"].acknowledged), 7);
-        board.take_report("n1", vec![report("node1", 8, 100)]);
+        let table = ProgressTable::default();
+        table.merge_reports("n1", vec![report("node1", 7, 0)]);
+        table.merge_reports("n2", vec![report("node1", 3, 4_000)]);
+        assert_eq!(table.with_statuses(|statuses| statuses["node1"].acknowledged), 7);
+        table.merge_reports("n1", vec![report("node1", 8, 100)]);
         assert_eq!(
-            board.look(|words| words["node1"].acknowledged),
+            table.with_statuses(|statuses| statuses["node1"].acknowledged),
             8,
             "a report from the same server always replaces the status"
         );
@@ -305,27 +305,27 @@ mod tests {
 
     #[test]
     fn incremental_report_contains_each_change_once() {
-        let board = Board::default();
-        board.take_report("n1", vec![report("node1", 7, 0), report("node2", 7, 0)]);
+        let table = ProgressTable::default();
+        table.merge_reports("n1", vec![report("node1", 7, 0), report("node2", 7, 0)]);
         let summarize = |reports: Vec<NodeReport>| -> Vec<_> {
             let mut pairs: Vec<_> = reports.into_iter().map(|report| (report.node, report.acknowledged)).collect();
             pairs.sort();
             pairs
         };
-        board.advance("node2", 8);
-        board.advance("node2", 9);
-        board.advance("node1", 7);
-        assert_eq!(summarize(board.news()), [("node2".to_owned(), 9)]);
-        assert_eq!(summarize(board.news()), []);
-        board.update("node1", |word| word.acknowledged = 9);
-        assert_eq!(summarize(board.reports()), [("node1".to_owned(), 9), ("node2".to_owned(), 9)]);
-        assert_eq!(summarize(board.news()), [], "a full report clears the changes");
+        table.advance("node2", 8);
+        table.advance("node2", 9);
+        table.advance("node1", 7);
+        assert_eq!(summarize(table.incremental_report()), [("node2".to_owned(), 9)]);
+        assert_eq!(summarize(table.incremental_report()), []);
+        table.update("node1", |status| status.acknowledged = 9);
+        assert_eq!(summarize(table.full_report()), [("node1".to_owned(), 9), ("node2".to_owned(), 9)]);
+        assert_eq!(summarize(table.incremental_report()), [], "a full report clears the changes");
     }
 
     #[test]
     fn unknown_node_is_not_connected_with_full_lag() {
         let nodes = BTreeMap::from([("node1".to_owned(), true)]);
-        let progress = Board::default().progress(&nodes, 9);
+        let progress = ProgressTable::default().progress(&nodes, 9);
         assert_eq!((progress[0].lag, progress[0].error.as_str()), (9, "not connected"));
     }
 }

@@ -10,25 +10,25 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks. A read may take 3 s, so nodes are disconnected within 4 s.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notifies the waiters of `quorum_lost` each time a linearizable read fails for lack of a leader or because this
 /// member lags. Runs until cancelled.
-pub async fn watch(consensus: Consensus, lost: Arc<Notify>, cancel: CancellationToken) {
-    let reached =
+pub async fn monitor(consensus: Consensus, quorum_lost: Arc<Notify>, cancel: CancellationToken) {
+    let has_quorum =
         || async { !matches!(consensus.read().await, Err(ReadError::NoLeader(_) | ReadError::Behind { .. })) };
     tokio::select! {
         () = cancel.cancelled() => {}
-        () = look(reached, &lost) => {}
+        () = check_periodically(has_quorum, &quorum_lost) => {}
     }
 }
 
-async fn look<F: Future<Output = bool>>(reached: impl Fn() -> F, lost: &Notify) {
+async fn check_periodically<F: Future<Output = bool>>(has_quorum: impl Fn() -> F, quorum_lost: &Notify) {
     loop {
-        if !reached().await {
-            lost.notify_waiters();
+        if !has_quorum().await {
+            quorum_lost.notify_waiters();
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -39,16 +39,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn notifies_only_while_quorum_is_lost() {
-        let (reached, lost) = (AtomicBool::new(true), Notify::new());
-        let heard = |within| tokio::time::timeout(Duration::from_secs(within), lost.notified());
+        let (has_quorum, quorum_lost) = (AtomicBool::new(true), Notify::new());
+        let notified_within = |seconds| tokio::time::timeout(Duration::from_secs(seconds), quorum_lost.notified());
         tokio::select! {
-            () = look(|| async { reached.load(Ordering::Relaxed) }, &lost) => {}
+            () = check_periodically(|| async { has_quorum.load(Ordering::Relaxed) }, &quorum_lost) => {}
             () = async {
-                assert!(heard(60).await.is_err(), "no notification while there is a quorum");
-                reached.store(false, Ordering::Relaxed);
-                assert!(heard(2).await.is_ok());
-                reached.store(true, Ordering::Relaxed);
-                assert!(heard(60).await.is_err(), "no notification after the quorum is restored");
+                assert!(notified_within(60).await.is_err(), "no notification while there is a quorum");
+                has_quorum.store(false, Ordering::Relaxed);
+                assert!(notified_within(2).await.is_ok());
+                has_quorum.store(true, Ordering::Relaxed);
+                assert!(notified_within(60).await.is_err(), "no notification after the quorum is restored");
             } => {}
         }
     }

@@ -3,9 +3,9 @@
 use crate::pki::Identity;
 use crate::sync::session::{Session, Sessions};
 use crate::transport::grpc::call::Call;
-use crate::transport::grpc::framed::{self, Sends};
-use crate::transport::grpc::stream::Outlet;
-use fairlead_proto::MAX_MESSAGE;
+use crate::transport::grpc::framed::{self, SendFuture};
+use crate::transport::grpc::stream::MessageSender;
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::v1::{AgentMessage, agent_message, node_sync_server};
 use futures::FutureExt as _;
 use std::convert::Infallible;
@@ -19,7 +19,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 /// The path of the service's only method.
-const SYNC: &str = "/fairlead.v1.NodeSync/Sync";
+const SYNC_PATH: &str = "/fairlead.v1.NodeSync/Sync";
 
 /// The `NodeSync` service, which runs one session per call.
 #[derive(Clone)]
@@ -41,26 +41,33 @@ impl Service<http::Request<Body>> for NodeSyncService {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let sessions = self.0.clone();
         Box::pin(async move {
-            if request.uri().path() != SYNC {
+            if request.uri().path() != SYNC_PATH {
                 return Ok(Status::unimplemented("").into_http());
             }
-            Ok(framed::many(|to| sync(sessions, Call::new(request, MAX_MESSAGE), to)).await)
+            Ok(framed::streaming_response(|sender| {
+                open_session(sessions, Call::new(request, MAX_MESSAGE_BYTES), sender)
+            })
+            .await)
         })
     }
 }
 
-async fn sync(sessions: Arc<Sessions>, mut inbound: Call<AgentMessage>, outbound: Outlet) -> Result<Sends, Status> {
+async fn open_session(
+    sessions: Arc<Sessions>,
+    mut inbound: Call<AgentMessage>,
+    outbound: MessageSender,
+) -> Result<SendFuture, Status> {
     let first = tokio::time::timeout(Duration::from_secs(10), inbound.message())
         .await
         .map_err(|_| Status::deadline_exceeded("no Hello within 10 s"))??;
     let Some(AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) }) = first else {
         return Err(Status::invalid_argument("the first message of a stream must be Hello"));
     };
-    if let who @ Identity::Node(name) = &inbound.who
+    if let identity @ Identity::Node(name) = &inbound.who
         && *name != hello.node_name
     {
         return Err(Status::permission_denied(format!(
-            "{who} cannot sync as node {:?}; a node may only act under its own name",
+            "{identity} cannot sync as node {:?}; a node may only act under its own name",
             hello.node_name
         )));
     }

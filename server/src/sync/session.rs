@@ -3,26 +3,26 @@
 //! At most one unacknowledged delta is in flight, so changes for a slow node are coalesced instead of queued. An
 //! acknowledgement also covers all later revisions that did not affect the node.
 
-use crate::machine::version::HOST_NETWORKS;
+use crate::machine::version::HOST_NETWORKS_VERSION;
 use crate::raft::Consensus;
-use crate::raft::proposer::Writer;
-use crate::runtime::metrics::kept;
-use crate::runtime::poll_on_wake::seldom;
+use crate::raft::proposer::Proposer;
+use crate::runtime::metrics::cached_metric;
+use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::runtime::time::{now_ms, rfc3339};
+use crate::sync::cache_updater::LatestCache;
 use crate::sync::delta;
-use crate::sync::delta_cache::Stamped;
-use crate::sync::drift::Drifts;
+use crate::sync::delta_cache::DeltaCache;
+use crate::sync::drift::DriftLog;
 use crate::sync::host_reports::HostReports;
-use crate::sync::links::{Links, Query};
-use crate::sync::newest::Newest;
-use crate::sync::node_progress::{Board, Word};
-use crate::sync::reports::report_pods;
+use crate::sync::node_progress::{AgentStatus, ProgressTable};
+use crate::sync::pod_reports::report_pods;
+use crate::sync::stream_registry::{PendingQuery, StreamRegistry};
 use crate::transport::grpc::call::Call;
 use crate::transport::grpc::framed::Framed;
-use crate::transport::grpc::stream::Outlet;
+use crate::transport::grpc::stream::MessageSender;
 use fairlead_proto::internal::v1::{NodeUp, command};
 use fairlead_proto::model::host::MAX_ADDRESSES;
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
     AgentMessage, DataplaneAnswer, DataplaneQuery, Goodbye, Hello, PodStatusReport, ServerMessage, Welcome,
@@ -41,25 +41,25 @@ use tracing::Span;
 const REPORT_BUFFER: usize = 64;
 /// An idle node is sent an empty delta after 1 to 1.5 times this interval if the revision has advanced, so that its
 /// view stays resumable.
-const STEP_EVERY: Duration = Duration::from_secs(10);
+const IDLE_DELTA_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a server waits to catch up to a revision that the agent has already seen.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// State shared by all sessions on this server.
 pub struct Sessions {
     /// The handle to Raft and the replicated state.
     pub consensus: Consensus,
     /// Proposes commands.
-    pub writer: Writer,
+    pub writer: Proposer,
     /// The status of the nodes connected to this server.
-    pub board: Arc<Board>,
+    pub board: Arc<ProgressTable>,
     /// The drift repairs that those nodes reported.
-    pub drifts: Drifts,
+    pub drifts: DriftLog,
     /// This server's name.
     pub server: String,
     /// The cluster domain, which is passed on to agents.
     pub cluster_domain: String,
-    stamped: watch::Receiver<Newest>,
+    cache_rx: watch::Receiver<LatestCache>,
     /// Notified when a stream needs the delta cache, to wake the task that maintains it.
     pub wanted: Arc<Notify>,
     /// Ends every session when cancelled.
@@ -67,7 +67,7 @@ pub struct Sessions {
     /// Notified when this server has no quorum, which ends every session.
     pub lost: Arc<Notify>,
     /// The registered streams of the connected nodes.
-    pub links: Links,
+    pub links: StreamRegistry,
 }
 
 impl Sessions {
@@ -75,34 +75,36 @@ impl Sessions {
     #[must_use]
     pub fn new(
         consensus: Consensus,
-        writer: Writer,
-        stamped: watch::Receiver<Newest>,
+        writer: Proposer,
+        cache_rx: watch::Receiver<LatestCache>,
         cancel: CancellationToken,
     ) -> Self {
         Self {
             consensus,
             writer,
             board: Arc::default(),
-            drifts: Drifts::default(),
+            drifts: DriftLog::default(),
             server: String::new(),
             cluster_domain: String::new(),
-            stamped,
+            cache_rx,
             wanted: Arc::default(),
             cancel,
             lost: Arc::default(),
-            links: Links::default(),
+            links: StreamRegistry::default(),
         }
     }
 
     /// Waits for a delta cache at the current revision or later, and returns it with a receiver for updates. Returns
     /// `None` if the server is shutting down.
-    async fn stamped(&self) -> Option<(Arc<Stamped>, watch::Receiver<Newest>)> {
-        let now = self.consensus.local().state.revision();
-        let mut stamped = self.stamped.clone();
+    async fn subscribe_to_cache(&self) -> Option<(Arc<DeltaCache>, watch::Receiver<LatestCache>)> {
+        let current_revision = self.consensus.local_snapshot().state.revision();
+        let mut cache_rx = self.cache_rx.clone();
         self.wanted.notify_one();
-        let is_new = |newest: &Newest| newest.as_ref().is_some_and(|one| one.snapshot.state.revision() >= now);
-        let newest = stamped.wait_for(is_new).await.ok()?.clone()?;
-        Some((newest, stamped))
+        let is_current = |latest: &LatestCache| {
+            latest.as_ref().is_some_and(|cache| cache.snapshot.state.revision() >= current_revision)
+        };
+        let latest = cache_rx.wait_for(is_current).await.ok()?.clone()?;
+        Some((latest, cache_rx))
     }
 }
 
@@ -111,11 +113,11 @@ pub(super) struct Session {
     shared: Arc<Sessions>,
     node: String,
     hello: Hello,
-    outbound: Outlet,
+    outbound: MessageSender,
     /// The revision at which this stream's `NodeUp` command was applied.
-    up: u64,
+    up_revision: u64,
     /// The revision at which the node's lease was last seen to be live.
-    live_at: u64,
+    lease_live_revision: u64,
     /// The revision of the last delta sent, or `None` before the first.
     sent: Option<u64>,
     /// The highest revision that the agent has acknowledged.
@@ -127,22 +129,24 @@ pub(super) struct Session {
     reports: mpsc::Sender<PodStatusReport>,
     host_reports: HostReports,
     /// The trace spans of the in-flight delta.
-    traced: Vec<Span>,
+    delta_spans: Vec<Span>,
     /// Set once the stream is registered, and cancelled when a newer stream replaces it.
-    link: Option<CancellationToken>,
+    replaced: Option<CancellationToken>,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        if let Some(replaced) = &self.link {
-            self.shared.links.leave(&self.node, replaced, || self.shared.board.forget(&self.node, &self.shared.server));
+        if let Some(replaced) = &self.replaced {
+            self.shared
+                .links
+                .unregister(&self.node, replaced, || self.shared.board.remove(&self.node, &self.shared.server));
         }
     }
 }
 
 impl Session {
     /// Validates the agent's `Hello`, commits `NodeUp` and creates the session.
-    pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: Outlet) -> Result<Self, Status> {
+    pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: MessageSender) -> Result<Self, Status> {
         let node = hello.node_name.clone();
         validate(&hello)?;
         let snapshot = shared.consensus.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -156,7 +160,7 @@ impl Session {
         }
         // The agent may be ahead of this server. Catch up first, so that its view does not move backwards.
         if hello.have > snapshot.state.revision() {
-            let _ = tokio::time::timeout(CATCH_UP, shared.consensus.read_at_least(hello.have)).await;
+            let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, shared.consensus.read_at_least(hello.have)).await;
         }
         let stream = uuid::Uuid::new_v4().to_string();
         let node_up = NodeUp {
@@ -177,19 +181,19 @@ impl Session {
             .propose(command::Kind::NodeUp(node_up))
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let up = outcome.revision;
+        let up_revision = outcome.revision;
         if let Some(rejection) = outcome.rejection {
             return Err(Status::failed_precondition(rejection.message));
         }
-        let (reports, received) = mpsc::channel(REPORT_BUFFER);
-        tokio::spawn(report_pods(shared.writer.clone(), node.clone(), received));
+        let (reports, receiver) = mpsc::channel(REPORT_BUFFER);
+        tokio::spawn(report_pods(shared.writer.clone(), node.clone(), receiver));
         Ok(Self {
             reports,
             host_reports: HostReports::new(shared.clone(), node.clone(), stream),
             shared,
             node,
-            up,
-            live_at: 0,
+            up_revision,
+            lease_live_revision: 0,
             sent: None,
             acknowledged: 0,
             waiting_ack: false,
@@ -198,19 +202,19 @@ impl Session {
             hello,
             pending_queries: BTreeMap::new(),
             next_query: 1,
-            traced: Vec::new(),
-            link: None,
+            delta_spans: Vec::new(),
+            replaced: None,
         })
     }
 
     /// Serves the stream until it ends.
     pub(super) async fn run(mut self, mut inbound: Call<AgentMessage>) {
         let shared = self.shared.clone();
-        let (replaced, queries) = shared.links.enter(&self.node);
-        self.link = Some(replaced.clone());
-        shared.board.hear(&self.node, self.first_word());
+        let (replaced, queries) = shared.links.register(&self.node);
+        self.replaced = Some(replaced.clone());
+        shared.board.insert(&self.node, self.initial_status());
         let rejected = self.host_reports.rejected.clone();
-        let ended = seldom(async {
+        let end_reason = poll_on_wake(async {
             tokio::select! {
                 () = replaced.cancelled() => "replaced by a newer stream from the same node",
                 () = rejected.cancelled() => "the host report was rejected: open a new stream",
@@ -220,52 +224,56 @@ impl Session {
         });
         let goodbye = tokio::select! {
             biased;
-            reason = ended => Some(reason.to_owned()),
+            reason = end_reason => Some(reason.to_owned()),
             reason = self.serve(&mut inbound, queries) => reason,
         };
         if let Some(reason) = goodbye {
             tracing::info!(node = self.node, reason, "closing node stream");
-            self.outbound.send_now(framed(server_message::Kind::Goodbye(Goodbye { reason })));
+            self.outbound.send_now(encode_message(server_message::Kind::Goodbye(Goodbye { reason })));
         }
     }
 
     /// Runs the session loop. Returns the reason if the server ends the stream, or `None` if the stream closed or the
     /// server is shutting down.
-    async fn serve(&mut self, inbound: &mut Call<AgentMessage>, queries: mpsc::Receiver<Query>) -> Option<String> {
-        let mut asked = seldom(next_query(queries));
-        self.welcome().await?;
-        let (mut newest, stamped) = self.shared.stamped().await?;
-        let mut changed = pin!(next_stamped(stamped));
+    async fn serve(
+        &mut self,
+        inbound: &mut Call<AgentMessage>,
+        queries: mpsc::Receiver<PendingQuery>,
+    ) -> Option<String> {
+        let mut query_ready = poll_on_wake(next_query(queries));
+        self.send_welcome().await?;
+        let (mut latest, cache_rx) = self.shared.subscribe_to_cache().await?;
+        let mut changed = pin!(next_cache_update(cache_rx));
         loop {
-            if self.is_forgotten(&newest) {
+            if self.is_lease_lost(&latest) {
                 return Some("the node's lease expired or the node was deleted; open a new stream".to_owned());
             }
-            if !self.waiting_ack && self.bring_to(&newest).await.is_none() {
+            if !self.waiting_ack && self.send_delta(&latest).await.is_none() {
                 return None;
             }
             tokio::select! {
-                stamped = &mut changed => {
-                    let mut stamped = stamped?;
+                cache_rx = &mut changed => {
+                    let mut cache_rx = cache_rx?;
                     // The cache may have been dropped just before this stream subscribed. It is then rebuilt, so keep
                     // the old one meanwhile.
-                    newest = stamped.borrow_and_update().clone().unwrap_or(newest);
-                    changed.set(next_stamped(stamped));
+                    latest = cache_rx.borrow_and_update().clone().unwrap_or(latest);
+                    changed.set(next_cache_update(cache_rx));
                 }
                 message = inbound.message() => if let Some(kind) = message.ok()??.kind {
-                    self.take(kind).await;
+                    self.on_message(kind).await;
                 },
-                (query, queries) = &mut asked => {
-                    asked = seldom(next_query(queries));
+                (query, queries) = &mut query_ready => {
+                    query_ready = poll_on_wake(next_query(queries));
                     if let Some((query, reply)) = query {
-                        self.ask_dataplane(*query, reply);
+                        self.send_dataplane_query(*query, reply);
                     }
                 }
             }
         }
     }
 
-    async fn welcome(&mut self) -> Option<()> {
-        let snapshot = self.shared.consensus.local();
+    async fn send_welcome(&mut self) -> Option<()> {
+        let snapshot = self.shared.consensus.local_snapshot();
         let settings = snapshot.state.settings();
         let (first, last) = settings.node_ports;
         let welcome = Welcome {
@@ -276,58 +284,59 @@ impl Session {
             node_port_range: format!("{first}-{last}"),
             servers: snapshot.state.members().map(|member| member.grpc_address.clone()).collect(),
         };
-        self.outbound.send(framed(server_message::Kind::Welcome(welcome))).await
+        self.outbound.send(encode_message(server_message::Kind::Welcome(welcome))).await
     }
 
     /// Returns whether the node's lease expired or the node was deleted. The agent must then reconnect and report its
     /// pods again.
-    fn is_forgotten(&mut self, stamped: &Stamped) -> bool {
-        if stamped.leases_since < self.live_at {
+    fn is_lease_lost(&mut self, cache: &DeltaCache) -> bool {
+        if cache.leases_since < self.lease_live_revision {
             return false;
         }
-        let state = &stamped.snapshot.state;
-        let Some(lease) = state.lease(&self.node) else { return state.revision() > self.up };
-        self.live_at = state.revision();
+        let state = &cache.snapshot.state;
+        let Some(lease) = state.lease(&self.node) else { return state.revision() > self.up_revision };
+        self.lease_live_revision = state.revision();
         lease.expired
     }
 
     /// Sends the delta to the latest revision, if any change affects the node. Returns `None` if the stream is closed.
-    async fn bring_to(&mut self, stamped: &Arc<Stamped>) -> Option<()> {
-        let now = stamped.snapshot.state.revision();
-        let have = self.sent.or((self.hello.have > 0 && self.hello.have <= now).then_some(self.hello.have));
-        if have == Some(now) && self.sent.is_some() {
-            self.note_progress(now);
+    async fn send_delta(&mut self, cache: &Arc<DeltaCache>) -> Option<()> {
+        let current_revision = cache.snapshot.state.revision();
+        let have =
+            self.sent.or((self.hello.have > 0 && self.hello.have <= current_revision).then_some(self.hello.have));
+        if have == Some(current_revision) && self.sent.is_some() {
+            self.record_progress(current_revision);
             return Some(());
         }
-        let told = if stamped.has_step_from(have) {
-            delta::delta(stamped, &self.node, have)
+        let encoded = if cache.has_delta_from(have) {
+            delta::delta(cache, &self.node, have)
         } else {
-            let (view, node) = (stamped.clone(), self.node.clone());
+            let (task_cache, node) = (cache.clone(), self.node.clone());
             // A full view scans all Services, so build it off the async worker threads.
-            aside(move || delta::delta(&view, &node, have)).await.ok()?
+            spawn_blocking(move || delta::delta(&task_cache, &node, have)).await.ok()?
         };
-        let mut told = match told {
-            Some(told) => told,
+        let mut encoded = match encoded {
+            Some(encoded) => encoded,
             // An empty delta verifies a resumed view by its digest, and keeps an idle node's view resumable.
-            None if self.sent.is_none() || self.last_sent.elapsed() > STEP_EVERY => {
-                delta::step(stamped, &self.node, have.unwrap_or(0))
+            None if self.sent.is_none() || self.last_sent.elapsed() > IDLE_DELTA_INTERVAL => {
+                delta::empty_delta(cache, &self.node, have.unwrap_or(0))
             }
             None => {
-                self.note_progress(now);
+                self.record_progress(current_revision);
                 return Some(());
             }
         };
         if let Some(have) = have {
-            let traced = self.trace(have, now);
-            told = told.ending(|last| last.traceparents = traced);
+            let traceparents = self.start_delta_spans(have, current_revision);
+            encoded = encoded.modify_last(|last| last.traceparents = traceparents);
         }
         // Queue the remaining parts without waiting, so that heartbeats are still read while a large view is in flight.
         // They are shared with other nodes and use no extra memory.
-        let mut parts = told.framed();
+        let mut parts = encoded.framed();
         self.outbound.send(parts.next()?).await?;
         parts.try_for_each(|part| self.outbound.send_now(part))?;
-        kept!(Counter = metrics::counter!("fairlead_sync_deltas_total")).increment(1);
-        self.sent = Some(now);
+        cached_metric!(Counter = metrics::counter!("fairlead_sync_deltas_total")).increment(1);
+        self.sent = Some(current_revision);
         self.waiting_ack = true;
         self.last_sent = Instant::now();
         Some(())
@@ -335,18 +344,18 @@ impl Session {
 
     /// Starts a span for each traced change in a delta, and returns the trace contexts to send with it. The spans end
     /// when the delta is acknowledged.
-    fn trace(&mut self, have: u64, now: u64) -> Vec<String> {
-        let mut contexts = self.shared.consensus.traced().between(have, now);
-        self.traced.clear();
-        if trace::is_on() {
+    fn start_delta_spans(&mut self, have: u64, current_revision: u64) -> Vec<String> {
+        let mut contexts = self.shared.consensus.trace_contexts().between(have, current_revision);
+        self.delta_spans.clear();
+        if trace::is_enabled() {
             for context in &mut contexts {
                 let node = self.node.as_str();
                 let span = tracing::info_span!(
-                    target: trace::TARGET, parent: None, "sync.delta", otel.kind = "producer", node, revision = now
+                    target: trace::TARGET, parent: None, "sync.delta", otel.kind = "producer", node, revision = current_revision
                 );
-                let span = trace::child(span, context);
-                *context = trace::sampled(&span);
-                self.traced.push(span);
+                let span = trace::with_remote_parent(span, context);
+                *context = trace::sampled_context(&span);
+                self.delta_spans.push(span);
             }
         }
         contexts
@@ -354,53 +363,54 @@ impl Session {
 
     /// Advances the node's progress to `revision` if it has acknowledged everything sent. The caller has checked that
     /// no later change affects it.
-    fn note_progress(&mut self, revision: u64) {
+    fn record_progress(&mut self, revision: u64) {
         if self.sent == Some(self.acknowledged) && revision > self.acknowledged {
             self.shared.board.advance(&self.node, revision);
         }
     }
 
-    async fn take(&mut self, message: agent_message::Kind) {
+    async fn on_message(&mut self, message: agent_message::Kind) {
         match message {
             agent_message::Kind::Applied(applied) => {
                 self.acknowledged = self.acknowledged.max(applied.revision);
                 self.waiting_ack = self.sent.is_some_and(|sent| applied.revision < sent);
                 if !self.waiting_ack {
-                    self.traced.clear();
+                    self.delta_spans.clear();
                 }
-                kept!(Histogram = metrics::histogram!("fairlead_sync_kernel_seconds")).record(seconds(applied.took_us));
+                cached_metric!(Histogram = metrics::histogram!("fairlead_sync_kernel_seconds"))
+                    .record(micros_to_seconds(applied.took_us));
                 let acknowledged = self.acknowledged;
-                self.shared.board.update(&self.node, |word| {
-                    word.acknowledged = word.acknowledged.max(acknowledged);
-                    word.error.clear();
+                self.shared.board.update(&self.node, |status| {
+                    status.acknowledged = status.acknowledged.max(acknowledged);
+                    status.error.clear();
                 });
             }
             agent_message::Kind::Failed(failed) => {
                 // The agent keeps its view and retries. Continue sending, because a newer delta may fix the failure.
                 self.waiting_ack = false;
-                self.shared.board.update(&self.node, |word| word.error = failed.error);
+                self.shared.board.update(&self.node, |status| status.error = failed.error);
             }
-            agent_message::Kind::Heartbeat(beat) => {
-                self.shared.board.update(&self.node, |word| word.certificate_ends_s = beat.certificate_ends_s);
+            agent_message::Kind::Heartbeat(heartbeat) => {
+                self.shared.board.update(&self.node, |status| status.certificate_ends_s = heartbeat.certificate_ends_s);
             }
             agent_message::Kind::PodStatus(mut report) => {
-                if self.shared.consensus.local().state.machine_version() < HOST_NETWORKS {
+                if self.shared.consensus.local_snapshot().state.machine_version() < HOST_NETWORKS_VERSION {
                     report.pods.iter_mut().for_each(|pod| pod.dual_stack_host_ports = false);
                 }
                 let _ = self.reports.send(report).await;
             }
-            agent_message::Kind::Dataplane(answer) => {
-                if let Some(reply) = self.pending_queries.remove(&answer.query_id) {
-                    let _ = reply.send(answer);
+            agent_message::Kind::Dataplane(response) => {
+                if let Some(reply) = self.pending_queries.remove(&response.query_id) {
+                    let _ = reply.send(response);
                 }
             }
             agent_message::Kind::Drift(report) => {
-                let at = (self.shared.consensus.local().state.revision(), rfc3339(now_ms()));
-                self.shared.drifts.note(&self.node, &report, at);
+                let position = (self.shared.consensus.local_snapshot().state.revision(), rfc3339(now_ms()));
+                self.shared.drifts.record(&self.node, &report, position);
             }
             agent_message::Kind::Host(report) => self.host_reports.submit(&report),
             agent_message::Kind::Workloads(report) => {
-                self.shared.board.update(&self.node, |word| word.take_workloads(report));
+                self.shared.board.update(&self.node, |status| status.set_workloads(report));
             }
             agent_message::Kind::Hello(_) => {
                 tracing::warn!(node = self.node, "ignoring duplicate Hello on node stream")
@@ -410,21 +420,21 @@ impl Session {
 
     /// Forwards a data plane query to the agent. It is dropped if the agent is behind with reading, because waiting
     /// would block its heartbeats.
-    fn ask_dataplane(&mut self, query: DataplaneQuery, reply: oneshot::Sender<DataplaneAnswer>) {
+    fn send_dataplane_query(&mut self, query: DataplaneQuery, reply: oneshot::Sender<DataplaneAnswer>) {
         let query_id = self.next_query;
         self.next_query += 1;
         self.pending_queries.retain(|_, reply| !reply.is_closed());
         if self
             .outbound
-            .try_send(framed(server_message::Kind::DataplaneQuery(DataplaneQuery { query_id, ..query })))
+            .try_send(encode_message(server_message::Kind::DataplaneQuery(DataplaneQuery { query_id, ..query })))
             .is_some()
         {
             self.pending_queries.insert(query_id, reply);
         }
     }
 
-    fn first_word(&self) -> Word {
-        Word {
+    fn initial_status(&self) -> AgentStatus {
+        AgentStatus {
             acknowledged: 0,
             mode: self.hello.mode.clone(),
             error: String::new(),
@@ -452,24 +462,24 @@ fn validate(hello: &Hello) -> Result<(), Status> {
     Ok(())
 }
 
-fn framed(kind: server_message::Kind) -> Framed {
-    Framed::of(&ServerMessage { kind: Some(kind) })
+fn encode_message(kind: server_message::Kind) -> Framed {
+    Framed::encode(&ServerMessage { kind: Some(kind) })
 }
 
 /// Waits for the next cache update. Returns `None` if the server is shutting down.
-async fn next_stamped(mut stamped: watch::Receiver<Newest>) -> Option<watch::Receiver<Newest>> {
-    stamped.changed().await.ok().map(|()| stamped)
+async fn next_cache_update(mut cache_rx: watch::Receiver<LatestCache>) -> Option<watch::Receiver<LatestCache>> {
+    cache_rx.changed().await.ok().map(|()| cache_rx)
 }
 
 /// Waits for the next query. Yields `None` when it is time to check whether an idle node needs an empty delta.
-async fn next_query(mut queries: mpsc::Receiver<Query>) -> (Option<Query>, mpsc::Receiver<Query>) {
+async fn next_query(mut queries: mpsc::Receiver<PendingQuery>) -> (Option<PendingQuery>, mpsc::Receiver<PendingQuery>) {
     tokio::select! {
         Some(query) = queries.recv() => (Some(query), queries),
-        () = tokio::time::sleep(STEP_EVERY / 2) => (None, queries),
+        () = tokio::time::sleep(IDLE_DELTA_INTERVAL / 2) => (None, queries),
     }
 }
 
 #[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
-fn seconds(us: u64) -> f64 {
-    us as f64 / 1e6
+fn micros_to_seconds(micros: u64) -> f64 {
+    micros as f64 / 1e6
 }

@@ -16,107 +16,107 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// How often to look for an idle connection to evict while all connections are busy.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The number of in-flight requests on one connection.
-pub type Requests = Arc<AtomicUsize>;
+pub type InFlightCount = Arc<AtomicUsize>;
 
 /// Counts one request as in flight until dropped.
-pub(crate) struct UnderWay(Requests);
+pub(crate) struct InFlightGuard(InFlightCount);
 
-impl UnderWay {
-    pub(crate) fn new(requests: Requests) -> Self {
+impl InFlightGuard {
+    pub(crate) fn new(requests: InFlightCount) -> Self {
         requests.fetch_add(1, Ordering::Relaxed);
         Self(requests)
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 /// The connection limit of one port.
-pub struct Seats {
-    most: usize,
-    taken: Mutex<Taken>,
-    left: Notify,
+pub struct ConnectionLimit {
+    limit: usize,
+    connections: Mutex<OpenConnections>,
+    released: Notify,
 }
 
 /// The open connections by ID. IDs increase, so the oldest connection comes first.
 #[derive(Default)]
-struct Taken {
-    next: u64,
-    of: BTreeMap<u64, (Requests, CancellationToken)>,
+struct OpenConnections {
+    next_id: u64,
+    by_id: BTreeMap<u64, (InFlightCount, CancellationToken)>,
 }
 
 /// One connection's slot in a [`ConnectionLimit`], released on drop.
-pub struct Seat {
-    seats: Arc<Seats>,
-    number: u64,
+pub struct ConnectionSlot {
+    limit: Arc<ConnectionLimit>,
+    id: u64,
     /// The number of in-flight requests on this connection.
-    pub requests: Requests,
+    pub requests: InFlightCount,
     /// Cancelled when this connection is evicted to admit a new one.
     pub wanted: CancellationToken,
 }
 
-impl Seats {
+impl ConnectionLimit {
     /// Creates a limit of `limit` connections.
     #[must_use]
-    pub fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most, taken: Mutex::default(), left: Notify::new() })
+    pub fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit, connections: Mutex::default(), released: Notify::new() })
     }
 
     /// Waits for a free slot, evicting the oldest idle connection if the limit is reached.
-    pub async fn take(self: &Arc<Self>) -> Seat {
+    pub async fn acquire(self: &Arc<Self>) -> ConnectionSlot {
         loop {
-            let left = self.left.notified();
-            if let Some(seat) = self.try_take() {
-                return seat;
+            let released = self.released.notified();
+            if let Some(slot) = self.try_acquire() {
+                return slot;
             }
-            let _ = tokio::time::timeout(LOOK_AGAIN, left).await;
+            let _ = tokio::time::timeout(RECHECK_INTERVAL, released).await;
         }
     }
 
-    fn try_take(self: &Arc<Self>) -> Option<Seat> {
-        let mut taken = self.lock();
-        if taken.of.len() >= self.most {
-            let idle = |(requests, wanted): &&(Requests, CancellationToken)| {
-                requests.load(Ordering::Relaxed) == 0 && !wanted.is_cancelled()
+    fn try_acquire(self: &Arc<Self>) -> Option<ConnectionSlot> {
+        let mut connections = self.lock();
+        if connections.by_id.len() >= self.limit {
+            let is_idle = |(requests, evicted): &&(InFlightCount, CancellationToken)| {
+                requests.load(Ordering::Relaxed) == 0 && !evicted.is_cancelled()
             };
-            if let Some((_, wanted)) = taken.of.values().find(idle) {
-                wanted.cancel();
+            if let Some((_, evicted)) = connections.by_id.values().find(is_idle) {
+                evicted.cancel();
                 metrics::counter!("fairlead_api_replaced_connections_total").increment(1);
             }
             return None;
         }
-        let (number, requests, wanted) = (taken.next, Requests::default(), CancellationToken::new());
-        taken.next += 1;
-        taken.of.insert(number, (requests.clone(), wanted.clone()));
-        Some(Seat { seats: self.clone(), number, requests, wanted })
+        let (id, requests, evicted) = (connections.next_id, InFlightCount::default(), CancellationToken::new());
+        connections.next_id += 1;
+        connections.by_id.insert(id, (requests.clone(), evicted.clone()));
+        Some(ConnectionSlot { limit: self.clone(), id, requests, wanted: evicted })
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, OpenConnections> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.seats.lock().of.remove(&self.number);
+        self.limit.lock().by_id.remove(&self.id);
         // Only the accept loop waits, so there is at most one waiter.
-        self.seats.left.notify_one();
+        self.limit.released.notify_one();
     }
 }
 
 /// Middleware that counts a request as in flight until its response body is dropped.
-pub async fn seated(State(requests): State<Requests>, request: Request, next: Next) -> Response {
-    let under_way = UnderWay::new(requests);
+pub async fn track_in_flight(State(requests): State<InFlightCount>, request: Request, next: Next) -> Response {
+    let in_flight = InFlightGuard::new(requests);
     // `map_err` ties the guard to the body's lifetime and, unlike other adapters, preserves the body's size hint.
     next.run(request).await.map(|body| {
         Body::new(body.map_err(move |error| {
-            let _guard = &under_way;
+            let _guard = &in_flight;
             error
         }))
     })
@@ -128,36 +128,36 @@ mod tests {
 
     #[tokio::test]
     async fn evicts_oldest_idle_connection_at_limit() {
-        let seats = Seats::new(3);
-        let (first, second, third) = (seats.take().await, seats.take().await, seats.take().await);
-        let request = UnderWay::new(first.requests.clone());
-        let waits = tokio::spawn({
-            let seats = seats.clone();
-            async move { seats.take().await }
+        let limit = ConnectionLimit::new(3);
+        let (first, second, third) = (limit.acquire().await, limit.acquire().await, limit.acquire().await);
+        let request = InFlightGuard::new(first.requests.clone());
+        let waiter = tokio::spawn({
+            let limit = limit.clone();
+            async move { limit.acquire().await }
         });
         second.wanted.cancelled().await;
         assert!(!first.wanted.is_cancelled() && !third.wanted.is_cancelled());
         drop(second);
-        let fourth = waits.await.unwrap();
+        let fourth = waiter.await.unwrap();
         // All connections are busy, so a new one must wait.
-        let _busy = [&third, &fourth].map(|seat| UnderWay::new(seat.requests.clone()));
-        assert!(seats.try_take().is_none() && !first.wanted.is_cancelled());
+        let _busy = [&third, &fourth].map(|slot| InFlightGuard::new(slot.requests.clone()));
+        assert!(limit.try_acquire().is_none() && !first.wanted.is_cancelled());
         drop(request);
-        assert!(seats.try_take().is_none() && first.wanted.is_cancelled());
+        assert!(limit.try_acquire().is_none() && first.wanted.is_cancelled());
         drop(first);
-        assert!(seats.try_take().is_some());
+        assert!(limit.try_acquire().is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn evicts_connection_that_becomes_idle_while_another_waits() {
-        let seats = Seats::new(1);
-        let seat = seats.take().await;
-        let busy = UnderWay::new(seat.requests.clone());
+        let limit = ConnectionLimit::new(1);
+        let slot = limit.acquire().await;
+        let busy = InFlightGuard::new(slot.requests.clone());
         tokio::spawn(async move {
             drop(busy);
-            seat.wanted.cancelled().await;
-            drop(seat);
+            slot.wanted.cancelled().await;
+            drop(slot);
         });
-        tokio::time::timeout(2 * LOOK_AGAIN, seats.take()).await.unwrap();
+        tokio::time::timeout(2 * RECHECK_INTERVAL, limit.acquire()).await.unwrap();
     }
 }

@@ -5,7 +5,7 @@
 
 use crate::pki::Identity;
 use crate::pki::identity::issuer;
-use crate::transport::connection_limit::Seats;
+use crate::transport::connection_limit::ConnectionLimit;
 use fairlead_proto::simulation::{self, Duplex};
 use rustls::ServerConfig;
 use std::io;
@@ -22,17 +22,17 @@ use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Timeout for a TLS handshake.
-const HANDSHAKE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 256;
 /// Maximum number of connections per listener. Further connections are closed immediately.
 const MAX_CONNECTIONS: usize = 16_384;
 /// Maximum number of established connections queued for the server.
-const READY: usize = 64;
+const READY_QUEUE_SIZE: usize = 64;
 /// Minimum interval between handshake failures logged at info level.
-const SHOWN_EVERY: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay after a failed accept, which usually means that the process is out of file descriptors.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether a listener uses TLS.
 #[derive(Clone, Default)]
@@ -65,7 +65,7 @@ pub struct Caller {
 pub struct Connection {
     stream: Stream,
     caller: Caller,
-    _open: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 enum Stream {
@@ -75,14 +75,14 @@ enum Stream {
 }
 
 /// A listening socket.
-pub enum Port {
+pub enum ListenSocket {
     /// A real TCP socket.
     Tcp(TcpListener),
     /// A socket on a simulated network.
     Simulated(Box<dyn simulation::Port>),
 }
 
-impl Port {
+impl ListenSocket {
     /// Listens on `address`, using the simulated network if there is one.
     ///
     /// # Errors
@@ -119,14 +119,14 @@ impl Port {
 
 /// Spawns an accept loop and returns the stream of established connections.
 #[must_use]
-pub fn connections(listener: Port, security: Security) -> ReceiverStream<Connection> {
-    let (ready, taken) = mpsc::channel(READY);
+pub fn connections(listener: ListenSocket, security: Security) -> ReceiverStream<Connection> {
+    let (ready, receiver) = mpsc::channel(READY_QUEUE_SIZE);
     tokio::spawn(accept(listener, security, ready));
-    ReceiverStream::new(taken)
+    ReceiverStream::new(receiver)
 }
 
-async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connection>) {
-    let handshakes = Seats::new(MAX_HANDSHAKES);
+async fn accept(listener: ListenSocket, security: Security, ready: mpsc::Sender<Connection>) {
+    let handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
     let connection_limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
@@ -137,7 +137,7 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a connection");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_ERROR_DELAY).await;
                 continue;
             }
         };
@@ -148,32 +148,32 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
         };
         let Security::Tls(config) = &security else {
             let caller = Caller { identity: Identity::Unsecured, issuer: None, remote: Some(remote) };
-            if ready.send(Connection { stream, caller, _open: permit }).await.is_err() {
+            if ready.send(Connection { stream, caller, _permit: permit }).await.is_err() {
                 return;
             }
             continue;
         };
         let Stream::Plain(tcp) = stream else { continue }; // Simulations do not use TLS.
-        let (acceptor, ready, seat) = (TlsAcceptor::from(config()), ready.clone(), handshakes.take().await);
+        let (acceptor, ready, slot) = (TlsAcceptor::from(config()), ready.clone(), handshakes.acquire().await);
         tokio::spawn(async move {
             let handshake = tokio::select! {
-                handshake = tokio::time::timeout(HANDSHAKE, acceptor.accept(tcp)) => handshake,
-                () = seat.wanted.cancelled() => return strange(remote, "evicted by newer connections at the handshake limit"),
+                handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)) => handshake,
+                () = slot.wanted.cancelled() => return record_failed_handshake(remote, "evicted by newer connections at the handshake limit"),
             };
             // The handshake is over, so free its slot before waiting for space in the queue.
-            drop(seat);
+            drop(slot);
             match handshake {
                 Ok(Ok(stream)) => {
-                    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                    let identity = shown.map_or(Identity::Anonymous, Identity::of_certificate);
+                    let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+                    let identity = certificate.map_or(Identity::Anonymous, Identity::from_certificate);
                     let is_user = matches!(identity, Identity::User { .. });
-                    let issuer = shown.filter(|_| is_user).map(|shown| issuer(shown).into());
+                    let issuer = certificate.filter(|_| is_user).map(|certificate| issuer(certificate).into());
                     let caller = Caller { identity, issuer, remote: Some(remote) };
                     let _ =
-                        ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: permit }).await;
+                        ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _permit: permit }).await;
                 }
-                Ok(Err(error)) => strange(remote, &error.to_string()),
-                Err(_) => strange(remote, "timed out after 5 s"),
+                Ok(Err(error)) => record_failed_handshake(remote, &error.to_string()),
+                Err(_) => record_failed_handshake(remote, "timed out after 5 s"),
             }
         });
     }
@@ -181,12 +181,12 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
 
 /// Counts a failed handshake, typically from a port scan, a TCP health check or a misconfigured member. Logs one per
 /// minute at info level and the rest at debug level.
-fn strange(remote: SocketAddr, why: &str) {
-    static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
+fn record_failed_handshake(remote: SocketAddr, why: &str) {
+    static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
     metrics::counter!("fairlead_api_failed_handshakes_total").increment(1);
-    let mut shown = SHOWN.lock().unwrap_or_else(PoisonError::into_inner);
-    if shown.is_none_or(|shown| shown.elapsed() > SHOWN_EVERY) {
-        *shown = Some(Instant::now());
+    let mut last_logged = LAST_LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    if last_logged.is_none_or(|last_logged| last_logged.elapsed() > FAILURE_LOG_INTERVAL) {
+        *last_logged = Some(Instant::now());
         tracing::info!(%remote, why, "TLS handshake failed");
     } else {
         tracing::debug!(%remote, why, "TLS handshake failed");
@@ -278,7 +278,7 @@ impl HttpListener {
     ///
     /// # Errors
     /// Fails if the listener's local address is unavailable.
-    pub fn new(listener: Port, security: Security) -> io::Result<Self> {
+    pub fn new(listener: ListenSocket, security: Security) -> io::Result<Self> {
         let address = listener.local_addr()?;
         Ok(Self { connections: connections(listener, security), address })
     }

@@ -13,27 +13,27 @@ use tracing::{Instrument as _, Span};
 
 /// A layer that wraps services in a [`TraceService`].
 #[derive(Clone, Copy)]
-pub struct Tracer {
+pub struct TraceLayer {
     /// Whether a call without a trace context starts a new trace, subject to sampling.
     pub begins: bool,
 }
 
 /// A service that runs each call in a span.
 #[derive(Clone)]
-pub struct Spanned<S> {
+pub struct TraceService<S> {
     inner: S,
-    begins: bool,
+    starts_traces: bool,
 }
 
-impl<S> Layer<S> for Tracer {
-    type Service = Spanned<S>;
+impl<S> Layer<S> for TraceLayer {
+    type Service = TraceService<S>;
 
-    fn layer(&self, inner: S) -> Spanned<S> {
-        Spanned { inner, begins: self.begins }
+    fn layer(&self, inner: S) -> TraceService<S> {
+        TraceService { inner, starts_traces: self.begins }
     }
 }
 
-impl<S> Service<http::Request<Body>> for Spanned<S>
+impl<S> Service<http::Request<Body>> for TraceService<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
 {
@@ -46,19 +46,19 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        match span(&request, self.begins) {
+        match request_span(&request, self.starts_traces) {
             Some(span) => Either::Left(span.in_scope(|| self.inner.call(request)).instrument(span)),
             None => Either::Right(self.inner.call(request)),
         }
     }
 }
 
-fn span(request: &http::Request<Body>, begins: bool) -> Option<Span> {
-    if !trace::is_on() {
+fn request_span(request: &http::Request<Body>, starts_traces: bool) -> Option<Span> {
+    if !trace::is_enabled() {
         return None;
     }
-    let carried = request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if !begins && trace::parse(carried).is_none() {
+    let traceparent = request.headers().get(trace::HEADER).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if !starts_traces && trace::parse(traceparent).is_none() {
         return None;
     }
     let name = request.uri().path().trim_start_matches('/');
@@ -67,5 +67,5 @@ fn span(request: &http::Request<Body>, begins: bool) -> Option<Span> {
         target: trace::TARGET, "rpc", otel.name = name, otel.kind = "server",
         rpc.system = "grpc", rpc.service = service, rpc.method = method
     );
-    Some(trace::child(span, carried))
+    Some(trace::with_remote_parent(span, traceparent))
 }

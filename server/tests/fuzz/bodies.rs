@@ -1,8 +1,8 @@
 //! Fuzzes the decoding of JSON, YAML and protobuf request bodies, and the decoding and admission of manifests.
 
 use super::driver::{Target, fuzz};
-use super::requests::refused;
-use super::{tree, wire, world};
+use super::requests::check_client_error;
+use super::{fixtures, tree, wire};
 use fairlead_kube::protobuf;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{Kind, Object};
@@ -11,9 +11,9 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Maximum size of a decoded body as JSON. YAML aliases expand the input, but the expansion must be bounded.
-const MOST_MADE: usize = 64 * 1024 * 1024;
+const MAX_DECODED_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum nesting depth of an accepted body.
-const DEEPEST: usize = 100;
+const MAX_DEPTH: usize = 100;
 
 fn depth(value: &Value) -> usize {
     match value {
@@ -24,40 +24,40 @@ fn depth(value: &Value) -> usize {
 }
 
 /// Returns a short description of a value's structure. Objects with the same field names get the same description.
-pub fn shape(value: &Value) -> String {
+pub fn describe_shape(value: &Value) -> String {
     match value {
         Value::Object(fields) => {
             let mut names: Vec<&str> = fields.keys().map(String::as_str).collect();
             names.sort_unstable();
             names.join(" ").chars().take(48).collect()
         }
-        Value::Array(items) => format!("list {}", items.first().map(shape).unwrap_or_default()),
+        Value::Array(items) => format!("list {}", items.first().map(describe_shape).unwrap_or_default()),
         Value::Null => "null".to_owned(),
         _ => "scalar".to_owned(),
     }
 }
 
 /// Compares two values, allowing a small error in floats, which the JSON library does not parse exactly.
-fn alike(one: &Value, other: &Value) -> bool {
-    match (one, other) {
-        (Value::Number(one), Value::Number(other)) if one.is_f64() && other.is_f64() => {
-            let (one, other) = (one.as_f64().unwrap(), other.as_f64().unwrap());
-            (one - other).abs() <= one.abs() * 1e-12
+fn approx_eq(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Number(left), Value::Number(right)) if left.is_f64() && right.is_f64() => {
+            let (left, right) = (left.as_f64().unwrap(), right.as_f64().unwrap());
+            (left - right).abs() <= left.abs() * 1e-12
         }
-        (Value::Array(one), Value::Array(other)) => {
-            one.len() == other.len() && one.iter().zip(other).all(|(one, other)| alike(one, other))
+        (Value::Array(left), Value::Array(right)) => {
+            left.len() == right.len() && left.iter().zip(right).all(|(left, right)| approx_eq(left, right))
         }
-        (Value::Object(one), Value::Object(other)) => {
-            one.len() == other.len()
-                && one.iter().all(|(name, one)| other.get(name).is_some_and(|other| alike(one, other)))
+        (Value::Object(left), Value::Object(right)) => {
+            left.len() == right.len()
+                && left.iter().all(|(name, left)| right.get(name).is_some_and(|right| approx_eq(left, right)))
         }
-        _ => one == other,
+        _ => left == right,
     }
 }
 
 #[test]
 fn json_and_yaml() {
-    let words = [
+    let dictionary = [
         "application/json\n",
         "application/yaml\n",
         "text/plain\n",
@@ -104,40 +104,48 @@ fn json_and_yaml() {
         "#",
         ",",
     ];
-    fuzz(&Target { name: "body", words: &words, structured: None, within: Duration::from_secs(4), law: &body_law });
+    fuzz(&Target {
+        name: "body",
+        dictionary: &dictionary,
+        structured: None,
+        cpu_limit: Duration::from_secs(4),
+        check: &check_body,
+    });
 }
 
 /// Property: a body is either rejected, or decodes within the limits to the same value in every format that can express
 /// it.
-fn body_law(input: &[u8]) -> String {
-    let cut = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());
-    let media_type = body::media_type(std::str::from_utf8(&input[..cut]).ok());
+fn check_body(input: &[u8]) -> String {
+    let newline = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());
+    let media_type = body::media_type(std::str::from_utf8(&input[..newline]).ok());
     assert_eq!(body::media_type(Some(&media_type)), media_type);
-    let bytes = input.get(cut + 1..).unwrap_or_default();
+    let bytes = input.get(newline + 1..).unwrap_or_default();
     let value = match body::decode(&media_type, bytes) {
-        Err(failure) => return refused(&failure, &[400, 415]),
+        Err(failure) => return check_client_error(&failure, &[400, 415]),
         Ok(decoded) => decoded.value,
     };
-    assert!(depth(&value) <= DEEPEST);
+    assert!(depth(&value) <= MAX_DEPTH);
     let text = value.to_string();
-    assert!(text.len() <= MOST_MADE, "{} bytes of {}", text.len(), bytes.len());
-    assert!(alike(&body::decode("application/json", text.as_bytes()).unwrap().value, &value), "{text}");
+    assert!(text.len() <= MAX_DECODED_BYTES, "{} bytes of {}", text.len(), bytes.len());
+    assert!(approx_eq(&body::decode("application/json", text.as_bytes()).unwrap().value, &value), "{text}");
     // The YAML decoder accepts only objects, and has a lower depth limit.
     match body::decode("application/yaml", text.as_bytes()) {
-        Ok(same) => assert!(alike(&same.value, &value), "YAML decoded to {}, expected {text}", same.value),
+        Ok(from_yaml) => {
+            assert!(approx_eq(&from_yaml.value, &value), "YAML decoded to {}, expected {text}", from_yaml.value)
+        }
         Err(failure) => {
-            refused(&failure, &[400]);
+            check_client_error(&failure, &[400]);
             assert!(!value.is_object(), "{text}: {}", failure.message);
         }
     }
-    format!("{media_type} {}", shape(&value))
+    format!("{media_type} {}", describe_shape(&value))
 }
 
 #[test]
 fn protobuf_bodies() {
     fuzz(&Target {
         name: "protobuf",
-        words: &[
+        dictionary: &[
             "k8s\0",
             "v1",
             "Service",
@@ -150,24 +158,24 @@ fn protobuf_bodies() {
             "TCP",
             "web",
         ],
-        structured: Some(wire::mutated),
-        within: Duration::from_secs(2),
-        law: &protobuf_law,
+        structured: Some(wire::mutate_body),
+        cpu_limit: Duration::from_secs(2),
+        check: &check_protobuf,
     });
 }
 
 /// Property: a protobuf body decodes to JSON with the schema's types, equivalent to the JSON that the client would have
 /// sent.
-fn protobuf_law(input: &[u8]) -> String {
+fn check_protobuf(input: &[u8]) -> String {
     let value = match body::decode("application/vnd.kubernetes.protobuf", input) {
-        Err(failure) => return refused(&failure, &[400]),
+        Err(failure) => return check_client_error(&failure, &[400]),
         Ok(decoded) => decoded.value,
     };
     let text = value.to_string();
-    assert!(text.len() <= MOST_MADE && depth(&value) <= DEEPEST);
+    assert!(text.len() <= MAX_DECODED_BYTES && depth(&value) <= MAX_DEPTH);
     assert_eq!(body::decode("application/json", text.as_bytes()).unwrap().value, value, "{text}");
-    let word = |name: &str| value[name].as_str().unwrap().to_owned();
-    let (version, kind) = (word("apiVersion"), word("kind"));
+    let text_of = |name: &str| value[name].as_str().unwrap().to_owned();
+    let (version, kind) = (text_of("apiVersion"), text_of("kind"));
     assert!(kind == "DeleteOptions" || protobuf::kinds().any(|known| known == (version.as_str(), kind.as_str())));
     if version == "v1" && manifest::kind_by_name(&kind).is_some() {
         match manifest::decode(&value) {
@@ -184,12 +192,12 @@ fn protobuf_law(input: &[u8]) -> String {
             }
         }
     }
-    format!("{kind} {} {}", shape(&value), shape(&value["spec"]))
+    format!("{kind} {} {}", describe_shape(&value), describe_shape(&value["spec"]))
 }
 
 #[test]
 fn manifests() {
-    let words = [
+    let dictionary = [
         "apiVersion: v1\n",
         "kind: Service\n",
         "kind: Pod\n",
@@ -210,63 +218,63 @@ fn manifests() {
     ];
     fuzz(&Target {
         name: "manifest",
-        words: &words,
-        structured: Some(tree::mutated),
-        within: Duration::from_secs(4),
-        law: &manifest_law,
+        dictionary: &dictionary,
+        structured: Some(tree::mutate_json),
+        cpu_limit: Duration::from_secs(4),
+        check: &check_manifest,
     });
 }
 
 /// Property: decoded and admitted objects survive rendering and decoding, including the REST API's rendering. Three-way
 /// merge is idempotent.
-fn manifest_law(input: &[u8]) -> String {
+fn check_manifest(input: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(input) else { return "no text".to_owned() };
     let documents = match manifest::documents(text) {
         Ok(documents) => documents,
-        Err(why) => return why.to_string(),
+        Err(error) => return error.to_string(),
     };
-    let mut said = Vec::new();
+    let mut outcomes = Vec::new();
     for document in documents.iter().take(3) {
         assert!(document.is_object());
         match manifest::decode(document) {
             Err(problems) => {
                 assert!(!problems.is_empty());
-                said.push(problems[0].message.clone());
+                outcomes.push(problems[0].message.clone());
             }
             Ok(decoded) => {
-                rendered_law(&decoded.object);
-                said.push(format!("{:?} {}", decoded.object.object_kind(), decoded.unknown.len().min(2)));
+                assert_round_trips(&decoded.object);
+                outcomes.push(format!("{:?} {}", decoded.object.object_kind(), decoded.unknown.len().min(2)));
             }
         }
-        if let Some(object) = world::admitted(document.clone()) {
+        if let Some(object) = fixtures::admit_manifest(document.clone()) {
             assert_ne!(object.object_kind(), Kind::Unspecified);
-            rendered_law(&object);
-            let shown = view::render(&object);
-            let again = manifest::decode(&shown).unwrap_or_else(|why| panic!("{why:?} {shown}"));
-            assert_eq!(again.unknown, [""; 0], "{shown}");
-            said.push("admitted".to_owned());
+            assert_round_trips(&object);
+            let rendered = view::render(&object);
+            let redecoded = manifest::decode(&rendered).unwrap_or_else(|error| panic!("{error:?} {rendered}"));
+            assert_eq!(redecoded.unknown, [""; 0], "{rendered}");
+            outcomes.push("admitted".to_owned());
         }
     }
-    if let [last, live, now, ..] = documents.as_slice()
-        && !has_null(now)
+    if let [last_applied, live, desired, ..] = documents.as_slice()
+        && !has_null(desired)
     {
-        let once = manifest::three_way(Some(last), live, now);
-        assert_eq!(manifest::three_way(Some(now), &once, now), once, "three-way merge");
-        said.push("merged".to_owned());
+        let once = manifest::three_way(Some(last_applied), live, desired);
+        assert_eq!(manifest::three_way(Some(desired), &once, desired), once, "three-way merge");
+        outcomes.push("merged".to_owned());
     }
-    said.join(" ")
+    outcomes.join(" ")
 }
 
 /// Asserts that rendering and decoding `object` reproduces it. Kinds whose manifest omits information must at least
 /// render the same again.
-fn rendered_law(object: &Object) {
+fn assert_round_trips(object: &Object) {
     let rendered = manifest::render(object);
-    let again = manifest::decode(&rendered).unwrap_or_else(|why| panic!("{why:?} {rendered}"));
-    assert_eq!(again.unknown, [""; 0], "{rendered}");
+    let redecoded = manifest::decode(&rendered).unwrap_or_else(|error| panic!("{error:?} {rendered}"));
+    assert_eq!(redecoded.unknown, [""; 0], "{rendered}");
     if matches!(object.object_kind(), Kind::Endpoints | Kind::EndpointSlice) {
-        assert_eq!(manifest::render(&again.object), rendered);
+        assert_eq!(manifest::render(&redecoded.object), rendered);
     } else {
-        assert_eq!(again.object, *object, "{rendered}");
+        assert_eq!(redecoded.object, *object, "{rendered}");
     }
     let canonical = manifest::canonical(rendered);
     assert_eq!(manifest::canonical(canonical.clone()), canonical);

@@ -2,15 +2,15 @@
 //! `FUZZ_SECONDS` is set, against mutations of it. See README.md.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
-mod applies;
 mod bodies;
-mod face;
-mod others;
+mod dns_and_tokens;
+mod fixtures;
 mod patches;
 mod requests;
-#[path = "../it/silent.rs"]
-mod silent;
+mod rest_api;
+mod server_side_apply;
+#[path = "../it/stub_peer_api.rs"]
+mod stub_peer_api;
 mod wire;
-mod world;
 
 use fairlead_testkit::fuzz::{driver, mutate, tree};

@@ -1,18 +1,18 @@
 //! Fuzzes the parts of a request that precede the body: path, query, `Accept` header, selectors and continue tokens.
 
 use super::driver::{Target, fuzz};
-use super::world;
+use super::fixtures;
 use axum::http::Method;
-use fairlead_kube::accept::{Endpoint, Wanted, wanted};
-use fairlead_kube::table::Include;
+use fairlead_kube::accept::{ResponseFormat, RouteKind, negotiate};
+use fairlead_kube::table::IncludeObject;
 use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{FieldValidation, Kind, Object, ObjectMeta, Service, ServiceSpec};
-use fairlead_server::api::list::{self, Page, Selection, Unlisted};
+use fairlead_server::api::list::{self, ListError, PageRequest, Selection};
 use fairlead_server::kube::failure::Failure;
-use fairlead_server::kube::request::{self, Asked, Path, Revision, Target as RequestTarget};
-use fairlead_server::kube::view::{Selected, View};
+use fairlead_server::kube::request::{self, ApiPath, QueryOptions, ReadRevision, Target as RequestTarget};
+use fairlead_server::kube::view::{View, ViewSelector};
 use fairlead_server::machine::Snapshot;
 use form_urlencoded::Serializer;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -21,14 +21,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Splits an input into three lines, replacing invalid UTF-8.
-pub fn lines(input: &[u8]) -> [String; 3] {
+pub fn split_lines(input: &[u8]) -> [String; 3] {
     let text = String::from_utf8_lossy(input);
     let mut lines = text.splitn(3, '\n').map(str::to_owned);
     [(); 3].map(|()| lines.next().unwrap_or_default())
 }
 
 /// Asserts that `failure` is a well-formed `Status` with one of the client error `codes`, and returns its message.
-pub fn refused(failure: &Failure, codes: &[u16]) -> String {
+pub fn check_client_error(failure: &Failure, codes: &[u16]) -> String {
     assert!(codes.contains(&failure.code), "{} {}", failure.code, failure.message);
     let status = failure.status();
     assert_eq!((&status["kind"], &status["code"]), (&json!("Status"), &json!(failure.code)));
@@ -38,7 +38,7 @@ pub fn refused(failure: &Failure, codes: &[u16]) -> String {
 
 #[test]
 fn paths_and_queries() {
-    let words = [
+    let dictionary = [
         "/api/v1/",
         "/apis/",
         "namespaces/",
@@ -76,63 +76,74 @@ fn paths_and_queries() {
         "+",
         "%",
     ];
-    let law = |input: &[u8]| {
-        let [path, query, _] = lines(input);
-        format!("{} {}", path_law(&path), query_law(&query))
+    let property = |input: &[u8]| {
+        let [path, query, _] = split_lines(input);
+        format!("{} {}", check_path(&path), check_query(&query))
     };
-    fuzz(&Target { name: "request", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
+    fuzz(&Target {
+        name: "request",
+        dictionary: &dictionary,
+        structured: None,
+        cpu_limit: Duration::from_millis(500),
+        check: &property,
+    });
 }
 
 /// Property: a valid path parses to the same result in its canonical form.
-fn path_law(raw: &str) -> String {
+fn check_path(raw: &str) -> String {
     let encoded = |segment: &str| format!("/{}", utf8_percent_encode(segment, NON_ALPHANUMERIC));
-    match request::path(raw) {
-        Err(failure) => refused(&failure, &[400, 404]),
-        Ok(Path::Document(segments)) => {
-            let plain: String = segments.iter().map(|segment| encoded(segment)).collect();
-            assert!(matches!(request::path(&plain), Ok(Path::Document(same)) if same == segments));
+    match request::parse_path(raw) {
+        Err(failure) => check_client_error(&failure, &[400, 404]),
+        Ok(ApiPath::Document(segments)) => {
+            let canonical: String = segments.iter().map(|segment| encoded(segment)).collect();
+            assert!(matches!(request::parse_path(&canonical), Ok(ApiPath::Document(reparsed)) if reparsed == segments));
             "document".to_owned()
         }
-        Ok(Path::Objects(target)) => {
+        Ok(ApiPath::Objects(target)) => {
             let resource = target.resource;
-            let mut plain = match resource.group {
+            let mut canonical = match resource.group {
                 "" => format!("/api/{}", resource.version),
                 group => format!("/apis/{group}/{}", resource.version),
             };
             if !target.namespace.is_empty() {
-                plain += &format!("/namespaces{}", encoded(&target.namespace));
+                canonical += &format!("/namespaces{}", encoded(&target.namespace));
             }
-            plain += &format!("/{}", resource.plural);
+            canonical += &format!("/{}", resource.plural);
             for part in [&target.name, &target.subresource].into_iter().filter(|part| !part.is_empty()) {
-                plain += &encoded(part);
+                canonical += &encoded(part);
             }
-            let of = |target: &RequestTarget| {
+            let key = |target: &RequestTarget| {
                 (target.resource.kind, target.namespace.clone(), target.name.clone(), target.subresource.clone())
             };
-            match request::path(&plain) {
-                Ok(Path::Objects(same)) => assert_eq!(of(&same), of(&target), "{raw} {plain}"),
-                other => panic!("{raw} {plain} {other:?}"),
+            match request::parse_path(&canonical) {
+                Ok(ApiPath::Objects(reparsed)) => assert_eq!(key(&reparsed), key(&target), "{raw} {canonical}"),
+                other => panic!("{raw} {canonical} {other:?}"),
             }
-            assert!(![&target.namespace, &target.name].iter().any(|word| word.contains('/') || *word == ".."));
+            assert!(
+                ![&target.namespace, &target.name]
+                    .iter()
+                    .any(|component| component.contains('/') || *component == "..")
+            );
             format!("{} {} {}", resource.plural, target.namespace.is_empty(), target.subresource)
         }
     }
 }
 
 /// Property: a valid query parses to the same options after being encoded again.
-fn query_law(raw: &str) -> String {
-    let asked = match request::query(&Method::GET, raw) {
-        Err(failure) => return refused(&failure, &[400, 422]),
-        Ok(asked) => asked,
+fn check_query(raw: &str) -> String {
+    let options = match request::parse_query(&Method::GET, raw) {
+        Err(failure) => return check_client_error(&failure, &[400, 422]),
+        Ok(options) => options,
     };
-    let written = written(&asked);
-    let again = request::query(&Method::GET, &written).unwrap_or_else(|failure| panic!("{raw} {written} {failure:?}"));
-    assert_eq!(format!("{again:?}"), format!("{asked:?}"), "{raw} {written}");
-    let names: Vec<&str> = written.split('&').filter_map(|pair| pair.split('=').next()).collect();
+    let encoded = encode_query(&options);
+    let reparsed =
+        request::parse_query(&Method::GET, &encoded).unwrap_or_else(|failure| panic!("{raw} {encoded} {failure:?}"));
+    assert_eq!(format!("{reparsed:?}"), format!("{options:?}"), "{raw} {encoded}");
+    let names: Vec<&str> = encoded.split('&').filter_map(|pair| pair.split('=').next()).collect();
     format!("ok {}", names.join(" "))
 }
 
-fn written(asked: &Asked) -> String {
+fn encode_query(options: &QueryOptions) -> String {
     let mut query = Serializer::new(String::new());
     let mut put = |name: &str, value: Option<String>| {
         if let Some(value) = value {
@@ -141,50 +152,50 @@ fn written(asked: &Asked) -> String {
     };
     let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let flag = |flag: bool| flag.then(|| "true".to_owned());
-    put("labelSelector", text(&asked.labels));
-    put("fieldSelector", text(&asked.fields));
-    put("limit", Some(asked.limit).filter(|limit| *limit > 0).map(|limit| limit.to_string()));
-    put("continue", text(&asked.token));
+    put("labelSelector", text(&options.labels));
+    put("fieldSelector", text(&options.fields));
+    put("limit", Some(options.limit).filter(|limit| *limit > 0).map(|limit| limit.to_string()));
+    put("continue", text(&options.token));
     put(
         "resourceVersion",
-        match asked.revision {
-            Revision::Newest => None,
-            Revision::Any => Some("0".to_owned()),
-            Revision::At(revision) => Some(revision.to_string()),
+        match options.revision {
+            ReadRevision::Newest => None,
+            ReadRevision::Any => Some("0".to_owned()),
+            ReadRevision::At(revision) => Some(revision.to_string()),
         },
     );
-    put("resourceVersionMatch", asked.exact.map(|exact| if exact { "Exact" } else { "NotOlderThan" }.to_owned()));
-    put("watch", flag(asked.watch));
-    put("allowWatchBookmarks", flag(asked.bookmarks));
-    put("sendInitialEvents", asked.initial_events.map(|is| is.to_string()));
-    put("timeoutSeconds", asked.timeout_seconds.map(|seconds| seconds.to_string()));
-    put("dryRun", asked.dry_run.then(|| "All".to_owned()));
+    put("resourceVersionMatch", options.exact.map(|exact| if exact { "Exact" } else { "NotOlderThan" }.to_owned()));
+    put("watch", flag(options.watch));
+    put("allowWatchBookmarks", flag(options.bookmarks));
+    put("sendInitialEvents", options.initial_events.map(|enabled| enabled.to_string()));
+    put("timeoutSeconds", options.timeout_seconds.map(|seconds| seconds.to_string()));
+    put("dryRun", options.dry_run.then(|| "All".to_owned()));
     put(
         "fieldValidation",
-        match asked.validation {
+        match options.validation {
             FieldValidation::Strict => Some("Strict".to_owned()),
             FieldValidation::Ignore => Some("Ignore".to_owned()),
             FieldValidation::Warn => None,
         },
     );
-    put("fieldManager", text(&asked.manager));
-    put("force", flag(asked.force));
+    put("fieldManager", text(&options.manager));
+    put("force", flag(options.force));
     put(
         "includeObject",
-        match asked.include {
-            Include::None => Some("None".to_owned()),
-            Include::Object => Some("Object".to_owned()),
-            Include::Metadata => None,
+        match options.include {
+            IncludeObject::None => Some("None".to_owned()),
+            IncludeObject::Object => Some("Object".to_owned()),
+            IncludeObject::Metadata => None,
         },
     );
-    put("gracePeriodSeconds", asked.grace_period_seconds.map(|seconds| seconds.to_string()));
-    put("pretty", flag(asked.pretty));
+    put("gracePeriodSeconds", options.grace_period_seconds.map(|seconds| seconds.to_string()));
+    put("pretty", flag(options.pretty));
     query.finish()
 }
 
 #[test]
 fn accept_headers() {
-    let words = [
+    let dictionary = [
         "application/json",
         "application/yaml",
         "*/*",
@@ -201,41 +212,53 @@ fn accept_headers() {
         ";as=APIGroupDiscoveryList;v=v2;g=apidiscovery.k8s.io",
         "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     ];
-    let law = |input: &[u8]| {
-        let [header, ..] = lines(input);
-        let of = |endpoint| accept_law(&header, endpoint);
-        [Endpoint::Objects, Endpoint::Watch, Endpoint::Discovery, Endpoint::OpenApiV2].map(of).join(" ")
+    let property = |input: &[u8]| {
+        let [header, ..] = split_lines(input);
+        let check = |endpoint| check_accept(&header, endpoint);
+        [RouteKind::Objects, RouteKind::Watch, RouteKind::Discovery, RouteKind::OpenApiV2].map(check).join(" ")
     };
-    fuzz(&Target { name: "accept", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
+    fuzz(&Target {
+        name: "accept",
+        dictionary: &dictionary,
+        structured: None,
+        cpu_limit: Duration::from_millis(500),
+        check: &property,
+    });
 }
 
 /// Property: adding an unsupported media type or repeating the header does not change the result, and a format is only
 /// chosen for a route that serves it.
-fn accept_law(header: &str, endpoint: Endpoint) -> String {
-    let found = wanted(header, endpoint);
+fn check_accept(header: &str, endpoint: RouteKind) -> String {
+    let found = negotiate(header, endpoint);
     let clauses = header.split(',').count();
     if !header.is_empty() && clauses < 32 {
-        for same in [format!("{header},text/html"), format!("text/html;q=0.9,{header}"), format!("{header},{header}")] {
-            assert_eq!(wanted(&same, endpoint), found, "{same}");
+        for equivalent in
+            [format!("{header},text/html"), format!("text/html;q=0.9,{header}"), format!("{header},{header}")]
+        {
+            assert_eq!(negotiate(&equivalent, endpoint), found, "{equivalent}");
         }
         if !header.to_ascii_lowercase().contains("json") && !header.contains('*') && found.is_err() {
-            assert_eq!(wanted(&format!("{header},application/json"), endpoint), Ok(Wanted::Json), "{header}");
+            assert_eq!(
+                negotiate(&format!("{header},application/json"), endpoint),
+                Ok(ResponseFormat::Json),
+                "{header}"
+            );
         }
     }
     match (&found, endpoint) {
-        (Ok(Wanted::Yaml), Endpoint::Watch | Endpoint::OpenApiV2) => {
+        (Ok(ResponseFormat::Yaml), RouteKind::Watch | RouteKind::OpenApiV2) => {
             panic!("{header}: chose YAML for a route that does not serve it")
         }
-        (Ok(Wanted::OpenApiV2Protobuf), endpoint) => assert_eq!(endpoint, Endpoint::OpenApiV2),
-        (Ok(Wanted::AggregatedDiscoveryV2), endpoint) => assert_eq!(endpoint, Endpoint::Discovery),
+        (Ok(ResponseFormat::OpenApiV2Protobuf), endpoint) => assert_eq!(endpoint, RouteKind::OpenApiV2),
+        (Ok(ResponseFormat::AggregatedDiscoveryV2), endpoint) => assert_eq!(endpoint, RouteKind::Discovery),
         _ => {}
     }
-    found.map_or_else(|why| why.to_string(), |found| format!("{found:?}"))
+    found.map_or_else(|error| error.to_string(), |found| format!("{found:?}"))
 }
 
 #[test]
 fn selectors() {
-    let words = [
+    let dictionary = [
         "app",
         "web",
         "tier",
@@ -259,35 +282,41 @@ fn selectors() {
         "reason",
         " ",
     ];
-    let law = |input: &[u8]| {
-        let [labels, fields, _] = lines(input);
-        format!("{} {}", label_law(&labels), field_law(&fields))
+    let property = |input: &[u8]| {
+        let [labels, fields, _] = split_lines(input);
+        format!("{} {}", check_label_selector(&labels), check_field_selector(&fields))
     };
-    fuzz(&Target { name: "selectors", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
+    fuzz(&Target {
+        name: "selectors",
+        dictionary: &dictionary,
+        structured: None,
+        cpu_limit: Duration::from_millis(500),
+        check: &property,
+    });
 }
 
 /// Returns all pairs of words in `text`, as keys and values that a selector parsed from it may or may not match.
-fn pairs(text: &str) -> Vec<(String, String)> {
-    let part = |char: char| !(char.is_alphanumeric() || "-_./".contains(char));
-    let mut words: Vec<&str> = text.split(part).take(12).collect();
+fn word_pairs(text: &str) -> Vec<(String, String)> {
+    let is_separator = |char: char| !(char.is_alphanumeric() || "-_./".contains(char));
+    let mut words: Vec<&str> = text.split(is_separator).take(12).collect();
     words.extend(["", "5", "in"]);
     words.iter().flat_map(|key| words.iter().map(|value| ((*key).to_owned(), (*value).to_owned()))).collect()
 }
 
-fn label_law(text: &str) -> String {
+fn check_label_selector(text: &str) -> String {
     let parsed = match LabelSelector::parse(text) {
-        Err(why) => return why,
+        Err(error) => return error,
         Ok(parsed) => parsed,
     };
     let printed = parsed.to_string();
     assert_eq!(LabelSelector::parse(&printed), Ok(parsed.clone()), "{text:?} {printed:?}");
-    let all = pairs(text);
-    let mut sets: Vec<BTreeMap<String, String>> = all.iter().map(|pair| [pair.clone()].into()).collect();
-    sets.extend([BTreeMap::new(), all.into_iter().collect()]);
+    let candidates = word_pairs(text);
+    let mut sets: Vec<BTreeMap<String, String>> = candidates.iter().map(|pair| [pair.clone()].into()).collect();
+    sets.extend([BTreeMap::new(), candidates.into_iter().collect()]);
     let mut found = [false; 2];
     for set in sets {
         let matches = parsed.matches(&set);
-        assert_eq!(matches, matched(&printed, &set), "{printed:?} {set:?}");
+        assert_eq!(matches, reference_matches(&printed, &set), "{printed:?} {set:?}");
         found[usize::from(matches)] = true;
     }
     format!("{found:?} {}", printed.chars().filter(|char| " in(!=<>".contains(*char)).collect::<String>())
@@ -295,7 +324,7 @@ fn label_law(text: &str) -> String {
 
 /// A reference implementation of label selector matching, following apimachinery's documentation. `selector` must be in
 /// canonical form.
-fn matched(selector: &str, labels: &BTreeMap<String, String>) -> bool {
+fn reference_matches(selector: &str, labels: &BTreeMap<String, String>) -> bool {
     let (mut depth, mut terms) = (0, vec![String::new()]);
     for char in selector.chars() {
         depth += i32::from(char == '(') - i32::from(char == ')');
@@ -304,21 +333,29 @@ fn matched(selector: &str, labels: &BTreeMap<String, String>) -> bool {
             other => terms.last_mut().unwrap().push(other),
         }
     }
-    let listed = |list: &str, value: &String| list.trim_end_matches(')').split(',').any(|one| one == value);
+    let is_in_set = |list: &str, value: &String| list.trim_end_matches(')').split(',').any(|item| item == value);
     let number = |text: &str| text.parse::<i64>().ok();
     terms.iter().filter(|term| !term.is_empty()).all(|term| {
         if let Some((key, list)) = term.split_once(" notin (") {
-            labels.get(key).is_none_or(|value| !listed(list, value))
+            labels.get(key).is_none_or(|value| !is_in_set(list, value))
         } else if let Some((key, list)) = term.split_once(" in (") {
-            labels.get(key).is_some_and(|value| listed(list, value))
+            labels.get(key).is_some_and(|value| is_in_set(list, value))
         } else if let Some((key, value)) = term.split_once("!=") {
-            labels.get(key).is_none_or(|is| is != value)
+            labels.get(key).is_none_or(|actual| actual != value)
         } else if let Some((key, value)) = term.split_once('=') {
-            labels.get(key).is_some_and(|is| is == value)
-        } else if let Some((key, than)) = term.split_once('>') {
-            labels.get(key).and_then(|value| number(value)).zip(number(than)).is_some_and(|(is, than)| is > than)
-        } else if let Some((key, than)) = term.split_once('<') {
-            labels.get(key).and_then(|value| number(value)).zip(number(than)).is_some_and(|(is, than)| is < than)
+            labels.get(key).is_some_and(|actual| actual == value)
+        } else if let Some((key, threshold)) = term.split_once('>') {
+            labels
+                .get(key)
+                .and_then(|value| number(value))
+                .zip(number(threshold))
+                .is_some_and(|(actual, threshold)| actual > threshold)
+        } else if let Some((key, threshold)) = term.split_once('<') {
+            labels
+                .get(key)
+                .and_then(|value| number(value))
+                .zip(number(threshold))
+                .is_some_and(|(actual, threshold)| actual < threshold)
         } else if let Some(key) = term.strip_prefix('!') {
             !labels.contains_key(key)
         } else {
@@ -327,11 +364,11 @@ fn matched(selector: &str, labels: &BTreeMap<String, String>) -> bool {
     })
 }
 
-fn field_law(text: &str) -> String {
-    let mut said = Vec::new();
+fn check_field_selector(text: &str) -> String {
+    let mut outcomes = Vec::new();
     for kind in Kind::ALL {
         match FieldSelector::parse(kind, text) {
-            Err(why) => said.push(why),
+            Err(error) => outcomes.push(error),
             Ok(parsed) => {
                 let printed = parsed.to_string();
                 assert_eq!(FieldSelector::parse(kind, &printed), Ok(parsed.clone()), "{text:?} {printed:?}");
@@ -341,88 +378,96 @@ fn field_law(text: &str) -> String {
                     let metadata = ObjectMeta { name, namespace, ..ObjectMeta::default() };
                     Service { metadata: Some(metadata), spec: Some(spec), ..Service::default() }.into()
                 };
-                let some = pairs(text).into_iter().take(40).filter(|pair| parsed.matches(&service(pair.clone())));
-                said.push(format!("{} {} {}", kind.title(), printed.is_empty(), some.count() > 0));
+                let matching =
+                    word_pairs(text).into_iter().take(40).filter(|pair| parsed.matches(&service(pair.clone())));
+                outcomes.push(format!("{} {} {}", kind.title(), printed.is_empty(), matching.count() > 0));
             }
         }
     }
     for view in [View::Slices, View::Addresses] {
-        match Selected::parse(view, "shop", ("", text)) {
-            Err(Unlisted::BadRequest(why)) => assert!(!why.is_empty()),
+        match ViewSelector::parse(view, "shop", ("", text)) {
+            Err(ListError::BadRequest(error)) => assert!(!error.is_empty()),
             Err(other) => panic!("{other:?}"),
             Ok(selected) => drop(selected.matches(&json!({"metadata": {"name": "web"}}))),
         }
     }
-    said.dedup();
-    said.join(" ")
+    outcomes.dedup();
+    outcomes.join(" ")
 }
 
 #[test]
 fn continue_tokens() {
-    let snapshot = changed();
-    let words = ["0:4:", "1:5:", "shop/", "web", ":", "/", "-1", "4", "default/", "18446744073709551615"];
-    let law = |input: &[u8]| page_law(&snapshot, input);
-    fuzz(&Target { name: "continue", words: &words, structured: None, within: Duration::from_secs(1), law: &law });
+    let snapshot = sample_cluster();
+    let dictionary = ["0:4:", "1:5:", "shop/", "web", ":", "/", "-1", "4", "default/", "18446744073709551615"];
+    let property = |input: &[u8]| check_pagination(&snapshot, input);
+    fuzz(&Target {
+        name: "continue",
+        dictionary: &dictionary,
+        structured: None,
+        cpu_limit: Duration::from_secs(1),
+        check: &property,
+    });
 }
 
 /// Returns a cluster whose history includes created and deleted Services.
-fn changed() -> Snapshot {
-    let mut snapshot = world::founded();
+fn sample_cluster() -> Snapshot {
+    let mut snapshot = fixtures::new_cluster();
     let service = |namespace: &str, name: &str| {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": namespace, "labels": {"app": name}},
             "spec": {"ports": [{"port": 80}], "selector": {"app": name}}})
     };
     for name in ["a", "b", "c", "web", "zz"] {
         for namespace in ["default", "shop"] {
-            world::create(&mut snapshot, service(namespace, name));
+            fixtures::create(&mut snapshot, service(namespace, name));
         }
     }
     for name in ["b", "zz"] {
         let delete = Delete { key: Some(Key::new(Kind::Service, "shop", name).to_wire()), ..Delete::default() };
-        world::run(&mut snapshot, command::Kind::Delete(delete));
+        fixtures::apply_command(&mut snapshot, command::Kind::Delete(delete));
     }
-    world::create(&mut snapshot, service("shop", "new"));
+    fixtures::create(&mut snapshot, service("shop", "new"));
     snapshot
 }
 
 /// Property: any token yields either a page or an error. Together, its pages equal the remainder of the full list at
 /// their revision.
-fn page_law(snapshot: &Snapshot, input: &[u8]) -> String {
-    let [token, limit, selector] = lines(input);
+fn check_pagination(snapshot: &Snapshot, input: &[u8]) -> String {
+    let [token, limit, selector] = split_lines(input);
     let limit = limit.trim().parse().unwrap_or(3);
     let Ok(selection) = Selection::parse(Kind::Service, "", (selector.as_str(), "")) else {
         return "no selector".to_owned();
     };
-    let bases = std::slice::from_ref(&selection);
-    let first = match list::page(snapshot, bases, &Page { limit, token: token.clone(), at: None }) {
-        Err(Unlisted::BadRequest(why)) => return why,
-        Err(Unlisted::Compacted { .. }) => {
-            let on = list::inconsistent(&token).unwrap();
-            assert!(list::page(snapshot, bases, &Page { limit, token: on, at: None }).is_ok());
+    let selections = std::slice::from_ref(&selection);
+    let first = match list::page(snapshot, selections, &PageRequest { limit, token: token.clone(), at: None }) {
+        Err(ListError::BadRequest(error)) => return error,
+        Err(ListError::Compacted { .. }) => {
+            let fallback_token = list::inconsistent_token(&token).unwrap();
+            assert!(list::page(snapshot, selections, &PageRequest { limit, token: fallback_token, at: None }).is_ok());
             return "compacted".to_owned();
         }
-        Err(Unlisted::Future { asked, current }) => {
+        Err(ListError::Future { asked, current }) => {
             assert!(asked > current);
             return "future".to_owned();
         }
-        Ok(listed) => listed,
+        Ok(first_page) => first_page,
     };
     let revision = first.revision;
-    let whole = list::page(snapshot, bases, &Page { at: Some(revision), ..Page::default() }).unwrap().items;
+    let full_list =
+        list::page(snapshot, selections, &PageRequest { at: Some(revision), ..PageRequest::default() }).unwrap().items;
     let (mut items, mut next, mut pages) = (first.items, first.token, 1);
     while !next.is_empty() {
         assert!(limit > 0);
-        let page = list::page(snapshot, bases, &Page { limit, token: next, at: None }).unwrap();
+        let page = list::page(snapshot, selections, &PageRequest { limit, token: next, at: None }).unwrap();
         assert!(page.revision == revision && page.items.len() <= limit as usize && !page.items.is_empty());
         items.extend(page.items);
         (next, pages) = (page.token, pages + 1);
     }
     let keys = |items: &[ObjectRef]| items.iter().map(|object| object.key()).collect::<Vec<_>>();
-    let (items, whole) = (keys(&items), keys(&whole));
-    assert!(items.is_sorted_by(|one, other| one < other));
-    assert!(whole.ends_with(&items), "{items:?} of {whole:?}");
+    let (items, full_list) = (keys(&items), keys(&full_list));
+    assert!(items.is_sorted_by(|left, right| left < right));
+    assert!(full_list.ends_with(&items), "{items:?} of {full_list:?}");
     if token.is_empty() {
-        assert_eq!(items, whole);
+        assert_eq!(items, full_list);
     }
     let bits = [pages > 1, items.is_empty(), revision < snapshot.state.revision()];
     format!("page {}", bits.map(|bit| if bit { "yes" } else { "no" }).join(" "))

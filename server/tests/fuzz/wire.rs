@@ -4,14 +4,14 @@ use super::mutate::{self, Random};
 
 /// The value of a protobuf field. Length-delimited bytes are treated as a nested message if they parse as one.
 #[derive(Clone)]
-enum Held {
-    Number(u64),
+enum FieldValue {
+    Varint(u64),
     Fixed(Vec<u8>),
     Bytes(Vec<u8>),
-    Fields(Vec<(u64, Held)>),
+    Message(Vec<(u64, FieldValue)>),
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = bytes.split_first()?;
@@ -24,36 +24,36 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-fn read(mut bytes: &[u8], depth: usize) -> Option<Vec<(u64, Held)>> {
+fn decode_fields(mut bytes: &[u8], depth: usize) -> Option<Vec<(u64, FieldValue)>> {
     let mut fields = Vec::new();
     while !bytes.is_empty() {
-        let tag = varint(&mut bytes)?;
+        let tag = read_varint(&mut bytes)?;
         let length = match tag & 7 {
             0 => {
-                fields.push((tag, Held::Number(varint(&mut bytes)?)));
+                fields.push((tag, FieldValue::Varint(read_varint(&mut bytes)?)));
                 continue;
             }
             1 => 8,
-            2 => usize::try_from(varint(&mut bytes)?).ok()?,
+            2 => usize::try_from(read_varint(&mut bytes)?).ok()?,
             5 => 4,
             _ => return None,
         };
-        let (held, rest) = bytes.split_at_checked(length)?;
+        let (value, rest) = bytes.split_at_checked(length)?;
         bytes = rest;
-        let inner = if tag & 7 == 2 && depth > 0 && !held.is_empty() { read(held, depth - 1) } else { None };
+        let inner = if tag & 7 == 2 && depth > 0 && !value.is_empty() { decode_fields(value, depth - 1) } else { None };
         fields.push((
             tag,
             match (tag & 7, inner) {
-                (2, Some(inner)) => Held::Fields(inner),
-                (2, None) => Held::Bytes(held.to_vec()),
-                _ => Held::Fixed(held.to_vec()),
+                (2, Some(inner)) => FieldValue::Message(inner),
+                (2, None) => FieldValue::Bytes(value.to_vec()),
+                _ => FieldValue::Fixed(value.to_vec()),
             },
         ));
     }
     Some(fields)
 }
 
-fn put(out: &mut Vec<u8>, mut number: u64) {
+fn write_varint(out: &mut Vec<u8>, mut number: u64) {
     while number > 127 {
         out.push(number as u8 | 128);
         number >>= 7;
@@ -61,23 +61,23 @@ fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn written(fields: &[(u64, Held)]) -> Vec<u8> {
+fn encode_fields(fields: &[(u64, FieldValue)]) -> Vec<u8> {
     let mut out = Vec::new();
-    for (tag, held) in fields {
-        put(&mut out, *tag);
-        let bytes = match held {
-            Held::Number(number) => {
-                put(&mut out, *number);
+    for (tag, value) in fields {
+        write_varint(&mut out, *tag);
+        let bytes = match value {
+            FieldValue::Varint(number) => {
+                write_varint(&mut out, *number);
                 continue;
             }
-            Held::Fixed(bytes) => {
+            FieldValue::Fixed(bytes) => {
                 out.extend_from_slice(bytes);
                 continue;
             }
-            Held::Bytes(bytes) => bytes.clone(),
-            Held::Fields(fields) => written(fields),
+            FieldValue::Bytes(bytes) => bytes.clone(),
+            FieldValue::Message(fields) => encode_fields(fields),
         };
-        put(&mut out, bytes.len() as u64);
+        write_varint(&mut out, bytes.len() as u64);
         out.extend_from_slice(&bytes);
     }
     out
@@ -85,49 +85,49 @@ fn written(fields: &[(u64, Held)]) -> Vec<u8> {
 
 /// Applies one mutation to `input`, possibly copying a field from `other`. Returns `None` if either is not a Kubernetes
 /// protobuf body.
-pub fn mutated(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
-    let mut fields = read(input.strip_prefix(b"k8s\0")?, 12)?;
-    let other = read(other.strip_prefix(b"k8s\0")?, 12)?;
-    change(random, &mut fields, &other);
-    Some([b"k8s\0".as_slice(), &written(&fields)].concat())
+pub fn mutate_body(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
+    let mut fields = decode_fields(input.strip_prefix(b"k8s\0")?, 12)?;
+    let other = decode_fields(other.strip_prefix(b"k8s\0")?, 12)?;
+    mutate_fields(random, &mut fields, &other);
+    Some([b"k8s\0".as_slice(), &encode_fields(&fields)].concat())
 }
 
 /// Picks a random field at any depth.
-fn any<'a>(random: &mut Random, fields: &'a [(u64, Held)]) -> Option<&'a (u64, Held)> {
+fn random_field<'a>(random: &mut Random, fields: &'a [(u64, FieldValue)]) -> Option<&'a (u64, FieldValue)> {
     let field = fields.get(random.below(fields.len()))?;
     match &field.1 {
-        Held::Fields(inner) if !inner.is_empty() && !random.chance(3) => any(random, inner),
+        FieldValue::Message(inner) if !inner.is_empty() && !random.chance(3) => random_field(random, inner),
         _ => Some(field),
     }
 }
 
-fn change(random: &mut Random, fields: &mut Vec<(u64, Held)>, other: &[(u64, Held)]) {
-    let at = random.below(fields.len());
-    if let Some((_, Held::Fields(inner))) = fields.get_mut(at)
+fn mutate_fields(random: &mut Random, fields: &mut Vec<(u64, FieldValue)>, other: &[(u64, FieldValue)]) {
+    let index = random.below(fields.len());
+    if let Some((_, FieldValue::Message(inner))) = fields.get_mut(index)
         && !random.chance(3)
     {
-        return change(random, inner, other);
+        return mutate_fields(random, inner, other);
     }
-    let copied = any(random, other).cloned();
-    match (random.below(7), fields.get_mut(at)) {
-        (0, Some(_)) => drop(fields.remove(at)),
+    let copied = random_field(random, other).cloned();
+    match (random.below(7), fields.get_mut(index)) {
+        (0, Some(_)) => drop(fields.remove(index)),
         (1, Some(field)) => {
             let field = field.clone();
-            fields.insert(at, field);
+            fields.insert(index, field);
         }
         (2, Some((tag, _))) => *tag = (*tag & 7) | (1 + random.below(45) as u64) << 3,
-        (3, Some((_, held))) => {
+        (3, Some((_, value))) => {
             if let Some((_, copied)) = copied {
-                *held = copied;
+                *value = copied;
             }
         }
-        (_, Some((_, Held::Number(number)))) => {
+        (_, Some((_, FieldValue::Varint(number)))) => {
             let edges =
                 [0, 1, 127, 128, 65_535, 1 << 31, (1 << 31) - 1, 1 << 32, 1 << 63, u64::MAX, number.wrapping_add(1)];
             *number = edges[random.below(edges.len())];
         }
-        (4 | 5, Some((_, Held::Bytes(bytes)))) => {
-            *bytes = mutate::bytes(random, (bytes, b"TCP"), &["", "None", "10.0.0.1"])
+        (4 | 5, Some((_, FieldValue::Bytes(bytes)))) => {
+            *bytes = mutate::bytes(random, bytes, b"TCP", &["", "None", "10.0.0.1"])
         }
         _ => fields.extend(copied),
     }

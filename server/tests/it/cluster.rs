@@ -1,11 +1,11 @@
 //! An in-process test cluster on loopback with temporary RocksDB databases. Members can be started, stopped and killed
 //! individually.
 
-pub use crate::silent::Silent;
+pub use crate::stub_peer_api::StubPeerApi;
 use fairlead_proto::internal::v1::{Outcome, Put, command, put};
 use fairlead_proto::v1::{Kind, Namespace, ObjectMeta, RequestId};
 use fairlead_server::api::objects::ObjectsService;
-use fairlead_server::raft::proposer::Writer;
+use fairlead_server::raft::proposer::Proposer;
 use fairlead_server::raft::{Consensus, ConsensusConfig, StartError};
 use fairlead_server::runtime::time::stamp;
 use fairlead_testkit::free_port;
@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 /// A running member. It has its own runtime, so that it can be killed.
-pub struct Running {
+pub struct RunningMember {
     pub consensus: Consensus,
     runtime: Runtime,
 }
@@ -27,9 +27,9 @@ pub struct Cluster {
     /// The temporary directory, which is deleted on drop.
     temporary: Option<tempfile::TempDir>,
     /// The name and peer address of each member.
-    pub list: Vec<(String, String)>,
+    pub peers: Vec<(String, String)>,
     /// Each member by index, or `None` if it is not running.
-    pub members: Vec<Option<Running>>,
+    pub members: Vec<Option<RunningMember>>,
     snapshot_entries: u64,
     /// The election timeout range for members that are started from now on.
     pub election_ms: (u64, u64),
@@ -45,12 +45,12 @@ impl Drop for Cluster {
     }
 }
 
-impl Running {
+impl RunningMember {
     pub async fn start(config: ConsensusConfig) -> Self {
         let deadline = Instant::now() + Duration::from_secs(10);
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         loop {
-            let starting = Consensus::start(config.clone(), Arc::new(Silent));
+            let starting = Consensus::start(config.clone(), Arc::new(StubPeerApi));
             match runtime.spawn(starting).await.unwrap() {
                 Ok(consensus) => return Self { consensus, runtime },
                 // A killed member may take a moment to release its port and database.
@@ -68,42 +68,42 @@ impl Cluster {
     pub async fn start(count: usize, snapshot_entries: u64) -> Self {
         let mut cluster = Self::prepare(count, snapshot_entries);
         // Start them concurrently, because each waits for a quorum.
-        let all = (0..count).map(|index| Running::start(cluster.config(index)));
-        cluster.members = futures::future::join_all(all).await.into_iter().map(Some).collect();
+        let starting = (0..count).map(|index| RunningMember::start(cluster.config(index)));
+        cluster.members = futures::future::join_all(starting).await.into_iter().map(Some).collect();
         cluster
     }
 
     pub fn prepare(count: usize, snapshot_entries: u64) -> Self {
-        let list = (1..=count).map(|number| (format!("n{number}"), format!("127.0.0.1:{}", free_port()))).collect();
+        let peers = (1..=count).map(|number| (format!("n{number}"), format!("127.0.0.1:{}", free_port()))).collect();
         let temporary = tempfile::tempdir().unwrap();
-        let mut cluster = Self::at(temporary.path().to_owned(), list, snapshot_entries);
+        let mut cluster = Self::in_dir(temporary.path().to_owned(), peers, snapshot_entries);
         cluster.temporary = Some(temporary);
         cluster
     }
 
     /// Creates a cluster in `dir`, which may be shared with another process, without starting any member.
-    pub fn at(dir: PathBuf, list: Vec<(String, String)>, snapshot_entries: u64) -> Self {
+    pub fn in_dir(dir: PathBuf, peers: Vec<(String, String)>, snapshot_entries: u64) -> Self {
         Self {
             dir,
             temporary: None,
-            members: list.iter().map(|_| None).collect(),
-            list,
+            members: peers.iter().map(|_| None).collect(),
+            peers,
             snapshot_entries,
             election_ms: ConsensusConfig::default().election_ms,
         }
     }
 
     pub fn data_dir(&self, index: usize) -> PathBuf {
-        self.dir.join(&self.list[index].0)
+        self.dir.join(&self.peers[index].0)
     }
 
     pub fn config(&self, index: usize) -> ConsensusConfig {
         ConsensusConfig {
-            name: self.list[index].0.clone(),
+            name: self.peers[index].0.clone(),
             data_dir: self.data_dir(index),
-            listen_peer: self.list[index].1.parse().unwrap(),
-            grpc_address: format!("grpc-of-{}", self.list[index].0),
-            initial_cluster: self.list.clone(),
+            listen_peer: self.peers[index].1.parse().unwrap(),
+            grpc_address: format!("grpc-of-{}", self.peers[index].0),
+            initial_cluster: self.peers.clone(),
             snapshot_entries: self.snapshot_entries,
             keep_entries: 10,
             election_ms: self.election_ms,
@@ -112,7 +112,7 @@ impl Cluster {
     }
 
     pub async fn start_member(&mut self, index: usize) {
-        self.members[index] = Some(Running::start(self.config(index)).await);
+        self.members[index] = Some(RunningMember::start(self.config(index)).await);
     }
 
     /// Stops a member gracefully, transferring leadership first.
@@ -124,8 +124,8 @@ impl Cluster {
 
     /// Moves a killed member's data directory away, to simulate a lost disk.
     pub fn wipe(&self, index: usize) {
-        let away = tempfile::tempdir_in(&self.dir).unwrap().keep();
-        std::fs::rename(self.data_dir(index), away.join("was")).unwrap();
+        let trash = tempfile::tempdir_in(&self.dir).unwrap().keep();
+        std::fs::rename(self.data_dir(index), trash.join("was")).unwrap();
     }
 
     /// Stops a member abruptly by dropping its runtime.
@@ -140,9 +140,9 @@ impl Cluster {
     }
 
     /// Returns the `Objects` API of a member.
-    pub fn face(&self, index: usize) -> ObjectsService {
+    pub fn objects_api(&self, index: usize) -> ObjectsService {
         let consensus = self.member(index).clone();
-        ObjectsService::new(consensus.clone(), Writer::new(consensus), CancellationToken::new())
+        ObjectsService::new(consensus.clone(), Proposer::new(consensus), CancellationToken::new())
     }
 
     pub async fn leader(&self) -> usize {
@@ -159,21 +159,21 @@ impl Cluster {
     }
 
     /// Creates a namespace through member `index`, retrying with the same request ID while there is no leader.
-    pub async fn create(&self, through: usize, name: &str) -> Outcome {
+    pub async fn create_namespace(&self, index: usize, name: &str) -> Outcome {
         let deadline = Instant::now() + Duration::from_secs(15);
         let request = RequestId { client: format!("test-{name}"), sequence: 1, ..RequestId::default() };
         loop {
-            match self.member(through).propose(stamp(create(name), Some(request.clone()))).await {
+            match self.member(index).propose(stamp(create_namespace_command(name), Some(request.clone()))).await {
                 Ok(outcome) => return outcome,
                 Err(error) => assert!(Instant::now() < deadline, "{error}"),
             }
         }
     }
 
-    pub async fn names(&self, through: usize) -> Vec<String> {
+    pub async fn namespace_names(&self, index: usize) -> Vec<String> {
         let deadline = Instant::now() + Duration::from_secs(15);
         loop {
-            match self.member(through).read().await {
+            match self.member(index).read().await {
                 Ok(snapshot) => {
                     return snapshot
                         .state
@@ -190,24 +190,24 @@ impl Cluster {
     pub async fn converge(&self) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
-            let seen: Vec<_> = self
+            let states: Vec<_> = self
                 .members
                 .iter()
                 .flatten()
-                .map(|running| running.consensus.local())
+                .map(|running| running.consensus.local_snapshot())
                 .map(|snapshot| (snapshot.state.revision(), snapshot.state.digest_hex()))
                 .collect();
-            if seen.windows(2).all(|pair| pair[0] == pair[1]) {
+            if states.windows(2).all(|pair| pair[0] == pair[1]) {
                 return;
             }
-            assert!(Instant::now() < deadline, "members differ: {seen:?}");
+            assert!(Instant::now() < deadline, "members differ: {states:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
 /// Returns the command that creates a namespace.
-pub fn create(name: &str) -> command::Kind {
+pub fn create_namespace_command(name: &str) -> command::Kind {
     let metadata = ObjectMeta { name: name.into(), uid: format!("uid-{name}"), ..ObjectMeta::default() };
     let object = Box::new(Namespace { metadata: Some(metadata), ..Namespace::default() }.into());
     command::Kind::Put(Put {

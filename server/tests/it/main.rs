@@ -3,5 +3,5 @@
 
 mod cluster;
 mod crash;
-mod silent;
+mod stub_peer_api;
 mod three_servers;

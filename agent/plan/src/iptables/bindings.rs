@@ -4,15 +4,18 @@ use crate::Family;
 use crate::flows::{Bindings, Frontend};
 use crate::iptables::observed::Observed;
 use crate::iptables::rule::{Rule, Target};
-use crate::iptables::{Names, Space, Table};
+use crate::iptables::{ChainNames, FamilyTable, Table};
 use std::collections::BTreeSet;
+
+#[doc(hidden)]
+pub use crate::compat::iptables::bindings::*;
 
 /// Returns the bindings of `family`, found by following each Service entry to its DNAT rules.
 #[must_use]
-pub fn observed(observed: &Observed, family: Family, names: &Names) -> Bindings {
-    let space = Space::new(family, Table::Nat);
+pub fn from_observed(observed: &Observed, family: Family, names: &ChainNames) -> Bindings {
+    let nat = FamilyTable::new(family, Table::Nat);
     let rules =
-        |chain: &str| observed.chain(space, chain).iter().filter_map(|line| line.rule.as_ref()).collect::<Vec<&Rule>>();
+        |chain: &str| observed.chain(nat, chain).iter().filter_map(|line| line.rule.as_ref()).collect::<Vec<&Rule>>();
     let mut bindings = Bindings::new();
     for entry in [names.services(), names.node_ports()].into_iter().flat_map(|chain| rules(&chain)) {
         let (Some(protocol), Some(port), Some(target)) = (entry.protocol, entry.destination_port, entry.jumps_to())
@@ -20,21 +23,21 @@ pub fn observed(observed: &Observed, family: Family, names: &Names) -> Bindings 
             continue;
         };
         let address = entry.destination.filter(|net| !net.negated).map(|net| net.net.addr());
-        let behind = bindings.entry(Frontend { protocol, address, port }).or_default();
-        let mut seen = BTreeSet::from([target]);
-        let mut rest = vec![target];
-        while let Some(name) = rest.pop() {
+        let endpoints = bindings.entry(Frontend { protocol, address, port }).or_default();
+        let mut visited = BTreeSet::from([target]);
+        let mut pending = vec![target];
+        while let Some(name) = pending.pop() {
             for rule in rules(name) {
                 match &rule.target {
                     Target::Dnat(endpoint) => {
-                        behind.living.insert(*endpoint);
+                        endpoints.living.insert(*endpoint);
                     }
-                    Target::Jump(next) if seen.insert(next) => rest.push(next),
+                    Target::Jump(next) if visited.insert(next) => pending.push(next),
                     _ => {}
                 }
             }
         }
-        behind.serves |= !behind.living.is_empty();
+        endpoints.serves |= !endpoints.living.is_empty();
     }
     bindings
 }

@@ -8,16 +8,19 @@
 //!   last.
 
 use crate::compile::{Changes, Desired};
-use crate::flows::{self, Bindings, Flows};
-use crate::iptables::bindings::observed as observed_bindings;
-use crate::iptables::observed::{Line, Observed};
+use crate::flows::{self, Bindings, FlowSelector};
+use crate::iptables::bindings::from_observed as observed_bindings;
+use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::Rule;
-use crate::iptables::{FamilyRules, Shared, fixed, jumps};
-use crate::iptables::{IptablesPlane, Names, Space, Table};
-use crate::plane::Style;
+use crate::iptables::{ChainNames, FamilyTable, IptablesPlane, Table};
+use crate::iptables::{FamilyRules, SharedChain, builtin_jumps, fixed_chains};
+use crate::plane::DiffStyle;
 use crate::{Family, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+#[doc(hidden)]
+pub use crate::compat::iptables::diff::*;
 
 /// One iptables operation. A batch of operations is a transaction: chain references are checked when it commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +28,7 @@ pub enum Op {
     /// Creates the chain if necessary and replaces its rules.
     Set {
         /// The address family and table.
-        space: Space,
+        space: FamilyTable,
         /// The chain's name.
         chain: String,
         /// The chain's rules, in order.
@@ -34,7 +37,7 @@ pub enum Op {
     /// Inserts a rule at the head of a chain.
     Insert {
         /// The address family and table.
-        space: Space,
+        space: FamilyTable,
         /// The chain's name.
         chain: String,
         /// The rule to insert.
@@ -43,27 +46,27 @@ pub enum Op {
     /// Deletes one occurrence of a rule from a chain.
     Delete {
         /// The address family and table.
-        space: Space,
+        space: FamilyTable,
         /// The chain's name.
         chain: String,
         /// The rule to delete, as listed by the kernel.
-        line: Line,
+        line: ObservedRule,
     },
     /// Deletes a chain and its rules. No rule may still jump to it.
     Drop {
         /// The address family and table.
-        space: Space,
+        space: FamilyTable,
         /// The chain's name.
         chain: String,
     },
     /// Deletes the selected conntrack entries.
-    Forget(Flows),
+    Forget(FlowSelector),
 }
 
 impl Op {
     /// Returns the table that the operation changes, or `None` for a conntrack deletion.
     #[must_use]
-    pub fn space(&self) -> Option<Space> {
+    pub fn space(&self) -> Option<FamilyTable> {
         match self {
             Self::Set { space, .. }
             | Self::Insert { space, .. }
@@ -76,37 +79,37 @@ impl Op {
 
 /// Returns the operations that turn the `observed` rules into the `desired` ones.
 #[must_use]
-pub fn diff(observed: &Observed, desired: &Desired<IptablesPlane>, style: Style) -> Vec<Op> {
+pub fn diff(observed: &Observed, desired: &Desired<IptablesPlane>, style: DiffStyle) -> Vec<Op> {
     let mut ops = Vec::new();
-    for space in Space::ALL {
-        let wanted = Wanted::of(desired, space);
-        wanted.chains(observed, &mut ops);
-        wanted.shared(observed, style, &mut ops);
-        wanted.jumps(observed, &mut ops);
-        wanted.sweep(observed, &mut ops);
+    for space in FamilyTable::ALL {
+        let desired_table = DesiredTable::new(desired, space);
+        desired_table.diff_chains(observed, &mut ops);
+        desired_table.diff_shared_chains(observed, style, &mut ops);
+        desired_table.diff_jumps(observed, &mut ops);
+        desired_table.remove_unused_chains(observed, &mut ops);
     }
     for family in Family::ALL {
         let old = observed_bindings(observed, family, &desired.facts.names);
-        let new = bindings(desired, family);
-        ops.extend(flows::stale(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
+        let new = desired_bindings(desired, family);
+        ops.extend(flows::stale_flows(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
     }
     ops
 }
 
 /// Returns the operations that remove all of Fairlead's chains and jumps, and nothing else.
 #[must_use]
-pub fn cleanup(observed: &Observed, names: &Names) -> Vec<Op> {
+pub fn cleanup(observed: &Observed, names: &ChainNames) -> Vec<Op> {
     let mut ops = Vec::new();
-    for space in Space::ALL {
-        let nothing = Wanted { space, names, chains: BTreeMap::new(), entries: BTreeMap::new(), jumps: Vec::new() };
-        nothing.jumps(observed, &mut ops);
-        nothing.sweep(observed, &mut ops);
+    for space in FamilyTable::ALL {
+        let empty = DesiredTable { space, names, chains: BTreeMap::new(), entries: BTreeMap::new(), jumps: Vec::new() };
+        empty.diff_jumps(observed, &mut ops);
+        empty.remove_unused_chains(observed, &mut ops);
     }
     for family in Family::ALL {
         let old = observed_bindings(observed, family, names);
         // Without this, UDP and SCTP flows would still be translated by their conntrack entries.
-        let nothing = (&Bindings::new(), (family, &NodeFacts::default()));
-        ops.extend(flows::stale(&old, nothing.0, nothing.1).into_iter().map(Op::Forget));
+        let empty = (&Bindings::new(), (family, &NodeFacts::default()));
+        ops.extend(flows::stale_flows(&old, empty.0, empty.1).into_iter().map(Op::Forget));
     }
     ops
 }
@@ -114,54 +117,54 @@ pub fn cleanup(observed: &Observed, names: &Names) -> Vec<Op> {
 /// Returns the operations that apply `changes` to a kernel that contains the previously desired rules. They are
 /// sufficient only if nothing but Services changed.
 #[must_use]
-pub fn step(changes: &Changes<IptablesPlane>, facts: &NodeFacts) -> Vec<Op> {
+pub fn incremental_ops(changes: &Changes<IptablesPlane>, facts: &NodeFacts) -> Vec<Op> {
     let names = &facts.names;
-    let none = FamilyRules::default();
+    let empty = FamilyRules::default();
     let mut ops = Vec::new();
-    let mut forget = Vec::new();
+    let mut stale_flows = Vec::new();
     for change in changes.values() {
         for family in Family::ALL {
-            let before = change.old.as_ref().map_or(&none, |rules| rules.family(family));
-            let after = change.new.as_ref().map_or(&none, |rules| rules.family(family));
-            service_step(before, after, (family, names), &mut ops);
+            let before = change.old.as_ref().map_or(&empty, |rules| rules.family(family));
+            let after = change.new.as_ref().map_or(&empty, |rules| rules.family(family));
+            diff_service(before, after, family, names, &mut ops);
             let bindings = |rules: &FamilyRules| flows::bindings(&rules.ports);
-            forget.extend(flows::stale(&bindings(before), &bindings(after), (family, facts)));
+            stale_flows.extend(flows::stale_flows(&bindings(before), &bindings(after), (family, facts)));
         }
     }
-    ops.extend(forget.into_iter().map(Op::Forget));
+    ops.extend(stale_flows.into_iter().map(Op::Forget));
     ops
 }
 
 /// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
-pub fn strays(desired: &Desired<IptablesPlane>) -> Vec<Op> {
-    let of = |family| flows::strays(&bindings(desired, family), (family, &desired.facts));
-    Family::ALL.into_iter().flat_map(of).map(Op::Forget).collect()
+pub fn stray_flow_ops(desired: &Desired<IptablesPlane>) -> Vec<Op> {
+    let for_family = |family| flows::stray_flows(&desired_bindings(desired, family), family, &desired.facts);
+    Family::ALL.into_iter().flat_map(for_family).map(Op::Forget).collect()
 }
 
 /// Returns the bindings of all Services in `family`.
-fn bindings(desired: &Desired<IptablesPlane>, family: Family) -> Bindings {
+fn desired_bindings(desired: &Desired<IptablesPlane>, family: Family) -> Bindings {
     flows::bindings(desired.services.values().flat_map(|rules| &rules.family(family).ports))
 }
 
-fn service_step(before: &FamilyRules, after: &FamilyRules, (family, names): (Family, &Names), ops: &mut Vec<Op>) {
-    let nat = Space::new(family, Table::Nat);
+fn diff_service(before: &FamilyRules, after: &FamilyRules, family: Family, names: &ChainNames, ops: &mut Vec<Op>) {
+    let nat = FamilyTable::new(family, Table::Nat);
     for (chain, rules) in &after.chains {
         if before.chains.get(chain) != Some(rules) {
             ops.push(Op::Set { space: nat, chain: chain.clone(), rules: rules.clone() });
         }
     }
-    for (shared, rule) in after.entries.difference(&before.entries) {
+    for (shared_chain, rule) in after.entries.difference(&before.entries) {
         ops.push(Op::Insert {
-            space: Space::new(family, shared.table()),
-            chain: shared.chain(names),
+            space: FamilyTable::new(family, shared_chain.table()),
+            chain: shared_chain.chain(names),
             rule: rule.clone(),
         });
     }
-    for (shared, rule) in before.entries.difference(&after.entries) {
+    for (shared_chain, rule) in before.entries.difference(&after.entries) {
         ops.push(Op::Delete {
-            space: Space::new(family, shared.table()),
-            chain: shared.chain(names),
+            space: FamilyTable::new(family, shared_chain.table()),
+            chain: shared_chain.chain(names),
             line: rule.clone().into(),
         });
     }
@@ -171,9 +174,9 @@ fn service_step(before: &FamilyRules, after: &FamilyRules, (family, names): (Fam
 }
 
 /// The desired contents of one table.
-struct Wanted<'a> {
-    space: Space,
-    names: &'a Names,
+struct DesiredTable<'a> {
+    space: FamilyTable,
+    names: &'a ChainNames,
     /// Chains whose rules must match exactly and in order.
     chains: BTreeMap<String, Vec<Rule>>,
     /// Shared chains: entries in any order, followed by fixed tail rules.
@@ -181,62 +184,67 @@ struct Wanted<'a> {
     jumps: Vec<(&'static str, Rule)>,
 }
 
-impl<'a> Wanted<'a> {
-    fn of(desired: &'a Desired<IptablesPlane>, space: Space) -> Self {
+impl<'a> DesiredTable<'a> {
+    fn new(desired: &'a Desired<IptablesPlane>, space: FamilyTable) -> Self {
         let names = &desired.facts.names;
-        let mut wanted = Wanted { space, names, chains: BTreeMap::new(), entries: BTreeMap::new(), jumps: Vec::new() };
+        let mut desired_table =
+            DesiredTable { space, names, chains: BTreeMap::new(), entries: BTreeMap::new(), jumps: Vec::new() };
         if !desired.book.uses(space.family) {
-            return wanted;
+            return desired_table;
         }
-        wanted.chains = fixed(space, &desired.facts);
-        wanted.jumps = jumps(space, &desired.facts);
-        for shared in Shared::ALL.into_iter().filter(|shared| shared.table() == space.table) {
-            wanted
-                .entries
-                .insert(shared.chain(names), (BTreeSet::new(), shared.node_tail(&desired.facts, space.family)));
+        desired_table.chains = fixed_chains(space, &desired.facts);
+        desired_table.jumps = builtin_jumps(space, &desired.facts);
+        for shared_chain in SharedChain::ALL.into_iter().filter(|shared_chain| shared_chain.table() == space.table) {
+            desired_table.entries.insert(
+                shared_chain.chain(names),
+                (BTreeSet::new(), shared_chain.node_tail(&desired.facts, space.family)),
+            );
         }
         for rules in desired.services.values().map(|rules| rules.family(space.family)) {
             if space.table == Table::Nat {
-                wanted.chains.extend(rules.chains.clone());
+                desired_table.chains.extend(rules.chains.clone());
             }
-            for (shared, rule) in rules.entries.iter().filter(|(shared, _)| shared.table() == space.table) {
-                if let Some((entries, _)) = wanted.entries.get_mut(&shared.chain(names)) {
+            for (shared_chain, rule) in
+                rules.entries.iter().filter(|(shared_chain, _)| shared_chain.table() == space.table)
+            {
+                if let Some((entries, _)) = desired_table.entries.get_mut(&shared_chain.chain(names)) {
                     entries.insert(rule.clone());
                 }
             }
         }
-        wanted
+        desired_table
     }
 
-    fn chains(&self, observed: &Observed, ops: &mut Vec<Op>) {
+    fn diff_chains(&self, observed: &Observed, ops: &mut Vec<Op>) {
         for (chain, rules) in &self.chains {
             let lines = observed.chain(self.space, chain);
-            let same = lines.len() == rules.len()
+            let unchanged = lines.len() == rules.len()
                 && lines.iter().zip(rules).all(|(line, rule)| line.rule.as_ref() == Some(rule));
-            if !same || !observed.has(self.space, chain) {
+            if !unchanged || !observed.has_chain(self.space, chain) {
                 ops.push(Op::Set { space: self.space, chain: chain.clone(), rules: rules.clone() });
             }
         }
     }
 
-    fn shared(&self, observed: &Observed, style: Style, ops: &mut Vec<Op>) {
+    fn diff_shared_chains(&self, observed: &Observed, style: DiffStyle, ops: &mut Vec<Op>) {
         for (chain, (entries, tail)) in &self.entries {
             let lines = observed.chain(self.space, chain);
-            let body = lines.len().saturating_sub(tail.len());
-            let tail_holds = lines[body..].iter().zip(tail).all(|(line, rule)| line.rule.as_ref() == Some(rule))
+            let body_len = lines.len().saturating_sub(tail.len());
+            let tail_matches = lines[body_len..].iter().zip(tail).all(|(line, rule)| line.rule.as_ref() == Some(rule))
                 && lines.len() >= tail.len();
             let mut missing: BTreeSet<&Rule> = entries.iter().collect();
             // Rules that are unexpected or duplicated.
-            let extra: Vec<&Line> = lines[..body]
+            let extra: Vec<&ObservedRule> = lines[..body_len]
                 .iter()
                 .filter(|line| !line.rule.as_ref().is_some_and(|rule| missing.remove(rule)))
                 .collect();
-            if extra.is_empty() && missing.is_empty() && tail_holds && observed.has(self.space, chain) {
+            if extra.is_empty() && missing.is_empty() && tail_matches && observed.has_chain(self.space, chain) {
                 continue;
             }
             // Each deletion scans the chain, so many deletions cost more than rewriting it.
-            let many = extra.len() > 50 && extra.len() > lines.len() / 4;
-            if !tail_holds || many || style == Style::Rewrite || !observed.has(self.space, chain) {
+            let many_deletions = extra.len() > 50 && extra.len() > lines.len() / 4;
+            if !tail_matches || many_deletions || style == DiffStyle::Rewrite || !observed.has_chain(self.space, chain)
+            {
                 let rules = entries.iter().chain(tail).cloned().collect();
                 ops.push(Op::Set { space: self.space, chain: chain.clone(), rules });
                 continue;
@@ -247,7 +255,7 @@ impl<'a> Wanted<'a> {
         }
     }
 
-    fn jumps(&self, observed: &Observed, ops: &mut Vec<Op>) {
+    fn diff_jumps(&self, observed: &Observed, ops: &mut Vec<Op>) {
         let mut missing: BTreeSet<(&str, &Rule)> = self.jumps.iter().map(|(chain, rule)| (*chain, rule)).collect();
         let mut stale = Vec::new();
         for (chain, lines) in observed.chains.get(&self.space).into_iter().flatten() {
@@ -255,8 +263,8 @@ impl<'a> Wanted<'a> {
                 continue;
             }
             for line in lines.iter().filter(|line| line.jumps_to().is_some_and(|target| self.names.owns(target))) {
-                let wanted = line.rule.as_ref().is_some_and(|rule| missing.remove(&(chain.as_str(), rule)));
-                if !wanted {
+                let is_desired = line.rule.as_ref().is_some_and(|rule| missing.remove(&(chain.as_str(), rule)));
+                if !is_desired {
                     stale.push(Op::Delete { space: self.space, chain: chain.clone(), line: line.clone() });
                 }
             }
@@ -267,7 +275,7 @@ impl<'a> Wanted<'a> {
         ops.extend(stale);
     }
 
-    fn sweep(&self, observed: &Observed, ops: &mut Vec<Op>) {
+    fn remove_unused_chains(&self, observed: &Observed, ops: &mut Vec<Op>) {
         let chains = observed.chains.get(&self.space).into_iter().flat_map(BTreeMap::keys);
         for chain in chains.filter(|chain| self.names.owns(chain)) {
             if !self.chains.contains_key(chain) && !self.entries.contains_key(chain) {

@@ -16,22 +16,25 @@ mod service;
 pub mod trace;
 
 pub use diff::Op;
-pub use names::{InvalidPrefix, Names};
+pub use names::{ChainNames, InvalidPrefix};
 pub use observed::Observed;
 pub use rule::Rule;
-pub use service::{FamilyRules, ServiceRules, Shared};
+pub use service::{FamilyRules, ServiceRules, SharedChain};
 
 use crate::compile::{Changes, Desired};
 use crate::host::TransitGuard;
-use crate::iptables::rule::{MASQUERADE_MARK, Net, States, Target};
-use crate::plane::{Plane, Style};
+use crate::iptables::rule::{ConntrackStates, MASQUERADE_MARK, NetMatch, Target};
+use crate::plane::{DiffStyle, Plane};
 use crate::service::Protocol;
-use crate::trace::{Packet, Traced};
+use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt;
+
+#[doc(hidden)]
+pub use crate::compat::iptables::*;
 
 /// The iptables data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +42,11 @@ pub struct IptablesPlane;
 
 /// State shared between Services: the number of them that have IPv6 rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Book {
+pub struct SharedResources {
     v6_services: usize,
 }
 
-impl Book {
+impl SharedResources {
     /// Returns `true` if rules are installed for `family`: always for IPv4, and for IPv6 only while a Service needs
     /// them.
     #[must_use]
@@ -53,7 +56,7 @@ impl Book {
 
     /// Updates the count of IPv6 Services. Returns `false` if the IPv6 tables came into or went out of use, which
     /// requires a full diff.
-    fn note(&mut self, changes: &Changes<IptablesPlane>) -> bool {
+    fn record_changes(&mut self, changes: &Changes<IptablesPlane>) -> bool {
         let before = self.uses(Family::V6);
         for change in changes.values() {
             let has_v6 = |rules: &ServiceRules| usize::from(!rules.v6.is_empty());
@@ -66,34 +69,34 @@ impl Book {
 
 impl Plane for IptablesPlane {
     type Rules = ServiceRules;
-    type Book = Book;
+    type Book = SharedResources;
     type Observed = Observed;
     type Op = Op;
 
     fn service(
         view: &ServiceView,
         (facts, zone): (&NodeFacts, &str),
-        _: (Option<&ServiceRules>, &mut Book),
+        _: (Option<&ServiceRules>, &mut SharedResources),
     ) -> Option<ServiceRules> {
         Some(service::compile(view, facts, zone)).filter(|rules| !rules.v4.is_empty() || !rules.v6.is_empty())
     }
 
-    fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Book) -> (Vec<Op>, bool) {
-        let complete = book.note(changes);
-        (diff::step(changes, facts), complete)
+    fn step(changes: &Changes<Self>, facts: &NodeFacts, resources: &mut SharedResources) -> (Vec<Op>, bool) {
+        let complete = resources.record_changes(changes);
+        (diff::incremental_ops(changes, facts), complete)
     }
 
     fn adopt(desired: &mut Desired<Self>, _: &Observed) {
         let v6_services = desired.services.values().filter(|rules| !rules.v6.is_empty()).count();
-        desired.book = Book { v6_services };
+        desired.book = SharedResources { v6_services };
     }
 
-    fn diff(observed: &Observed, desired: &Desired<Self>, style: Style) -> Vec<Op> {
+    fn diff(observed: &Observed, desired: &Desired<Self>, style: DiffStyle) -> Vec<Op> {
         diff::diff(observed, desired, style)
     }
 
     fn strays(desired: &Desired<Self>) -> Vec<Op> {
-        diff::strays(desired)
+        diff::stray_flow_ops(desired)
     }
 
     fn uses(desired: &Desired<Self>, family: Family) -> bool {
@@ -112,7 +115,7 @@ impl Plane for IptablesPlane {
         !matches!(op, Op::Forget(_))
     }
 
-    fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
+    fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace> {
         trace::trace(observed, facts, packets)
     }
 }
@@ -139,14 +142,14 @@ impl Table {
 
 /// An iptables table in one address family. Chain names are unique within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Space {
+pub struct FamilyTable {
     /// The address family.
     pub family: Family,
     /// The table.
     pub table: Table,
 }
 
-impl Space {
+impl FamilyTable {
     /// All tables, in the order in which their rules are written.
     pub const ALL: [Self; 4] = [
         Self::new(Family::V4, Table::Filter),
@@ -162,7 +165,7 @@ impl Space {
     }
 }
 
-impl fmt::Display for Space {
+impl fmt::Display for FamilyTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.family {
             Family::V4 => f.write_str(self.table.name()),
@@ -173,30 +176,30 @@ impl fmt::Display for Space {
 
 /// Returns the chains whose rules do not depend on any Service.
 #[must_use]
-pub fn fixed(space: Space, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
+pub fn fixed_chains(family_table: FamilyTable, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
     let names = &facts.names;
-    match space.table {
+    match family_table.table {
         Table::Nat => BTreeMap::from([
             (names.marker(), vec![Rule::commented("fairlead keeps the chains of this prefix")]),
             (
                 names.mark_masq(),
-                vec![Rule::default().to(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })],
+                vec![Rule::default().with_target(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })],
             ),
-            (names.postrouting(), postrouting(space.family, facts)),
+            (names.postrouting(), postrouting_rules(family_table.family, facts)),
         ]),
         Table::Filter => {
             let tcp = Rule { protocol: Some(Protocol::Tcp), ..Rule::default() };
-            let reject = vec![tcp.to(Target::Reset), Rule::default().to(Target::Reject)];
-            let forward = facts.host.transit_guard(space.family).map(transit_guard).unwrap_or_default();
+            let reject = vec![tcp.with_target(Target::Reset), Rule::default().with_target(Target::Reject)];
+            let forward = facts.host.transit_guard(family_table.family).map(transit_guard_rules).unwrap_or_default();
             BTreeMap::from([(names.forward(), forward), (names.reject(), reject)])
         }
     }
 }
 
-fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+fn postrouting_rules(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     let masquerade = |rule: Rule| Rule { service_flow: true, ..rule }.jump(&facts.names.mark_masq());
     let within = |net| {
-        let net = Some(Net { negated: false, net });
+        let net = Some(NetMatch { negated: false, net });
         Rule { source: net, destination: net, ..Rule::commented("Service traffic within a container network") }
     };
     let mut rules: Vec<Rule> = facts.host.container_networks(family).map(within).map(masquerade).collect();
@@ -204,72 +207,76 @@ fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
         rules.push(masquerade(Rule { source_local: true, ..Rule::commented("Service traffic from this node") }));
     }
     // Other programs use this bit of the packet mark too; WireGuard's default mark has it.
-    let translated = |rule: Rule| Rule { states: Some(States { dnat: true, ..States::default() }), ..rule };
+    let translated =
+        |rule: Rule| Rule { states: Some(ConntrackStates { dnat: true, ..ConntrackStates::default() }), ..rule };
     rules.extend([
-        Rule { mark: Some((MASQUERADE_MARK, MASQUERADE_MARK, true)), ..Rule::default() }.to(Target::Return),
+        Rule { mark: Some((MASQUERADE_MARK, MASQUERADE_MARK, true)), ..Rule::default() }.with_target(Target::Return),
         // Cleared, so that the packet is not masqueraded again if it traverses the stack once more.
-        translated(Rule::default()).to(Target::Mark { value: MASQUERADE_MARK, mask: 0 }),
-        translated(Rule::commented("kubernetes service traffic requiring SNAT")).to(Target::Masquerade),
+        translated(Rule::default()).with_target(Target::Mark { value: MASQUERADE_MARK, mask: 0 }),
+        translated(Rule::commented("kubernetes service traffic requiring SNAT")).with_target(Target::Masquerade),
     ]);
     rules
 }
 
-fn transit_guard(guard: &TransitGuard) -> Vec<Rule> {
-    let known =
-        Rule { states: Some(States { related: true, established: true, ..States::default() }), ..Rule::default() };
+fn transit_guard_rules(guard: &TransitGuard) -> Vec<Rule> {
+    let established = Rule {
+        states: Some(ConntrackStates { related: true, established: true, ..ConntrackStates::default() }),
+        ..Rule::default()
+    };
     let bridged =
         |name: &String| Rule { in_interface: Some(name.as_str().into()), same_interface: true, ..Rule::default() };
-    let passing =
-        [known, Rule { service_flow: true, ..Rule::default() }].into_iter().chain(guard.bridges.iter().map(bridged));
-    let dropped = |name: Option<&str>| Rule {
+    let allowed = [established, Rule { service_flow: true, ..Rule::default() }]
+        .into_iter()
+        .chain(guard.bridges.iter().map(bridged));
+    let drop_rule = |name: Option<&str>| Rule {
         in_interface: name.map(Into::into),
         ..Rule::commented("forwarding is enabled for Services only")
     };
-    let dropping = guard.dropped_interfaces().into_iter().map(|name| dropped(name).to(Target::Drop));
-    passing.map(|rule| rule.to(Target::Return)).chain(dropping).collect()
+    let drop_rules = guard.dropped_interfaces().into_iter().map(|name| drop_rule(name).with_target(Target::Drop));
+    allowed.map(|rule| rule.with_target(Target::Return)).chain(drop_rules).collect()
 }
 
 /// Returns the jumps from built-in chains to Fairlead's, in insertion order. Each is inserted at the head of its chain,
 /// so the last one is evaluated first.
 #[must_use]
-pub fn jumps(space: Space, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
+pub fn builtin_jumps(family_table: FamilyTable, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
     let names = &facts.names;
-    let plain = |text: &str, chain: String| Rule::commented(text).jump(&chain);
-    let new = |text: &str, chain: String| Rule {
-        states: Some(States { new: true, ..States::default() }),
-        ..plain(text, chain)
+    let jump = |text: &str, chain: String| Rule::commented(text).jump(&chain);
+    let jump_if_new = |text: &str, chain: String| Rule {
+        states: Some(ConntrackStates { new: true, ..ConntrackStates::default() }),
+        ..jump(text, chain)
     };
     let portals = "kubernetes service portals";
     let external = "kubernetes externally-visible service portals";
     let firewall = "kubernetes load balancer firewall";
     let in_range = |net: &IpNet| Rule {
-        destination: Some(Net { negated: false, net: *net }),
-        ..new("kubernetes cluster IPs", names.cluster_ips())
+        destination: Some(NetMatch { negated: false, net: *net }),
+        ..jump_if_new("kubernetes cluster IPs", names.cluster_ips())
     };
-    let ranges = facts.service_cidrs.iter().filter(|net| Family::of(net.addr()) == space.family);
+    let ranges = facts.service_cidrs.iter().filter(|net| Family::from_ip(net.addr()) == family_table.family);
     let ranges = ranges.flat_map(|net| [("FORWARD", in_range(net)), ("OUTPUT", in_range(net))]);
-    let fixed = match space.table {
+    let fixed_jumps = match family_table.table {
         Table::Filter => vec![
-            ("INPUT", new(external, names.external_services())),
-            ("OUTPUT", new(external, names.external_services())),
-            ("FORWARD", new(external, names.external_services())),
-            ("INPUT", plain("kubernetes health check service ports", names.node_ports())),
-            ("FORWARD", new(portals, names.services())),
-            ("OUTPUT", new(portals, names.services())),
-            ("FORWARD", plain("kubernetes forwarding rules", names.forward())),
-            ("INPUT", new(firewall, names.firewall())),
-            ("OUTPUT", new(firewall, names.firewall())),
-            ("FORWARD", new(firewall, names.firewall())),
+            ("INPUT", jump_if_new(external, names.external_services())),
+            ("OUTPUT", jump_if_new(external, names.external_services())),
+            ("FORWARD", jump_if_new(external, names.external_services())),
+            ("INPUT", jump("kubernetes health check service ports", names.node_ports())),
+            ("FORWARD", jump_if_new(portals, names.services())),
+            ("OUTPUT", jump_if_new(portals, names.services())),
+            ("FORWARD", jump("kubernetes forwarding rules", names.forward())),
+            ("INPUT", jump_if_new(firewall, names.firewall())),
+            ("OUTPUT", jump_if_new(firewall, names.firewall())),
+            ("FORWARD", jump_if_new(firewall, names.firewall())),
         ],
         Table::Nat => vec![
-            ("OUTPUT", plain(portals, names.services())),
-            ("PREROUTING", plain(portals, names.services())),
-            ("POSTROUTING", plain("kubernetes postrouting rules", names.postrouting())),
+            ("OUTPUT", jump(portals, names.services())),
+            ("PREROUTING", jump(portals, names.services())),
+            ("POSTROUTING", jump("kubernetes postrouting rules", names.postrouting())),
         ],
     };
-    match space.table {
+    match family_table.table {
         // The catch-all jumps for the Service ranges are inserted first, so that they run after the per-Service rules.
-        Table::Filter => ranges.chain(fixed).collect(),
-        Table::Nat => fixed,
+        Table::Filter => ranges.chain(fixed_jumps).collect(),
+        Table::Nat => fixed_jumps,
     }
 }

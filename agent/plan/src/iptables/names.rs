@@ -8,14 +8,17 @@ use data_encoding::BASE32;
 use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
 
+#[doc(hidden)]
+pub use crate::compat::iptables::names::*;
+
 /// The maximum length of a chain name in the kernel.
-const CHAIN_BYTES: usize = 28;
+const MAX_CHAIN_NAME_BYTES: usize = 28;
 /// The length of the hash in a chain name.
 const HASH_CHARS: usize = 16;
 /// The maximum prefix length that leaves space for `-SVC-` and the hash.
-const PREFIX_CHARS: usize = CHAIN_BYTES - HASH_CHARS - "-SVC-".len();
+const PREFIX_CHARS: usize = MAX_CHAIN_NAME_BYTES - HASH_CHARS - "-SVC-".len();
 
-const FIXED: [&str; 10] = [
+const FIXED_SUFFIXES: [&str; 10] = [
     "SERVICES",
     "NODEPORTS",
     "POSTROUTING",
@@ -27,7 +30,7 @@ const FIXED: [&str; 10] = [
     "CLUSTER-IPS",
     "REJECT",
 ];
-const HASHED: [&str; 5] = ["SVC", "SVL", "EXT", "FW", "SEP"];
+const HASHED_KINDS: [&str; 5] = ["SVC", "SVL", "EXT", "FW", "SEP"];
 
 /// The error returned for an invalid chain prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,27 +39,27 @@ pub struct InvalidPrefix(pub String);
 
 /// Generates the iptables chain names for one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Names {
+pub struct ChainNames {
     prefix: String,
 }
 
-impl Default for Names {
+impl Default for ChainNames {
     /// Uses kube-proxy's prefix, `KUBE`.
     fn default() -> Self {
         Self { prefix: "KUBE".to_owned() }
     }
 }
 
-impl Names {
+impl ChainNames {
     /// Validates `prefix` and creates the chain names for it.
     ///
     /// # Errors
     /// Returns [`InvalidPrefix`] unless the prefix consists of capital letters and digits, starts with a letter and
     /// fits the kernel's limit on chain names. Other characters could make it match another program's chains.
     pub fn new(prefix: &str) -> Result<Self, InvalidPrefix> {
-        let letters = prefix.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
-        let starts = prefix.bytes().next().is_some_and(|byte| byte.is_ascii_uppercase());
-        if letters && starts && prefix.len() <= PREFIX_CHARS {
+        let valid_chars = prefix.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
+        let starts_with_letter = prefix.bytes().next().is_some_and(|byte| byte.is_ascii_uppercase());
+        if valid_chars && starts_with_letter && prefix.len() <= PREFIX_CHARS {
             Ok(Self { prefix: prefix.to_owned() })
         } else {
             Err(InvalidPrefix(prefix.to_owned()))
@@ -158,9 +161,9 @@ impl Names {
         let Some(rest) = chain.strip_prefix(&self.prefix).and_then(|rest| rest.strip_prefix('-')) else {
             return false;
         };
-        FIXED.contains(&rest)
-            || rest.split_once('-').is_some_and(|(family, hash)| {
-                HASHED.contains(&family)
+        FIXED_SUFFIXES.contains(&rest)
+            || rest.split_once('-').is_some_and(|(kind, hash)| {
+                HASHED_KINDS.contains(&kind)
                     && hash.len() == HASH_CHARS
                     && hash.bytes().all(|byte| byte.is_ascii_uppercase() || (b'2'..=b'7').contains(&byte))
             })
@@ -170,14 +173,14 @@ impl Names {
         format!("{}-{name}", self.prefix)
     }
 
-    fn hashed(&self, family: &str, parts: &[&str]) -> String {
+    fn hashed(&self, kind: &str, parts: &[&str]) -> String {
         let mut hasher = Sha256::new();
         for part in parts {
             hasher.update(part.as_bytes());
         }
         let mut hash = BASE32.encode(&hasher.finalize());
         hash.truncate(HASH_CHARS);
-        format!("{}-{family}-{hash}", self.prefix)
+        format!("{}-{kind}-{hash}", self.prefix)
     }
 }
 
@@ -185,8 +188,8 @@ impl Names {
 mod tests {
     use super::*;
 
-    fn names() -> Names {
-        Names::new("KUBE").unwrap()
+    fn names() -> ChainNames {
+        ChainNames::new("KUBE").unwrap()
     }
 
     #[test]
@@ -209,7 +212,7 @@ mod tests {
     fn owns_only_generated_names() {
         let names = names();
         let endpoint = "[fd00::1]:80".parse().unwrap();
-        for ours in [
+        for owned in [
             names.services(),
             names.node_ports(),
             names.postrouting(),
@@ -224,11 +227,11 @@ mod tests {
             names.source_ranges("a/b", "tcp"),
             names.endpoint("a/b", "tcp", endpoint),
         ] {
-            assert!(names.owns(&ours), "{ours}");
-            assert!(ours.len() <= CHAIN_BYTES, "{ours}");
-            assert!(!Names::new("FL").unwrap().owns(&ours));
+            assert!(names.owns(&owned), "{owned}");
+            assert!(owned.len() <= MAX_CHAIN_NAME_BYTES, "{owned}");
+            assert!(!ChainNames::new("FL").unwrap().owns(&owned));
         }
-        for other in [
+        for foreign in [
             "KUBE-FIREWALL",
             "KUBE-MARK-DROP",
             "KUBE-KUBELET-CANARY",
@@ -240,15 +243,15 @@ mod tests {
             "KUBE",
             "KUBE-",
         ] {
-            assert!(!names.owns(other), "{other}");
+            assert!(!names.owns(foreign), "{foreign}");
         }
     }
 
     #[test]
     fn rejects_long_or_malformed_prefixes() {
-        assert!(Names::new("FLEADXX").is_ok());
-        for wrong in ["", "FAIRLEAD", "kube", "K-", "1K", "K K"] {
-            assert!(Names::new(wrong).is_err(), "{wrong}");
+        assert!(ChainNames::new("FLEADXX").is_ok());
+        for invalid in ["", "FAIRLEAD", "kube", "K-", "1K", "K K"] {
+            assert!(ChainNames::new(invalid).is_err(), "{invalid}");
         }
     }
 }

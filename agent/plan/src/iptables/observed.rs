@@ -4,20 +4,23 @@
 
 use crate::iptables::diff::Op;
 use crate::iptables::rule::Rule;
-use crate::iptables::{Names, Space, Table};
+use crate::iptables::{ChainNames, FamilyTable, Table};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[doc(hidden)]
+pub use crate::compat::iptables::observed::*;
+
 /// A rule as listed by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Line {
+pub struct ObservedRule {
     /// The parsed rule, or `None` if it uses syntax that Fairlead never writes.
     pub rule: Option<Rule>,
     /// The exact text after `-A CHAIN `. A deletion must repeat it.
     pub text: String,
 }
 
-impl From<Rule> for Line {
+impl From<Rule> for ObservedRule {
     fn from(rule: Rule) -> Self {
         Self { text: rule.to_string(), rule: Some(rule) }
     }
@@ -27,14 +30,14 @@ impl From<Rule> for Line {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
     /// Fairlead's chains and the built-in chains, by table.
-    pub chains: BTreeMap<Space, BTreeMap<String, Vec<Line>>>,
+    pub chains: BTreeMap<FamilyTable, BTreeMap<String, Vec<ObservedRule>>>,
     /// Whether kube-proxy's canary chain was found.
     pub canary: bool,
 }
 
 /// The owner of the chains that have the configured prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum ChainOwner {
     /// No such chains exist.
     Nobody,
     /// Fairlead: its marker chain is present.
@@ -54,28 +57,30 @@ impl Observed {
 
     /// Returns the rules of a chain, or an empty slice if it does not exist.
     #[must_use]
-    pub fn chain(&self, space: Space, chain: &str) -> &[Line] {
-        self.chains.get(&space).and_then(|chains| chains.get(chain)).map_or(&[], Vec::as_slice)
+    pub fn chain(&self, family_table: FamilyTable, chain: &str) -> &[ObservedRule] {
+        self.chains.get(&family_table).and_then(|chains| chains.get(chain)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns `true` if the chain exists.
     #[must_use]
-    pub fn has(&self, space: Space, chain: &str) -> bool {
-        self.chains.get(&space).is_some_and(|chains| chains.contains_key(chain))
+    pub fn has_chain(&self, family_table: FamilyTable, chain: &str) -> bool {
+        self.chains.get(&family_table).is_some_and(|chains| chains.contains_key(chain))
     }
 
     /// Determines which program owns the chains that have the configured prefix.
     #[must_use]
-    pub fn owner(&self, names: &Names) -> Owner {
-        let nat = || self.chains.iter().filter(|(space, _)| space.table == Table::Nat).map(|(_, chains)| chains);
+    pub fn owner(&self, names: &ChainNames) -> ChainOwner {
+        let nat = || {
+            self.chains.iter().filter(|(family_table, _)| family_table.table == Table::Nat).map(|(_, chains)| chains)
+        };
         if nat().any(|chains| chains.contains_key(&names.marker())) {
-            Owner::Us
+            ChainOwner::Us
         } else if !nat().any(|chains| chains.contains_key(&names.services())) {
-            Owner::Nobody
+            ChainOwner::Nobody
         } else if self.canary {
-            Owner::KubeProxy
+            ChainOwner::KubeProxy
         } else {
-            Owner::Unmarked
+            ChainOwner::Unmarked
         }
     }
 
@@ -85,7 +90,7 @@ impl Observed {
         for op in ops {
             match op {
                 Op::Set { space, chain, rules } => {
-                    let lines = rules.iter().cloned().map(Line::from).collect();
+                    let lines = rules.iter().cloned().map(ObservedRule::from).collect();
                     self.chains.entry(*space).or_default().insert(chain.clone(), lines);
                 }
                 Op::Insert { space, chain, rule } => {
@@ -96,9 +101,9 @@ impl Observed {
                 }
                 Op::Delete { space, chain, line } => {
                     if let Some(lines) = self.chains.get_mut(space).and_then(|chains| chains.get_mut(chain))
-                        && let Some(at) = lines.iter().position(|one| one.is(line))
+                        && let Some(index) = lines.iter().position(|existing| existing.is_same_rule(line))
                     {
-                        lines.remove(at);
+                        lines.remove(index);
                     }
                 }
                 Op::Drop { space, chain } => {
@@ -113,10 +118,10 @@ impl Observed {
 
     /// Renders Fairlead's chains, their rules and the jumps to them in `iptables-restore` format.
     #[must_use]
-    pub fn render(&self, names: &Names) -> String {
+    pub fn render(&self, names: &ChainNames) -> String {
         let mut text = String::new();
         for (space, chains) in &self.chains {
-            let ours = |line: &&Line| line.jumps_to().is_some_and(|chain| names.owns(chain));
+            let jumps_to_owned = |line: &&ObservedRule| line.jumps_to().is_some_and(|chain| names.owns(chain));
             if !chains.keys().any(|chain| names.owns(chain)) {
                 continue;
             }
@@ -130,8 +135,8 @@ impl Observed {
                 let _ = writeln!(text, ":{chain} - [0:0]");
             }
             for (chain, lines) in chains {
-                let mine = names.owns(chain);
-                for line in lines.iter().filter(|line| mine || ours(line)) {
+                let is_owned = names.owns(chain);
+                for line in lines.iter().filter(|line| is_owned || jumps_to_owned(line)) {
                     let _ = writeln!(text, "-A {chain} {}", line.text);
                 }
             }
@@ -141,12 +146,12 @@ impl Observed {
     }
 }
 
-impl Line {
+impl ObservedRule {
     /// Returns `true` if both are the same rule. The text is compared only if neither could be parsed.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_rule(&self, other: &Self) -> bool {
         match (&self.rule, &other.rule) {
-            (Some(one), Some(two)) => one == two,
+            (Some(left), Some(right)) => left == right,
             (None, None) => self.text == other.text,
             _ => false,
         }
@@ -158,8 +163,8 @@ impl Line {
         if let Some(rule) = &self.rule {
             return rule.jumps_to();
         }
-        let mut words = self.text.split_ascii_whitespace().rev();
-        let last = words.next()?;
-        matches!(words.next(), Some("-j" | "-g")).then_some(last)
+        let mut tokens = self.text.split_ascii_whitespace().rev();
+        let last = tokens.next()?;
+        matches!(tokens.next(), Some("-j" | "-g")).then_some(last)
     }
 }

@@ -2,28 +2,31 @@
 //! only.
 
 use crate::host::SERVICE_FLOW_MARK;
-use crate::iptables::observed::{Line, Observed};
-use crate::iptables::rule::{Net, Recent, Rule, States, Target, parse_probability};
-use crate::iptables::{Names, Space};
+use crate::iptables::observed::{Observed, ObservedRule};
+use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_probability};
+use crate::iptables::{ChainNames, FamilyTable};
 use crate::service::Protocol;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
+#[doc(hidden)]
+pub use crate::compat::iptables::parse::*;
+
 /// Adds the output of `iptables-save -t TABLE` to `observed`.
-pub fn save(observed: &mut Observed, space: Space, text: &str, names: &Names) {
-    let wanted = |chain: &str| names.owns(chain) || Observed::is_built_in(chain);
-    let chains = observed.chains.entry(space).or_default();
+pub fn parse_save(observed: &mut Observed, family_table: FamilyTable, text: &str, names: &ChainNames) {
+    let is_tracked = |chain: &str| names.owns(chain) || Observed::is_built_in(chain);
+    let chains = observed.chains.entry(family_table).or_default();
     for line in text.lines() {
         if let Some(chain) = line.strip_prefix(':').and_then(|rest| rest.split(' ').next()) {
             observed.canary |= chain == names.canary();
-            if wanted(chain) {
+            if is_tracked(chain) {
                 chains.entry(chain.to_owned()).or_default();
             }
         } else if let Some((chain, text)) =
             line.strip_prefix("-A ").map(|rest| rest.split_once(' ').unwrap_or((rest, "")))
-            && wanted(chain)
+            && is_tracked(chain)
         {
-            let line = Line { rule: rule(text), text: text.to_owned() };
+            let line = ObservedRule { rule: parse_rule(text), text: text.to_owned() };
             chains.entry(chain.to_owned()).or_default().push(line);
         }
     }
@@ -31,126 +34,129 @@ pub fn save(observed: &mut Observed, space: Space, text: &str, names: &Names) {
 
 /// Parses the text after `-A CHAIN `. Returns `None` if it uses syntax that Fairlead never writes.
 #[must_use]
-pub fn rule(text: &str) -> Option<Rule> {
-    let words = words(text)?;
-    let mut words = words.iter().map(String::as_str);
+pub fn parse_rule(text: &str) -> Option<Rule> {
+    let tokens = tokenize(text)?;
+    let mut tokens = tokens.iter().map(String::as_str);
     let mut rule = Rule::default();
     let mut negated = false;
-    while let Some(word) = words.next() {
-        if word == "!" {
+    while let Some(token) = tokens.next() {
+        if token == "!" {
             negated = true;
             continue;
         }
-        if negated && !matches!(word, "-s" | "-d" | "--mark") {
+        if negated && !matches!(token, "-s" | "-d" | "--mark") {
             return None;
         }
-        match word {
-            "-j" => target(&mut rule, &mut words)?,
-            "-m" => match words.next()? {
+        match token {
+            "-j" => parse_target(&mut rule, &mut tokens)?,
+            "-m" => match tokens.next()? {
                 "connmark" => {
-                    service_flow_option("--mark", &mut words)?;
+                    expect_service_flow_option("--mark", &mut tokens)?;
                     rule.service_flow = true;
                 }
-                name => module(name)?,
+                name => check_module(name)?,
             },
-            _ => matching(&mut rule, (word, negated), &mut words)?,
+            _ => parse_match(&mut rule, token, negated, &mut tokens)?,
         }
         negated = false;
     }
-    let nameless = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
-    (!negated && !nameless).then_some(rule)
+    let lacks_list_name = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
+    (!negated && !lacks_list_name).then_some(rule)
 }
 
-fn matching<'a>(
+fn parse_match<'a>(
     rule: &mut Rule,
-    (word, negated): (&str, bool),
-    words: &mut impl Iterator<Item = &'a str>,
+    token: &str,
+    negated: bool,
+    tokens: &mut impl Iterator<Item = &'a str>,
 ) -> Option<()> {
-    match word {
-        "-s" => rule.source = Some(Net { negated, net: net(words.next()?)? }),
-        "-d" => rule.destination = Some(Net { negated, net: net(words.next()?)? }),
-        "-i" => rule.in_interface = Some(words.next()?.into()),
-        "-o" => rule.same_interface = (rule.in_interface.as_deref()? == words.next()?).then_some(true)?,
-        "-p" => rule.protocol = Some(protocol(words.next()?)?),
-        "--comment" => rule.comment = Some(words.next()?.to_owned()),
-        "--dport" => rule.destination_port = Some(words.next()?.parse().ok()?),
-        "--src-type" => rule.source_local = local(words.next()?)?,
-        "--dst-type" => rule.destination_local = local(words.next()?)?,
-        "--ctstate" => rule.states = Some(states(words.next()?)?),
+    match token {
+        "-s" => rule.source = Some(NetMatch { negated, net: parse_net(tokens.next()?)? }),
+        "-d" => rule.destination = Some(NetMatch { negated, net: parse_net(tokens.next()?)? }),
+        "-i" => rule.in_interface = Some(tokens.next()?.into()),
+        "-o" => rule.same_interface = (rule.in_interface.as_deref()? == tokens.next()?).then_some(true)?,
+        "-p" => rule.protocol = Some(parse_protocol(tokens.next()?)?),
+        "--comment" => rule.comment = Some(tokens.next()?.to_owned()),
+        "--dport" => rule.destination_port = Some(tokens.next()?.parse().ok()?),
+        "--src-type" => rule.source_local = parse_local(tokens.next()?)?,
+        "--dst-type" => rule.destination_local = parse_local(tokens.next()?)?,
+        "--ctstate" => rule.states = Some(parse_states(tokens.next()?)?),
         "--mark" => {
-            let (value, mask) = value_and_mask(words.next()?)?;
+            let (value, mask) = parse_value_and_mask(tokens.next()?)?;
             rule.mark = Some((value, mask, negated));
         }
-        "--mode" => return (words.next()? == "random").then_some(()),
-        "--probability" => rule.probability = Some(parse_probability(words.next()?)?),
+        "--mode" => return (tokens.next()? == "random").then_some(()),
+        "--probability" => rule.probability = Some(parse_probability(tokens.next()?)?),
         "--set" => rule.recent = Some(Recent::Set(String::new())),
         "--rcheck" => rule.recent = Some(Recent::Check(String::new(), 0)),
         "--name" => match rule.recent.as_mut()? {
-            Recent::Set(list) | Recent::Check(list, _) => words.next()?.clone_into(list),
+            Recent::Set(list) | Recent::Check(list, _) => tokens.next()?.clone_into(list),
         },
         "--seconds" => match rule.recent.as_mut()? {
-            Recent::Check(_, seconds) => *seconds = words.next()?.parse().ok()?,
+            Recent::Check(_, seconds) => *seconds = tokens.next()?.parse().ok()?,
             Recent::Set(_) => return None,
         },
         "--reap" | "--rsource" => return rule.recent.as_ref().map(|_| ()),
         "--mask" => {
-            let all = matches!(words.next()?, "255.255.255.255" | "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff");
-            return all.then_some(());
+            let is_full_mask = matches!(tokens.next()?, "255.255.255.255" | "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff");
+            return is_full_mask.then_some(());
         }
         _ => return None,
     }
     Some(())
 }
 
-fn target<'a>(rule: &mut Rule, words: &mut impl Iterator<Item = &'a str>) -> Option<()> {
-    rule.target = match words.next()? {
+fn parse_target<'a>(rule: &mut Rule, tokens: &mut impl Iterator<Item = &'a str>) -> Option<()> {
+    rule.target = match tokens.next()? {
         "ACCEPT" => Target::Accept,
         "DROP" => Target::Drop,
         "RETURN" => Target::Return,
-        "REJECT" => match (words.next(), words.next()) {
+        "REJECT" => match (tokens.next(), tokens.next()) {
             (None, _) | (Some("--reject-with"), Some("icmp-port-unreachable" | "icmp6-port-unreachable")) => {
                 Target::Reject
             }
             (Some("--reject-with"), Some("tcp-reset")) => Target::Reset,
             _ => return None,
         },
-        "MASQUERADE" => (words.next()? == "--random-fully").then_some(Target::Masquerade)?,
+        "MASQUERADE" => (tokens.next()? == "--random-fully").then_some(Target::Masquerade)?,
         "DNAT" => {
-            let endpoint = words.next().filter(|word| *word == "--to-destination").and_then(|_| words.next());
+            let endpoint = tokens.next().filter(|token| *token == "--to-destination").and_then(|_| tokens.next());
             Target::Dnat(endpoint?.parse().ok()?)
         }
-        "CONNMARK" => service_flow_option("--set-xmark", words).map(|()| Target::MarkServiceFlow)?,
+        "CONNMARK" => expect_service_flow_option("--set-xmark", tokens).map(|()| Target::MarkServiceFlow)?,
         "MARK" => {
-            let (value, mask) =
-                words.next().filter(|word| *word == "--set-xmark").and_then(|_| value_and_mask(words.next()?))?;
+            let (value, mask) = tokens
+                .next()
+                .filter(|token| *token == "--set-xmark")
+                .and_then(|_| parse_value_and_mask(tokens.next()?))?;
             Target::Mark { value, mask }
         }
         chain => Target::Jump(chain.to_owned()),
     };
     // The target ends the rule. Any further token is an option that Fairlead never writes.
-    words.next().is_none().then_some(())
+    tokens.next().is_none().then_some(())
 }
 
 /// Consumes `OPTION VALUE/MASK`, which must name exactly the bit of Service connections.
-fn service_flow_option<'a>(option: &str, words: &mut impl Iterator<Item = &'a str>) -> Option<()> {
-    words.next().filter(|word| *word == option)?;
-    (value_and_mask(words.next()?)? == (SERVICE_FLOW_MARK, SERVICE_FLOW_MARK)).then_some(())
+fn expect_service_flow_option<'a>(option: &str, tokens: &mut impl Iterator<Item = &'a str>) -> Option<()> {
+    tokens.next().filter(|token| *token == option)?;
+    (parse_value_and_mask(tokens.next()?)? == (SERVICE_FLOW_MARK, SERVICE_FLOW_MARK)).then_some(())
 }
 
-fn module(name: &str) -> Option<()> {
+fn check_module(name: &str) -> Option<()> {
     matches!(name, "comment" | "tcp" | "udp" | "sctp" | "mark" | "conntrack" | "statistic" | "recent" | "addrtype")
         .then_some(())
 }
 
-fn local(text: &str) -> Option<bool> {
+fn parse_local(text: &str) -> Option<bool> {
     (text == "LOCAL").then_some(true)
 }
 
-fn net(text: &str) -> Option<IpNet> {
+fn parse_net(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
-fn protocol(text: &str) -> Option<Protocol> {
+fn parse_protocol(text: &str) -> Option<Protocol> {
     match text {
         "tcp" | "6" => Some(Protocol::Tcp),
         "udp" | "17" => Some(Protocol::Udp),
@@ -159,8 +165,8 @@ fn protocol(text: &str) -> Option<Protocol> {
     }
 }
 
-fn states(text: &str) -> Option<States> {
-    let mut states = States::default();
+fn parse_states(text: &str) -> Option<ConntrackStates> {
+    let mut states = ConntrackStates::default();
     for name in text.split(',') {
         match name {
             "NEW" => states.new = true,
@@ -174,7 +180,7 @@ fn states(text: &str) -> Option<States> {
     Some(states)
 }
 
-fn value_and_mask(text: &str) -> Option<(u32, u32)> {
+fn parse_value_and_mask(text: &str) -> Option<(u32, u32)> {
     let (value, mask) = text.split_once('/').unwrap_or((text, "0xffffffff"));
     let number = |text: &str| match text.strip_prefix("0x") {
         Some(hex) => u32::from_str_radix(hex, 16).ok(),
@@ -184,32 +190,32 @@ fn value_and_mask(text: &str) -> Option<(u32, u32)> {
 }
 
 /// Splits `text` at spaces. A double-quoted string is one token, within which `\` escapes the next character.
-fn words(text: &str) -> Option<Vec<String>> {
-    let mut words = Vec::new();
+fn tokenize(text: &str) -> Option<Vec<String>> {
+    let mut tokens = Vec::new();
     let mut chars = text.chars().peekable();
     while let Some(first) = chars.peek().copied() {
         if first == ' ' {
             chars.next();
             continue;
         }
-        let mut word = String::new();
+        let mut token = String::new();
         if first == '"' {
             chars.next();
             loop {
                 match chars.next()? {
                     '"' => break,
-                    '\\' => word.push(chars.next()?),
-                    other => word.push(other),
+                    '\\' => token.push(chars.next()?),
+                    other => token.push(other),
                 }
             }
         } else {
             while let Some(c) = chars.next_if(|c| *c != ' ') {
-                word.push(c);
+                token.push(c);
             }
         }
-        words.push(word);
+        tokens.push(token);
     }
-    Some(words)
+    Some(tokens)
 }
 
 #[cfg(test)]
@@ -243,16 +249,16 @@ COMMIT
 
     #[test]
     fn own_rules_round_trip() {
-        let names = Names::new("KUBE").unwrap();
-        let space = Space::new(Family::V4, Table::Nat);
+        let names = ChainNames::new("KUBE").unwrap();
+        let family_table = FamilyTable::new(Family::V4, Table::Nat);
         let mut observed = Observed::default();
-        save(&mut observed, space, SAVED, &names);
-        assert!(!observed.has(space, "DOCKER"), "foreign chains are not recorded");
-        let lines: Vec<_> = observed.chains[&space].values().flatten().collect();
+        parse_save(&mut observed, family_table, SAVED, &names);
+        assert!(!observed.has_chain(family_table, "DOCKER"), "foreign chains are not recorded");
+        let lines: Vec<_> = observed.chains[&family_table].values().flatten().collect();
         assert_eq!(lines.len(), 12);
         for line in lines {
             let parsed = line.rule.as_ref().unwrap_or_else(|| panic!("{}", line.text));
-            assert_eq!(rule(&parsed.to_string()).as_ref(), Some(parsed), "{}", line.text);
+            assert_eq!(parse_rule(&parsed.to_string()).as_ref(), Some(parsed), "{}", line.text);
         }
     }
 
@@ -270,7 +276,7 @@ COMMIT
             "-m nonsense",
             "-j",
         ] {
-            assert_eq!(rule(text), None, "{text}");
+            assert_eq!(parse_rule(text), None, "{text}");
         }
     }
 }

@@ -2,124 +2,126 @@
 //!
 //! The endpoints have already been selected in the [`PortPlan`].
 
-use crate::iptables::rule::{Net, Recent, Rule, Target, share};
-use crate::iptables::{FamilyRules, Shared};
+use crate::iptables::rule::{NetMatch, Recent, Rule, Target, scaled_probability};
+use crate::iptables::{FamilyRules, SharedChain};
 use crate::service::{Backend, PortPlan, Protocol};
 use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Compiles one Service port into iptables rules.
-pub(super) struct Port<'a> {
+pub(super) struct PortCompiler<'a> {
     pub(super) plan: &'a PortPlan,
     pub(super) facts: &'a NodeFacts,
     pub(super) family: Family,
 }
 
-impl Port<'_> {
+impl PortCompiler<'_> {
     /// Adds the port's chains and entries to `rules`.
     pub(super) fn compile(&self, rules: &mut FamilyRules) {
-        self.cluster_ip(rules);
-        self.external_ips(rules);
-        self.load_balancer_ips(rules);
-        self.node_port(rules);
-        self.health_check(rules);
+        self.add_cluster_ips(rules);
+        self.add_external_ips(rules);
+        self.add_load_balancer_ips(rules);
+        self.add_node_port(rules);
+        self.add_health_check(rules);
         if !self.plan.has_endpoints {
             return;
         }
         if self.plan.is_external() {
-            rules.chains.insert(self.external_chain(), self.external());
+            rules.chains.insert(self.external_chain(), self.external_rules());
         }
         for (chain, endpoints) in [(self.cluster_chain(), &self.plan.cluster), (self.local_chain(), &self.plan.local)] {
             if !endpoints.is_empty() {
-                let masquerade = if chain == self.internal_chain() { self.masquerade() } else { Vec::new() };
-                rules.chains.insert(chain, masquerade.into_iter().chain(self.balance(endpoints)).collect());
+                let masquerade = if chain == self.internal_chain() { self.masquerade_rules() } else { Vec::new() };
+                rules.chains.insert(chain, masquerade.into_iter().chain(self.balancing_rules(endpoints)).collect());
             }
         }
         for endpoint in self.plan.cluster.iter().chain(&self.plan.local) {
-            rules.chains.insert(self.endpoint_chain(endpoint.address), self.endpoint(endpoint.address));
+            rules.chains.insert(self.endpoint_chain(endpoint.address), self.endpoint_rules(endpoint.address));
         }
     }
 
-    fn cluster_ip(&self, rules: &mut FamilyRules) {
+    fn add_cluster_ips(&self, rules: &mut FamilyRules) {
         for ip in &self.plan.cluster_ips {
             let service = self.plan.name.split(':').next().unwrap_or_default();
-            let other =
-                Rule { destination: Some(host(*ip)), ..Rule::commented(&format!("{service} has no such port")) };
-            rules.entries.insert((Shared::ClusterIps, other.jump(&self.facts.names.reject())));
-            if self.plan.internal().is_empty() {
-                let refused = self.refused(self.plan.internal_local);
-                rules.entries.insert((Shared::NoEndpoints, Rule { destination: Some(host(*ip)), ..refused }));
+            let unknown_port =
+                Rule { destination: Some(host_net(*ip)), ..Rule::commented(&format!("{service} has no such port")) };
+            rules.entries.insert((SharedChain::ClusterIps, unknown_port.jump(&self.facts.names.reject())));
+            if self.plan.internal_backends().is_empty() {
+                let no_endpoints = self.no_endpoints_rule(self.plan.internal_local);
+                rules
+                    .entries
+                    .insert((SharedChain::NoEndpoints, Rule { destination: Some(host_net(*ip)), ..no_endpoints }));
             } else {
-                let rule = Rule { destination: Some(host(*ip)), ..self.to_port("cluster IP") };
-                rules.entries.insert((Shared::Services, rule.jump(&self.internal_chain())));
+                let rule = Rule { destination: Some(host_net(*ip)), ..self.match_port("cluster IP") };
+                rules.entries.insert((SharedChain::Services, rule.jump(&self.internal_chain())));
             }
         }
     }
 
-    fn external_ips(&self, rules: &mut FamilyRules) {
+    fn add_external_ips(&self, rules: &mut FamilyRules) {
         for ip in &self.plan.external_ips {
-            self.outside_address(rules, (*ip, "external IP"), &self.external_chain());
+            self.add_external_address(rules, *ip, "external IP", &self.external_chain());
         }
     }
 
-    fn load_balancer_ips(&self, rules: &mut FamilyRules) {
-        let guarded = self.is_guarded();
-        let chain = if guarded { self.firewall_chain() } else { self.external_chain() };
+    fn add_load_balancer_ips(&self, rules: &mut FamilyRules) {
+        let restricted = self.restricts_sources();
+        let chain = if restricted { self.firewall_chain() } else { self.external_chain() };
         for ip in &self.plan.load_balancer_ips {
-            self.outside_address(rules, (*ip, "loadbalancer IP"), &chain);
-            if guarded {
+            self.add_external_address(rules, *ip, "loadbalancer IP", &chain);
+            if restricted {
                 let text = format!("traffic not accepted by {chain}");
-                let rule = Rule { destination: Some(host(*ip)), ..self.to_port(&text) };
-                rules.entries.insert((Shared::Firewall, rule.to(Target::Drop)));
+                let rule = Rule { destination: Some(host_net(*ip)), ..self.match_port(&text) };
+                rules.entries.insert((SharedChain::Firewall, rule.with_target(Target::Drop)));
             }
         }
-        if guarded {
-            rules.chains.insert(chain, self.admit());
+        if restricted {
+            rules.chains.insert(chain, self.source_range_rules());
         }
     }
 
     /// Returns `true` if source ranges restrict access to the port's load-balancer IPs or NodePort.
-    fn is_guarded(&self) -> bool {
-        let from_outside = self.plan.node_port.is_some() || !self.plan.load_balancer_ips.is_empty();
-        self.plan.has_endpoints && !self.plan.source_ranges.is_empty() && from_outside
+    fn restricts_sources(&self) -> bool {
+        let has_restricted_frontend = self.plan.node_port.is_some() || !self.plan.load_balancer_ips.is_empty();
+        self.plan.has_endpoints && !self.plan.source_ranges.is_empty() && has_restricted_frontend
     }
 
-    fn outside_address(&self, rules: &mut FamilyRules, (ip, text): (IpAddr, &str), chain: &str) {
-        let destination = Some(host(ip));
+    fn add_external_address(&self, rules: &mut FamilyRules, ip: IpAddr, text: &str, chain: &str) {
+        let destination = Some(host_net(ip));
         if self.plan.has_endpoints {
-            let rule = Rule { destination, ..self.to_port(text) };
-            rules.entries.insert((Shared::Services, rule.jump(chain)));
+            let rule = Rule { destination, ..self.match_port(text) };
+            rules.entries.insert((SharedChain::Services, rule.jump(chain)));
         }
-        if self.plan.outside().is_empty() {
-            let refused = self.refused(self.plan.external_local);
-            rules.entries.insert((Shared::NoExternalEndpoints, Rule { destination, ..refused }));
+        if self.plan.external_backends().is_empty() {
+            let no_endpoints = self.no_endpoints_rule(self.plan.external_local);
+            rules.entries.insert((SharedChain::NoExternalEndpoints, Rule { destination, ..no_endpoints }));
         }
     }
 
-    fn node_port(&self, rules: &mut FamilyRules) {
+    fn add_node_port(&self, rules: &mut FamilyRules) {
         let Some(port) = self.plan.node_port else {
             return;
         };
         let destination_port = Some(port);
         if self.plan.has_endpoints {
-            let chain = if self.is_guarded() { self.firewall_chain() } else { self.external_chain() };
-            let rule = Rule { destination_port, ..self.to_port("") };
-            rules.entries.insert((Shared::NodePorts, rule.jump(&chain)));
+            let chain = if self.restricts_sources() { self.firewall_chain() } else { self.external_chain() };
+            let rule = Rule { destination_port, ..self.match_port("") };
+            rules.entries.insert((SharedChain::NodePorts, rule.jump(&chain)));
         }
-        if self.is_guarded() {
+        if self.restricts_sources() {
             let text = format!("traffic not accepted by {}", self.firewall_chain());
-            let rule = Rule { destination_port, destination_local: true, ..self.to_port(&text) };
-            rules.entries.insert((Shared::Firewall, rule.to(Target::Drop)));
+            let rule = Rule { destination_port, destination_local: true, ..self.match_port(&text) };
+            rules.entries.insert((SharedChain::Firewall, rule.with_target(Target::Drop)));
         }
-        if self.plan.outside().is_empty() {
-            let refused = self.refused(self.plan.external_local);
-            let rule = Rule { destination_port, destination_local: true, ..refused };
-            rules.entries.insert((Shared::NoExternalEndpoints, rule));
+        if self.plan.external_backends().is_empty() {
+            let no_endpoints = self.no_endpoints_rule(self.plan.external_local);
+            let rule = Rule { destination_port, destination_local: true, ..no_endpoints };
+            rules.entries.insert((SharedChain::NoExternalEndpoints, rule));
         }
     }
 
-    fn health_check(&self, rules: &mut FamilyRules) {
+    fn add_health_check(&self, rules: &mut FamilyRules) {
         if self.plan.health_check_node_port.is_some() && !self.facts.host.leave_firewall_closed {
             let text = format!("{} health check node port", self.plan.name);
             let rule = Rule {
@@ -127,63 +129,63 @@ impl Port<'_> {
                 destination_port: self.plan.health_check_node_port,
                 ..Rule::commented(&text)
             };
-            rules.entries.insert((Shared::HealthChecks, rule.to(Target::Accept)));
+            rules.entries.insert((SharedChain::HealthChecks, rule.with_target(Target::Accept)));
         }
     }
 
     /// Returns the rule for a frontend with no eligible endpoint. It rejects if the Service has no endpoints at all. If
     /// only the `Local` policy excludes them, it drops instead, because a retry may reach a node that has one.
-    fn refused(&self, local: bool) -> Rule {
-        if local && self.plan.has_endpoints {
-            self.to_port("has no local endpoints").to(Target::Drop)
+    fn no_endpoints_rule(&self, local_policy: bool) -> Rule {
+        if local_policy && self.plan.has_endpoints {
+            self.match_port("has no local endpoints").with_target(Target::Drop)
         } else {
             let target = if self.plan.protocol == Protocol::Tcp { Target::Reset } else { Target::Reject };
-            self.to_port("has no endpoints").to(target)
+            self.match_port("has no endpoints").with_target(target)
         }
     }
 
     /// Returns the rules that mark ClusterIP traffic for masquerading. Traffic from outside may be forwarded to another
     /// node, and the reply must return through this one.
-    fn masquerade(&self) -> Vec<Rule> {
-        let outside = self.facts.local_cidr(self.family).map(|net| Net { negated: true, net });
-        if !self.facts.masquerade_all && outside.is_none() {
+    fn masquerade_rules(&self) -> Vec<Rule> {
+        let external_sources = self.facts.local_cidr(self.family).map(|net| NetMatch { negated: true, net });
+        if !self.facts.masquerade_all && external_sources.is_none() {
             return Vec::new();
         }
-        let source = outside.filter(|_| !self.facts.masquerade_all);
-        let rule = |ip: &IpAddr| Rule { source, destination: Some(host(*ip)), ..self.to_port("cluster IP") };
+        let source = external_sources.filter(|_| !self.facts.masquerade_all);
+        let rule = |ip: &IpAddr| Rule { source, destination: Some(host_net(*ip)), ..self.match_port("cluster IP") };
         self.plan.cluster_ips.iter().map(|ip| rule(ip).jump(&self.facts.names.mark_masq())).collect()
     }
 
-    fn balance(&self, endpoints: &[Backend]) -> Vec<Rule> {
+    fn balancing_rules(&self, endpoints: &[Backend]) -> Vec<Rule> {
         let rule = |endpoint: SocketAddr| {
             Rule::commented(&format!("{} -> {endpoint}", self.plan.name)).jump(&self.endpoint_chain(endpoint))
         };
-        let mut rules = vec![Rule::default().to(Target::MarkServiceFlow)];
+        let mut rules = vec![Rule::default().with_target(Target::MarkServiceFlow)];
         if let Some(seconds) = self.plan.affinity_seconds {
             rules.extend(endpoints.iter().map(|endpoint| {
                 let recent = Some(Recent::Check(self.endpoint_chain(endpoint.address), seconds));
                 Rule { recent, ..rule(endpoint.address) }
             }));
         }
-        let mut left: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
+        let mut remaining_weight: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
         for endpoint in endpoints {
             let weight = u64::from(endpoint.weight);
-            let probability = (left > weight).then(|| share(weight, left));
-            left = left.saturating_sub(weight);
+            let probability = (remaining_weight > weight).then(|| scaled_probability(weight, remaining_weight));
+            remaining_weight = remaining_weight.saturating_sub(weight);
             rules.push(Rule { probability, ..rule(endpoint.address) });
         }
         rules
     }
 
-    fn endpoint(&self, endpoint: SocketAddr) -> Vec<Rule> {
+    fn endpoint_rules(&self, endpoint: SocketAddr) -> Vec<Rule> {
         // Hairpin traffic: a pod that reaches itself through the Service must not see its own address as the source.
-        let hairpin = Rule { source: Some(host(endpoint.ip())), ..Rule::commented(&self.plan.name) };
+        let hairpin = Rule { source: Some(host_net(endpoint.ip())), ..Rule::commented(&self.plan.name) };
         let recent = self.plan.affinity_seconds.map(|_| Recent::Set(self.endpoint_chain(endpoint)));
         let rewrite = Rule { protocol: Some(self.plan.protocol), recent, ..Rule::commented(&self.plan.name) };
-        vec![hairpin.jump(&self.facts.names.mark_masq()), rewrite.to(Target::Dnat(endpoint))]
+        vec![hairpin.jump(&self.facts.names.mark_masq()), rewrite.with_target(Target::Dnat(endpoint))]
     }
 
-    fn external(&self) -> Vec<Rule> {
+    fn external_rules(&self) -> Vec<Rule> {
         let name = &self.plan.name;
         let mark = self.facts.names.mark_masq();
         let mut rules = Vec::new();
@@ -193,7 +195,7 @@ impl Port<'_> {
             if let Some(net) = self.facts.local_cidr(self.family).filter(|_| !self.plan.cluster.is_empty()) {
                 let text = format!("pod traffic for {name} external destinations");
                 rules.push(
-                    Rule { source: Some(Net { negated: false, net }), ..Rule::commented(&text) }
+                    Rule { source: Some(NetMatch { negated: false, net }), ..Rule::commented(&text) }
                         .jump(&self.cluster_chain()),
                 );
             }
@@ -208,7 +210,7 @@ impl Port<'_> {
         } else {
             rules.push(Rule::commented(&format!("masquerade traffic for {name} external destinations")).jump(&mark));
         }
-        if !self.plan.outside().is_empty() {
+        if !self.plan.external_backends().is_empty() {
             let chain = if self.plan.external_local { self.local_chain() } else { self.cluster_chain() };
             rules.push(Rule::default().jump(&chain));
         }
@@ -217,23 +219,25 @@ impl Port<'_> {
 
     /// Returns the rules that allow the source ranges. Other traffic is left untranslated and is then dropped by the
     /// firewall chain in the `filter` table.
-    fn admit(&self) -> Vec<Rule> {
+    fn source_range_rules(&self) -> Vec<Rule> {
         let text = format!("{} loadbalancer IP", self.plan.name);
-        let from = |net: IpNet| {
-            Rule { source: Some(Net { negated: false, net }), ..Rule::commented(&text) }.jump(&self.external_chain())
+        let allow_from = |net: IpNet| {
+            Rule { source: Some(NetMatch { negated: false, net }), ..Rule::commented(&text) }
+                .jump(&self.external_chain())
         };
-        let mut rules: Vec<Rule> = self.plan.source_ranges.iter().copied().map(from).collect();
-        let node = |net: &IpNet| self.facts.node_ips.iter().any(|ip| net.contains(ip));
-        if self.plan.source_ranges.iter().any(node) {
-            rules.extend(self.plan.load_balancer_ips.iter().map(|ip| from(host(*ip).net)));
+        let mut rules: Vec<Rule> = self.plan.source_ranges.iter().copied().map(allow_from).collect();
+        let contains_node_ip = |net: &IpNet| self.facts.node_ips.iter().any(|ip| net.contains(ip));
+        if self.plan.source_ranges.iter().any(contains_node_ip) {
+            rules.extend(self.plan.load_balancer_ips.iter().map(|ip| allow_from(host_net(*ip).net)));
         }
-        let rest = format!("other traffic to {} will be dropped by {}", self.plan.name, self.facts.names.firewall());
-        rules.push(Rule::commented(&rest));
+        let trailing_comment =
+            format!("other traffic to {} will be dropped by {}", self.plan.name, self.facts.names.firewall());
+        rules.push(Rule::commented(&trailing_comment));
         rules
     }
 
     /// Returns a rule that matches the Service port. Its comment is the port's name followed by `text`.
-    fn to_port(&self, text: &str) -> Rule {
+    fn match_port(&self, text: &str) -> Rule {
         let text = format!("{} {text}", self.plan.name);
         Rule {
             protocol: Some(self.plan.protocol),
@@ -262,6 +266,6 @@ impl Port<'_> {
     }
 }
 
-fn host(address: IpAddr) -> Net {
-    Net { negated: false, net: IpNet::from(address) }
+fn host_net(address: IpAddr) -> NetMatch {
+    NetMatch { negated: false, net: IpNet::from(address) }
 }

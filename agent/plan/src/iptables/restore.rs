@@ -23,15 +23,15 @@ const MANY_CHAINS: usize = 5_000;
 
 /// The chains and rules of one `iptables-restore` transaction.
 #[derive(Default)]
-struct Block<'a> {
+struct Transaction<'a> {
     declared: Vec<&'a str>,
     /// Rules to insert at the head of built-in chains.
     jumps: String,
     body: String,
-    remove: String,
+    chain_deletions: String,
 }
 
-impl Block<'_> {
+impl Transaction<'_> {
     fn write(&self, table: Table, text: &mut String) {
         if self.declared.is_empty() && self.jumps.is_empty() && self.body.is_empty() {
             return;
@@ -41,21 +41,21 @@ impl Block<'_> {
             // After listing a table that does not exist yet, iptables-nft assumes that its built-in chains exist. The
             // jumps must therefore come before the listing.
             let targets: BTreeSet<_> = self.jumps.lines().filter_map(|line| line.rsplit(' ').next()).collect();
-            let (first, mut others): (Vec<&str>, Vec<&str>) =
+            let (jump_targets, mut others): (Vec<&str>, Vec<&str>) =
                 self.declared.iter().partition(|chain| targets.contains(*chain));
-            declare(&first, text);
+            declare(&jump_targets, text);
             let _ = writeln!(text, "{}-L -n", self.jumps);
             // iptables-nft-save takes quadratic time on chains that were created in sorted order: 6 s for 30,000
             // chains, against 0.7 s when sorted by reversed name. With 135,000 sorted chains it exits without a
             // message.
-            others.sort_unstable_by(|one, other| one.bytes().rev().cmp(other.bytes().rev()));
+            others.sort_unstable_by(|left, right| left.bytes().rev().cmp(right.bytes().rev()));
             declare(&others, text);
             text.push_str(&self.body);
         } else {
             declare(&self.declared, text);
             let _ = write!(text, "{}{}", self.body, self.jumps);
         }
-        let _ = writeln!(text, "{}COMMIT", self.remove);
+        let _ = writeln!(text, "{}COMMIT", self.chain_deletions);
     }
 }
 
@@ -68,18 +68,18 @@ fn declare(chains: &[&str], text: &mut String) {
 /// Renders the `iptables-restore` input for `family`. Returns an empty string if no operation applies to it.
 #[must_use]
 pub fn render(ops: &[Op], family: Family) -> String {
-    let (mut before, mut nat, mut after) = (Block::default(), Block::default(), Block::default());
+    let (mut before, mut nat, mut after) = (Transaction::default(), Transaction::default(), Transaction::default());
     for op in ops {
         let Some(space) = op.space().filter(|space| space.family == family) else {
             continue;
         };
-        let removes = matches!(op, Op::Delete { .. } | Op::Drop { .. });
-        let block = match space.table {
+        let is_removal = matches!(op, Op::Delete { .. } | Op::Drop { .. });
+        let transaction = match space.table {
             Table::Nat => &mut nat,
-            Table::Filter if removes => &mut after,
+            Table::Filter if is_removal => &mut after,
             Table::Filter => &mut before,
         };
-        write_op(op, block);
+        write_op(op, transaction);
     }
     let mut text = String::new();
     before.write(Table::Filter, &mut text);
@@ -88,20 +88,22 @@ pub fn render(ops: &[Op], family: Family) -> String {
     text
 }
 
-fn write_op<'a>(op: &'a Op, block: &mut Block<'a>) {
+fn write_op<'a>(op: &'a Op, transaction: &mut Transaction<'a>) {
     // Writing to a String can't fail.
     let _ = match op {
         Op::Set { chain, rules, .. } => {
-            block.declared.push(chain);
-            rules.iter().try_for_each(|rule| writeln!(block.body, "-A {chain} {rule}"))
+            transaction.declared.push(chain);
+            rules.iter().try_for_each(|rule| writeln!(transaction.body, "-A {chain} {rule}"))
         }
-        Op::Insert { chain, rule, .. } if Observed::is_built_in(chain) => writeln!(block.jumps, "-I {chain} {rule}"),
-        Op::Insert { chain, rule, .. } => writeln!(block.body, "-I {chain} {rule}"),
-        Op::Delete { chain, line, .. } => writeln!(block.body, "-D {chain} {}", line.text),
+        Op::Insert { chain, rule, .. } if Observed::is_built_in(chain) => {
+            writeln!(transaction.jumps, "-I {chain} {rule}")
+        }
+        Op::Insert { chain, rule, .. } => writeln!(transaction.body, "-I {chain} {rule}"),
+        Op::Delete { chain, line, .. } => writeln!(transaction.body, "-D {chain} {}", line.text),
         Op::Drop { chain, .. } => {
             // Declaring the chain flushes it, and `-X` requires an empty chain.
-            block.declared.push(chain);
-            writeln!(block.remove, "-X {chain}")
+            transaction.declared.push(chain);
+            writeln!(transaction.chain_deletions, "-X {chain}")
         }
         Op::Forget(_) => Ok(()),
     };
@@ -110,20 +112,20 @@ fn write_op<'a>(op: &'a Op, block: &mut Block<'a>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::iptables::Space;
+    use crate::iptables::FamilyTable;
 
     #[test]
     fn avoids_sorted_chain_order_in_large_transactions() {
-        let space = Space::new(Family::V4, Table::Nat);
+        let space = FamilyTable::new(Family::V4, Table::Nat);
         let set = |index| Op::Set { space, chain: format!("KUBE-SVC-{index:08}"), rules: Vec::new() };
-        let longest_in_order = |count: usize| {
+        let longest_sorted_run = |count: usize| {
             let ops: Vec<Op> = (0..count).map(set).collect();
             let text = render(&ops, Family::V4);
             let chains: Vec<&str> = text.lines().filter(|line| line.starts_with(':')).collect();
             assert_eq!(chains.len(), count);
-            chains.chunk_by(|one, next| one < next).map(<[_]>::len).max()
+            chains.chunk_by(|previous, next| previous < next).map(<[_]>::len).max()
         };
-        assert_eq!(longest_in_order(MANY_CHAINS), Some(MANY_CHAINS));
-        assert!(longest_in_order(6_000) < Some(100));
+        assert_eq!(longest_sorted_run(MANY_CHAINS), Some(MANY_CHAINS));
+        assert!(longest_sorted_run(6_000) < Some(100));
     }
 }

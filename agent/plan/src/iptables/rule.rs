@@ -10,14 +10,17 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::SocketAddr;
 
+#[doc(hidden)]
+pub use crate::compat::iptables::rule::*;
+
 /// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
 pub const MASQUERADE_MARK: u32 = 0x4000;
 /// The maximum length of a rule comment in the kernel.
-const COMMENT_BYTES: usize = 255;
+const MAX_COMMENT_BYTES: usize = 255;
 
 /// A match on the source or destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Net {
+pub struct NetMatch {
     /// Whether to match addresses outside the network instead.
     pub negated: bool,
     /// The network to match.
@@ -26,7 +29,7 @@ pub struct Net {
 
 /// A set of conntrack states, for `--ctstate`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct States {
+pub struct ConntrackStates {
     /// `NEW`: the packet starts a connection.
     pub new: bool,
     /// `ESTABLISHED`: the packet belongs to an existing connection.
@@ -86,9 +89,9 @@ pub enum Target {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
     /// Matches the source address.
-    pub source: Option<Net>,
+    pub source: Option<NetMatch>,
     /// Matches the destination address.
-    pub destination: Option<Net>,
+    pub destination: Option<NetMatch>,
     /// Matches the incoming interface.
     pub in_interface: Option<Box<str>>,
     /// Matches packets that leave through their incoming interface. Requires `in_interface`.
@@ -98,7 +101,7 @@ pub struct Rule {
     /// Matches the transport protocol.
     pub protocol: Option<Protocol>,
     /// Matches any of these conntrack states.
-    pub states: Option<States>,
+    pub states: Option<ConntrackStates>,
     /// A human-readable comment.
     pub comment: Option<String>,
     /// Matches the packet mark, as `(value, mask, negated)`.
@@ -126,7 +129,7 @@ pub struct Rule {
     clippy::cast_sign_loss,
     reason = "0..=1 times 2^31"
 )]
-pub fn share(part: u64, whole: u64) -> u32 {
+pub fn scaled_probability(part: u64, whole: u64) -> u32 {
     let text = format!("{:.10}", part as f64 / (whole.max(1) as f64));
     parse_probability(&text).unwrap_or(1 << 31)
 }
@@ -141,30 +144,34 @@ pub fn parse_probability(text: &str) -> Option<u32> {
 
 /// Formats a probability. A value of 1/n gets kube-proxy's text (`%0.10f`), and any other gets 11 decimal places.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 2^31")]
-fn probability_text(probability: u32) -> String {
+fn render_probability(probability: u32) -> String {
     let value = f64::from(probability) / f64::from(1_u32 << 31);
     let n = (1.0 / value).round();
-    if n.is_finite() && share(1, n as u64) == probability { format!("{:.10}", 1.0 / n) } else { format!("{value:.11}") }
+    if n.is_finite() && scaled_probability(1, n as u64) == probability {
+        format!("{:.10}", 1.0 / n)
+    } else {
+        format!("{value:.11}")
+    }
 }
 
 /// Makes `text` safe for a rule comment: replaces every character that is not known to be safe within a quoted line
 /// with `_`, and truncates to the kernel's limit.
 #[must_use]
-pub fn comment(text: &str) -> Option<String> {
-    let harmless = |c: char| c.is_ascii_alphanumeric() || "-_./:>;,[] ".contains(c);
-    Some(text.chars().map(|c| if harmless(c) { c } else { '_' }).take(COMMENT_BYTES).collect())
+pub fn sanitize_comment(text: &str) -> Option<String> {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || "-_./:>;,[] ".contains(c);
+    Some(text.chars().map(|c| if is_safe(c) { c } else { '_' }).take(MAX_COMMENT_BYTES).collect())
 }
 
 impl Rule {
     /// Creates a rule that has only a comment.
     #[must_use]
     pub fn commented(text: &str) -> Self {
-        Self { comment: comment(text), ..Self::default() }
+        Self { comment: sanitize_comment(text), ..Self::default() }
     }
 
     /// Sets the rule's target.
     #[must_use]
-    pub fn to(mut self, target: Target) -> Self {
+    pub fn with_target(mut self, target: Target) -> Self {
         self.target = target;
         self
     }
@@ -172,7 +179,7 @@ impl Rule {
     /// Sets the rule's target to a jump to `chain`.
     #[must_use]
     pub fn jump(self, chain: &str) -> Self {
-        self.to(Target::Jump(chain.to_owned()))
+        self.with_target(Target::Jump(chain.to_owned()))
     }
 
     /// Returns the chain that the rule jumps to, if any.
@@ -188,50 +195,50 @@ impl Rule {
 impl fmt::Display for Rule {
     /// Formats the text that follows `-A CHAIN `.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut words: Vec<String> = Vec::with_capacity(12);
+        let mut parts: Vec<String> = Vec::with_capacity(12);
         for (flag, net) in [("-s", &self.source), ("-d", &self.destination)] {
-            if let Some(Net { negated, net }) = net {
-                words.push(format!("{}{flag} {}", if *negated { "! " } else { "" }, net));
+            if let Some(NetMatch { negated, net }) = net {
+                parts.push(format!("{}{flag} {}", if *negated { "! " } else { "" }, net));
             }
         }
         if let Some(name) = &self.in_interface {
-            words.push(format!("-i {name}"));
-            words.extend(self.same_interface.then(|| format!("-o {name}")));
+            parts.push(format!("-i {name}"));
+            parts.extend(self.same_interface.then(|| format!("-o {name}")));
         }
         if let Some(protocol) = self.protocol {
-            words.push(format!("-p {}", protocol.name()));
+            parts.push(format!("-p {}", protocol.name()));
         }
-        words.extend(self.service_flow.then(service_flow_match));
+        parts.extend(self.service_flow.then(service_flow_match));
         if let Some(states) = self.states {
-            words.push(format!("-m conntrack --ctstate {}", state_list(states)));
+            parts.push(format!("-m conntrack --ctstate {}", render_states(states)));
         }
         if let Some(text) = &self.comment {
-            words.push(format!("-m comment --comment {}", quoted(text)));
+            parts.push(format!("-m comment --comment {}", quoted(text)));
         }
         if let Some((value, mask, negated)) = self.mark {
-            words.push(format!("-m mark {}--mark {value:#x}/{mask:#x}", if negated { "! " } else { "" }));
+            parts.push(format!("-m mark {}--mark {value:#x}/{mask:#x}", if negated { "! " } else { "" }));
         }
         for (local, flag) in [(self.source_local, "--src-type"), (self.destination_local, "--dst-type")] {
             if local {
-                words.push(format!("-m addrtype {flag} LOCAL"));
+                parts.push(format!("-m addrtype {flag} LOCAL"));
             }
         }
         if let Some(probability) = self.probability {
-            words.push(format!("-m statistic --mode random --probability {}", probability_text(probability)));
+            parts.push(format!("-m statistic --mode random --probability {}", render_probability(probability)));
         }
         match &self.recent {
-            Some(Recent::Set(list)) => words.push(format!("-m recent --set --name {list}")),
+            Some(Recent::Set(list)) => parts.push(format!("-m recent --set --name {list}")),
             Some(Recent::Check(list, seconds)) => {
-                words.push(format!("-m recent --rcheck --seconds {seconds} --reap --name {list}"));
+                parts.push(format!("-m recent --rcheck --seconds {seconds} --reap --name {list}"));
             }
             None => {}
         }
         if let Some(protocol) = self.protocol {
-            words.push(format!("-m {}", protocol.name()));
-            words.extend(self.destination_port.map(|port| format!("--dport {port}")));
+            parts.push(format!("-m {}", protocol.name()));
+            parts.extend(self.destination_port.map(|port| format!("--dport {port}")));
         }
-        words.extend(target_words(self));
-        f.write_str(&words.join(" "))
+        parts.extend(render_target(self));
+        f.write_str(&parts.join(" "))
     }
 }
 
@@ -247,14 +254,14 @@ pub fn service_flow_target() -> String {
     format!("-j CONNMARK --set-xmark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}")
 }
 
-fn target_words(rule: &Rule) -> Option<String> {
-    let v6 = |net: &Option<Net>| net.is_some_and(|net| net.net.addr().is_ipv6());
+fn render_target(rule: &Rule) -> Option<String> {
+    let is_ipv6 = |net: &Option<NetMatch>| net.is_some_and(|net| net.net.addr().is_ipv6());
     Some(match &rule.target {
         Target::None => return None,
         Target::Jump(chain) => format!("-j {chain}"),
         Target::Accept => "-j ACCEPT".to_owned(),
         Target::Drop => "-j DROP".to_owned(),
-        Target::Reject if v6(&rule.destination) => "-j REJECT --reject-with icmp6-port-unreachable".to_owned(),
+        Target::Reject if is_ipv6(&rule.destination) => "-j REJECT --reject-with icmp6-port-unreachable".to_owned(),
         // Without an address both families' default is port unreachable.
         Target::Reject if rule.destination.is_none() => "-j REJECT".to_owned(),
         Target::Reject => "-j REJECT --reject-with icmp-port-unreachable".to_owned(),
@@ -267,15 +274,15 @@ fn target_words(rule: &Rule) -> Option<String> {
     })
 }
 
-fn state_list(states: States) -> String {
-    let all = [
+fn render_states(states: ConntrackStates) -> String {
+    let flags = [
         (states.invalid, "INVALID"),
         (states.new, "NEW"),
         (states.related, "RELATED"),
         (states.established, "ESTABLISHED"),
         (states.dnat, "DNAT"),
     ];
-    all.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect::<Vec<_>>().join(",")
+    flags.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect::<Vec<_>>().join(",")
 }
 
 /// Quotes `text` like `xtables_save_string`: unless it consists only of letters, digits, `-` and `_`.
@@ -291,11 +298,11 @@ mod tests {
     #[test]
     fn probability_text_matches_kube_proxy() {
         for (n, text) in [(1, "1.0000000000"), (2, "0.5000000000"), (3, "0.3333333333"), (4, "0.2500000000")] {
-            let rule = Rule { probability: Some(share(1, n)), ..Rule::default() };
+            let rule = Rule { probability: Some(scaled_probability(1, n)), ..Rule::default() };
             assert_eq!(rule.to_string(), format!("-m statistic --mode random --probability {text}"));
         }
         // iptables-save prints kube-proxy's 0.3333333333 differently, but it parses to the same value.
-        assert_eq!(parse_probability("0.33333333349"), Some(share(1, 3)));
+        assert_eq!(parse_probability("0.33333333349"), Some(scaled_probability(1, 3)));
     }
 
     #[test]

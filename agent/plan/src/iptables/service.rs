@@ -1,9 +1,9 @@
 //! Compiles one Service into its own iptables chains and its entries in the shared chains.
 
-use crate::iptables::port::Port;
-use crate::iptables::rule::{Net, Rule, Target};
-use crate::iptables::{Names, Table};
-use crate::service::{PortPlan, ports};
+use crate::iptables::port::PortCompiler;
+use crate::iptables::rule::{NetMatch, Rule, Target};
+use crate::iptables::{ChainNames, Table};
+use crate::service::{PortPlan, plan_ports};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 /// A chain that contains entries from many Services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Shared {
+pub enum SharedChain {
     /// In `nat`: dispatches ClusterIPs, external IPs and load-balancer IPs to per-Service chains.
     Services,
     /// In `nat`: dispatches NodePorts to per-Service chains.
@@ -29,7 +29,7 @@ pub enum Shared {
     ClusterIps,
 }
 
-impl Shared {
+impl SharedChain {
     /// All shared chains.
     pub const ALL: [Self; 7] = [
         Self::Services,
@@ -54,7 +54,7 @@ impl Shared {
 
     /// Returns the chain's name.
     #[must_use]
-    pub fn chain(self, names: &Names) -> String {
+    pub fn chain(self, names: &ChainNames) -> String {
         match self {
             Self::Services | Self::NoEndpoints => names.services(),
             Self::NodePorts | Self::HealthChecks => names.node_ports(),
@@ -71,15 +71,15 @@ impl Shared {
         if self != Self::ClusterIps {
             return tail;
         }
-        let within = |net, rule: &Rule| Rule { destination: Some(Net { negated: false, net }), ..rule.clone() };
+        let within = |net, rule: &Rule| Rule { destination: Some(NetMatch { negated: false, net }), ..rule.clone() };
         facts.exclusive_ranges(family).flat_map(|net| tail.iter().map(move |rule| within(net, rule))).collect()
     }
 
     /// Returns the rules of [`Self::node_tail`] before they are restricted to the node's exclusive Service ranges.
     #[must_use]
-    pub fn tail(self, names: &Names, family: Family) -> Vec<Rule> {
+    pub fn tail(self, names: &ChainNames, family: Family) -> Vec<Rule> {
         if self == Self::ClusterIps {
-            return vec![Rule::commented("no service has this address").to(Target::Drop)];
+            return vec![Rule::commented("no service has this address").with_target(Target::Drop)];
         }
         if self != Self::Services {
             return Vec::new();
@@ -89,7 +89,7 @@ impl Shared {
             Family::V6 => IpNet::new_assert(IpAddr::V6(std::net::Ipv6Addr::LOCALHOST), 128),
         };
         let text = "kubernetes service nodeports; NOTE: this must be the last rule in this chain";
-        let destination = Some(Net { negated: true, net: loopback });
+        let destination = Some(NetMatch { negated: true, net: loopback });
         vec![Rule { destination, destination_local: true, ..Rule::commented(text) }.jump(&names.node_ports())]
     }
 }
@@ -98,7 +98,7 @@ impl Shared {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FamilyRules {
     /// The Service's entries in shared chains.
-    pub entries: BTreeSet<(Shared, Rule)>,
+    pub entries: BTreeSet<(SharedChain, Rule)>,
     /// The Service's own chains, all in the `nat` table.
     pub chains: BTreeMap<String, Vec<Rule>>,
     /// The plans that the rules were compiled from. They include the draining endpoints, which the rules do not.
@@ -136,13 +136,13 @@ impl ServiceRules {
 /// Compiles one Service for a node in `zone`.
 #[must_use]
 pub fn compile(view: &ServiceView, facts: &NodeFacts, zone: &str) -> ServiceRules {
-    let of = |family| {
+    let for_family = |family| {
         let mut rules = FamilyRules::default();
-        for plan in ports(view, facts, (zone, family)) {
-            Port { plan: &plan, facts, family }.compile(&mut rules);
+        for plan in plan_ports(view, facts, zone, family) {
+            PortCompiler { plan: &plan, facts, family }.compile(&mut rules);
             rules.ports.push(plan);
         }
         rules
     };
-    ServiceRules { v4: of(Family::V4), v6: of(Family::V6) }
+    ServiceRules { v4: for_family(Family::V4), v6: for_family(Family::V6) }
 }

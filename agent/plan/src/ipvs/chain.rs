@@ -12,6 +12,9 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[doc(hidden)]
+pub use crate::compat::ipvs::chain::*;
+
 /// An iptables table. The variants are in the order in which the tables are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
@@ -44,7 +47,7 @@ pub enum Match {
     /// The source is in this network.
     From(IpNet),
     /// The packet enters through this interface.
-    Enters(String),
+    InInterface(String),
     /// The packet enters and leaves through this bridge.
     Bridged(String),
     /// The packet belongs to a Service connection.
@@ -108,13 +111,13 @@ pub struct Rule {
 impl Rule {
     /// Renders the text that follows `-A CHAIN `, as `iptables-save` prints it.
     #[must_use]
-    pub fn text(&self, family: Family) -> String {
+    pub fn render(&self, family: Family) -> String {
         let mut text = String::new();
         // Writing to a String can't fail.
-        for one in &self.matches {
-            let _ = match one {
+        for condition in &self.matches {
+            let _ = match condition {
                 Match::From(net) => write!(text, "-s {net} "),
-                Match::Enters(name) => write!(text, "-i {name} "),
+                Match::InInterface(name) => write!(text, "-i {name} "),
                 Match::Bridged(name) => write!(text, "-i {name} -o {name} "),
                 Match::ServiceFlow => write!(text, "{} ", service_flow_match()),
                 Match::NotIpvs => write!(text, "-m ipvs ! --ipvs "),
@@ -123,8 +126,10 @@ impl Rule {
                 Match::Tcp => write!(text, "-p tcp "),
                 Match::New => write!(text, "-m conntrack --ctstate NEW "),
                 Match::Known => write!(text, "-m conntrack --ctstate RELATED,ESTABLISHED "),
-                Match::In(set, words) => write!(text, "-m set --match-set {} {words} ", set.name(family)),
-                Match::NotIn(set, words) => write!(text, "-m set ! --match-set {} {words} ", set.name(family)),
+                Match::In(set, directions) => write!(text, "-m set --match-set {} {directions} ", set.name(family)),
+                Match::NotIn(set, directions) => {
+                    write!(text, "-m set ! --match-set {} {directions} ", set.name(family))
+                }
                 Match::Unmarked => write!(text, "-m mark ! --mark {MASQUERADE_MARK:#x}/{MASQUERADE_MARK:#x} "),
             };
         }
@@ -157,11 +162,11 @@ const FORWARD: &str = "FAIRLEAD-FORWARD";
 const REJECT: &str = "FAIRLEAD-REJECT";
 
 /// Ipset direction flags that select the destination address.
-const TO: &str = "dst";
+const MATCH_DST: &str = "dst";
 /// Ipset direction flags that select the destination address and port.
-const TO_PORT: &str = "dst,dst";
+const MATCH_DST_PORT: &str = "dst,dst";
 /// Ipset direction flags that select the destination address and port, and the source address.
-const TO_PORT_FROM: &str = "dst,dst,src";
+const MATCH_DST_PORT_SRC: &str = "dst,dst,src";
 
 fn rule(matches: &[Match], target: Target) -> Rule {
     Rule { matches: matches.to_vec(), target }
@@ -174,61 +179,67 @@ pub type Chains = BTreeMap<(Table, String), Vec<Rule>>;
 #[must_use]
 pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     use Match::{In, New, NotIn, Tcp};
-    let outside: Vec<Match> = facts.local_cidr(family).map(Match::NotFrom).into_iter().collect();
-    let dropped = |drop: Match| rule(&[New, drop], Target::Drop);
-    let guarded = rule(&[New, In(Set::Guarded, TO_PORT), NotIn(Set::Admitted, TO_PORT_FROM)], Target::Drop);
-    let refused = |set, words| rule(&[New, In(set, words)], Target::Jump(REJECT));
+    let external_sources: Vec<Match> = facts.local_cidr(family).map(Match::NotFrom).into_iter().collect();
+    let drop_if = |condition: Match| rule(&[New, condition], Target::Drop);
+    let source_range_drop =
+        rule(&[New, In(Set::Guarded, MATCH_DST_PORT), NotIn(Set::Admitted, MATCH_DST_PORT_SRC)], Target::Drop);
+    let reject_if_in = |set, directions| rule(&[New, In(set, directions)], Target::Jump(REJECT));
     let unserved = || {
-        let mut rules = vec![refused(Set::ClusterIps, TO), refused(Set::Addresses, TO)];
-        rules.extend(unallocated(family, facts));
+        let mut rules = vec![reject_if_in(Set::ClusterIps, MATCH_DST), reject_if_in(Set::Addresses, MATCH_DST)];
+        rules.extend(unallocated_rules(family, facts));
         rules
     };
-    let mut input = vec![guarded.clone(), refused(Set::Refused, TO_PORT), dropped(In(Set::Dropped, TO_PORT))];
-    let from_outside = [&outside[..], &[New, In(Set::OutsideDropped, TO_PORT)]].concat();
+    let mut input = vec![
+        source_range_drop.clone(),
+        reject_if_in(Set::Refused, MATCH_DST_PORT),
+        drop_if(In(Set::Dropped, MATCH_DST_PORT)),
+    ];
+    let from_outside = [&external_sources[..], &[New, In(Set::OutsideDropped, MATCH_DST_PORT)]].concat();
     input.push(rule(&from_outside, Target::Drop));
     // On hosts that deny input by default, let served frontends through to IPVS and health checks through to the agent.
-    let admit = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
-    input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, TO_PORT)], admit)));
+    let allow = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
+    input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, MATCH_DST_PORT)], allow)));
     input.extend(unserved());
-    let mut output = vec![refused(Set::Refused, TO_PORT)];
+    let mut output = vec![reject_if_in(Set::Refused, MATCH_DST_PORT)];
     output.extend(unserved());
 
-    let mut mark = vec![rule(&[In(Set::Served, TO_PORT)], Target::MarkServiceFlow)];
-    if facts.masquerade_all || !outside.is_empty() {
+    let mut mark = vec![rule(&[In(Set::Served, MATCH_DST_PORT)], Target::MarkServiceFlow)];
+    if facts.masquerade_all || !external_sources.is_empty() {
         // ClusterIP traffic from outside may be forwarded to another node, and the reply must return through this one.
-        let who = if facts.masquerade_all { &[][..] } else { &outside[..] };
-        mark.push(rule(&[who, &[In(Set::ClusterIps, TO)]].concat(), Target::Mark));
+        let sources = if facts.masquerade_all { &[][..] } else { &external_sources[..] };
+        mark.push(rule(&[sources, &[In(Set::ClusterIps, MATCH_DST)]].concat(), Target::Mark));
     }
-    mark.push(rule(&[In(Set::Masquerade, TO_PORT)], Target::Mark));
+    mark.push(rule(&[In(Set::Masquerade, MATCH_DST_PORT)], Target::Mark));
     // The node's own traffic counts as internal, but without masquerading the reply might not return by the same path.
-    let mut node = [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, TO_PORT)], Target::Mark)).to_vec();
-    if facts.host.multihomed.contains(&family) && outside.is_empty() {
-        node.push(rule(&[In(Set::ClusterIps, TO)], Target::Mark));
+    let mut node_mark =
+        [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, MATCH_DST_PORT)], Target::Mark)).to_vec();
+    if facts.host.multihomed.contains(&family) && external_sources.is_empty() {
+        node_mark.push(rule(&[In(Set::ClusterIps, MATCH_DST)], Target::Mark));
     }
     let all = [
-        ((Table::Mangle, OUTSIDE), vec![rule(&[&outside[..], &[New]].concat(), Target::TakeMark(Set::Local))]),
-        ((Table::Mangle, GUARD), vec![guarded, dropped(In(Set::Dropped, TO_PORT))]),
+        ((Table::Mangle, OUTSIDE), vec![rule(&[&external_sources[..], &[New]].concat(), Target::TakeMark(Set::Local))]),
+        ((Table::Mangle, GUARD), vec![source_range_drop, drop_if(In(Set::Dropped, MATCH_DST_PORT))]),
         ((Table::Nat, MARK), mark),
-        ((Table::Nat, MARK_NODE), node),
-        ((Table::Nat, POSTROUTING), postrouting(family, facts)),
+        ((Table::Nat, MARK_NODE), node_mark),
+        ((Table::Nat, POSTROUTING), postrouting_rules(family, facts)),
         ((Table::Filter, INPUT), input),
         ((Table::Filter, OUTPUT), output),
-        ((Table::Filter, FORWARD), forward(family, facts)),
+        ((Table::Filter, FORWARD), forward_rules(family, facts)),
         ((Table::Filter, REJECT), vec![rule(&[Tcp], Target::Reset), rule(&[], Target::Reject)]),
     ];
     all.into_iter().map(|((table, name), rules)| ((table, name.to_owned()), rules)).collect()
 }
 
-fn unallocated(family: Family, facts: &NodeFacts) -> impl Iterator<Item = Rule> {
+fn unallocated_rules(family: Family, facts: &NodeFacts) -> impl Iterator<Item = Rule> {
     facts.exclusive_ranges(family).map(|net| rule(&[Match::To(net), Match::New], Target::Drop))
 }
 
-fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+fn postrouting_rules(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     let mut rules = vec![
         // Other programs use the masquerade bit of the packet mark too, and a host may connect to its own endpoint directly.
         rule(&[Match::NotIpvs], Target::Return),
         // Hairpin traffic: a pod that reaches itself through a Service must not see its own address as the source.
-        rule(&[Match::In(Set::Hairpin, TO_PORT_FROM)], Target::Masquerade),
+        rule(&[Match::In(Set::Hairpin, MATCH_DST_PORT_SRC)], Target::Masquerade),
     ];
     let within = |net| rule(&[Match::From(net), Match::To(net)], Target::Mark);
     rules.extend(facts.host.container_networks(family).map(within));
@@ -241,14 +252,14 @@ fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     rules
 }
 
-fn forward(family: Family, facts: &NodeFacts) -> Vec<Rule> {
-    let mut rules: Vec<Rule> = unallocated(family, facts).collect();
+fn forward_rules(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let mut rules: Vec<Rule> = unallocated_rules(family, facts).collect();
     if let Some(guard) = facts.host.transit_guard(family) {
-        let passing =
+        let allowed =
             [Match::Known, Match::ServiceFlow].into_iter().chain(guard.bridges.iter().cloned().map(Match::Bridged));
-        rules.extend(passing.map(|one| rule(&[one], Target::Return)));
+        rules.extend(allowed.map(|condition| rule(&[condition], Target::Return)));
         for name in guard.dropped_interfaces() {
-            rules.push(rule(name.map(|name| Match::Enters(name.to_owned())).as_slice(), Target::Drop));
+            rules.push(rule(name.map(|name| Match::InInterface(name.to_owned())).as_slice(), Target::Drop));
         }
     }
     rules
@@ -270,6 +281,6 @@ pub const JUMPS: [(Table, &str, &str); 9] = [
 
 /// Renders a rule that jumps to `chain`.
 #[must_use]
-pub fn jump(chain: &str) -> String {
+pub fn render_jump(chain: &str) -> String {
     format!("-j {chain}")
 }

@@ -4,58 +4,69 @@
 use crate::compile::Desired;
 use crate::flows::{self, Bindings};
 use crate::ipvs::chain::{self, JUMPS, Table};
-use crate::ipvs::op::{Op, server_ops};
-use crate::ipvs::rules::{Key, Rules};
-use crate::ipvs::server::{Server, Virtual, mark, number};
+use crate::ipvs::op::{Op, diff_server};
+use crate::ipvs::rules::{FrontendKey, Rules};
+use crate::ipvs::server::{VirtualServer, VirtualServerId, decode_mark, encode_mark};
 use crate::ipvs::set::{Element, Set};
-use crate::ipvs::shared_resources::{Book, Touched, bindings, flow_frontend, route, source};
-use crate::ipvs::{IpvsPlane, Objects, Tables};
+use crate::ipvs::shared_resources::{
+    PreviousState, SharedResources, bindings, flow_frontend, local_route, route_source,
+};
+use crate::ipvs::{FamilyState, IpvsPlane, IpvsState};
 use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::ipvs::diff::*;
+
 /// Returns the complete desired state, omitting everything that conflicts with the `foreign` virtual servers.
 #[must_use]
-pub fn wanted(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<Virtual>) -> Objects {
-    let Desired { facts, book, .. } = desired;
-    let mut objects = Objects { device: true, ..Objects::default() };
-    for family in Family::ALL.into_iter().filter(|family| book.uses(*family)) {
-        objects.families.insert(family, fixed(family, facts));
+pub fn desired_state(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<VirtualServerId>) -> IpvsState {
+    let Desired { facts, book: resources, .. } = desired;
+    let mut state = IpvsState { device: true, ..IpvsState::default() };
+    for family in Family::ALL.into_iter().filter(|family| resources.uses(*family)) {
+        state.families.insert(family, fixed_state(family, facts));
     }
-    let taken = taken(foreign, book);
-    for (set, element) in book.shared().filter(|one| !taken.contains(one)) {
-        objects.routes.extend(route((set, element), facts).map(|net| (net, source(element.family(), facts))));
-        objects.put(set, element, 0);
+    let conflicts = conflicting_cluster_ips(foreign, resources);
+    for (set, element) in resources.shared_elements().filter(|entry| !conflicts.contains(entry)) {
+        state.routes.extend(local_route(set, element, facts).map(|net| (net, route_source(element.family(), facts))));
+        state.insert_element(set, element, 0);
     }
-    for (key, frontend) in book.frontends() {
-        if taken.contains(&(Set::ClusterIps, Element::Ip(key.0))) || foreign.contains(&Virtual::of(key)) {
+    for (key, frontend) in resources.frontends() {
+        if conflicts.contains(&(Set::ClusterIps, Element::Ip(key.0)))
+            || foreign.contains(&VirtualServerId::from_frontend(key))
+        {
             continue;
         }
         for ((set, element), mark) in frontend.elements(key) {
-            objects.put(set, element, mark);
+            state.insert_element(set, element, mark);
         }
-        objects.servers.extend(frontend.servers(key).map(|(at, server)| (at, (**server).clone())));
+        state.servers.extend(frontend.servers(key).map(|(id, server)| (id, (**server).clone())));
     }
-    objects
+    state
 }
 
 /// Returns the ClusterIPs on which another program has a virtual server. Adding such an address to the ipset would make
 /// that server look like Fairlead's.
-fn taken(foreign: &BTreeSet<Virtual>, book: &Book) -> BTreeSet<(Set, Element)> {
-    let address = |at: &Virtual| if let Virtual::Address(_, address) = at { Some(address.ip()) } else { None };
-    let taken = foreign.iter().filter_map(address).map(|ip| (Set::ClusterIps, Element::Ip(ip)));
-    taken.filter(|one| book.needs(one)).collect()
+fn conflicting_cluster_ips(
+    foreign: &BTreeSet<VirtualServerId>,
+    resources: &SharedResources,
+) -> BTreeSet<(Set, Element)> {
+    let address =
+        |id: &VirtualServerId| if let VirtualServerId::Address(_, address) = id { Some(address.ip()) } else { None };
+    let conflicts = foreign.iter().filter_map(address).map(|ip| (Set::ClusterIps, Element::Ip(ip)));
+    conflicts.filter(|entry| resources.needs(entry)).collect()
 }
 
-fn fixed(family: Family, facts: &NodeFacts) -> Tables {
-    let lines = |rules: Vec<chain::Rule>| rules.iter().map(|rule| rule.text(family)).collect();
+fn fixed_state(family: Family, facts: &NodeFacts) -> FamilyState {
+    let lines = |rules: Vec<chain::Rule>| rules.iter().map(|rule| rule.render(family)).collect();
     let mut jumps: BTreeMap<(Table, String), Vec<String>> = BTreeMap::new();
     for (table, from, to) in JUMPS {
-        jumps.entry((table, from.to_owned())).or_default().push(chain::jump(to));
+        jumps.entry((table, from.to_owned())).or_default().push(chain::render_jump(to));
     }
-    Tables {
+    FamilyState {
         sets: Set::ALL.into_iter().map(|set| (set, BTreeMap::new())).collect(),
         chains: chain::chains(family, facts).into_iter().map(|(name, rules)| (name, lines(rules))).collect(),
         jumps,
@@ -64,116 +75,116 @@ fn fixed(family: Family, facts: &NodeFacts) -> Tables {
 
 /// Returns the operations that turn the `observed` state into the `desired` one.
 #[must_use]
-pub fn diff(observed: &Objects, desired: &Desired<IpvsPlane>) -> Vec<Op> {
-    let wanted = wanted(desired, &observed.foreign);
-    let mut ops = compare(observed, &wanted);
-    let claimed = desired.book.frontends().map(|(key, _)| Virtual::of(key));
+pub fn diff(observed: &IpvsState, desired: &Desired<IpvsPlane>) -> Vec<Op> {
+    let target = desired_state(desired, &observed.foreign);
+    let mut ops = diff_state(observed, &target);
+    let claimed = desired.book.frontends().map(|(key, _)| VirtualServerId::from_frontend(key));
     ops.extend(claimed.filter(|at| observed.foreign.contains(at)).map(|at| Op::Foreign { at }));
     for family in Family::ALL {
         let (old, new) = (observed_bindings(observed, family), bindings(&desired.book, family));
-        ops.extend(flows::stale(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
+        ops.extend(flows::stale_flows(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
     }
-    ops.sort_by_key(Op::rank);
+    ops.sort_by_key(Op::execution_order);
     ops
 }
 
 /// Returns the operations that remove all of Fairlead's objects.
 #[must_use]
-pub fn cleanup(observed: &Objects) -> Vec<Op> {
-    let mut ops = compare(observed, &Objects::default());
-    ops.extend(forget(observed));
-    ops.sort_by_key(Op::rank);
+pub fn cleanup(observed: &IpvsState) -> Vec<Op> {
+    let mut ops = diff_state(observed, &IpvsState::default());
+    ops.extend(conntrack_cleanup_ops(observed));
+    ops.sort_by_key(Op::execution_order);
     ops
 }
 
 /// Returns the operations that delete all virtual servers except those of `active_frontends`, whose real servers get
 /// weight 0 so that they keep only their existing connections.
 #[must_use]
-pub fn idle(observed: &Objects, busy: impl Iterator<Item = Key>) -> Vec<Op> {
-    let mut kept = BTreeSet::new();
-    for key in busy {
+pub fn drain(observed: &IpvsState, active_frontends: impl Iterator<Item = FrontendKey>) -> Vec<Op> {
+    let mut retained = BTreeSet::new();
+    for key in active_frontends {
         let element = Element::Port(key.0, key.1, key.2);
         let local = observed.families.get(&element.family()).and_then(|tables| tables.sets.get(&Set::Local));
-        let mark = local.and_then(|set| set.get(&element)).map(|mark| Virtual::Mark(element.family(), *mark));
-        kept.extend([Some(Virtual::of(key)), mark].into_iter().flatten());
+        let mark = local.and_then(|set| set.get(&element)).map(|mark| VirtualServerId::Mark(element.family(), *mark));
+        retained.extend([Some(VirtualServerId::from_frontend(key)), mark].into_iter().flatten());
     }
-    let mut gone =
-        Objects { servers: observed.servers.clone(), families: observed.families.clone(), ..Objects::default() };
-    gone.servers.retain(|at, _| !kept.contains(at));
-    let deleted = gone.servers.keys().map(|at| Op::Delete { at: *at });
+    let mut removed =
+        IpvsState { servers: observed.servers.clone(), families: observed.families.clone(), ..IpvsState::default() };
+    removed.servers.retain(|at, _| !retained.contains(at));
+    let deleted = removed.servers.keys().map(|at| Op::Delete { at: *at });
     // With weight 0, IPVS rejects any new connection that the now active data plane does not take, as for a deleted
     // Service.
-    let quiet = observed.servers.iter().filter(|(at, _)| kept.contains(*at)).flat_map(|(at, server)| {
-        let taking = server.reals.iter().filter(|(_, weight)| **weight > 0);
-        taking.map(|(address, _)| Op::Real { at: *at, address: *address, weight: 0, is_new: false })
+    let zero_weights = observed.servers.iter().filter(|(at, _)| retained.contains(*at)).flat_map(|(at, server)| {
+        let weighted = server.reals.iter().filter(|(_, weight)| **weight > 0);
+        weighted.map(|(address, _)| Op::Real { at: *at, address: *address, weight: 0, is_new: false })
     });
-    deleted.chain(quiet).chain(forget(&gone)).collect()
+    deleted.chain(zero_weights).chain(conntrack_cleanup_ops(&removed)).collect()
 }
 
 /// Returns the conntrack deletions for the removal of `state`. Without them, UDP and SCTP flows would still be
 /// translated by their conntrack entries.
-fn forget(objects: &Objects) -> Vec<Op> {
-    let nothing = Bindings::new();
-    let stale = |family| flows::stale(&observed_bindings(objects, family), &nothing, (family, &NodeFacts::default()));
+fn conntrack_cleanup_ops(state: &IpvsState) -> Vec<Op> {
+    let empty = Bindings::new();
+    let stale = |family| flows::stale_flows(&observed_bindings(state, family), &empty, (family, &NodeFacts::default()));
     Family::ALL.into_iter().flat_map(stale).map(Op::Forget).collect()
 }
 
 /// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
-pub fn strays(desired: &Desired<IpvsPlane>) -> Vec<Op> {
-    let of = |family| flows::strays(&bindings(&desired.book, family), (family, &desired.facts));
-    Family::ALL.into_iter().flat_map(of).map(Op::Forget).collect()
+pub fn stray_flow_ops(desired: &Desired<IpvsPlane>) -> Vec<Op> {
+    let for_family = |family| flows::stray_flows(&bindings(&desired.book, family), family, &desired.facts);
+    Family::ALL.into_iter().flat_map(for_family).map(Op::Forget).collect()
 }
 
-fn compare(observed: &Objects, wanted: &Objects) -> Vec<Op> {
+fn diff_state(observed: &IpvsState, target: &IpvsState) -> Vec<Op> {
     let mut ops = Vec::new();
-    match (observed.device, wanted.device) {
+    match (observed.device, target.device) {
         (false, true) => ops.push(Op::Device),
         (true, false) => ops.push(Op::DropDevice),
         _ => {}
     }
-    let empty = Tables::default();
+    let empty = FamilyState::default();
     for family in Family::ALL {
         let old = observed.families.get(&family).unwrap_or(&empty);
-        let new = wanted.families.get(&family).unwrap_or(&empty);
-        sets(family, (old, new), &mut ops);
-        chains(family, (old, new), &mut ops);
+        let new = target.families.get(&family).unwrap_or(&empty);
+        diff_sets(family, old, new, &mut ops);
+        diff_chains(family, old, new, &mut ops);
     }
     ops.extend(observed.strays.iter().map(|name| Op::Destroy { name: name.clone() }));
-    for at in observed.servers.keys().chain(wanted.servers.keys().filter(|at| !observed.servers.contains_key(*at))) {
-        server_ops(*at, (observed.servers.get(at), wanted.servers.get(at)), &mut ops);
+    for at in observed.servers.keys().chain(target.servers.keys().filter(|at| !observed.servers.contains_key(*at))) {
+        diff_server(*at, observed.servers.get(at), target.servers.get(at), &mut ops);
     }
     // If the device is missing or down, its routes are gone too, even if they were observed earlier.
-    let known = |net: &IpNet| observed.routes.get(net).filter(|_| observed.device);
-    let missing = wanted.routes.iter().filter(|(net, source)| known(net) != Some(*source));
+    let observed_source = |net: &IpNet| observed.routes.get(net).filter(|_| observed.device);
+    let missing = target.routes.iter().filter(|(net, source)| observed_source(net) != Some(*source));
     ops.extend(missing.map(|(net, source)| Op::Route { net: *net, source: *source }));
     // Adding an IPv6 route with a new source replaces the old route. With IPv4 both exist until the old one is deleted.
-    let stays = |(net, source): &(&IpNet, &Option<IpAddr>)| {
-        wanted.routes.get(*net).is_some_and(|new| new == *source || net.addr().is_ipv6())
+    let is_retained = |(net, source): &(&IpNet, &Option<IpAddr>)| {
+        target.routes.get(*net).is_some_and(|new| new == *source || net.addr().is_ipv6())
     };
-    let extra = observed.routes.iter().filter(|one| !stays(one) && observed.device);
+    let extra = observed.routes.iter().filter(|entry| !is_retained(entry) && observed.device);
     ops.extend(extra.map(|(net, source)| Op::Unroute { net: *net, source: *source }));
     ops
 }
 
-fn sets(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
-    let none = BTreeMap::new();
+fn diff_sets(family: Family, old: &FamilyState, new: &FamilyState, ops: &mut Vec<Op>) {
+    let empty = BTreeMap::new();
     for (set, elements) in &new.sets {
-        let had = old.sets.get(set);
-        if had.is_none() {
+        let existing = old.sets.get(set);
+        if existing.is_none() {
             ops.push(Op::Create { family, set: *set });
         }
-        let had = had.unwrap_or(&none);
-        let missing = elements.iter().filter(|(element, mark)| had.get(*element) != Some(*mark));
+        let existing = existing.unwrap_or(&empty);
+        let missing = elements.iter().filter(|(element, mark)| existing.get(*element) != Some(*mark));
         ops.extend(missing.map(|(element, mark)| Op::Put { set: *set, element: *element, mark: *mark }));
-        let extra = had.keys().filter(|element| !elements.contains_key(*element));
+        let extra = existing.keys().filter(|element| !elements.contains_key(*element));
         ops.extend(extra.map(|element| Op::Remove { set: *set, element: *element }));
     }
-    let gone = old.sets.keys().filter(|set| !new.sets.contains_key(*set));
-    ops.extend(gone.map(|set| Op::Destroy { name: set.name(family) }));
+    let removed = old.sets.keys().filter(|set| !new.sets.contains_key(*set));
+    ops.extend(removed.map(|set| Op::Destroy { name: set.name(family) }));
 }
 
-fn chains(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
+fn diff_chains(family: Family, old: &FamilyState, new: &FamilyState, ops: &mut Vec<Op>) {
     for ((table, name), lines) in &new.chains {
         if old.chains.get(&(*table, name.clone())) != Some(lines) {
             ops.push(Op::Chain { family, table: *table, name: name.clone(), lines: lines.clone() });
@@ -183,17 +194,17 @@ fn chains(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
         ops.push(Op::DropChain { family, table: *table, name: name.clone() });
     }
     for (chain, lines) in &new.jumps {
-        let had = old.jumps.get(chain).map_or(&[][..], Vec::as_slice);
-        for line in lines.iter().filter(|line| !had.contains(line)) {
+        let existing = old.jumps.get(chain).map_or(&[][..], Vec::as_slice);
+        for line in lines.iter().filter(|line| !existing.contains(line)) {
             ops.push(Op::Jump { family, table: chain.0, chain: chain.1.clone(), line: line.clone() });
         }
     }
     for (chain, lines) in &old.jumps {
-        let mut keep = new.jumps.get(chain).cloned().unwrap_or_default();
+        let mut unmatched = new.jumps.get(chain).cloned().unwrap_or_default();
         for line in lines {
             // Remove jumps that are unexpected or duplicated.
-            match keep.iter().position(|one| one == line) {
-                Some(at) => drop(keep.swap_remove(at)),
+            match unmatched.iter().position(|entry| entry == line) {
+                Some(index) => drop(unmatched.swap_remove(index)),
                 None => ops.push(Op::Unjump { family, table: chain.0, chain: chain.1.clone(), line: line.clone() }),
             }
         }
@@ -201,23 +212,23 @@ fn chains(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
 }
 
 /// Derives the endpoints of each frontend from the virtual servers.
-fn observed_bindings(objects: &Objects, family: Family) -> Bindings {
+fn observed_bindings(state: &IpvsState, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
-    let mut add = |key: Key, server: &Server| {
-        let behind = bindings.entry(flow_frontend(key)).or_default();
-        behind.serves |= server.reals.values().any(|weight| *weight > 0);
-        behind.living.extend(server.reals.keys());
+    let mut add = |key: FrontendKey, server: &VirtualServer| {
+        let endpoints = bindings.entry(flow_frontend(key)).or_default();
+        endpoints.serves |= server.reals.values().any(|weight| *weight > 0);
+        endpoints.living.extend(server.reals.keys());
     };
-    for (at, server) in &objects.servers {
-        if let Virtual::Address(protocol, address) = at
-            && Family::of(address.ip()) == family
+    for (id, server) in &state.servers {
+        if let VirtualServerId::Address(protocol, address) = id
+            && Family::from_ip(address.ip()) == family
         {
             add((address.ip(), *protocol, address.port()), server);
         }
     }
-    let local = objects.families.get(&family).and_then(|tables| tables.sets.get(&Set::Local));
+    let local = state.families.get(&family).and_then(|tables| tables.sets.get(&Set::Local));
     for (element, mark) in local.into_iter().flatten() {
-        let server = objects.servers.get(&Virtual::Mark(family, *mark));
+        let server = state.servers.get(&VirtualServerId::Mark(family, *mark));
         if let Some((key, server)) = element.frontend().zip(server) {
             add(key, server);
         }
@@ -226,38 +237,40 @@ fn observed_bindings(objects: &Objects, family: Family) -> Bindings {
 }
 
 /// Rebuilds the shared resources, reusing the packet marks that are already in the kernel.
-pub fn adopt(desired: &mut Desired<IpvsPlane>, observed: &Objects) {
-    let mut book = Book::default();
-    let seen = |element: &Element| {
+pub fn adopt(desired: &mut Desired<IpvsPlane>, observed: &IpvsState) {
+    let mut resources = SharedResources::default();
+    let observed_mark = |element: &Element| {
         let sets = &observed.families.get(&element.family())?.sets;
         sets.get(&Set::Local)?.get(element).copied()
     };
     let mut services: BTreeMap<_, Rules> = BTreeMap::new();
-    let mut later = Vec::new();
+    let mut unassigned = Vec::new();
     for (name, rules) in &desired.services {
         let mut rules = (**rules).clone();
         for (key, frontend) in &mut rules.frontends {
-            let Some(own) = frontend.mark() else {
+            let Some(current_mark) = frontend.mark() else {
                 continue;
             };
             let element = Element::Port(key.0, key.1, key.2);
-            match seen(&element).filter(|mark| number(*mark).is_some_and(|number| book.marks.take(number))) {
-                Some(mark) if mark == own => {}
+            match observed_mark(&element)
+                .filter(|mark| decode_mark(*mark).is_some_and(|number| resources.marks.reserve(number)))
+            {
+                Some(mark) if mark == current_mark => {}
                 Some(mark) => *frontend = Arc::new(frontend.with_mark(mark)),
-                None => later.push((name.clone(), *key)),
+                None => unassigned.push((name.clone(), *key)),
             }
         }
         services.insert(name.clone(), rules);
     }
-    for (name, key) in later {
+    for (name, key) in unassigned {
         let frontend = services.get_mut(&name).and_then(|rules| rules.frontends.get_mut(&key));
-        if let (Some(frontend), Some(number)) = (frontend, book.marks.give()) {
-            *frontend = Arc::new(frontend.with_mark(mark(number)));
+        if let (Some(frontend), Some(number)) = (frontend, resources.marks.allocate()) {
+            *frontend = Arc::new(frontend.with_mark(encode_mark(number)));
         }
     }
     for (name, rules) in &services {
-        book.change((name, None, Some(rules)), &mut Touched::default());
+        resources.record_change(name, None, Some(rules), &mut PreviousState::default());
     }
     desired.services = services.into_iter().map(|(name, rules)| (name, Arc::new(rules))).collect();
-    desired.book = book;
+    desired.book = resources;
 }

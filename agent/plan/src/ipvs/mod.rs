@@ -20,20 +20,23 @@ pub mod trace;
 
 pub use op::Op;
 pub use rules::Rules;
-pub use server::{Balance, Server, Virtual};
+pub use server::{SchedulerConfig, VirtualServer, VirtualServerId};
 pub use set::{Element, Set};
-pub use shared_resources::Book;
+pub use shared_resources::SharedResources;
 
 use crate::compile::{Changes, Desired};
 use crate::ipvs::chain::Table;
-use crate::plane::{Plane, Style};
-use crate::trace::{Packet, Traced};
+use crate::plane::{DiffStyle, Plane};
+use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
+
+#[doc(hidden)]
+pub use crate::compat::ipvs::*;
 
 /// The network device that Fairlead's local routes use.
 pub const DEVICE: &str = "fairlead-ipvs";
@@ -44,43 +47,44 @@ pub struct IpvsPlane;
 
 impl Plane for IpvsPlane {
     type Rules = Rules;
-    type Book = Book;
-    type Observed = Objects;
+    type Book = SharedResources;
+    type Observed = IpvsState;
     type Op = Op;
 
     fn service(
         view: &ServiceView,
-        place: (&NodeFacts, &str),
-        (was, book): (Option<&Rules>, &mut Book),
+        node_and_zone: (&NodeFacts, &str),
+        (previous, resources): (Option<&Rules>, &mut SharedResources),
     ) -> Option<Rules> {
-        Some(Rules::compile(view, place, (was, &mut book.marks))).filter(|rules| !rules.frontends.is_empty())
+        Some(Rules::compile(view, node_and_zone, (previous, &mut resources.marks)))
+            .filter(|rules| !rules.frontends.is_empty())
     }
 
-    fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Book) -> (Vec<Op>, bool) {
-        book.step(changes, facts)
+    fn step(changes: &Changes<Self>, facts: &NodeFacts, resources: &mut SharedResources) -> (Vec<Op>, bool) {
+        resources.apply_changes(changes, facts)
     }
 
-    fn adopt(desired: &mut Desired<Self>, observed: &Objects) {
+    fn adopt(desired: &mut Desired<Self>, observed: &IpvsState) {
         diff::adopt(desired, observed);
     }
 
-    fn diff(observed: &Objects, desired: &Desired<Self>, _: Style) -> Vec<Op> {
+    fn diff(observed: &IpvsState, desired: &Desired<Self>, _: DiffStyle) -> Vec<Op> {
         diff::diff(observed, desired)
     }
 
     fn strays(desired: &Desired<Self>) -> Vec<Op> {
-        diff::strays(desired)
+        diff::stray_flow_ops(desired)
     }
 
     fn uses(desired: &Desired<Self>, family: Family) -> bool {
         desired.book.uses(family)
     }
 
-    fn replay(observed: &mut Objects, ops: &[Op]) {
+    fn replay(observed: &mut IpvsState, ops: &[Op]) {
         ops.iter().for_each(|op| observed.replay(op));
     }
 
-    fn render(observed: &Objects, _: &NodeFacts) -> String {
+    fn render(observed: &IpvsState, _: &NodeFacts) -> String {
         observed.render()
     }
 
@@ -88,31 +92,31 @@ impl Plane for IpvsPlane {
         !matches!(op, Op::Forget(_) | Op::Foreign { .. })
     }
 
-    fn trace(observed: &Objects, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
+    fn trace(observed: &IpvsState, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace> {
         trace::trace(observed, facts, packets)
     }
 }
 
 /// The kernel objects of the IPVS data plane, either observed or desired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Objects {
+pub struct IpvsState {
     /// Whether [`DEVICE`] exists and is up.
     pub device: bool,
     /// The ipsets and iptables rules of each family.
-    pub families: BTreeMap<Family, Tables>,
+    pub families: BTreeMap<Family, FamilyState>,
     /// Ipsets that have Fairlead's prefix but are not a known [`Set`].
     pub strays: BTreeSet<String>,
     /// Fairlead's virtual servers.
-    pub servers: BTreeMap<Virtual, Server>,
+    pub servers: BTreeMap<VirtualServerId, VirtualServer>,
     /// Virtual servers that belong to other programs.
-    pub foreign: BTreeSet<Virtual>,
+    pub foreign: BTreeSet<VirtualServerId>,
     /// The local routes through [`DEVICE`], each with its preferred source address.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
 }
 
 /// The ipsets and iptables rules of one address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tables {
+pub struct FamilyState {
     /// The elements of each ipset, with their packet marks.
     pub sets: BTreeMap<Set, BTreeMap<Element, u32>>,
     /// The rules of Fairlead's chains.
@@ -121,20 +125,20 @@ pub struct Tables {
     pub jumps: BTreeMap<(Table, String), Vec<String>>,
 }
 
-impl Objects {
+impl IpvsState {
     /// Returns `true` if the virtual server belongs to Fairlead: its frontend is in one of Fairlead's ipsets, its
     /// address is a ClusterIP, or its mark is in Fairlead's range.
     #[must_use]
-    pub fn owns(&self, at: &Virtual) -> bool {
-        match at {
-            Virtual::Mark(_, mark) => server::number(*mark).is_some(),
-            Virtual::Address(protocol, address) => {
+    pub fn owns(&self, id: &VirtualServerId) -> bool {
+        match id {
+            VirtualServerId::Mark(_, mark) => server::decode_mark(*mark).is_some(),
+            VirtualServerId::Address(protocol, address) => {
                 let element = Element::Port(address.ip(), *protocol, address.port());
-                let tables = self.families.get(&Family::of(address.ip()));
-                let has = |set: Set, element: &Element| {
+                let tables = self.families.get(&Family::from_ip(address.ip()));
+                let contains = |set: Set, element: &Element| {
                     tables.and_then(|tables| tables.sets.get(&set)).is_some_and(|set| set.contains_key(element))
                 };
-                let frontends = [
+                let frontend_sets = [
                     Set::Served,
                     Set::Refused,
                     Set::Dropped,
@@ -143,16 +147,17 @@ impl Objects {
                     Set::Masquerade,
                     Set::Guarded,
                 ];
-                has(Set::ClusterIps, &Element::Ip(address.ip())) || frontends.iter().any(|set| has(*set, &element))
+                contains(Set::ClusterIps, &Element::Ip(address.ip()))
+                    || frontend_sets.iter().any(|set| contains(*set, &element))
             }
         }
     }
 
-    fn put(&mut self, set: Set, element: Element, mark: u32) {
-        self.tables(element.family()).sets.entry(set).or_default().insert(element, mark);
+    fn insert_element(&mut self, set: Set, element: Element, mark: u32) {
+        self.family_mut(element.family()).sets.entry(set).or_default().insert(element, mark);
     }
 
-    fn tables(&mut self, family: Family) -> &mut Tables {
+    fn family_mut(&mut self, family: Family) -> &mut FamilyState {
         self.families.entry(family).or_default()
     }
 
@@ -165,33 +170,33 @@ impl Objects {
                 self.routes.clear();
             }
             Op::Create { family, set } => {
-                self.tables(*family).sets.entry(*set).or_default();
+                self.family_mut(*family).sets.entry(*set).or_default();
             }
-            Op::Put { set, element, mark } => self.put(*set, *element, *mark),
+            Op::Put { set, element, mark } => self.insert_element(*set, *element, *mark),
             Op::Remove { set, element } => {
-                if let Some(elements) = self.tables(element.family()).sets.get_mut(set) {
+                if let Some(elements) = self.family_mut(element.family()).sets.get_mut(set) {
                     elements.remove(element);
                 }
             }
             Op::Destroy { name } => {
                 self.strays.remove(name);
-                if let Some((family, set)) = Set::named(name) {
-                    self.tables(family).sets.remove(&set);
+                if let Some((family, set)) = Set::from_name(name) {
+                    self.family_mut(family).sets.remove(&set);
                 }
             }
             Op::Chain { family, table, name, lines } => {
-                self.tables(*family).chains.insert((*table, name.clone()), lines.clone());
+                self.family_mut(*family).chains.insert((*table, name.clone()), lines.clone());
             }
             Op::DropChain { family, table, name } => {
-                self.tables(*family).chains.remove(&(*table, name.clone()));
+                self.family_mut(*family).chains.remove(&(*table, name.clone()));
             }
             Op::Jump { family, table, chain, line } => {
-                let lines = self.tables(*family).jumps.entry((*table, chain.clone())).or_default();
+                let lines = self.family_mut(*family).jumps.entry((*table, chain.clone())).or_default();
                 lines.insert(0, line.clone());
             }
-            Op::Unjump { family, table, chain, line } => self.unjump(*family, (*table, chain), line),
+            Op::Unjump { family, table, chain, line } => self.remove_jump(*family, *table, chain, line),
             Op::Add { at, balance } | Op::Edit { at, balance } => {
-                let new = || Server { balance: balance.clone(), reals: BTreeMap::new() };
+                let new = || VirtualServer { balance: balance.clone(), reals: BTreeMap::new() };
                 self.servers.entry(*at).or_insert_with(new).balance = balance.clone();
             }
             Op::Delete { at } => drop(self.servers.remove(at)),
@@ -213,14 +218,14 @@ impl Objects {
             }
             Op::Forget(_) | Op::Foreign { .. } => {}
         }
-        self.families.retain(|_, tables| *tables != Tables::default());
+        self.families.retain(|_, tables| *tables != FamilyState::default());
     }
 
-    fn unjump(&mut self, family: Family, (table, chain): (Table, &str), line: &str) {
-        let jumps = &mut self.tables(family).jumps;
+    fn remove_jump(&mut self, family: Family, table: Table, chain: &str, line: &str) {
+        let jumps = &mut self.family_mut(family).jumps;
         if let Some(lines) = jumps.get_mut(&(table, chain.to_owned())) {
-            if let Some(at) = lines.iter().position(|one| one == line) {
-                lines.remove(at);
+            if let Some(index) = lines.iter().position(|existing| existing == line) {
+                lines.remove(index);
             }
             if lines.is_empty() {
                 jumps.remove(&(table, chain.to_owned()));
@@ -249,7 +254,8 @@ impl Objects {
             let _ = writeln!(text, "# {}", if *family == Family::V4 { "IPv4" } else { "IPv6" });
             for table in Table::ALL {
                 let _ = writeln!(text, "*{}", table.name());
-                for ((_, chain), lines) in tables.jumps.iter().chain(&tables.chains).filter(|((of, _), _)| *of == table)
+                for ((_, chain), lines) in
+                    tables.jumps.iter().chain(&tables.chains).filter(|((chain_table, _), _)| *chain_table == table)
                 {
                     for line in lines {
                         let _ = writeln!(text, "-A {chain} {line}");
@@ -257,15 +263,15 @@ impl Objects {
                 }
             }
         }
-        for (at, server) in &self.servers {
-            let Balance { scheduler, flags, persistence } = &server.balance;
-            let stays = if *persistence > 0 { format!(" -p {persistence}") } else { String::new() };
+        for (id, server) in &self.servers {
+            let SchedulerConfig { scheduler, flags, persistence } = &server.balance;
+            let persistence_option = if *persistence > 0 { format!(" -p {persistence}") } else { String::new() };
             let fallback =
                 if flags & !server::PERSISTENT > 0 { format!(" -b {scheduler}-fallback") } else { String::new() };
-            let at = at.option();
-            let _ = writeln!(text, "-A {at} -s {scheduler}{stays}{fallback}");
+            let id = id.ipvsadm_option();
+            let _ = writeln!(text, "-A {id} -s {scheduler}{persistence_option}{fallback}");
             for (address, weight) in &server.reals {
-                let _ = writeln!(text, "-a {at} -r {address} -m -w {weight}");
+                let _ = writeln!(text, "-a {id} -r {address} -m -w {weight}");
             }
         }
         text

@@ -6,13 +6,16 @@
 //!   ownership is known even after a crash.
 
 use crate::Family;
-use crate::flows::Flows;
+use crate::flows::FlowSelector;
 use crate::ipvs::chain::Table;
-use crate::ipvs::server::{Balance, Server, Virtual};
+use crate::ipvs::server::{SchedulerConfig, VirtualServer, VirtualServerId};
 use crate::ipvs::set::{Element, Set};
 use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+
+#[doc(hidden)]
+pub use crate::compat::ipvs::op::*;
 
 /// One kernel operation in IPVS mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,26 +95,26 @@ pub enum Op {
     /// Creates a virtual server.
     Add {
         /// The virtual server to create.
-        at: Virtual,
+        at: VirtualServerId,
         /// Its scheduler settings.
-        balance: Balance,
+        balance: SchedulerConfig,
     },
     /// Changes the scheduler settings of a virtual server.
     Edit {
         /// The virtual server to change.
-        at: Virtual,
+        at: VirtualServerId,
         /// The new scheduler settings.
-        balance: Balance,
+        balance: SchedulerConfig,
     },
     /// Deletes a virtual server and its real servers.
     Delete {
         /// The virtual server to delete.
-        at: Virtual,
+        at: VirtualServerId,
     },
     /// Adds a real server, or changes its weight.
     Real {
         /// The virtual server that the real server belongs to.
-        at: Virtual,
+        at: VirtualServerId,
         /// The real server's address.
         address: SocketAddr,
         /// The weight. With 0, the real server gets no new connections.
@@ -122,7 +125,7 @@ pub enum Op {
     /// Deletes a real server.
     Unreal {
         /// The virtual server that the real server belongs to.
-        at: Virtual,
+        at: VirtualServerId,
         /// The real server's address.
         address: SocketAddr,
     },
@@ -143,11 +146,11 @@ pub enum Op {
     /// Deletes the network device.
     DropDevice,
     /// Deletes the selected conntrack entries.
-    Forget(Flows),
+    Forget(FlowSelector),
     /// Reports that a desired virtual server belongs to another program. Changes nothing.
     Foreign {
         /// The conflicting virtual server.
-        at: Virtual,
+        at: VirtualServerId,
     },
 }
 
@@ -157,7 +160,7 @@ impl Op {
     /// Operations with equal keys may run in any order, except that a virtual server's real servers directly follow it:
     /// the kernel looks up the newest virtual servers fastest.
     #[must_use]
-    pub fn rank(&self) -> u8 {
+    pub fn execution_order(&self) -> u8 {
         match self {
             Self::Device => 0,
             Self::Create { .. } => 1,
@@ -185,7 +188,7 @@ impl Op {
 }
 
 /// Appends the operations that change a virtual server from `old` to `new`.
-pub fn server_ops(at: Virtual, (old, new): (Option<&Server>, Option<&Server>), ops: &mut Vec<Op>) {
+pub fn diff_server(at: VirtualServerId, old: Option<&VirtualServer>, new: Option<&VirtualServer>, ops: &mut Vec<Op>) {
     let Some(new) = new else {
         ops.extend(old.map(|_| Op::Delete { at }));
         return;
@@ -197,19 +200,19 @@ pub fn server_ops(at: Virtual, (old, new): (Option<&Server>, Option<&Server>), o
         Some(_) => {}
     }
     for (address, weight) in &new.reals {
-        let had = old.and_then(|old| old.reals.get(address));
-        if had != Some(weight) {
-            ops.push(Op::Real { at, address: *address, weight: *weight, is_new: had.is_none() });
+        let previous = old.and_then(|old| old.reals.get(address));
+        if previous != Some(weight) {
+            ops.push(Op::Real { at, address: *address, weight: *weight, is_new: previous.is_none() });
         }
     }
-    let gone = old.into_iter().flat_map(|old| old.reals.keys()).filter(|address| !new.reals.contains_key(*address));
-    ops.extend(gone.map(|address| Op::Unreal { at, address: *address }));
+    let removed = old.into_iter().flat_map(|old| old.reals.keys()).filter(|address| !new.reals.contains_key(*address));
+    ops.extend(removed.map(|address| Op::Unreal { at, address: *address }));
 }
 
 impl fmt::Display for Op {
     /// Describes the drift that this operation repairs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let v = |family: &Family| if *family == Family::V4 { "" } else { " (IPv6)" };
+        let family_suffix = |family: &Family| if *family == Family::V4 { "" } else { " (IPv6)" };
         match self {
             Self::Device => write!(f, "device {} missing or down", super::DEVICE),
             Self::Create { family, set } => write!(f, "set {} missing", set.name(*family)),
@@ -221,16 +224,16 @@ impl fmt::Display for Op {
             }
             Self::Destroy { name } => write!(f, "unexpected set {name}"),
             Self::Chain { family, table, name, .. } => {
-                write!(f, "chain {name} in {}{} missing or different", table.name(), v(family))
+                write!(f, "chain {name} in {}{} missing or different", table.name(), family_suffix(family))
             }
             Self::Jump { family, table, chain, line } => {
-                write!(f, "rule missing in {chain} in {}{}: {line}", table.name(), v(family))
+                write!(f, "rule missing in {chain} in {}{}: {line}", table.name(), family_suffix(family))
             }
             Self::Unjump { family, table, chain, line } => {
-                write!(f, "unexpected rule in {chain} in {}{}: {line}", table.name(), v(family))
+                write!(f, "unexpected rule in {chain} in {}{}: {line}", table.name(), family_suffix(family))
             }
             Self::DropChain { family, table, name } => {
-                write!(f, "unexpected chain {name} in {}{}", table.name(), v(family))
+                write!(f, "unexpected chain {name} in {}{}", table.name(), family_suffix(family))
             }
             Self::Add { at, .. } => write!(f, "virtual server {at} missing"),
             Self::Edit { at, .. } => write!(f, "virtual server {at} has different scheduler settings"),

@@ -59,7 +59,7 @@ impl Set {
         Self::Health,
     ];
 
-    fn word(self) -> &'static str {
+    fn suffix(self) -> &'static str {
         match self {
             Self::ClusterIps => "CLUSTER-IPS",
             Self::Addresses => "ADDRESSES",
@@ -80,17 +80,17 @@ impl Set {
     #[must_use]
     pub fn name(self, family: Family) -> String {
         match family {
-            Family::V4 => format!("{PREFIX}{}", self.word()),
-            Family::V6 => format!("{PREFIX}6-{}", self.word()),
+            Family::V4 => format!("{PREFIX}{}", self.suffix()),
+            Family::V6 => format!("{PREFIX}6-{}", self.suffix()),
         }
     }
 
     /// Returns the family and ipset that have `name`, if any.
     #[must_use]
-    pub fn named(name: &str) -> Option<(Family, Self)> {
+    pub fn from_name(name: &str) -> Option<(Family, Self)> {
         let rest = name.strip_prefix(PREFIX)?;
-        let (family, word) = rest.strip_prefix("6-").map_or((Family::V4, rest), |word| (Family::V6, word));
-        Self::ALL.into_iter().find(|set| set.word() == word).map(|set| (family, set))
+        let (family, suffix) = rest.strip_prefix("6-").map_or((Family::V4, rest), |suffix| (Family::V6, suffix));
+        Self::ALL.into_iter().find(|set| set.suffix() == suffix).map(|set| (family, set))
     }
 
     /// Returns the ipset's type, such as `hash:ip`.
@@ -136,7 +136,7 @@ impl Element {
     /// Returns the element's address family.
     #[must_use]
     pub fn family(&self) -> Family {
-        Family::of(self.ip())
+        Family::from_ip(self.ip())
     }
 
     /// Returns the element's address, protocol and port, or `None` if it has no port.
@@ -173,11 +173,11 @@ mod tests {
             for family in Family::ALL {
                 let name = set.name(family);
                 assert!(name.len() <= 31, "{name}");
-                assert_eq!(Set::named(&name), Some((family, set)));
+                assert_eq!(Set::from_name(&name), Some((family, set)));
             }
         }
         for foreign in ["KUBE-CLUSTER-IP", "FAIRLEAD", "FAIRLEAD-", "FAIRLEAD-6-", "FAIRLEAD-OTHER", "SERVED"] {
-            assert_eq!(Set::named(foreign), None, "{foreign}");
+            assert_eq!(Set::from_name(foreign), None, "{foreign}");
         }
     }
 }

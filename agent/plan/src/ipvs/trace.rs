@@ -8,41 +8,41 @@
 
 use crate::iptables::rule::MASQUERADE_MARK;
 use crate::ipvs::chain::{self, JUMPS, Match, Rule, Table, Target};
-use crate::ipvs::{Element, Objects, Server, Set, Virtual, server};
+use crate::ipvs::{Element, IpvsState, Set, VirtualServer, VirtualServerId, server};
 use crate::service::Protocol;
-use crate::trace::{At, End, Journal, MARKS_SERVICE_FLOW, Packet, Traced, is_local};
+use crate::trace::{MARKS_SERVICE_FLOW, Packet, PacketTrace, RuleLocation, TraceOutcome, TraceRecorder, is_local};
 use crate::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// The maximum depth of nested jumps. It ends chain loops, which a real kernel would have rejected.
-const DEPTH: usize = 16;
+const MAX_JUMP_DEPTH: usize = 16;
 
 /// Traces each of `packets` through the `observed` state.
 #[must_use]
-pub fn trace(observed: &Objects, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
-    let vocabulary = Family::ALL.map(|family| {
+pub fn trace(observed: &IpvsState, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace> {
+    let known_rules = Family::ALL.map(|family| {
         let rules = chain::chains(family, facts).into_values().flatten();
-        (family, rules.map(|rule| (rule.text(family), rule)).collect())
+        (family, rules.map(|rule| (rule.render(family), rule)).collect())
     });
-    let vocabulary = BTreeMap::from(vocabulary);
-    let follow = |packet: &Packet| {
-        let family = Family::of(packet.destination.ip());
+    let known_rules = BTreeMap::from(known_rules);
+    let trace_packet = |packet: &Packet| {
+        let family = Family::from_ip(packet.destination.ip());
         let mut tracer =
-            Tracer { observed, facts, packet, family, vocabulary: &vocabulary, journal: Journal::default() };
+            Tracer { observed, facts, packet, family, known_rules: &known_rules, recorder: TraceRecorder::default() };
         tracer.run();
-        tracer.journal.done()
+        tracer.recorder.finish()
     };
-    packets.iter().map(follow).collect()
+    packets.iter().map(trace_packet).collect()
 }
 
 /// The state of the packet on one branch of the trace.
 #[derive(Clone, Copy)]
-struct Walk {
+struct PacketState {
     destination: SocketAddr,
     mark: u32,
     is_service_flow: bool,
-    likely: f64,
+    probability: f64,
 }
 
 enum Verdict {
@@ -50,88 +50,99 @@ enum Verdict {
     /// The packet is accepted, which skips the rest of the table.
     Accept,
     Masquerade,
-    End(End),
+    End(TraceOutcome),
 }
 
 struct Tracer<'a> {
-    observed: &'a Objects,
+    observed: &'a IpvsState,
     facts: &'a NodeFacts,
     packet: &'a Packet,
     family: Family,
     /// The rules that Fairlead writes, keyed by their text.
-    vocabulary: &'a BTreeMap<Family, BTreeMap<String, Rule>>,
-    journal: Journal,
+    known_rules: &'a BTreeMap<Family, BTreeMap<String, Rule>>,
+    recorder: TraceRecorder,
 }
 
 impl Tracer<'_> {
     fn run(&mut self) {
-        let to = self.packet.destination;
-        let from_here = is_local(self.facts, self.packet.source);
-        let by_us = self.observed.routes.keys().any(|net| net.contains(&to.ip()));
-        let arrives = is_local(self.facts, to.ip()) || by_us;
-        let mut walk = Walk { destination: to, mark: 0, is_service_flow: false, likely: 1.0 };
-        let first = if from_here { "OUTPUT" } else { "PREROUTING" };
-        let mut hooks = vec![(Table::Mangle, first), (Table::Nat, first)];
-        if !from_here {
-            hooks.push((Table::Filter, if arrives { "INPUT" } else { "FORWARD" }));
+        let destination = self.packet.destination;
+        let is_local_source = is_local(self.facts, self.packet.source);
+        let has_local_route = self.observed.routes.keys().any(|net| net.contains(&destination.ip()));
+        let is_local_destination = is_local(self.facts, destination.ip()) || has_local_route;
+        let mut state = PacketState { destination: destination, mark: 0, is_service_flow: false, probability: 1.0 };
+        let first_hook = if is_local_source { "OUTPUT" } else { "PREROUTING" };
+        let mut hooks = vec![(Table::Mangle, first_hook), (Table::Nat, first_hook)];
+        if !is_local_source {
+            hooks.push((Table::Filter, if is_local_destination { "INPUT" } else { "FORWARD" }));
         }
         for hook in hooks {
-            if let Verdict::End(end) = self.hook(hook, &mut walk) {
-                return self.journal.end(end, walk.likely);
+            if let Verdict::End(end) = self.run_hook(hook, &mut state) {
+                return self.recorder.record_outcome(end, state.probability);
             }
         }
-        let by_mark = Virtual::Mark(self.family, walk.mark);
-        let by_address = Virtual::Address(self.packet.protocol, to);
-        let found = [by_mark, by_address].into_iter().find(|at| arrives && self.observed.servers.contains_key(at));
-        if let Some((at, server)) = found.and_then(|at| Some((at, self.observed.servers.get(&at)?))) {
-            return self.balance((at, server), walk);
+        let by_mark = VirtualServerId::Mark(self.family, state.mark);
+        let by_address = VirtualServerId::Address(self.packet.protocol, destination);
+        let found =
+            [by_mark, by_address].into_iter().find(|id| is_local_destination && self.observed.servers.contains_key(id));
+        if let Some((id, server)) = found.and_then(|id| Some((id, self.observed.servers.get(&id)?))) {
+            return self.select_real_server(id, server, state);
         }
         // IPVS sees locally generated packets before the filter table does.
-        if from_here && let Verdict::End(end) = self.hook((Table::Filter, "OUTPUT"), &mut walk) {
-            return self.journal.end(end, walk.likely);
+        if is_local_source && let Verdict::End(end) = self.run_hook((Table::Filter, "OUTPUT"), &mut state) {
+            return self.recorder.record_outcome(end, state.probability);
         }
-        self.leave(walk);
+        self.run_postrouting(state);
     }
 
-    fn balance(&mut self, (at, server): (Virtual, &Server), walk: Walk) {
-        let stays = server.balance.persistence > 0 || matches!(&*server.balance.scheduler, "mh" | "sh");
-        let live = |address: &SocketAddr| server.reals.get(address).is_some_and(|weight| *weight > 0);
-        let remembered = self.packet.remembered.filter(|address| stays && live(address));
+    fn select_real_server(&mut self, id: VirtualServerId, server: &VirtualServer, state: PacketState) {
+        let has_affinity = server.balance.persistence > 0 || matches!(&*server.balance.scheduler, "mh" | "sh");
+        let is_active = |address: &SocketAddr| server.reals.get(address).is_some_and(|weight| *weight > 0);
+        let remembered = self.packet.remembered.filter(|address| has_affinity && is_active(address));
         let chosen: BTreeMap<SocketAddr, u32> = match remembered {
             Some(address) => BTreeMap::from([(address, 1)]),
-            None => server.reals.iter().filter(|(_, weight)| **weight > 0).map(|(to, weight)| (*to, *weight)).collect(),
+            None => {
+                server.reals.iter().filter(|(_, weight)| **weight > 0).map(|(real, weight)| (*real, *weight)).collect()
+            }
         };
-        let all: f64 = chosen.values().copied().map(f64::from).sum();
-        let rule = format!("{at} {}", server.balance.scheduler);
-        let place = At { hook: "ipvs", chain: "virtual servers", rule: &rule };
+        let total_weight: f64 = chosen.values().copied().map(f64::from).sum();
+        let rule = format!("{id} {}", server.balance.scheduler);
+        let location = RuleLocation { hook: "ipvs", chain: "virtual servers", rule: &rule };
         if chosen.is_empty() {
-            self.journal.step(place, "rejects the packet: no real server accepts new connections", walk.likely);
-            return self.journal.end(End::Rejected, walk.likely);
+            self.recorder.record_step(
+                location,
+                "rejects the packet: no real server accepts new connections",
+                state.probability,
+            );
+            return self.recorder.record_outcome(TraceOutcome::Rejected, state.probability);
         }
         for (address, weight) in chosen {
-            let likely = walk.likely * f64::from(weight) / all;
-            self.journal.step(place, &format!("translates the destination to {address}"), likely);
-            self.leave(Walk { destination: address, likely, ..walk });
+            let probability = state.probability * f64::from(weight) / total_weight;
+            self.recorder.record_step(location, &format!("translates the destination to {address}"), probability);
+            self.run_postrouting(PacketState { destination: address, probability, ..state });
         }
     }
 
-    fn leave(&mut self, mut walk: Walk) {
-        let end = match self.hook((Table::Nat, "POSTROUTING"), &mut walk) {
+    fn run_postrouting(&mut self, mut state: PacketState) {
+        let end = match self.run_hook((Table::Nat, "POSTROUTING"), &mut state) {
             Verdict::End(end) => end,
-            verdict => {
-                End::Reaches { destination: walk.destination, masqueraded: matches!(verdict, Verdict::Masquerade) }
-            }
+            verdict => TraceOutcome::Reaches {
+                destination: state.destination,
+                masqueraded: matches!(verdict, Verdict::Masquerade),
+            },
         };
-        self.journal.end(end, walk.likely);
+        self.recorder.record_outcome(end, state.probability);
     }
 
     /// Evaluates those of Fairlead's chains for a hook whose jumps are installed.
-    fn hook(&mut self, (table, hook): (Table, &'static str), walk: &mut Walk) -> Verdict {
+    fn run_hook(&mut self, (table, hook): (Table, &'static str), state: &mut PacketState) -> Verdict {
         let observed = self.observed;
-        let in_place = observed.families.get(&self.family).and_then(|all| all.jumps.get(&(table, hook.to_owned())));
-        for (_, _, name) in JUMPS.iter().filter(|(of, from, _)| (*of, *from) == (table, hook)) {
-            if in_place.is_some_and(|lines| lines.contains(&chain::jump(name))) {
-                match self.chain((table, hook, name), walk, DEPTH) {
+        let installed_jumps = observed
+            .families
+            .get(&self.family)
+            .and_then(|family_state| family_state.jumps.get(&(table, hook.to_owned())));
+        for (_, _, name) in JUMPS.iter().filter(|(jump_table, from, _)| (*jump_table, *from) == (table, hook)) {
+            if installed_jumps.is_some_and(|lines| lines.contains(&chain::render_jump(name))) {
+                match self.run_chain(table, hook, name, state, MAX_JUMP_DEPTH) {
                     Verdict::Pass => {}
                     verdict => return verdict,
                 }
@@ -140,35 +151,45 @@ impl Tracer<'_> {
         Verdict::Pass
     }
 
-    fn chain(&mut self, (table, hook, name): (Table, &'static str, &str), walk: &mut Walk, depth: usize) -> Verdict {
-        let (observed, vocabulary) = (self.observed, self.vocabulary);
-        let lines = observed.families.get(&self.family).and_then(|all| all.chains.get(&(table, name.to_owned())));
-        let place = format!("{} {hook}", table.name());
+    fn run_chain(
+        &mut self,
+        table: Table,
+        hook: &'static str,
+        name: &str,
+        state: &mut PacketState,
+        depth: usize,
+    ) -> Verdict {
+        let (observed, known_rules) = (self.observed, self.known_rules);
+        let lines = observed
+            .families
+            .get(&self.family)
+            .and_then(|family_state| family_state.chains.get(&(table, name.to_owned())));
+        let hook_label = format!("{} {hook}", table.name());
         for line in lines.into_iter().flatten() {
-            let at = At { hook: &place, chain: name, rule: line };
-            let Some(rule) = vocabulary.get(&self.family).and_then(|rules| rules.get(line)).filter(|_| depth > 0)
+            let location = RuleLocation { hook: &hook_label, chain: name, rule: line };
+            let Some(rule) = known_rules.get(&self.family).and_then(|rules| rules.get(line)).filter(|_| depth > 0)
             else {
-                self.journal.step(at, "unknown rule: cannot determine its effect", walk.likely);
-                return Verdict::End(End::Unknown);
+                self.recorder.record_step(location, "unknown rule: cannot determine its effect", state.probability);
+                return Verdict::End(TraceOutcome::Unknown);
             };
-            if !rule.matches.iter().all(|one| self.matches(one, walk)) {
+            if !rule.matches.iter().all(|condition| self.matches(condition, state)) {
                 continue;
             }
-            let taken = if let Target::TakeMark(set) = rule.target { self.mark(set, walk) } else { None };
-            if let Some(effect) = effect(rule.target, taken) {
-                self.journal.step(at, &effect, walk.likely);
+            let set_mark = if let Target::TakeMark(set) = rule.target { self.lookup_mark(set, state) } else { None };
+            if let Some(effect) = describe_target(rule.target, set_mark) {
+                self.recorder.record_step(location, &effect, state.probability);
             }
             match rule.target {
                 Target::Accept => return Verdict::Accept,
                 Target::Return => return Verdict::Pass,
-                Target::Drop => return Verdict::End(End::Dropped),
-                Target::Reset | Target::Reject => return Verdict::End(End::Rejected),
+                Target::Drop => return Verdict::End(TraceOutcome::Dropped),
+                Target::Reset | Target::Reject => return Verdict::End(TraceOutcome::Rejected),
                 Target::Masquerade => return Verdict::Masquerade,
-                Target::Mark => walk.mark |= MASQUERADE_MARK,
-                Target::MarkServiceFlow => walk.is_service_flow = true,
-                Target::Unmark => walk.mark ^= MASQUERADE_MARK,
-                Target::TakeMark(_) => walk.mark = taken.unwrap_or(walk.mark),
-                Target::Jump(next) => match self.chain((table, hook, next), walk, depth - 1) {
+                Target::Mark => state.mark |= MASQUERADE_MARK,
+                Target::MarkServiceFlow => state.is_service_flow = true,
+                Target::Unmark => state.mark ^= MASQUERADE_MARK,
+                Target::TakeMark(_) => state.mark = set_mark.unwrap_or(state.mark),
+                Target::Jump(next) => match self.run_chain(table, hook, next, state, depth - 1) {
                     Verdict::Pass => {}
                     verdict => return verdict,
                 },
@@ -181,29 +202,29 @@ impl Tracer<'_> {
         self.observed.families.get(&self.family)?.sets.get(&set)
     }
 
-    fn mark(&self, set: Set, walk: &Walk) -> Option<u32> {
-        let element = Element::Port(walk.destination.ip(), self.packet.protocol, walk.destination.port());
+    fn lookup_mark(&self, set: Set, state: &PacketState) -> Option<u32> {
+        let element = Element::Port(state.destination.ip(), self.packet.protocol, state.destination.port());
         self.elements(set)?.get(&element).copied()
     }
 
-    fn matches(&self, one: &Match, walk: &Walk) -> bool {
-        match one {
+    fn matches(&self, condition: &Match, state: &PacketState) -> bool {
+        match condition {
             Match::From(net) => net.contains(&self.packet.source),
-            Match::ServiceFlow => walk.is_service_flow,
-            Match::NotIpvs => walk.destination == self.packet.destination,
+            Match::ServiceFlow => state.is_service_flow,
+            Match::NotIpvs => state.destination == self.packet.destination,
             Match::NotFrom(net) => !net.contains(&self.packet.source),
-            Match::To(net) => net.contains(&walk.destination.ip()),
+            Match::To(net) => net.contains(&state.destination.ip()),
             Match::Tcp => self.packet.protocol == Protocol::Tcp,
-            Match::New | Match::Enters(_) => true,
+            Match::New | Match::InInterface(_) => true,
             Match::Known | Match::Bridged(_) => false,
-            Match::In(set, _) => self.is_in(*set, walk),
-            Match::NotIn(set, _) => !self.is_in(*set, walk),
-            Match::Unmarked => walk.mark & MASQUERADE_MARK == 0,
+            Match::In(set, _) => self.set_contains(*set, state),
+            Match::NotIn(set, _) => !self.set_contains(*set, state),
+            Match::Unmarked => state.mark & MASQUERADE_MARK == 0,
         }
     }
 
-    fn is_in(&self, set: Set, walk: &Walk) -> bool {
-        let (ip, protocol, port) = (walk.destination.ip(), self.packet.protocol, walk.destination.port());
+    fn set_contains(&self, set: Set, state: &PacketState) -> bool {
+        let (ip, protocol, port) = (state.destination.ip(), self.packet.protocol, state.destination.port());
         let source = self.packet.source;
         let Some(elements) = self.elements(set) else {
             return false;
@@ -212,7 +233,9 @@ impl Tracer<'_> {
             "hash:ip" => elements.contains_key(&Element::Ip(ip)),
             "hash:ip,port,ip" => elements.contains_key(&Element::PortIp(ip, protocol, port, source)),
             "hash:ip,port,net" => elements.keys().any(|element| match element {
-                Element::PortNet(to, by, at, net) => (*to, *by, *at) == (ip, protocol, port) && net.contains(&source),
+                Element::PortNet(element_ip, element_protocol, element_port, net) => {
+                    (*element_ip, *element_protocol, *element_port) == (ip, protocol, port) && net.contains(&source)
+                }
                 _ => false,
             }),
             _ => elements.contains_key(&Element::Port(ip, protocol, port)),
@@ -221,7 +244,7 @@ impl Tracer<'_> {
 }
 
 /// Describes the effect of `target` for the trace, or returns `None` if there is nothing to report.
-fn effect(target: Target, taken: Option<u32>) -> Option<String> {
+fn describe_target(target: Target, set_mark: Option<u32>) -> Option<String> {
     Some(match target {
         Target::Accept => "accepts the packet".to_owned(),
         Target::Drop => "drops the packet".to_owned(),
@@ -233,7 +256,10 @@ fn effect(target: Target, taken: Option<u32>) -> Option<String> {
         Target::Unmark => "clears the masquerade mark".to_owned(),
         Target::Masquerade => "masquerades the source as the node's address".to_owned(),
         Target::TakeMark(_) => {
-            format!("marks the packet as external traffic ({:#x})", taken.filter(|one| server::number(*one).is_some())?)
+            format!(
+                "marks the packet as external traffic ({:#x})",
+                set_mark.filter(|mark| server::decode_mark(*mark).is_some())?
+            )
         }
         Target::Jump(next) => format!("jumps to {next}"),
     })

@@ -4,7 +4,7 @@
 //! Invariants: a number identifies the same class for as long as any pool may refer to it, and a class's chain is
 //! created before its first pool.
 
-use crate::nftables::set::MOST_CLASSES;
+use crate::nftables::set::MAX_CLASSES;
 use crate::service::Protocol;
 use std::collections::BTreeMap;
 
@@ -24,9 +24,9 @@ pub struct Class {
 impl Class {
     /// Returns the name of the chain that selects endpoints for this class.
     #[must_use]
-    pub fn chain(self) -> String {
-        let hashed = if self.maglev { "-maglev" } else { "" };
-        let plain = format!("pick-{}-{}{hashed}", self.protocol.name(), self.slots);
+    pub fn chain_name(self) -> String {
+        let maglev_suffix = if self.maglev { "-maglev" } else { "" };
+        let plain = format!("pick-{}-{}{maglev_suffix}", self.protocol.name(), self.slots);
         match self.affinity {
             None => plain,
             Some(seconds) => format!("{plain}-sticky-{seconds}"),
@@ -35,9 +35,11 @@ impl Class {
 
     /// Parses a name that [`Class::chain_name`] generated.
     #[must_use]
-    pub fn named(chain: &str) -> Option<Self> {
+    pub fn from_chain_name(chain: &str) -> Option<Self> {
         let (protocol, rest) = chain.strip_prefix("pick-")?.split_once('-')?;
-        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|one| one.name() == protocol)?;
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+            .into_iter()
+            .find(|candidate| candidate.name() == protocol)?;
         let (slots, affinity) = match rest.split_once("-sticky-") {
             Some((slots, seconds)) => (slots, Some(seconds.parse().ok()?)),
             None => (rest, None),
@@ -72,7 +74,7 @@ impl Classes {
             return false;
         }
         let used: std::collections::BTreeSet<u16> = self.0.values().copied().collect();
-        let Some(free) = (1..=MOST_CLASSES).find(|number| !used.contains(number)) else {
+        let Some(free) = (1..=MAX_CLASSES).find(|number| !used.contains(number)) else {
             return false;
         };
         self.0.insert(class, free);
@@ -82,11 +84,12 @@ impl Classes {
     /// Assigns `class` the number that it has in the kernel. Returns `false` if the number is 0 or either is already
     /// assigned.
     pub fn adopt(&mut self, class: Class, number: u16) -> bool {
-        let free = number != 0 && !self.0.contains_key(&class) && !self.0.values().any(|one| *one == number);
-        if free {
+        let is_free =
+            number != 0 && !self.0.contains_key(&class) && !self.0.values().any(|assigned| *assigned == number);
+        if is_free {
             self.0.insert(class, number);
         }
-        free
+        is_free
     }
 
     /// Removes a class that no pool uses.
@@ -109,10 +112,10 @@ mod tests {
         let maglev = Class { slots: 4_093, maglev: true, ..plain };
         let sticky = Class { affinity: Some(10_800), ..maglev };
         for class in [plain, maglev, sticky, Class { slots: 1_000, affinity: Some(10_800), ..plain }] {
-            assert_eq!(Class::named(&class.chain()), Some(class));
+            assert_eq!(Class::from_chain_name(&class.chain_name()), Some(class));
         }
         for other in ["pick-", "pick-tcp-0", "pick-udp-3-sticky-", "services", "pick-sctp-x", "pick-3"] {
-            assert_eq!(Class::named(other), None);
+            assert_eq!(Class::from_chain_name(other), None);
         }
     }
 

@@ -5,10 +5,10 @@ use crate::compile::Desired;
 use crate::flows::{self, Bindings, Frontend};
 use crate::nftables::class::Class;
 use crate::nftables::op::Op;
-use crate::nftables::pool::evolve;
-use crate::nftables::rules::{self, Elements, Packed, Port};
-use crate::nftables::set::{Bytes, CLASS_SHIFT, MOST_CLASSES, Set, protocol_number};
-use crate::nftables::shared_resources::{Book, Page, split_shared};
+use crate::nftables::pool::reassign_slots;
+use crate::nftables::rules::{self, Elements, PackedRules, Port};
+use crate::nftables::set::{Bytes, CLASS_SHIFT, MAX_CLASSES, Set, protocol_number};
+use crate::nftables::shared_resources::{FamilyResources, SharedResources, split_shared};
 use crate::nftables::structure::Structure;
 use crate::nftables::{NftablesPlane, Observed, Table};
 use crate::service::Protocol;
@@ -18,11 +18,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+#[doc(hidden)]
+pub use crate::compat::nftables::diff::*;
+
 /// The encoded rules of every Service.
-type Services = BTreeMap<NamespacedName, Arc<Packed>>;
+type Services = BTreeMap<NamespacedName, Arc<PackedRules>>;
 
 /// Appends the operations that create or update the sets, chains and class mappings of `after`.
-pub fn build(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
+pub fn build_structure(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
     for (name, lines) in after.sets.iter().filter(|(name, _)| !before.sets.contains_key(*name)) {
         ops.push(Op::Declare { family, name: name.clone(), lines: lines.clone() });
     }
@@ -38,7 +41,7 @@ pub fn build(family: Family, before: &Structure, after: &Structure, ops: &mut Ve
 }
 
 /// Appends the operations that delete the sets, chains and class mappings that are not in `after`.
-fn sweep(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
+fn remove_unused_structure(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
     for class in before.picks.keys().filter(|class| !after.picks.contains_key(class)) {
         ops.push(Op::Unpick { family, class: *class });
     }
@@ -53,31 +56,31 @@ fn sweep(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op
 /// Returns the operations that turn the `observed` state into the `desired` one.
 #[must_use]
 pub fn diff(observed: &Observed, desired: &Desired<NftablesPlane>) -> Vec<Op> {
-    let Desired { services, facts, book, .. } = desired;
+    let Desired { services, facts, book: resources, .. } = desired;
     let mut ops = Vec::new();
     for family in Family::ALL {
-        let page = book.page(family);
+        let family_resources = resources.family(family);
         let table = observed.tables.get(&family);
-        if !page.in_use {
+        if !family_resources.in_use {
             ops.extend(table.map(|_| Op::DropTable { family }));
             continue;
         }
-        let structure = page.structure(family, facts);
+        let structure = family_resources.structure(family, facts);
         let empty = Table::default();
-        let fits = table.is_none_or(|table| fits(&table.structure, &structure));
-        let before = table.filter(|_| fits).unwrap_or(&empty);
-        if !fits {
+        let compatible = table.is_none_or(|table| is_compatible(&table.structure, &structure));
+        let before = table.filter(|_| compatible).unwrap_or(&empty);
+        if !compatible {
             ops.push(Op::DropTable { family });
         }
-        if table.is_none() || !fits {
+        if table.is_none() || !compatible {
             ops.push(Op::Table { family });
         }
-        build(family, &before.structure, &structure, &mut ops);
-        compare(family, &before.elements, elements(services, family, (page, facts)), &mut ops);
-        sweep(family, &before.structure, &structure, &mut ops);
-        purge(family, before, services, &mut ops);
-        let wanted = wanted_bindings(services, family);
-        let stale = flows::stale(&bindings(&before.elements, family), &wanted, (family, facts));
+        build_structure(family, &before.structure, &structure, &mut ops);
+        diff_elements(family, &before.elements, desired_elements(services, family, family_resources, facts), &mut ops);
+        remove_unused_structure(family, &before.structure, &structure, &mut ops);
+        purge_affinity(family, before, services, &mut ops);
+        let new_bindings = desired_bindings(services, family);
+        let stale = flows::stale_flows(&observed_bindings(&before.elements, family), &new_bindings, (family, facts));
         ops.extend(stale.into_iter().map(Op::Forget));
     }
     ops
@@ -91,43 +94,48 @@ pub fn cleanup(families: Vec<Family>) -> Vec<Op> {
 
 /// Returns `true` if the table can be updated in place. It cannot if a set has a different type or a chain has a
 /// different hook, as when another version of the agent created it.
-fn fits(observed: &Structure, wanted: &Structure) -> bool {
+fn is_compatible(observed: &Structure, desired: &Structure) -> bool {
     let same_type =
         |(name, lines): (&String, &Vec<String>)| observed.sets.get(name).is_none_or(|observed| observed == lines);
     let hook = |lines: &[String]| lines.first().filter(|line| line.starts_with("type ")).cloned();
     let same_hook = |(name, lines): (&String, &Vec<String>)| {
         observed.chains.get(name).is_none_or(|observed| hook(observed) == hook(lines))
     };
-    wanted.sets.iter().all(same_type) && wanted.chains.iter().all(same_hook)
+    desired.sets.iter().all(same_type) && desired.chains.iter().all(same_hook)
 }
 
 /// Returns the elements of all Services, sorted by key. There are very many, and building a sorted `Vec` takes a third
 /// of the time of a map.
-fn elements(services: &Services, family: Family, (page, facts): (&Page, &NodeFacts)) -> Vec<((Set, Bytes), Bytes)> {
-    let mut all = Vec::new();
+fn desired_elements(
+    services: &Services,
+    family: Family,
+    family_resources: &FamilyResources,
+    facts: &NodeFacts,
+) -> Vec<((Set, Bytes), Bytes)> {
+    let mut combined = Vec::new();
     for rules in services.values().map(|packed| packed.unpack()) {
-        let mut elements = rules.elements(family, (facts, &page.classes));
+        let mut elements = rules.elements(family, (facts, &family_resources.classes));
         let _ = split_shared(&mut elements, rules.family(family), family);
-        all.extend(elements);
+        combined.extend(elements);
     }
-    all.extend(page.shared().map(|((set, key), data)| ((set, key.clone()), data.clone())));
-    all.sort_by(|(one, _), (other, _)| one.cmp(other));
-    all.dedup_by(|(next, _), (first, _)| next == first);
-    all
+    combined.extend(family_resources.shared_elements().map(|((set, key), data)| ((set, key.clone()), data.clone())));
+    combined.sort_by(|(left, _), (right, _)| left.cmp(right));
+    combined.dedup_by(|(next, _), (first, _)| next == first);
+    combined
 }
 
 /// Appends the operations that turn the `before` elements into the `after` elements. Both must be sorted by key.
-fn compare(family: Family, before: &Elements, after: Vec<((Set, Bytes), Bytes)>, ops: &mut Vec<Op>) {
+fn diff_elements(family: Family, before: &Elements, after: Vec<((Set, Bytes), Bytes)>, ops: &mut Vec<Op>) {
     let mut removed = Vec::new();
     let mut before = before.iter().peekable();
     for ((set, key), data) in after {
-        let at = (set, key);
-        while let Some((gone, _)) = before.next_if(|(old, _)| **old < at) {
-            removed.push(Op::Remove { family, set: gone.0, key: gone.1.clone() });
+        let full_key = (set, key);
+        while let Some((stale_key, _)) = before.next_if(|(old, _)| **old < full_key) {
+            removed.push(Op::Remove { family, set: stale_key.0, key: stale_key.1.clone() });
         }
-        let old = before.next_if(|(old, _)| **old == at).map(|(_, data)| data);
+        let old = before.next_if(|(old, _)| **old == full_key).map(|(_, data)| data);
         if old != Some(&data) {
-            ops.push(Op::Put { family, set: at.0, key: at.1, data, replaces: old.is_some() });
+            ops.push(Op::Put { family, set: full_key.0, key: full_key.1, data, replaces: old.is_some() });
         }
     }
     removed.extend(before.map(|((set, key), _)| Op::Remove { family, set: *set, key: key.clone() }));
@@ -136,129 +144,131 @@ fn compare(family: Family, before: &Elements, after: Vec<((Set, Bytes), Bytes)>,
 
 /// Appends operations that delete the session affinity entries of endpoints that are in an observed pool but no longer
 /// in the desired one.
-fn purge(family: Family, before: &Table, services: &Services, ops: &mut Vec<Op>) {
+fn purge_affinity(family: Family, before: &Table, services: &Services, ops: &mut Vec<Op>) {
     for port in services.values().flat_map(|packed| std::mem::take(packed.unpack().family_mut(family))) {
         let Some(seconds) = port.plan.affinity_seconds else {
             continue;
         };
         for pool in port.cluster.iter().chain(&port.local) {
-            let gone: BTreeSet<SocketAddr> = slots(before, (port.plan.protocol, pool.id), family)
+            let removed: BTreeSet<SocketAddr> = observed_slots(before, port.plan.protocol, pool.id, family)
                 .into_iter()
                 .filter(|endpoint| !pool.slots.contains(endpoint))
                 .collect();
-            ops.extend(gone.into_iter().map(|endpoint| Op::Purge { family, seconds, pool: pool.id, endpoint }));
+            ops.extend(removed.into_iter().map(|endpoint| Op::Purge { family, seconds, pool: pool.id, endpoint }));
         }
     }
 }
 
-fn slots(table: &Table, (protocol, pool): (Protocol, u32), family: Family) -> Vec<SocketAddr> {
+fn observed_slots(table: &Table, protocol: Protocol, pool: u32, family: Family) -> Vec<SocketAddr> {
     let slot = |slot: u32| table.elements.get(&(Set::Endpoints(protocol), Bytes::slot(pool, slot)));
     (0..).map_while(slot).filter_map(|data| data.to_endpoint(family)).collect()
 }
 
 /// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
-pub fn strays(desired: &Desired<NftablesPlane>) -> Vec<Op> {
-    let of = |family| flows::strays(&wanted_bindings(&desired.services, family), (family, &desired.facts));
-    Family::ALL.into_iter().flat_map(of).map(Op::Forget).collect()
+pub fn stray_flow_ops(desired: &Desired<NftablesPlane>) -> Vec<Op> {
+    let for_family = |family| flows::stray_flows(&desired_bindings(&desired.services, family), family, &desired.facts);
+    Family::ALL.into_iter().flat_map(for_family).map(Op::Forget).collect()
 }
 
 /// Returns the desired endpoints of each frontend.
-fn wanted_bindings(services: &Services, family: Family) -> Bindings {
+fn desired_bindings(services: &Services, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
     for rules in services.values().map(|packed| packed.unpack()) {
-        flows::bind(&mut bindings, rules.family(family).iter().map(|port| &port.plan));
+        flows::add_bindings(&mut bindings, rules.family(family).iter().map(|port| &port.plan));
     }
     bindings
 }
 
 /// Derives the endpoints of each frontend from the map elements.
-fn bindings(elements: &Elements, family: Family) -> Bindings {
+fn observed_bindings(elements: &Elements, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
     for set in [Set::Frontends, Set::Outside, Set::NodePorts, Set::OutsideNodePorts] {
-        let of_set = elements.range((set, Bytes::NONE)..).take_while(|((one, _), _)| *one == set);
-        for ((_, key), data) in of_set {
-            let (Some(frontend), Some(pool)) = (frontend(set, key, family), data.number_at(0)) else {
+        let set_elements = elements.range((set, Bytes::NONE)..).take_while(|((element_set, _), _)| *element_set == set);
+        for ((_, key), data) in set_elements {
+            let (Some(frontend), Some(pool)) = (decode_frontend(set, key, family), data.number_at(0)) else {
                 continue;
             };
-            let behind = bindings.entry(frontend).or_default();
+            let endpoints = bindings.entry(frontend).or_default();
             let slot = |slot: u32| elements.get(&(Set::Endpoints(frontend.protocol), Bytes::slot(pool, slot)));
-            behind.living.extend((0..).map_while(slot).filter_map(|data| data.to_endpoint(family)));
-            behind.serves |= !behind.living.is_empty();
+            endpoints.living.extend((0..).map_while(slot).filter_map(|data| data.to_endpoint(family)));
+            endpoints.serves |= !endpoints.living.is_empty();
         }
     }
     bindings
 }
 
-fn frontend(set: Set, key: &Bytes, family: Family) -> Option<Frontend> {
+fn decode_frontend(set: Set, key: &Bytes, family: Family) -> Option<Frontend> {
     let address = matches!(set, Set::Frontends | Set::Outside).then(|| key.to_address(family, 0));
-    let at = match (&address, family) {
+    let offset = match (&address, family) {
         (None, _) => 0,
         (Some(_), Family::V4) => 4,
         (Some(_), Family::V6) => 16,
     };
-    let [number, _, _, _, high, low, ..] = *key.as_slice().get(at..)? else {
+    let [number, _, _, _, high, low, ..] = *key.as_slice().get(offset..)? else {
         return None;
     };
-    let protocol =
-        [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|one| protocol_number(*one) == number)?;
+    let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|candidate| protocol_number(*candidate) == number)?;
     Some(Frontend { protocol, address: address.flatten(), port: u16::from_be_bytes([high, low]) })
 }
 
 /// Rebuilds the shared resources, reusing the kernel's pool IDs, slot order and class numbers so that elements that are
 /// already installed need no change.
 pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
-    let mut fresh = Book::default();
+    let mut resources = SharedResources::default();
     // Start after the highest pool ID in the kernel, so that none is reassigned to another Service.
     for table in observed.tables.values() {
         let pools = table.elements.keys().filter(|(set, _)| *set == Set::Pools);
-        fresh.numbers.go_past(pools.filter_map(|(_, key)| key.number_at(0)).max().unwrap_or_default());
+        resources.numbers.advance_past(pools.filter_map(|(_, key)| key.number_at(0)).max().unwrap_or_default());
     }
     for (family, table) in &observed.tables {
-        adopt_classes(table, *family, &mut fresh);
+        adopt_classes(table, *family, &mut resources);
     }
     for packed in desired.services.values_mut() {
         let mut rules = packed.unpack();
         for family in Family::ALL {
             let table = observed.tables.get(&family);
             for port in rules.family_mut(family) {
-                adopt_port(port, (table, family), &mut fresh);
+                adopt_port(port, table, family, &mut resources);
             }
         }
-        *packed = Arc::new(Packed::from(&rules));
+        *packed = Arc::new(PackedRules::from(&rules));
     }
     // Allocate new IDs only now that all of the adopted ones are reserved.
     for (name, packed) in &mut desired.services {
         let mut rules = packed.unpack();
-        let mut given = false;
+        let mut allocated = false;
         for pool in rules.pools_mut().filter(|pool| pool.id == 0) {
-            pool.id = fresh.numbers.give().unwrap_or_default();
-            given = true;
+            pool.id = resources.numbers.allocate().unwrap_or_default();
+            allocated = true;
         }
-        if given {
-            *packed = Arc::new(Packed::from(&rules));
+        if allocated {
+            *packed = Arc::new(PackedRules::from(&rules));
         }
-        fresh.take_in(name, &rules, &desired.facts);
+        resources.register(name, &rules, &desired.facts);
     }
-    fresh.tighten();
-    desired.book = fresh;
+    resources.shrink_to_fit();
+    desired.book = resources;
 }
 
 /// Gives the port's pools the IDs and slot order that they have in the kernel. A pool that cannot be adopted gets ID 0.
-fn adopt_port(port: &mut Port, (table, family): (Option<&Table>, Family), fresh: &mut Book) {
+fn adopt_port(port: &mut Port, table: Option<&Table>, family: Family, resources: &mut SharedResources) {
     let plan = &port.plan;
     let frontends = |set, ips: &[IpAddr]| -> Vec<(Set, Bytes)> {
         ips.iter().map(|ip| (set, Bytes::frontend(*ip, plan.protocol, plan.port))).collect()
     };
     let node_port = |set| plan.node_port.map(|port| (set, Bytes::node_port(plan.protocol, port)));
     let externals: Vec<IpAddr> = plan.external_ips.iter().chain(&plan.load_balancer_ips).copied().collect();
-    let (mut of_cluster, mut of_local) = (frontends(Set::Frontends, &externals), frontends(Set::Outside, &externals));
-    of_cluster.extend(node_port(Set::NodePorts));
-    of_local.extend(node_port(Set::OutsideNodePorts));
-    let internal = if plan.internal_local { &mut of_local } else { &mut of_cluster };
+    let (mut cluster_keys, mut local_keys) =
+        (frontends(Set::Frontends, &externals), frontends(Set::Outside, &externals));
+    cluster_keys.extend(node_port(Set::NodePorts));
+    local_keys.extend(node_port(Set::OutsideNodePorts));
+    let internal = if plan.internal_local { &mut local_keys } else { &mut cluster_keys };
     internal.extend(frontends(Set::Frontends, &plan.cluster_ips));
     let affinity = plan.affinity_seconds;
-    for (pool, keys) in [(&mut port.cluster, of_cluster), (&mut port.local, of_local)] {
+    for (pool, keys) in [(&mut port.cluster, cluster_keys), (&mut port.local, local_keys)] {
         let Some(pool) = pool else {
             continue;
         };
@@ -266,34 +276,34 @@ fn adopt_port(port: &mut Port, (table, family): (Option<&Table>, Family), fresh:
         let Some(table) = table else {
             continue;
         };
-        let known = keys.into_iter().find_map(|key| table.elements.get(&key)).and_then(|data| data.number_at(0));
-        let same = |id: &u32| class_of(table, *id).is_some_and(|class| class.affinity == affinity);
-        let placed = rules::is_maglev(plan);
-        if let Some(id) = known.filter(same).filter(|id| fresh.numbers.take(*id)) {
+        let observed_id = keys.into_iter().find_map(|key| table.elements.get(&key)).and_then(|data| data.number_at(0));
+        let same_affinity = |id: &u32| observed_class(table, *id).is_some_and(|class| class.affinity == affinity);
+        let has_fixed_slots = rules::is_maglev(plan);
+        if let Some(id) = observed_id.filter(same_affinity).filter(|id| resources.numbers.reserve(*id)) {
             pool.id = id;
-            if !placed {
-                pool.slots = evolve(&slots(table, (plan.protocol, id), family), &pool.slots);
+            if !has_fixed_slots {
+                pool.slots = reassign_slots(&observed_slots(table, plan.protocol, id, family), &pool.slots);
             }
         }
     }
 }
 
-fn class_of(table: &Table, pool: u32) -> Option<Class> {
-    let word = table.elements.get(&(Set::Pools, Bytes::number(pool)))?.number_at(0)?;
-    let number = u16::try_from(word >> CLASS_SHIFT).ok()?;
-    Class::named(table.structure.picks.get(&number)?)
+fn observed_class(table: &Table, pool: u32) -> Option<Class> {
+    let tag = table.elements.get(&(Set::Pools, Bytes::number(pool)))?.number_at(0)?;
+    let number = u16::try_from(tag >> CLASS_SHIFT).ok()?;
+    Class::from_chain_name(table.structure.picks.get(&number)?)
 }
 
 /// Adopts the kernel's class numbers, including unused ones, because a packet in flight may have just read such a
 /// number. If more than half of all numbers are taken, none is adopted, so that the diff deletes the unused classes.
-fn adopt_classes(table: &Table, family: Family, fresh: &mut Book) {
+fn adopt_classes(table: &Table, family: Family, resources: &mut SharedResources) {
     let picks = &table.structure.picks;
-    if picks.len() > usize::from(MOST_CLASSES / 2) {
+    if picks.len() > usize::from(MAX_CLASSES / 2) {
         return;
     }
     for (number, chain) in picks {
-        if let Some(class) = Class::named(chain) {
-            fresh.page_mut(family).adopt(class, *number);
+        if let Some(class) = Class::from_chain_name(chain) {
+            resources.family_mut(family).adopt_class(class, *number);
         }
     }
 }

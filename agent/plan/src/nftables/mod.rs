@@ -23,47 +23,50 @@ pub mod structure;
 pub mod trace;
 
 pub use op::Op;
-pub use rules::{Packed, Rules};
+pub use rules::{PackedRules, Rules};
 pub use set::{Bytes, Set};
-pub use shared_resources::Book;
+pub use shared_resources::SharedResources;
 pub use structure::Structure;
 
 use crate::compile::{Changes, Desired};
 use crate::nftables::rules::Elements;
-use crate::plane::{Plane, Style};
-use crate::trace::{Packet, Traced};
+use crate::plane::{DiffStyle, Plane};
+use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+#[doc(hidden)]
+pub use crate::compat::nftables::*;
 
 /// The nftables data plane, which uses a dedicated table in each address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NftablesPlane;
 
 impl Plane for NftablesPlane {
-    type Rules = Packed;
-    type Book = Book;
+    type Rules = PackedRules;
+    type Book = SharedResources;
     type Observed = Observed;
     type Op = Op;
 
     fn service(
         view: &ServiceView,
-        place: (&NodeFacts, &str),
-        (old, book): (Option<&Packed>, &mut Book),
-    ) -> Option<Packed> {
-        let old = old.map(Packed::unpack);
-        let rules = Rules::compile(view, place, old.as_ref(), &mut book.numbers);
-        (!rules.is_empty()).then(|| Packed::from(&rules))
+        node_and_zone: (&NodeFacts, &str),
+        (old, resources): (Option<&PackedRules>, &mut SharedResources),
+    ) -> Option<PackedRules> {
+        let old = old.map(PackedRules::unpack);
+        let rules = Rules::compile(view, node_and_zone, old.as_ref(), &mut resources.numbers);
+        (!rules.is_empty()).then(|| PackedRules::from(&rules))
     }
 
-    fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Book) -> (Vec<Op>, bool) {
+    fn step(changes: &Changes<Self>, facts: &NodeFacts, resources: &mut SharedResources) -> (Vec<Op>, bool) {
         let (mut ops, mut complete) = (Vec::new(), true);
         for (name, change) in changes {
-            let rules = |packed: &Option<Arc<Packed>>| packed.as_ref().map(|packed| packed.unpack());
+            let rules = |packed: &Option<Arc<PackedRules>>| packed.as_ref().map(|packed| packed.unpack());
             let (old, new) = (rules(&change.old), rules(&change.new));
-            let step = shared_resources::Step { name, old: old.as_ref(), new: new.as_ref() };
-            complete &= book.change(step, facts, &mut ops);
+            let service_change = shared_resources::ServiceChange { name, old: old.as_ref(), new: new.as_ref() };
+            complete &= resources.apply_change(service_change, facts, &mut ops);
         }
         (op::coalesce(ops), complete)
     }
@@ -72,16 +75,16 @@ impl Plane for NftablesPlane {
         diff::adopt(desired, observed);
     }
 
-    fn diff(observed: &Observed, desired: &Desired<Self>, _: Style) -> Vec<Op> {
+    fn diff(observed: &Observed, desired: &Desired<Self>, _: DiffStyle) -> Vec<Op> {
         diff::diff(observed, desired)
     }
 
     fn strays(desired: &Desired<Self>) -> Vec<Op> {
-        diff::strays(desired)
+        diff::stray_flow_ops(desired)
     }
 
     fn uses(desired: &Desired<Self>, family: Family) -> bool {
-        desired.book.page(family).in_use
+        desired.book.family(family).in_use
     }
 
     fn replay(observed: &mut Observed, ops: &[Op]) {
@@ -96,7 +99,7 @@ impl Plane for NftablesPlane {
         !matches!(op, Op::Forget(_) | Op::Purge { .. })
     }
 
-    fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
+    fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace> {
         trace::trace(observed, facts, packets)
     }
 }
@@ -121,11 +124,11 @@ impl Observed {
     /// Updates the state as if the kernel had executed `ops`.
     pub fn replay(&mut self, ops: &[Op]) {
         for op in ops {
-            self.one(op);
+            self.replay_op(op);
         }
     }
 
-    fn one(&mut self, op: &Op) {
+    fn replay_op(&mut self, op: &Op) {
         match op {
             Op::Table { family } => {
                 self.tables.entry(*family).or_default();
@@ -135,33 +138,33 @@ impl Observed {
             }
             Op::Forget(_) | Op::Purge { .. } => {}
             Op::Declare { family, name, lines } => {
-                self.table(*family).structure.sets.insert(name.clone(), lines.clone());
+                self.table_mut(*family).structure.sets.insert(name.clone(), lines.clone());
             }
             Op::Undeclare { family, name } => {
-                self.table(*family).structure.sets.remove(name);
+                self.table_mut(*family).structure.sets.remove(name);
             }
             Op::Chain { family, name, lines } => {
-                self.table(*family).structure.chains.insert(name.clone(), lines.clone());
+                self.table_mut(*family).structure.chains.insert(name.clone(), lines.clone());
             }
             Op::DropChain { family, name } => {
-                self.table(*family).structure.chains.remove(name);
+                self.table_mut(*family).structure.chains.remove(name);
             }
             Op::Pick { family, class, chain } => {
-                self.table(*family).structure.picks.insert(*class, chain.clone());
+                self.table_mut(*family).structure.picks.insert(*class, chain.clone());
             }
             Op::Unpick { family, class } => {
-                self.table(*family).structure.picks.remove(class);
+                self.table_mut(*family).structure.picks.remove(class);
             }
             Op::Put { family, set, key, data, .. } => {
-                self.table(*family).elements.insert((*set, key.clone()), data.clone());
+                self.table_mut(*family).elements.insert((*set, key.clone()), data.clone());
             }
             Op::Remove { family, set, key } => {
-                self.table(*family).elements.remove(&(*set, key.clone()));
+                self.table_mut(*family).elements.remove(&(*set, key.clone()));
             }
         }
     }
 
-    fn table(&mut self, family: Family) -> &mut Table {
+    fn table_mut(&mut self, family: Family) -> &mut Table {
         self.tables.entry(family).or_default()
     }
 
@@ -180,18 +183,19 @@ impl Table {
     fn render(&self, family: Family, text: &mut String) {
         text.push_str(&format!("table {} {} {{\n", set::family_name(family), structure::TABLE));
         for (name, lines) in &self.structure.sets {
-            let known = Set::named(name);
-            let kind = if known.is_none_or(Set::is_map) && !name.starts_with("sticky") { "map" } else { "set" };
+            let known_set = Set::from_name(name);
+            let kind = if known_set.is_none_or(Set::is_map) && !name.starts_with("sticky") { "map" } else { "set" };
             text.push_str(&format!("\t{kind} {name} {{\n"));
             for line in lines {
                 text.push_str(&format!("\t\t{line}\n"));
             }
-            if let Some(set) = known {
-                let from = (set, Bytes::none());
-                let elements = self.elements.range(from..).take_while(|((one, _), _)| *one == set);
-                let shown: Vec<_> = elements.map(|((_, key), data)| op::element(family, (set, key, data))).collect();
-                if !shown.is_empty() {
-                    text.push_str(&format!("\t\telements = {{ {} }}\n", shown.join(",\n\t\t\t     ")));
+            if let Some(set) = known_set {
+                let start = (set, Bytes::none());
+                let elements = self.elements.range(start..).take_while(|((element_set, _), _)| *element_set == set);
+                let rendered: Vec<_> =
+                    elements.map(|((_, key), data)| op::render_element(family, set, key, data)).collect();
+                if !rendered.is_empty() {
+                    text.push_str(&format!("\t\telements = {{ {} }}\n", rendered.join(",\n\t\t\t     ")));
                 }
             }
             if name == structure::PICKS && !self.structure.picks.is_empty() {

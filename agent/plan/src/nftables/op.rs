@@ -1,12 +1,15 @@
 //! Kernel operations for nftables, and their text representation.
 
 use crate::Family;
-use crate::flows::Flows;
+use crate::flows::FlowSelector;
 use crate::nftables::set::{Bytes, POOL_MASK, Set, family_name};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
 use std::net::SocketAddr;
+
+#[doc(hidden)]
+pub use crate::compat::nftables::op::*;
 
 /// One nftables operation.
 ///
@@ -110,7 +113,7 @@ pub enum Op {
         endpoint: SocketAddr,
     },
     /// Deletes the selected conntrack entries.
-    Forget(Flows),
+    Forget(FlowSelector),
 }
 
 /// Merges all operations on the same element into at most one. This is necessary because a batch is executed by kind of
@@ -118,20 +121,20 @@ pub enum Op {
 #[must_use]
 pub fn coalesce(ops: Vec<Op>) -> Vec<Op> {
     let mut merged: Vec<Option<Op>> = Vec::with_capacity(ops.len());
-    let mut places: BTreeMap<(Family, Set, Bytes), usize> = BTreeMap::new();
+    let mut positions: BTreeMap<(Family, Set, Bytes), usize> = BTreeMap::new();
     for op in ops {
         let (Op::Put { family, set, key, .. } | Op::Remove { family, set, key }) = &op else {
             merged.push(Some(op));
             continue;
         };
-        match places.entry((*family, *set, key.clone())) {
-            Entry::Vacant(place) => {
-                place.insert(merged.len());
+        match positions.entry((*family, *set, key.clone())) {
+            Entry::Vacant(entry) => {
+                entry.insert(merged.len());
                 merged.push(Some(op));
             }
-            Entry::Occupied(place) => {
-                let was = merged[*place.get()].take();
-                merged[*place.get()] = after(was, op);
+            Entry::Occupied(entry) => {
+                let earlier = merged[*entry.get()].take();
+                merged[*entry.get()] = merge_ops(earlier, op);
             }
         }
     }
@@ -140,8 +143,8 @@ pub fn coalesce(ops: Vec<Op>) -> Vec<Op> {
 
 /// Returns the net effect of two consecutive operations on one element. `None`, as `earlier` or as the result, means
 /// that the element was added and removed again.
-fn after(was: Option<Op>, op: Op) -> Option<Op> {
-    match (was, op) {
+fn merge_ops(earlier: Option<Op>, op: Op) -> Option<Op> {
+    match (earlier, op) {
         (Some(Op::Remove { .. }), Op::Put { family, set, key, data, .. }) => {
             Some(Op::Put { family, set, key, data, replaces: true })
         }
@@ -155,67 +158,67 @@ fn after(was: Option<Op>, op: Op) -> Option<Op> {
 
 /// Renders an element in `nft` syntax.
 #[must_use]
-pub fn element(family: Family, (set, key, data): (Set, &Bytes, &Bytes)) -> String {
-    let mut parts = Parts { family, bytes: key, at: 0 };
+pub fn render_element(family: Family, set: Set, key: &Bytes, data: &Bytes) -> String {
+    let mut reader = FieldReader { family, bytes: key, offset: 0 };
     let key = match set {
-        Set::Endpoints(_) => [parts.pool(), parts.number()].join(" . "),
-        Set::Pools | Set::Sticky(_) => parts.pool(),
-        Set::Hairpins => [parts.address(), parts.address()].join(" . "),
-        Set::ClusterIps => parts.address(),
+        Set::Endpoints(_) => [reader.pool(), reader.number()].join(" . "),
+        Set::Pools | Set::Sticky(_) => reader.pool(),
+        Set::Hairpins => [reader.address(), reader.address()].join(" . "),
+        Set::ClusterIps => reader.address(),
         Set::Frontends
         | Set::Outside
         | Set::Masqueraded
         | Set::LocalPolicy
         | Set::Guarded
         | Set::Rejected
-        | Set::Dropped => [parts.address(), parts.protocol(), parts.port()].join(" . "),
-        Set::Ranges(_) => [parts.address(), parts.protocol(), parts.port(), parts.address()].join(" . "),
-        Set::NodePortRanges(_) => [parts.protocol(), parts.port(), parts.address()].join(" . "),
+        | Set::Dropped => [reader.address(), reader.protocol(), reader.port()].join(" . "),
+        Set::Ranges(_) => [reader.address(), reader.protocol(), reader.port(), reader.address()].join(" . "),
+        Set::NodePortRanges(_) => [reader.protocol(), reader.port(), reader.address()].join(" . "),
         Set::NodePorts
         | Set::OutsideNodePorts
         | Set::MasqueradedNodePorts
         | Set::LocalPolicyNodePorts
         | Set::GuardedNodePorts
         | Set::RejectedNodePorts
-        | Set::DroppedNodePorts => [parts.protocol(), parts.port()].join(" . "),
+        | Set::DroppedNodePorts => [reader.protocol(), reader.port()].join(" . "),
     };
-    let mut parts = Parts { family, bytes: data, at: 0 };
+    let mut reader = FieldReader { family, bytes: data, offset: 0 };
     match set {
-        Set::Endpoints(_) => format!("{key} : {} . {}", parts.address(), parts.port()),
-        _ if set.is_map() => format!("{key} : {}", parts.pool()),
+        Set::Endpoints(_) => format!("{key} : {} . {}", reader.address(), reader.port()),
+        _ if set.is_map() => format!("{key} : {}", reader.pool()),
         _ => key,
     }
 }
 
 /// Reads the fields of a key or value in order, and renders each in `nft` syntax.
-struct Parts<'a> {
+struct FieldReader<'a> {
     family: Family,
     bytes: &'a Bytes,
-    at: usize,
+    offset: usize,
 }
 
-impl Parts<'_> {
+impl FieldReader<'_> {
     fn pool(&mut self) -> String {
-        let word = self.bytes.number_at(self.at).unwrap_or_default();
-        self.at += 4;
-        format!("{:x}:{:x}", word >> 16, word & 0xffff)
+        let value = self.bytes.number_at(self.offset).unwrap_or_default();
+        self.offset += 4;
+        format!("{:x}:{:x}", value >> 16, value & 0xffff)
     }
 
     fn number(&mut self) -> String {
-        let number = self.bytes.number_at(self.at).unwrap_or_default();
-        self.at += 4;
+        let number = self.bytes.number_at(self.offset).unwrap_or_default();
+        self.offset += 4;
         number.to_string()
     }
 
     fn address(&mut self) -> String {
-        let address = self.bytes.to_address(self.family, self.at);
-        self.at += if self.family == Family::V4 { 4 } else { 16 };
+        let address = self.bytes.to_address(self.family, self.offset);
+        self.offset += if self.family == Family::V4 { 4 } else { 16 };
         address.map(|address| address.to_string()).unwrap_or_default()
     }
 
     fn protocol(&mut self) -> String {
-        let number = self.bytes.as_slice().get(self.at).copied().unwrap_or_default();
-        self.at += 4;
+        let number = self.bytes.as_slice().get(self.offset).copied().unwrap_or_default();
+        self.offset += 4;
         match number {
             6 => "tcp".to_owned(),
             17 => "udp".to_owned(),
@@ -225,8 +228,8 @@ impl Parts<'_> {
     }
 
     fn port(&mut self) -> String {
-        let bytes = self.bytes.as_slice().get(self.at..self.at + 2);
-        self.at += 4;
+        let bytes = self.bytes.as_slice().get(self.offset..self.offset + 2);
+        self.offset += 4;
         bytes.map(|bytes| u16::from_be_bytes([bytes[0], bytes[1]]).to_string()).unwrap_or_default()
     }
 }
@@ -250,18 +253,18 @@ impl fmt::Display for Op {
                 write!(f, "unexpected verdict map entry for class {class} in {}", family_name(*family))
             }
             Self::Put { family, set, key, data, replaces } => {
-                let what = if *replaces { "different" } else { "missing" };
+                let problem = if *replaces { "different" } else { "missing" };
                 write!(
                     f,
-                    "element {what} in {} {}: {}",
+                    "element {problem} in {} {}: {}",
                     family_name(*family),
                     set.name(),
-                    element(*family, (*set, key, data))
+                    render_element(*family, *set, key, data)
                 )
             }
             Self::Remove { family, set, key } => {
-                let shown = element(*family, (*set, key, &Bytes::none()));
-                write!(f, "unexpected element in {} {}: {shown}", family_name(*family), set.name())
+                let rendered = render_element(*family, *set, key, &Bytes::none());
+                write!(f, "unexpected element in {} {}: {rendered}", family_name(*family), set.name())
             }
             Self::Purge { pool, endpoint, .. } => {
                 write!(f, "session affinity entries for {endpoint} in pool {} may be stale", pool & POOL_MASK)

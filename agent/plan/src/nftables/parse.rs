@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 /// One field of a lookup key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Field {
+pub enum KeyField {
     /// The source address.
     Source,
     /// The source address ANDed with this netmask.
@@ -58,7 +58,7 @@ pub enum Verdict {
 
 /// A match or an action within a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Phrase {
+pub enum Statement {
     /// Matches a conntrack state; negated if the flag is `true`.
     State(String, bool),
     /// Matches if the destination was translated (`ct status dnat`).
@@ -72,21 +72,21 @@ pub enum Phrase {
     /// Matches if the pool tag in `meta priority` has a class number.
     HasClass,
     /// Matches if the address belongs to the node; negated if the flag is `true`.
-    Local(Side, bool),
+    Local(AddressSide, bool),
     /// Matches if the address is in the network; negated if the flag is `true`.
-    Net(Side, IpNet, bool),
+    Net(AddressSide, IpNet, bool),
     /// Matches the transport protocol.
     Is(Protocol),
     /// Matches if the named set contains the key.
-    In(Vec<Field>, String),
+    In(Vec<KeyField>, String),
     /// Looks the key up in the named map and stores the result in `meta priority`.
-    Load(Vec<Field>, String),
+    Load(Vec<KeyField>, String),
     /// Clears `meta priority`.
     Clear,
     /// Looks the key up in the named verdict map and continues in the resulting chain.
-    Pick(Vec<Field>, String),
+    Pick(Vec<KeyField>, String),
     /// Looks the key up in the named map and translates the destination to the result.
-    Rewrite(Vec<Field>, String),
+    Rewrite(Vec<KeyField>, String),
     /// Records the client in the named session affinity map.
     Remember(String),
     /// Ends the rule with a verdict.
@@ -95,7 +95,7 @@ pub enum Phrase {
 
 /// Selects one of a packet's two addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Side {
+pub enum AddressSide {
     /// The source address (`saddr`).
     Source,
     /// The destination address (`daddr`).
@@ -104,88 +104,88 @@ pub enum Side {
 
 /// Parses a rule into statements. Returns `None` if it uses syntax that Fairlead never generates.
 #[must_use]
-pub fn read(family: Family, rule: &str) -> Option<Vec<Phrase>> {
-    let words = words(rule);
-    let (mut rest, mut phrases) = (words.as_slice(), Vec::new());
+pub fn parse_rule(family: Family, rule: &str) -> Option<Vec<Statement>> {
+    let tokens = tokenize(rule);
+    let (mut rest, mut statements) = (tokens.as_slice(), Vec::new());
     while !rest.is_empty() {
-        let (phrase, after) = phrase(family, rest)?;
-        phrases.push(phrase);
+        let (statement, after) = parse_statement(family, rest)?;
+        statements.push(statement);
         rest = after;
     }
-    Some(phrases)
+    Some(statements)
 }
 
 /// Splits a rule at whitespace. A colon that follows a map name becomes a separate token.
-fn words(rule: &str) -> Vec<&str> {
-    let split = |word: &'_ str| -> bool { word.starts_with('@') && word.contains(':') };
-    let mut words = Vec::new();
-    for word in rule.split_ascii_whitespace() {
-        match word.split_once(':').filter(|_| split(word)) {
-            Some((map, next)) => words.extend([map, ":", next]),
-            None => words.push(word),
+fn tokenize(rule: &str) -> Vec<&str> {
+    let needs_split = |token: &'_ str| -> bool { token.starts_with('@') && token.contains(':') };
+    let mut tokens = Vec::new();
+    for token in rule.split_ascii_whitespace() {
+        match token.split_once(':').filter(|_| needs_split(token)) {
+            Some((map, next)) => tokens.extend([map, ":", next]),
+            None => tokens.push(token),
         }
     }
-    words
+    tokens
 }
 
-type Rest<'a, 'b> = &'b [&'a str];
+type Tokens<'a, 'b> = &'b [&'a str];
 
-fn phrase<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
-    Some(match words {
-        ["ct", "state", "!=", state, rest @ ..] => (Phrase::State((*state).to_owned(), true), rest),
-        ["ct", "state", state, rest @ ..] => (Phrase::State((*state).to_owned(), false), rest),
-        ["ct", "status", "dnat", rest @ ..] => (Phrase::Rewritten, rest),
+fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(Statement, Tokens<'a, 'b>)> {
+    Some(match tokens {
+        ["ct", "state", "!=", state, rest @ ..] => (Statement::State((*state).to_owned(), true), rest),
+        ["ct", "state", state, rest @ ..] => (Statement::State((*state).to_owned(), false), rest),
+        ["ct", "status", "dnat", rest @ ..] => (Statement::Rewritten, rest),
         ["ct", "mark", "set", "ct", "mark", "|", bit, rest @ ..] if is_flow_mark(bit) => {
-            (Phrase::MarkServiceFlow, rest)
+            (Statement::MarkServiceFlow, rest)
         }
         ["ct", "mark", "&", bit, "==", value, rest @ ..] if is_flow_mark(bit) => {
-            (Phrase::ServiceFlow(!is_flow_mark(value)), rest)
+            (Statement::ServiceFlow(!is_flow_mark(value)), rest)
         }
-        ["iifname", name, "oifname", same, rest @ ..] if name == same => (Phrase::Interface(true), rest),
-        ["iifname", _, rest @ ..] => (Phrase::Interface(false), rest),
-        ["fib", side, "type", "!=", "local", rest @ ..] => (Phrase::Local(self::side(side)?, true), rest),
-        ["fib", side, "type", "local", rest @ ..] => (Phrase::Local(self::side(side)?, false), rest),
-        ["meta", "priority", "&", "fff0:0", "!=", "none", rest @ ..] => (Phrase::HasClass, rest),
-        ["meta", "priority", "set", "none", rest @ ..] => (Phrase::Clear, rest),
+        ["iifname", name, "oifname", other, rest @ ..] if name == other => (Statement::Interface(true), rest),
+        ["iifname", _, rest @ ..] => (Statement::Interface(false), rest),
+        ["fib", side, "type", "!=", "local", rest @ ..] => (Statement::Local(self::parse_side(side)?, true), rest),
+        ["fib", side, "type", "local", rest @ ..] => (Statement::Local(self::parse_side(side)?, false), rest),
+        ["meta", "priority", "&", "fff0:0", "!=", "none", rest @ ..] => (Statement::HasClass, rest),
+        ["meta", "priority", "set", "none", rest @ ..] => (Statement::Clear, rest),
         ["meta", "priority", "set", rest @ ..] => {
-            let (key, map, rest) = mapped(family, rest)?;
-            (Phrase::Load(key, map), rest)
+            let (key, map, rest) = parse_map_lookup(family, rest)?;
+            (Statement::Load(key, map), rest)
         }
-        ["dnat", of, "to", rest @ ..] if *of == family_name(family) => {
-            let (key, map, rest) = mapped(family, rest)?;
-            (Phrase::Rewrite(key, map), rest)
+        ["dnat", family_token, "to", rest @ ..] if *family_token == family_name(family) => {
+            let (key, map, rest) = parse_map_lookup(family, rest)?;
+            (Statement::Rewrite(key, map), rest)
         }
         ["dnat", "to", rest @ ..] => {
-            let (key, map, rest) = mapped(family, rest)?;
-            let (same, _, rest) = mapped(family, rest.strip_prefix(&[":"])?)?;
-            (Phrase::Rewrite(key.clone(), map), (same == key).then_some(rest)?)
+            let (key, map, rest) = parse_map_lookup(family, rest)?;
+            let (other, _, rest) = parse_map_lookup(family, rest.strip_prefix(&[":"])?)?;
+            (Statement::Rewrite(key.clone(), map), (other == key).then_some(rest)?)
         }
         ["update", map, "{", rest @ ..] => {
-            let end = rest.iter().position(|word| *word == "}")?;
-            (Phrase::Remember(name(map)?), rest.get(end + 1..)?)
+            let end = rest.iter().position(|token| *token == "}")?;
+            (Statement::Remember(parse_set_name(map)?), rest.get(end + 1..)?)
         }
-        _ => return verdict(words).or_else(|| compared(family, words)),
+        _ => return parse_verdict(tokens).or_else(|| parse_comparison(family, tokens)),
     })
 }
 
-fn is_flow_mark(word: &str) -> bool {
-    word.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) == Some(SERVICE_FLOW_MARK)
+fn is_flow_mark(token: &str) -> bool {
+    token.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) == Some(SERVICE_FLOW_MARK)
 }
 
-fn side(word: &str) -> Option<Side> {
-    match word {
-        "saddr" => Some(Side::Source),
-        "daddr" => Some(Side::Destination),
+fn parse_side(token: &str) -> Option<AddressSide> {
+    match token {
+        "saddr" => Some(AddressSide::Source),
+        "daddr" => Some(AddressSide::Destination),
         _ => None,
     }
 }
 
-fn name(word: &str) -> Option<String> {
-    word.strip_prefix('@').map(str::to_owned)
+fn parse_set_name(token: &str) -> Option<String> {
+    token.strip_prefix('@').map(str::to_owned)
 }
 
-fn verdict<'a, 'b>(words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
-    let (verdict, rest) = match words {
+fn parse_verdict<'a, 'b>(tokens: Tokens<'a, 'b>) -> Option<(Statement, Tokens<'a, 'b>)> {
+    let (verdict, rest) = match tokens {
         ["jump", chain, rest @ ..] => (Verdict::Jump((*chain).to_owned()), rest),
         ["goto", chain, rest @ ..] => (Verdict::Goto((*chain).to_owned()), rest),
         ["return", rest @ ..] => (Verdict::Return, rest),
@@ -195,75 +195,79 @@ fn verdict<'a, 'b>(words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
         ["masquerade", "fully-random", rest @ ..] => (Verdict::Masquerade, rest),
         _ => return None,
     };
-    Some((Phrase::Verdict(verdict), rest))
+    Some((Statement::Verdict(verdict), rest))
 }
 
 /// Parses a key followed by a comparison, a set lookup or a verdict map lookup.
-fn compared<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
-    let (key, rest) = key(family, words)?;
+fn parse_comparison<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(Statement, Tokens<'a, 'b>)> {
+    let (key, rest) = parse_key(family, tokens)?;
     let (negated, rest) = match rest {
         ["!=", rest @ ..] => (true, rest),
         ["==", rest @ ..] => (false, rest),
-        ["vmap", map, rest @ ..] => return Some((Phrase::Pick(key, name(map)?), rest)),
+        ["vmap", map, rest @ ..] => return Some((Statement::Pick(key, parse_set_name(map)?), rest)),
         _ => (false, rest),
     };
     let (value, rest) = rest.split_first()?;
-    let phrase = match (key.as_slice(), name(value)) {
-        (_, Some(set)) if !negated => Phrase::In(key, set),
-        ([Field::Source], None) => Phrase::Net(Side::Source, net(value)?, negated),
-        ([Field::Destination], None) => Phrase::Net(Side::Destination, net(value)?, negated),
-        ([Field::Protocol], None) if !negated => Phrase::Is(protocol(value)?),
+    let statement = match (key.as_slice(), parse_set_name(value)) {
+        (_, Some(set)) if !negated => Statement::In(key, set),
+        ([KeyField::Source], None) => Statement::Net(AddressSide::Source, parse_net(value)?, negated),
+        ([KeyField::Destination], None) => Statement::Net(AddressSide::Destination, parse_net(value)?, negated),
+        ([KeyField::Protocol], None) if !negated => Statement::Is(parse_protocol(value)?),
         _ => return None,
     };
-    Some((phrase, rest))
+    Some((statement, rest))
 }
 
-fn net(text: &str) -> Option<IpNet> {
+fn parse_net(text: &str) -> Option<IpNet> {
     text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
 }
 
-fn protocol(text: &str) -> Option<Protocol> {
+fn parse_protocol(text: &str) -> Option<Protocol> {
     [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|protocol| protocol.name() == text)
 }
 
 /// Parses `KEY map @MAP`.
-fn mapped<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Vec<Field>, String, Rest<'a, 'b>)> {
-    let (key, rest) = key(family, words)?;
+fn parse_map_lookup<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(Vec<KeyField>, String, Tokens<'a, 'b>)> {
+    let (key, rest) = parse_key(family, tokens)?;
     match rest {
-        ["map", map, rest @ ..] => Some((key, name(map)?, rest)),
+        ["map", map, rest @ ..] => Some((key, parse_set_name(map)?, rest)),
         _ => None,
     }
 }
 
-fn key<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Vec<Field>, Rest<'a, 'b>)> {
-    let (first, mut rest) = field(family, words)?;
+fn parse_key<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(Vec<KeyField>, Tokens<'a, 'b>)> {
+    let (first, mut rest) = parse_field(family, tokens)?;
     let mut key = vec![first];
     while let [".", more @ ..] = rest {
-        let (next, after) = field(family, more)?;
+        let (next, after) = parse_field(family, more)?;
         key.push(next);
         rest = after;
     }
     Some((key, rest))
 }
 
-fn field<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Field, Rest<'a, 'b>)> {
-    let ours = |of: &str| of == family_name(family);
-    Some(match words {
-        [of, "saddr", "&", mask, rest @ ..] if ours(of) => (Field::SourceUnder(mask.parse().ok()?), rest),
-        [of, "saddr", rest @ ..] if ours(of) => (Field::Source, rest),
-        [of, "daddr", rest @ ..] if ours(of) => (Field::Destination, rest),
-        ["@nh,96,96", rest @ ..] if family == Family::V6 => (Field::SourceTail, rest),
-        ["meta", "l4proto", rest @ ..] => (Field::Protocol, rest),
-        ["th", "dport", rest @ ..] => (Field::Port, rest),
-        ["ct", "original", of, "daddr", rest @ ..] if ours(of) => (Field::FirstDestination, rest),
-        ["ct", "original", "proto-dst", rest @ ..] => (Field::FirstPort, rest),
-        ["meta", "priority", "&", "f:ffff", rest @ ..] => (Field::Word(0x000f_ffff), rest),
-        ["meta", "priority", "&", "fff0:0", rest @ ..] => (Field::Word(0xfff0_0000), rest),
-        ["meta", "priority", rest @ ..] => (Field::Word(u32::MAX), rest),
-        ["numgen", "random", "mod", count, rest @ ..] => (Field::Draw(count.parse().ok()?), rest),
-        ["jhash", of, "saddr", "mod", count, "seed", seed, rest @ ..] if ours(of) => {
+fn parse_field<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(KeyField, Tokens<'a, 'b>)> {
+    let is_family = |family_token: &str| family_token == family_name(family);
+    Some(match tokens {
+        [family_token, "saddr", "&", mask, rest @ ..] if is_family(family_token) => {
+            (KeyField::SourceUnder(mask.parse().ok()?), rest)
+        }
+        [family_token, "saddr", rest @ ..] if is_family(family_token) => (KeyField::Source, rest),
+        [family_token, "daddr", rest @ ..] if is_family(family_token) => (KeyField::Destination, rest),
+        ["@nh,96,96", rest @ ..] if family == Family::V6 => (KeyField::SourceTail, rest),
+        ["meta", "l4proto", rest @ ..] => (KeyField::Protocol, rest),
+        ["th", "dport", rest @ ..] => (KeyField::Port, rest),
+        ["ct", "original", family_token, "daddr", rest @ ..] if is_family(family_token) => {
+            (KeyField::FirstDestination, rest)
+        }
+        ["ct", "original", "proto-dst", rest @ ..] => (KeyField::FirstPort, rest),
+        ["meta", "priority", "&", "f:ffff", rest @ ..] => (KeyField::Word(0x000f_ffff), rest),
+        ["meta", "priority", "&", "fff0:0", rest @ ..] => (KeyField::Word(0xfff0_0000), rest),
+        ["meta", "priority", rest @ ..] => (KeyField::Word(u32::MAX), rest),
+        ["numgen", "random", "mod", count, rest @ ..] => (KeyField::Draw(count.parse().ok()?), rest),
+        ["jhash", family_token, "saddr", "mod", count, "seed", seed, rest @ ..] if is_family(family_token) => {
             let seed = u32::from_str_radix(seed.strip_prefix("0x")?, 16).ok()?;
-            (Field::Hash(count.parse().ok()?, seed), rest)
+            (KeyField::Hash(count.parse().ok()?, seed), rest)
         }
         _ => return None,
     })
@@ -275,14 +279,14 @@ mod tests {
     use crate::NodeFacts;
     use crate::host::{HostFacts, TransitGuard};
     use crate::nftables::class::Class;
-    use crate::nftables::structure::{Needs, structure};
+    use crate::nftables::structure::{RequiredFeatures, desired_structure};
     use std::collections::BTreeSet;
 
     /// Returns examples of the kinds of rule that Fairlead generates.
-    fn everything(family: Family) -> Vec<String> {
+    fn all_generated_rules(family: Family) -> Vec<String> {
         let plain = Class { protocol: Protocol::Sctp, slots: 3, maglev: false, affinity: None };
         let classes = [plain, Class { affinity: Some(90), ..plain }, Class { maglev: true, ..plain }];
-        let needs = Needs {
+        let needs = RequiredFeatures {
             classes: (1..).zip(classes).collect(),
             affinities: BTreeSet::from([90]),
             ranges: BTreeSet::from([0, 24, 32, 128]),
@@ -304,7 +308,7 @@ mod tests {
             },
             ..NodeFacts::default()
         };
-        let tables = [false, true].map(|all| structure(family, &facts(all), &needs));
+        let tables = [false, true].map(|all| desired_structure(family, &facts(all), &needs));
         let chains = tables.into_iter().flat_map(|table| table.chains.into_values());
         chains.flatten().filter(|line| !line.starts_with("type ")).collect()
     }
@@ -312,10 +316,10 @@ mod tests {
     #[test]
     fn parses_every_generated_rule() {
         for family in Family::ALL {
-            let rules = everything(family);
+            let rules = all_generated_rules(family);
             assert!(rules.len() > 80, "{}", rules.len());
             for rule in rules {
-                assert!(read(family, &rule).is_some(), "{rule}");
+                assert!(parse_rule(family, &rule).is_some(), "{rule}");
             }
         }
     }
@@ -333,28 +337,28 @@ mod tests {
             "ip daddr != @cluster-ips drop",
             "ip daddr",
         ] {
-            assert_eq!(read(Family::V4, rule), None, "{rule}");
+            assert_eq!(parse_rule(Family::V4, rule), None, "{rule}");
         }
-        assert_eq!(read(Family::V4, ""), Some(Vec::new()));
+        assert_eq!(parse_rule(Family::V4, ""), Some(Vec::new()));
     }
 
     #[test]
     fn parses_rules_into_expected_statements() {
-        let drawn = "meta l4proto tcp dnat ip to meta priority & f:ffff . numgen random mod 3 map @endpoints-tcp";
+        let random_dnat = "meta l4proto tcp dnat ip to meta priority & f:ffff . numgen random mod 3 map @endpoints-tcp";
         assert_eq!(
-            read(Family::V4, drawn).unwrap(),
+            parse_rule(Family::V4, random_dnat).unwrap(),
             [
-                Phrase::Is(Protocol::Tcp),
-                Phrase::Rewrite(vec![Field::Word(0xf_ffff), Field::Draw(3)], "endpoints-tcp".into())
+                Statement::Is(Protocol::Tcp),
+                Statement::Rewrite(vec![KeyField::Word(0xf_ffff), KeyField::Draw(3)], "endpoints-tcp".into())
             ]
         );
         let guarded = "ip daddr != 127.0.0.0/8 meta l4proto . th dport @guarded-node-ports jump guard-node-ports";
         assert_eq!(
-            read(Family::V4, guarded).unwrap(),
+            parse_rule(Family::V4, guarded).unwrap(),
             [
-                Phrase::Net(Side::Destination, "127.0.0.0/8".parse().unwrap(), true),
-                Phrase::In(vec![Field::Protocol, Field::Port], "guarded-node-ports".into()),
-                Phrase::Verdict(Verdict::Jump("guard-node-ports".into())),
+                Statement::Net(AddressSide::Destination, "127.0.0.0/8".parse().unwrap(), true),
+                Statement::In(vec![KeyField::Protocol, KeyField::Port], "guarded-node-ports".into()),
+                Statement::Verdict(Verdict::Jump("guard-node-ports".into())),
             ]
         );
     }

@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+#[doc(hidden)]
+pub use crate::compat::nftables::pool::*;
+
 /// The endpoints behind one or more frontends, arranged in slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
@@ -20,16 +23,16 @@ pub struct Pool {
 
 /// The approximate maximum number of slots in a weighted pool. Weights with a larger sum are scaled down and rounded,
 /// but every endpoint keeps at least one slot.
-pub const MOST_SHARES: u32 = 2_048;
+pub const MAX_WEIGHTED_SLOTS: u32 = 2_048;
 
 /// Returns slots in which each endpoint appears in proportion to its weight.
 #[must_use]
-pub fn shares(endpoints: &[Backend]) -> Vec<SocketAddr> {
+pub fn weighted_slots(endpoints: &[Backend]) -> Vec<SocketAddr> {
     let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
-    let most = u64::from(MOST_SHARES).max(endpoints.len() as u64);
+    let max_slots = u64::from(MAX_WEIGHTED_SLOTS).max(endpoints.len() as u64);
     let count = |weight: u32| {
         let weight = u64::from(weight);
-        let count = if total > most { (weight * most + total / 2) / total } else { weight };
+        let count = if total > max_slots { (weight * max_slots + total / 2) / total } else { weight };
         usize::try_from(count.max(1)).unwrap_or(1)
     };
     endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint.address, count(endpoint.weight))).collect()
@@ -43,23 +46,24 @@ pub const MAGLEV_SLOTS: u32 = 4_093;
 /// In each round, every endpoint fills a number of slots proportional to its weight, following its own permutation.
 /// Adding or removing an endpoint moves few of the other slots.
 #[must_use]
-pub fn maglev(endpoints: &[Backend]) -> Vec<SocketAddr> {
+pub fn maglev_table(endpoints: &[Backend]) -> Vec<SocketAddr> {
     let size = u64::from(MAGLEV_SLOTS);
     let mut table: Vec<Option<SocketAddr>> = vec![None; MAGLEV_SLOTS as usize];
-    let mut left = table.len();
-    let greatest = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or_default();
+    let mut remaining = table.len();
+    let max_weight = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or_default();
     // Scale large weights down, or a single endpoint could fill the whole table in one round.
-    let scale = greatest.div_ceil(MAGLEV_SLOTS / 16).max(1);
-    let mut orders: Vec<Order> = endpoints.iter().map(|endpoint| Order::of(endpoint.address)).collect();
-    while left > 0 && !endpoints.is_empty() {
-        for (endpoint, order) in endpoints.iter().zip(&mut orders) {
+    let scale = max_weight.div_ceil(MAGLEV_SLOTS / 16).max(1);
+    let mut permutations: Vec<SlotPermutation> =
+        endpoints.iter().map(|endpoint| SlotPermutation::new(endpoint.address)).collect();
+    while remaining > 0 && !endpoints.is_empty() {
+        for (endpoint, permutation) in endpoints.iter().zip(&mut permutations) {
             for _ in 0..(endpoint.weight / scale).max(1) {
-                let empty = (0..size).map(|_| order.next(size)).find(|slot| table[*slot].is_none());
-                let Some(slot) = empty.filter(|_| left > 0) else {
+                let empty = (0..size).map(|_| permutation.next(size)).find(|slot| table[*slot].is_none());
+                let Some(slot) = empty.filter(|_| remaining > 0) else {
                     break;
                 };
                 table[slot] = Some(endpoint.address);
-                left -= 1;
+                remaining -= 1;
             }
         }
     }
@@ -67,13 +71,13 @@ pub fn maglev(endpoints: &[Backend]) -> Vec<SocketAddr> {
 }
 
 /// The order in which an endpoint tries slots. It visits every slot, because the table size is prime.
-struct Order {
+struct SlotPermutation {
     offset: u64,
     skip: u64,
 }
 
-impl Order {
-    fn of(endpoint: SocketAddr) -> Self {
+impl SlotPermutation {
+    fn new(endpoint: SocketAddr) -> Self {
         let text = endpoint.to_string();
         let hash = |seed| fnv(seed, text.as_bytes());
         Self { offset: hash(1) % u64::from(MAGLEV_SLOTS), skip: hash(2) % u64::from(MAGLEV_SLOTS - 1) + 1 }
@@ -96,20 +100,20 @@ fn fnv(seed: u64, bytes: &[u8]) -> u64 {
 
 /// Arranges the `desired` endpoints in slots so that as few as possible differ from `old`.
 #[must_use]
-pub fn evolve(old: &[SocketAddr], wanted: &[SocketAddr]) -> Vec<SocketAddr> {
+pub fn reassign_slots(old: &[SocketAddr], desired: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut missing: BTreeMap<SocketAddr, usize> = BTreeMap::new();
-    for endpoint in wanted {
+    for endpoint in desired {
         *missing.entry(*endpoint).or_default() += 1;
     }
-    let mut slots: Vec<Option<SocketAddr>> = Vec::with_capacity(wanted.len().max(old.len()));
+    let mut slots: Vec<Option<SocketAddr>> = Vec::with_capacity(desired.len().max(old.len()));
     for endpoint in old {
-        let stays = missing.get_mut(endpoint).filter(|left| **left > 0);
-        slots.push(stays.map(|left| {
-            *left -= 1;
+        let retained = missing.get_mut(endpoint).filter(|remaining| **remaining > 0);
+        slots.push(retained.map(|remaining| {
+            *remaining -= 1;
             *endpoint
         }));
     }
-    let mut new = missing.into_iter().flat_map(|(endpoint, left)| std::iter::repeat_n(endpoint, left));
+    let mut new = missing.into_iter().flat_map(|(endpoint, remaining)| std::iter::repeat_n(endpoint, remaining));
     for slot in &mut slots {
         if slot.is_none() {
             *slot = new.next();
@@ -117,7 +121,7 @@ pub fn evolve(old: &[SocketAddr], wanted: &[SocketAddr]) -> Vec<SocketAddr> {
     }
     slots.extend(new.map(Some));
     // Fill the remaining gaps with endpoints moved from the end.
-    let mut filled = Vec::with_capacity(wanted.len());
+    let mut filled = Vec::with_capacity(desired.len());
     while let Some(slot) = slots.get(filled.len()).copied() {
         match slot {
             Some(endpoint) => filled.push(endpoint),
@@ -138,20 +142,21 @@ mod tests {
 
     #[test]
     fn replacement_reuses_freed_slot() {
-        assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[1, 3, 4])), endpoints(&[1, 4, 3]));
-        assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[2, 3])), endpoints(&[3, 2]));
-        assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[1, 2])), endpoints(&[1, 2]));
-        assert_eq!(evolve(&endpoints(&[1, 2, 3]), &[]), []);
-        assert_eq!(evolve(&[], &endpoints(&[1, 1, 2])), endpoints(&[1, 1, 2]));
+        assert_eq!(reassign_slots(&endpoints(&[1, 2, 3]), &endpoints(&[1, 3, 4])), endpoints(&[1, 4, 3]));
+        assert_eq!(reassign_slots(&endpoints(&[1, 2, 3]), &endpoints(&[2, 3])), endpoints(&[3, 2]));
+        assert_eq!(reassign_slots(&endpoints(&[1, 2, 3]), &endpoints(&[1, 2])), endpoints(&[1, 2]));
+        assert_eq!(reassign_slots(&endpoints(&[1, 2, 3]), &[]), []);
+        assert_eq!(reassign_slots(&[], &endpoints(&[1, 1, 2])), endpoints(&[1, 1, 2]));
     }
 
     #[test]
     fn weighted_slots_are_proportional_and_bounded() {
-        assert_eq!(shares(&backends(&[1, 1])), endpoints(&[0, 1]));
-        assert_eq!(shares(&backends(&[1, 3])), endpoints(&[0, 1, 1, 1]));
-        assert_eq!(shares(&[]), []);
-        let count = |slots: &[SocketAddr], n: u8| slots.iter().filter(|one| **one == endpoints(&[n])[0]).count();
-        let rounded = shares(&backends(&[1, 999_983, 500_000]));
+        assert_eq!(weighted_slots(&backends(&[1, 1])), endpoints(&[0, 1]));
+        assert_eq!(weighted_slots(&backends(&[1, 3])), endpoints(&[0, 1, 1, 1]));
+        assert_eq!(weighted_slots(&[]), []);
+        let count =
+            |slots: &[SocketAddr], n: u8| slots.iter().filter(|candidate| **candidate == endpoints(&[n])[0]).count();
+        let rounded = weighted_slots(&backends(&[1, 999_983, 500_000]));
         assert!(rounded.len() <= 2_050, "{}", rounded.len());
         assert_eq!(count(&rounded, 0), 1, "the lowest weight keeps one slot");
         assert!((1_360..1_370).contains(&count(&rounded, 1)), "{}", count(&rounded, 1));
@@ -164,22 +169,22 @@ mod tests {
 
     #[test]
     fn maglev_table_is_full_balanced_and_stable() {
-        assert_eq!(maglev(&[]), []);
-        let ten = maglev(&backends(&[1; 10]));
+        assert_eq!(maglev_table(&[]), []);
+        let ten = maglev_table(&backends(&[1; 10]));
         assert_eq!(ten.len(), 4_093);
         let count = |table: &[SocketAddr], n: usize| {
             let address = backends(&[1; 10])[n].address;
-            table.iter().filter(|one| **one == address).count()
+            table.iter().filter(|candidate| **candidate == address).count()
         };
         for n in 0..10 {
             assert!((400..=420).contains(&count(&ten, n)), "{n}: {}", count(&ten, n));
         }
-        let nine = maglev(&backends(&[1; 9]));
+        let nine = maglev_table(&backends(&[1; 9]));
         let moved = ten.iter().zip(&nine).filter(|(old, new)| old != new).count();
         assert!((400..700).contains(&moved), "{moved} of 4093 slots changed when one of ten endpoints was removed");
-        let heavy = maglev(&backends(&[3, 1]));
+        let heavy = maglev_table(&backends(&[3, 1]));
         assert!((3_060..3_080).contains(&count(&heavy, 0)), "{}", count(&heavy, 0));
-        let extreme = maglev(&backends(&[1_000, 1]));
+        let extreme = maglev_table(&backends(&[1_000, 1]));
         assert!(count(&extreme, 1) >= 1 && count(&extreme, 1) < 40, "{}", count(&extreme, 1));
     }
 
@@ -187,23 +192,23 @@ mod tests {
         #[test]
         fn reassignment_is_complete_and_rewrites_few_slots(
             old in proptest::collection::vec(0..12_u8, 0..12),
-            wanted in proptest::collection::vec(0..12_u8, 0..12),
+            desired in proptest::collection::vec(0..12_u8, 0..12),
         ) {
-            let (old, wanted) = (endpoints(&old), endpoints(&wanted));
-            let slots = evolve(&old, &wanted);
+            let (old, desired) = (endpoints(&old), endpoints(&desired));
+            let slots = reassign_slots(&old, &desired);
             let sorted = |list: &[SocketAddr]| { let mut list = list.to_vec(); list.sort(); list };
-            prop_assert_eq!(sorted(&slots), sorted(&wanted));
-            let written = slots.iter().enumerate().filter(|(at, endpoint)| old.get(*at) != Some(endpoint)).count();
-            let mut gone = sorted(&old);
+            prop_assert_eq!(sorted(&slots), sorted(&desired));
+            let written = slots.iter().enumerate().filter(|(index, endpoint)| old.get(*index) != Some(endpoint)).count();
+            let mut removed = sorted(&old);
             let mut new = 0;
-            for endpoint in &wanted {
-                match gone.iter().position(|one| one == endpoint) {
-                    Some(at) => { gone.remove(at); }
+            for endpoint in &desired {
+                match removed.iter().position(|candidate| candidate == endpoint) {
+                    Some(index) => { removed.remove(index); }
                     None => new += 1,
                 }
             }
-            prop_assert!(written <= new + gone.len(), "{written} slots written for {new} added and {} removed endpoints", gone.len());
-            prop_assert_eq!(evolve(&slots, &wanted), slots);
+            prop_assert!(written <= new + removed.len(), "{written} slots written for {new} added and {} removed endpoints", removed.len());
+            prop_assert_eq!(reassign_slots(&slots, &desired), slots);
         }
     }
 }

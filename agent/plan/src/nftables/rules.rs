@@ -3,9 +3,9 @@
 //! The endpoints have already been selected in the [`PortPlan`]. The fixed rules of the table look up these elements.
 
 use crate::nftables::class::{Class, Classes};
-use crate::nftables::pool::{Pool, evolve, maglev, shares};
+use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
-use crate::service::{Backend, PortPlan, ports};
+use crate::service::{Backend, PortPlan, plan_ports};
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::Scheduler;
 use fairlead_proto::view::ServiceView;
@@ -13,6 +13,9 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+
+#[doc(hidden)]
+pub use crate::compat::nftables::rules::*;
 
 /// The set and map elements of one family, as (set, key) → data.
 pub type Elements = BTreeMap<(Set, Bytes), Bytes>;
@@ -39,9 +42,9 @@ pub struct Rules {
 
 /// [`Rules`] encoded to about a tenth of their size. A node stores the rules of every Service but rarely reads them.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Packed(Box<[u8]>);
+pub struct PackedRules(Box<[u8]>);
 
-impl Packed {
+impl PackedRules {
     /// Decodes the rules.
     #[must_use]
     pub fn unpack(&self) -> Rules {
@@ -50,14 +53,14 @@ impl Packed {
     }
 }
 
-impl From<&Rules> for Packed {
+impl From<&Rules> for PackedRules {
     fn from(rules: &Rules) -> Self {
         // Cannot fail: every field of `Rules` is serializable.
         Self(postcard::to_allocvec(rules).unwrap_or_default().into_boxed_slice())
     }
 }
 
-impl fmt::Debug for Packed {
+impl fmt::Debug for PackedRules {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.unpack().fmt(f)
     }
@@ -66,14 +69,14 @@ impl fmt::Debug for Packed {
 /// Allocates pool IDs in rotation, so that a freed ID is reused as late as possible. A packet that read the ID just
 /// before it was freed must not find another Service's endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Numbers {
+pub struct PoolIdAllocator {
     used: std::collections::BTreeSet<u32>,
     last: u32,
 }
 
-impl Numbers {
+impl PoolIdAllocator {
     /// Allocates a free ID, or returns `None` if all are in use.
-    pub fn give(&mut self) -> Option<u32> {
+    pub fn allocate(&mut self) -> Option<u32> {
         if self.used.len() >= POOL_MASK as usize {
             return None;
         }
@@ -86,12 +89,12 @@ impl Numbers {
     }
 
     /// Makes allocation continue after `id`, unless it is already past it.
-    pub fn go_past(&mut self, id: u32) {
+    pub fn advance_past(&mut self, id: u32) {
         self.last = self.last.max(id.min(POOL_MASK));
     }
 
     /// Reserves an ID that is in use in the kernel. Returns `false` if it is invalid or already reserved.
-    pub fn take(&mut self, id: u32) -> bool {
+    pub fn reserve(&mut self, id: u32) -> bool {
         id != 0 && id <= POOL_MASK && self.used.insert(id)
     }
 
@@ -108,14 +111,14 @@ impl Rules {
         view: &ServiceView,
         (facts, zone): (&NodeFacts, &str),
         old: Option<&Self>,
-        numbers: &mut Numbers,
+        pool_ids: &mut PoolIdAllocator,
     ) -> Self {
-        let mut of = |family| {
-            let plans = ports(view, facts, (zone, family));
+        let mut for_family = |family| {
+            let plans = plan_ports(view, facts, zone, family);
             let before = old.map_or(&[][..], |old| old.family(family));
-            plans.into_iter().map(|plan| Port::place(plan, before, numbers)).collect()
+            plans.into_iter().map(|plan| Port::with_pools(plan, before, pool_ids)).collect()
         };
-        Self { v4: of(Family::V4), v6: of(Family::V6) }
+        Self { v4: for_family(Family::V4), v6: for_family(Family::V6) }
     }
 
     /// Returns the ports of `family`.
@@ -156,7 +159,7 @@ impl Rules {
     pub fn elements(&self, family: Family, (facts, classes): (&NodeFacts, &Classes)) -> Elements {
         let mut elements = Elements::new();
         for port in self.family(family) {
-            port.elements(facts, classes, &mut elements);
+            port.add_elements(facts, classes, &mut elements);
         }
         elements
     }
@@ -168,20 +171,24 @@ impl Rules {
 }
 
 impl Port {
-    fn place(plan: PortPlan, before: &[Self], numbers: &mut Numbers) -> Self {
+    fn with_pools(plan: PortPlan, before: &[Self], pool_ids: &mut PoolIdAllocator) -> Self {
         // A different affinity setting needs a new pool: the affinity entries of the old pool do not apply to it.
-        let same = |port: &&Self| {
+        let is_same_port = |port: &&Self| {
             let key = |plan: &PortPlan| (plan.name.clone(), plan.protocol, plan.affinity_seconds);
             key(&port.plan) == key(&plan)
         };
-        let old = before.iter().find(same);
+        let old = before.iter().find(is_same_port);
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
                 return None;
             }
-            let id = old.map(|pool| pool.id).or_else(|| numbers.give())?;
+            let id = old.map(|pool| pool.id).or_else(|| pool_ids.allocate())?;
             let before = old.map_or(&[][..], |pool| &pool.slots);
-            let slots = if is_maglev(&plan) { maglev(endpoints) } else { evolve(before, &shares(endpoints)) };
+            let slots = if is_maglev(&plan) {
+                maglev_table(endpoints)
+            } else {
+                reassign_slots(before, &weighted_slots(endpoints))
+            };
             Some(Pool { id, slots })
         };
         let cluster = pool(old.and_then(|old| old.cluster.as_ref()), &plan.cluster);
@@ -202,33 +209,33 @@ impl Port {
         }
     }
 
-    fn elements(&self, facts: &NodeFacts, classes: &Classes, elements: &mut Elements) {
+    fn add_elements(&self, facts: &NodeFacts, classes: &Classes, elements: &mut Elements) {
         for pool in self.cluster.iter().chain(&self.local) {
-            self.pool(pool, classes, elements);
+            self.add_pool(pool, classes, elements);
         }
-        self.cluster_ips(elements);
+        self.add_cluster_ips(elements);
         for ip in self.plan.external_ips.iter().chain(&self.plan.load_balancer_ips) {
             let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
-            self.outside(&key, &Door::ADDRESS, elements);
+            self.add_external_frontend(&key, &FrontendSets::ADDRESS, elements);
         }
         if let Some(port) = self.plan.node_port {
-            self.outside(&Bytes::node_port(self.plan.protocol, port), &Door::NODE_PORT, elements);
+            self.add_external_frontend(&Bytes::node_port(self.plan.protocol, port), &FrontendSets::NODE_PORT, elements);
         }
         if !self.plan.source_ranges.is_empty() && self.plan.has_endpoints {
-            self.guard(facts, elements);
+            self.add_source_ranges(facts, elements);
         }
     }
 
-    fn pool(&self, pool: &Pool, classes: &Classes, elements: &mut Elements) {
+    fn add_pool(&self, pool: &Pool, classes: &Classes, elements: &mut Elements) {
         let Some(class) = classes.number(self.class(pool)) else {
             return;
         };
-        let word = u32::from(class) << CLASS_SHIFT | pool.id;
-        elements.insert((Set::Pools, Bytes::number(pool.id)), Bytes::number(word));
+        let tag = u32::from(class) << CLASS_SHIFT | pool.id;
+        elements.insert((Set::Pools, Bytes::number(pool.id)), Bytes::number(tag));
         for (slot, endpoint) in (0..).zip(&pool.slots) {
             elements
                 .insert((Set::Endpoints(self.plan.protocol), Bytes::slot(pool.id, slot)), Bytes::endpoint(*endpoint));
-            let pair = Bytes::address(endpoint.ip()).from_net(endpoint.ip().into());
+            let pair = Bytes::address(endpoint.ip()).with_network(endpoint.ip().into());
             elements.insert((Set::Hairpins, pair), Bytes::none());
         }
         if let Some(seconds) = self.plan.affinity_seconds {
@@ -236,62 +243,65 @@ impl Port {
         }
     }
 
-    fn cluster_ips(&self, elements: &mut Elements) {
+    fn add_cluster_ips(&self, elements: &mut Elements) {
         let pool = if self.plan.internal_local { &self.local } else { &self.cluster };
         for ip in &self.plan.cluster_ips {
             let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
             elements.insert((Set::ClusterIps, Bytes::address(*ip)), Bytes::none());
             match pool {
                 Some(pool) => elements.insert((Set::Frontends, key), Bytes::number(pool.id)),
-                None => elements.insert((self.refusal(self.plan.internal_local, &Door::ADDRESS), key), Bytes::none()),
+                None => elements.insert(
+                    (self.no_endpoints_set(self.plan.internal_local, &FrontendSets::ADDRESS), key),
+                    Bytes::none(),
+                ),
             };
         }
     }
 
     /// Adds the elements of an external IP, load-balancer IP or NodePort.
-    fn outside(&self, key: &Bytes, door: &Door, elements: &mut Elements) {
+    fn add_external_frontend(&self, key: &Bytes, sets: &FrontendSets, elements: &mut Elements) {
         let mut put = |set, data| elements.insert((set, key.clone()), data);
         if let Some(pool) = &self.cluster {
-            put(door.anyone, Bytes::number(pool.id));
+            put(sets.cluster_pools, Bytes::number(pool.id));
         }
         if !self.plan.external_local {
             if self.cluster.is_some() {
-                put(door.masqueraded, Bytes::none());
+                put(sets.masqueraded, Bytes::none());
             } else {
-                put(door.rejected, Bytes::none());
+                put(sets.rejected, Bytes::none());
             }
             return;
         }
-        put(door.local_policy, Bytes::none());
+        put(sets.local_policy, Bytes::none());
         match &self.local {
-            Some(pool) => put(door.outside, Bytes::number(pool.id)),
-            None => put(self.refusal(true, door), Bytes::none()),
+            Some(pool) => put(sets.local_pools, Bytes::number(pool.id)),
+            None => put(self.no_endpoints_set(true, sets), Bytes::none()),
         };
     }
 
     /// Returns the set for a frontend with no eligible endpoint. Traffic is rejected if the Service has no endpoints at
     /// all. If only the `Local` policy excludes them, it is dropped instead, because a retry may reach a node that has
     /// one.
-    fn refusal(&self, local: bool, door: &Door) -> Set {
-        if local && self.plan.has_endpoints { door.dropped } else { door.rejected }
+    fn no_endpoints_set(&self, local_policy: bool, sets: &FrontendSets) -> Set {
+        if local_policy && self.plan.has_endpoints { sets.dropped } else { sets.rejected }
     }
 
-    fn guard(&self, facts: &NodeFacts, elements: &mut Elements) {
+    fn add_source_ranges(&self, facts: &NodeFacts, elements: &mut Elements) {
         let ranges = &self.plan.source_ranges;
-        let node = ranges.iter().any(|net| facts.node_ips.iter().any(|ip| net.contains(ip)));
+        let allows_node = ranges.iter().any(|net| facts.node_ips.iter().any(|ip| net.contains(ip)));
         for ip in &self.plan.load_balancer_ips {
             let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
             // If the node is an allowed source, its own connections may have the load-balancer IP as their source.
-            let own = node.then(|| IpNet::from(*ip));
-            for net in ranges.iter().copied().chain(own) {
-                elements.insert((Set::Ranges(net.prefix_len()), key.from_net(net)), Bytes::none());
+            let load_balancer_source = allows_node.then(|| IpNet::from(*ip));
+            for net in ranges.iter().copied().chain(load_balancer_source) {
+                elements.insert((Set::Ranges(net.prefix_len()), key.with_network(net)), Bytes::none());
             }
             elements.insert((Set::Guarded, key), Bytes::none());
         }
         if let Some(port) = self.plan.node_port {
             let key = Bytes::node_port(self.plan.protocol, port);
             for net in ranges {
-                elements.insert((Set::NodePortRanges(net.prefix_len()), key.from_net(*net)), Bytes::none());
+                elements.insert((Set::NodePortRanges(net.prefix_len()), key.with_network(*net)), Bytes::none());
             }
             elements.insert((Set::GuardedNodePorts, key), Bytes::none());
         }
@@ -306,27 +316,27 @@ pub fn is_maglev(plan: &PortPlan) -> bool {
 }
 
 /// The sets and maps for one kind of frontend: an address and port, or a NodePort.
-struct Door {
-    anyone: Set,
-    outside: Set,
+struct FrontendSets {
+    cluster_pools: Set,
+    local_pools: Set,
     masqueraded: Set,
     local_policy: Set,
     rejected: Set,
     dropped: Set,
 }
 
-impl Door {
+impl FrontendSets {
     const ADDRESS: Self = Self {
-        anyone: Set::Frontends,
-        outside: Set::Outside,
+        cluster_pools: Set::Frontends,
+        local_pools: Set::Outside,
         masqueraded: Set::Masqueraded,
         local_policy: Set::LocalPolicy,
         rejected: Set::Rejected,
         dropped: Set::Dropped,
     };
     const NODE_PORT: Self = Self {
-        anyone: Set::NodePorts,
-        outside: Set::OutsideNodePorts,
+        cluster_pools: Set::NodePorts,
+        local_pools: Set::OutsideNodePorts,
         masqueraded: Set::MasqueradedNodePorts,
         local_policy: Set::LocalPolicyNodePorts,
         rejected: Set::RejectedNodePorts,

@@ -9,12 +9,15 @@ use ipnet::IpNet;
 use smallvec::SmallVec;
 use std::net::{IpAddr, SocketAddr};
 
+#[doc(hidden)]
+pub use crate::compat::nftables::set::*;
+
 /// The bits of a pool tag that hold the pool ID. The remaining bits hold the class number.
 pub const POOL_MASK: u32 = 0x000f_ffff;
 /// The bit offset of the class number in a pool tag.
 pub const CLASS_SHIFT: u32 = 20;
 /// The highest class number. Number 0 means no class.
-pub const MOST_CLASSES: u16 = 0xfff;
+pub const MAX_CLASSES: u16 = 0xfff;
 
 /// A set or map in one family's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -124,7 +127,7 @@ impl Set {
 
     /// Returns the set that has `name`, if any.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         let number = |prefix: &str| name.strip_prefix(prefix).and_then(|rest| rest.parse::<u32>().ok());
         let length = |prefix: &str| number(prefix).and_then(|number| u8::try_from(number).ok());
         let fixed = Self::FIXED.into_iter().find(|set| set.name() == name);
@@ -241,7 +244,7 @@ impl Bytes {
 
     /// Copies bytes read from the kernel and pads them to a multiple of four.
     #[must_use]
-    pub fn read(bytes: &[u8]) -> Self {
+    pub fn from_kernel(bytes: &[u8]) -> Self {
         let mut padded = Self::copy(bytes);
         padded.0.resize(bytes.len().next_multiple_of(4), 0);
         padded
@@ -256,7 +259,7 @@ impl Bytes {
     /// Encodes a (pool, slot) key.
     #[must_use]
     pub fn slot(pool: u32, slot: u32) -> Self {
-        Self::number(pool).and(&Self::number(slot))
+        Self::number(pool).concat(&Self::number(slot))
     }
 
     /// Encodes an IP address.
@@ -271,25 +274,25 @@ impl Bytes {
     /// Encodes a (protocol, port) key.
     #[must_use]
     pub fn node_port(protocol: Protocol, port: u16) -> Self {
-        Self::copy(&[protocol_number(protocol), 0, 0, 0]).and(&Self::port(port))
+        Self::copy(&[protocol_number(protocol), 0, 0, 0]).concat(&Self::port(port))
     }
 
     /// Encodes an (address, protocol, port) key.
     #[must_use]
     pub fn frontend(address: IpAddr, protocol: Protocol, port: u16) -> Self {
-        Self::address(address).and(&Self::node_port(protocol, port))
+        Self::address(address).concat(&Self::node_port(protocol, port))
     }
 
     /// Encodes an endpoint as (address, port).
     #[must_use]
     pub fn endpoint(endpoint: SocketAddr) -> Self {
-        Self::address(endpoint.ip()).and(&Self::port(endpoint.port()))
+        Self::address(endpoint.ip()).concat(&Self::port(endpoint.port()))
     }
 
     /// Returns a copy with the network address of `net` appended.
     #[must_use]
-    pub fn from_net(&self, net: IpNet) -> Self {
-        self.clone().and(&Self::address(net.network()))
+    pub fn with_network(&self, net: IpNet) -> Self {
+        self.clone().concat(&Self::address(net.network()))
     }
 
     /// Returns the encoded bytes.
@@ -300,8 +303,8 @@ impl Bytes {
 
     /// Decodes the number at byte `offset`.
     #[must_use]
-    pub fn number_at(&self, at: usize) -> Option<u32> {
-        let bytes: [u8; 4] = self.0.get(at..at + 4)?.try_into().ok()?;
+    pub fn number_at(&self, offset: usize) -> Option<u32> {
+        let bytes: [u8; 4] = self.0.get(offset..offset + 4)?.try_into().ok()?;
         Some(u32::from_ne_bytes(bytes))
     }
 
@@ -315,8 +318,8 @@ impl Bytes {
 
     /// Decodes the IP address at byte `offset`.
     #[must_use]
-    pub fn to_address(&self, family: Family, at: usize) -> Option<IpAddr> {
-        let bytes = self.0.get(at..at + address_bytes(family))?;
+    pub fn to_address(&self, family: Family, offset: usize) -> Option<IpAddr> {
+        let bytes = self.0.get(offset..offset + address_bytes(family))?;
         match family {
             Family::V4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
             Family::V6 => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
@@ -332,8 +335,8 @@ impl Bytes {
         Self(SmallVec::from_slice(bytes))
     }
 
-    fn and(mut self, more: &Self) -> Self {
-        self.0.extend_from_slice(&more.0);
+    fn concat(mut self, other: &Self) -> Self {
+        self.0.extend_from_slice(&other.0);
         self
     }
 }
@@ -353,10 +356,10 @@ mod tests {
     fn set_names_round_trip() {
         let all = Set::FIXED.into_iter().chain([Set::Sticky(10_800), Set::Ranges(24), Set::NodePortRanges(0)]);
         for set in all {
-            assert_eq!(Set::named(&set.name()), Some(set));
+            assert_eq!(Set::from_name(&set.name()), Some(set));
         }
-        assert_eq!(Set::named("picks"), None);
-        assert_eq!(Set::named("ranges-999"), None);
+        assert_eq!(Set::from_name("picks"), None);
+        assert_eq!(Set::from_name("ranges-999"), None);
     }
 
     #[test]
@@ -364,10 +367,10 @@ mod tests {
         let key = Bytes::frontend("10.96.0.10".parse().unwrap(), Protocol::Tcp, 80);
         assert_eq!(key.as_slice(), [10, 96, 0, 10, 6, 0, 0, 0, 0, 80, 0, 0]);
         let endpoint: SocketAddr = "10.244.1.2:8080".parse().unwrap();
-        assert_eq!(Bytes::read(&[10, 244, 1, 2, 0x1f, 0x90]).to_endpoint(Family::V4), Some(endpoint));
+        assert_eq!(Bytes::from_kernel(&[10, 244, 1, 2, 0x1f, 0x90]).to_endpoint(Family::V4), Some(endpoint));
         assert_eq!(Bytes::slot(7, 1).number_at(4), Some(1));
-        let six: SocketAddr = "[fd00::1]:53".parse().unwrap();
-        assert_eq!(Bytes::endpoint(six).to_endpoint(Family::V6), Some(six));
-        assert_eq!(Bytes::endpoint(six).to_endpoint(Family::V4).map(|e| e.port()), Some(0));
+        let ipv6: SocketAddr = "[fd00::1]:53".parse().unwrap();
+        assert_eq!(Bytes::endpoint(ipv6).to_endpoint(Family::V6), Some(ipv6));
+        assert_eq!(Bytes::endpoint(ipv6).to_endpoint(Family::V4).map(|e| e.port()), Some(0));
     }
 }

@@ -8,17 +8,17 @@ use crate::flows;
 use crate::nftables::class::{Class, Classes};
 use crate::nftables::diff;
 use crate::nftables::op::Op;
-use crate::nftables::rules::{Elements, Numbers, Port, Rules};
+use crate::nftables::rules::{Elements, PoolIdAllocator, Port, Rules};
 use crate::nftables::set::{Bytes, Set};
-use crate::nftables::structure::{Needs, Structure, structure};
+use crate::nftables::structure::{RequiredFeatures, Structure, desired_structure};
 use crate::{Family, NodeFacts};
-use fairlead_proto::view::{NamespacedName, tighten};
+use fairlead_proto::view::{NamespacedName, shrink_map};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// One Service's rules before and after a change.
 #[derive(Clone, Copy)]
-pub struct Step<'a> {
+pub struct ServiceChange<'a> {
     /// The Service's name.
     pub name: &'a NamespacedName,
     /// The previous rules, if any.
@@ -29,16 +29,16 @@ pub struct Step<'a> {
 
 /// Tracks the resources that Services share in nftables mode.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Book {
+pub struct SharedResources {
     /// The allocator of pool IDs.
-    pub numbers: Numbers,
-    v4: Page,
-    v6: Page,
+    pub numbers: PoolIdAllocator,
+    v4: FamilyResources,
+    v6: FamilyResources,
 }
 
 /// The shared resources of one family's table.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Page {
+pub struct FamilyResources {
     /// Whether a Service has needed the table since the resources were last rebuilt.
     pub in_use: bool,
     /// The pool classes and their numbers.
@@ -52,10 +52,10 @@ pub struct Page {
     claims: BTreeMap<(Set, Bytes), BTreeMap<NamespacedName, Bytes>>,
 }
 
-impl Book {
+impl SharedResources {
     /// Returns the resources of `family`.
     #[must_use]
-    pub fn page(&self, family: Family) -> &Page {
+    pub fn family(&self, family: Family) -> &FamilyResources {
         match family {
             Family::V4 => &self.v4,
             Family::V6 => &self.v6,
@@ -63,7 +63,7 @@ impl Book {
     }
 
     /// Returns the resources of `family` for modification.
-    pub fn page_mut(&mut self, family: Family) -> &mut Page {
+    pub fn family_mut(&mut self, family: Family) -> &mut FamilyResources {
         match family {
             Family::V4 => &mut self.v4,
             Family::V6 => &mut self.v6,
@@ -71,64 +71,64 @@ impl Book {
     }
 
     /// Releases excess memory after many Services have been registered.
-    pub fn tighten(&mut self) {
+    pub fn shrink_to_fit(&mut self) {
         for family in Family::ALL {
-            tighten(&mut self.page_mut(family).hairpins);
+            shrink_map(&mut self.family_mut(family).hairpins);
         }
     }
 
     /// Records one Service's change and appends the operations that apply it.
     ///
     /// Returns `false` if the class numbers are exhausted. A full diff is then required to free the unused ones.
-    pub fn change(&mut self, step: Step<'_>, facts: &NodeFacts, ops: &mut Vec<Op>) -> bool {
+    pub fn apply_change(&mut self, change: ServiceChange<'_>, facts: &NodeFacts, ops: &mut Vec<Op>) -> bool {
         let mut complete = true;
         for family in Family::ALL {
-            let mut writer = Writer { page: self.page_mut(family), family, facts, ops };
-            complete &= writer.change(step);
+            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, ops };
+            complete &= writer.apply_change(change);
         }
-        let kept: BTreeSet<u32> = step.new.into_iter().flat_map(Rules::pools).map(|pool| pool.id).collect();
-        for pool in step.old.into_iter().flat_map(Rules::pools).filter(|pool| !kept.contains(&pool.id)) {
+        let retained_ids: BTreeSet<u32> = change.new.into_iter().flat_map(Rules::pools).map(|pool| pool.id).collect();
+        for pool in change.old.into_iter().flat_map(Rules::pools).filter(|pool| !retained_ids.contains(&pool.id)) {
             self.numbers.free(pool.id);
         }
         complete
     }
 
     /// Registers a new Service without generating operations, for use before a full diff.
-    pub fn take_in(&mut self, name: &NamespacedName, rules: &Rules, facts: &NodeFacts) {
-        let step = Step { name, old: None, new: Some(rules) };
+    pub fn register(&mut self, name: &NamespacedName, rules: &Rules, facts: &NodeFacts) {
+        let change = ServiceChange { name, old: None, new: Some(rules) };
         for family in Family::ALL.into_iter().filter(|family| !rules.family(*family).is_empty()) {
             let ops = &mut Vec::new();
-            let mut writer = Writer { page: self.page_mut(family), family, facts, ops };
-            writer.grow(step);
-            let mut elements = writer.elements(step.new);
+            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, ops };
+            writer.extend_structure(change);
+            let mut elements = writer.elements(change.new);
             let shared = split_shared(&mut elements, rules.family(family), family);
-            writer.shared(name, &Elements::new(), &shared);
+            writer.diff_shared_elements(name, &Elements::new(), &shared);
         }
     }
 }
 
-impl Page {
+impl FamilyResources {
     /// Returns the desired structure of the table: everything except its elements.
     #[must_use]
     pub fn structure(&self, family: Family, facts: &NodeFacts) -> Structure {
-        let needs = Needs {
+        let needs = RequiredFeatures {
             classes: self.classes.iter().map(|(class, number)| (number, class)).collect(),
             affinities: self.affinities.clone(),
             ranges: self.ranges.clone(),
             node_port_ranges: self.node_port_ranges.clone(),
         };
-        structure(family, facts, &needs)
+        desired_structure(family, facts, &needs)
     }
 
     /// Assigns `class` the number that it has in the kernel, unless either is already assigned.
-    pub fn adopt(&mut self, class: Class, number: u16) {
+    pub fn adopt_class(&mut self, class: Class, number: u16) {
         if self.classes.adopt(class, number) {
             self.affinities.extend(class.affinity);
         }
     }
 
     /// Returns the shared elements, each with its effective data.
-    pub fn shared(&self) -> impl Iterator<Item = ((Set, &Bytes), &Bytes)> {
+    pub fn shared_elements(&self) -> impl Iterator<Item = ((Set, &Bytes), &Bytes)> {
         const NONE: &Bytes = &Bytes::NONE;
         let hairpins = self.hairpins.keys().map(|key| ((Set::Hairpins, key), NONE));
         let claimed = self.claims.iter().filter_map(|((set, key), claims)| {
@@ -142,7 +142,7 @@ impl Page {
 /// Removes the elements that other Services may also need from `elements`, and returns them.
 #[must_use]
 pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> Elements {
-    let own: BTreeSet<IpAddr> = ports.iter().flat_map(|port| port.plan.cluster_ips.iter().copied()).collect();
+    let cluster_ips: BTreeSet<IpAddr> = ports.iter().flat_map(|port| port.plan.cluster_ips.iter().copied()).collect();
     let is_shared = |(set, key): &(Set, Bytes)| match set {
         Set::Hairpins => true,
         Set::Frontends
@@ -152,7 +152,7 @@ pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> 
         | Set::Guarded
         | Set::Rejected
         | Set::Dropped
-        | Set::Ranges(_) => key.to_address(family, 0).is_none_or(|address| !own.contains(&address)),
+        | Set::Ranges(_) => key.to_address(family, 0).is_none_or(|address| !cluster_ips.contains(&address)),
         _ => false,
     };
     let mut shared = Elements::new();
@@ -167,87 +167,87 @@ pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> 
 }
 
 /// Applies a [`ServiceChange`] to one family's resources and appends the resulting operations.
-struct Writer<'a> {
-    page: &'a mut Page,
+struct OpWriter<'a> {
+    resources: &'a mut FamilyResources,
     family: Family,
     facts: &'a NodeFacts,
     ops: &'a mut Vec<Op>,
 }
 
-impl Writer<'_> {
-    fn change(&mut self, step: Step<'_>) -> bool {
+impl OpWriter<'_> {
+    fn apply_change(&mut self, change: ServiceChange<'_>) -> bool {
         let ports = |rules: Option<&'_ Rules>| rules.map_or(0, |rules| rules.family(self.family).len());
-        if ports(step.old) == 0 && ports(step.new) == 0 {
+        if ports(change.old) == 0 && ports(change.new) == 0 {
             return true;
         }
-        let complete = self.grow(step);
-        let (mut before, mut after) = (self.elements(step.old), self.elements(step.new));
-        self.flows(step);
+        let complete = self.extend_structure(change);
+        let (mut before, mut after) = (self.elements(change.old), self.elements(change.new));
+        self.delete_stale_flows(change);
         let split = |elements: &mut Elements, rules: Option<&Rules>| {
             split_shared(elements, rules.map_or(&[], |rules| rules.family(self.family)), self.family)
         };
-        let (shared_before, shared_after) = (split(&mut before, step.old), split(&mut after, step.new));
-        self.shared(step.name, &shared_before, &shared_after);
-        self.write(&before, &after);
-        self.purge(step);
+        let (shared_before, shared_after) = (split(&mut before, change.old), split(&mut after, change.new));
+        self.diff_shared_elements(change.name, &shared_before, &shared_after);
+        self.diff_elements(&before, &after);
+        self.purge_affinity(change);
         complete
     }
 
     fn elements(&self, rules: Option<&Rules>) -> Elements {
-        let context = (self.facts, &self.page.classes);
+        let context = (self.facts, &self.resources.classes);
         rules.map(|rules| rules.elements(self.family, context)).unwrap_or_default()
     }
 
     /// Creates the table, classes, sets and rules that the new version of the Service requires. Returns `false` if the
     /// class numbers are exhausted.
-    fn grow(&mut self, step: Step<'_>) -> bool {
-        let Some(new) = step.new.filter(|new| !new.family(self.family).is_empty()) else {
+    fn extend_structure(&mut self, change: ServiceChange<'_>) -> bool {
+        let Some(new) = change.new.filter(|new| !new.family(self.family).is_empty()) else {
             return true;
         };
-        let mut next = Needs::default();
+        let mut required = RequiredFeatures::default();
         let mut missing: Vec<Class> =
-            new.classes(self.family).filter(|class| self.page.classes.number(*class).is_none()).collect();
+            new.classes(self.family).filter(|class| self.resources.classes.number(*class).is_none()).collect();
         missing.sort_unstable();
         missing.dedup();
         for port in new.family(self.family) {
-            next.affinities.extend(port.plan.affinity_seconds);
+            required.affinities.extend(port.plan.affinity_seconds);
             if port.plan.has_endpoints {
                 let lengths = port.plan.source_ranges.iter().map(ipnet::IpNet::prefix_len);
-                next.node_port_ranges.extend(port.plan.node_port.into_iter().flat_map(|_| lengths.clone()));
-                next.ranges.extend(lengths);
+                required.node_port_ranges.extend(port.plan.node_port.into_iter().flat_map(|_| lengths.clone()));
+                required.ranges.extend(lengths);
                 // The node itself may connect with the load-balancer IP as its source, which needs a single-address
                 // range.
-                next.ranges.extend((!port.plan.source_ranges.is_empty()).then_some(host_length(self.family)));
+                required.ranges.extend((!port.plan.source_ranges.is_empty()).then_some(host_prefix_len(self.family)));
             }
         }
-        let page = &mut *self.page;
-        let same = page.in_use
+        let resources = &mut *self.resources;
+        let unchanged = resources.in_use
             && missing.is_empty()
-            && next.affinities.is_subset(&page.affinities)
-            && next.ranges.is_subset(&page.ranges)
-            && next.node_port_ranges.is_subset(&page.node_port_ranges);
-        if same {
+            && required.affinities.is_subset(&resources.affinities)
+            && required.ranges.is_subset(&resources.ranges)
+            && required.node_port_ranges.is_subset(&resources.node_port_ranges);
+        if unchanged {
             return true;
         }
-        let before = if page.in_use { page.structure(self.family, self.facts) } else { Structure::default() };
-        if !page.in_use {
+        let before = if resources.in_use { resources.structure(self.family, self.facts) } else { Structure::default() };
+        if !resources.in_use {
             self.ops.push(Op::Table { family: self.family });
         }
-        page.in_use = true;
-        page.affinities.append(&mut next.affinities);
-        page.ranges.append(&mut next.ranges);
-        page.node_port_ranges.append(&mut next.node_port_ranges);
-        let complete = missing.into_iter().all(|class| page.classes.add(class));
-        let after = page.structure(self.family, self.facts);
-        diff::build(self.family, &before, &after, self.ops);
+        resources.in_use = true;
+        resources.affinities.append(&mut required.affinities);
+        resources.ranges.append(&mut required.ranges);
+        resources.node_port_ranges.append(&mut required.node_port_ranges);
+        let complete = missing.into_iter().all(|class| resources.classes.add(class));
+        let after = resources.structure(self.family, self.facts);
+        diff::build_structure(self.family, &before, &after, self.ops);
         complete
     }
 
-    fn write(&mut self, before: &Elements, after: &Elements) {
+    fn diff_elements(&mut self, before: &Elements, after: &Elements) {
         for ((set, key), data) in after {
             match before.get(&(*set, key.clone())) {
                 Some(old) if old == data => {}
-                old => self.put((*set, key), data, old.is_some()),
+                old => self.put(*set, key, data, old.is_some()),
             }
         }
         for (set, key) in before.keys().filter(|key| !after.contains_key(*key)) {
@@ -255,7 +255,7 @@ impl Writer<'_> {
         }
     }
 
-    fn put(&mut self, (set, key): (Set, &Bytes), data: &Bytes, replaces: bool) {
+    fn put(&mut self, set: Set, key: &Bytes, data: &Bytes, replaces: bool) {
         self.ops.push(Op::Put { family: self.family, set, key: key.clone(), data: data.clone(), replaces });
     }
 
@@ -263,34 +263,34 @@ impl Writer<'_> {
         self.ops.push(Op::Remove { family: self.family, set, key: key.clone() });
     }
 
-    fn shared(&mut self, name: &NamespacedName, before: &Elements, after: &Elements) {
+    fn diff_shared_elements(&mut self, name: &NamespacedName, before: &Elements, after: &Elements) {
         let keys: BTreeSet<_> = before.keys().chain(after.keys()).collect();
         for key in keys {
             if key.0 == Set::Hairpins {
-                self.hairpin(&key.1, (before.contains_key(key), after.contains_key(key)));
+                self.update_hairpin(&key.1, before.contains_key(key), after.contains_key(key));
             } else {
-                self.claim(name, key, after.get(key));
+                self.update_claim(name, key, after.get(key));
             }
         }
     }
 
-    fn hairpin(&mut self, key: &Bytes, (before, after): (bool, bool)) {
-        let count = self.page.hairpins.get(key).copied().unwrap_or_default();
-        let next = (count + u32::from(after)).saturating_sub(u32::from(before));
-        if next == 0 {
-            self.page.hairpins.remove(key);
+    fn update_hairpin(&mut self, key: &Bytes, was_needed: bool, is_needed: bool) {
+        let count = self.resources.hairpins.get(key).copied().unwrap_or_default();
+        let new_count = (count + u32::from(is_needed)).saturating_sub(u32::from(was_needed));
+        if new_count == 0 {
+            self.resources.hairpins.remove(key);
         } else {
-            self.page.hairpins.insert(key.clone(), next);
+            self.resources.hairpins.insert(key.clone(), new_count);
         }
-        match (count, next) {
-            (0, 1..) => self.put((Set::Hairpins, key), &Bytes::NONE, false),
+        match (count, new_count) {
+            (0, 1..) => self.put(Set::Hairpins, key, &Bytes::NONE, false),
             (1.., 0) => self.remove(Set::Hairpins, key),
             _ => {}
         }
     }
 
-    fn claim(&mut self, name: &NamespacedName, key: &(Set, Bytes), data: Option<&Bytes>) {
-        let claims = self.page.claims.entry(key.clone()).or_default();
+    fn update_claim(&mut self, name: &NamespacedName, key: &(Set, Bytes), data: Option<&Bytes>) {
+        let claims = self.resources.claims.entry(key.clone()).or_default();
         let before = claims.first_key_value().map(|(_, data)| data.clone());
         match data {
             Some(data) => claims.insert(name.clone(), data.clone()),
@@ -298,11 +298,11 @@ impl Writer<'_> {
         };
         let after = claims.first_key_value().map(|(_, data)| data.clone());
         if claims.is_empty() {
-            self.page.claims.remove(key);
+            self.resources.claims.remove(key);
         }
         match (before, after) {
             (before, Some(after)) if before.as_ref() != Some(&after) => {
-                self.put((key.0, &key.1), &after, before.is_some());
+                self.put(key.0, &key.1, &after, before.is_some());
             }
             (Some(_), None) => self.remove(key.0, &key.1),
             _ => {}
@@ -310,32 +310,32 @@ impl Writer<'_> {
     }
 
     /// Appends operations that delete the session affinity entries of endpoints that left their pool.
-    fn purge(&mut self, step: Step<'_>) {
+    fn purge_affinity(&mut self, change: ServiceChange<'_>) {
         let after: BTreeMap<u32, &[_]> =
-            step.new.into_iter().flat_map(Rules::pools).map(|pool| (pool.id, pool.slots.as_slice())).collect();
-        for port in step.old.into_iter().flat_map(|old| old.family(self.family)) {
+            change.new.into_iter().flat_map(Rules::pools).map(|pool| (pool.id, pool.slots.as_slice())).collect();
+        for port in change.old.into_iter().flat_map(|old| old.family(self.family)) {
             let Some(seconds) = port.plan.affinity_seconds else {
                 continue;
             };
             for pool in port.cluster.iter().chain(&port.local) {
-                let stays = after.get(&pool.id).copied().unwrap_or_default();
-                let gone: BTreeSet<_> = pool.slots.iter().filter(|endpoint| !stays.contains(endpoint)).collect();
+                let remaining = after.get(&pool.id).copied().unwrap_or_default();
+                let removed: BTreeSet<_> = pool.slots.iter().filter(|endpoint| !remaining.contains(endpoint)).collect();
                 let purge = |endpoint| Op::Purge { family: self.family, seconds, pool: pool.id, endpoint };
-                self.ops.extend(gone.into_iter().copied().map(purge));
+                self.ops.extend(removed.into_iter().copied().map(purge));
             }
         }
     }
 
-    fn flows(&mut self, step: Step<'_>) {
+    fn delete_stale_flows(&mut self, change: ServiceChange<'_>) {
         let bindings = |rules: Option<&Rules>| {
             flows::bindings(rules.into_iter().flat_map(|rules| rules.family(self.family)).map(|port| &port.plan))
         };
-        let stale = flows::stale(&bindings(step.old), &bindings(step.new), (self.family, self.facts));
+        let stale = flows::stale_flows(&bindings(change.old), &bindings(change.new), (self.family, self.facts));
         self.ops.extend(stale.into_iter().map(Op::Forget));
     }
 }
 
-fn host_length(family: Family) -> u8 {
+fn host_prefix_len(family: Family) -> u8 {
     match family {
         Family::V4 => 32,
         Family::V6 => 128,

@@ -23,12 +23,15 @@ use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[doc(hidden)]
+pub use crate::compat::nftables::structure::*;
+
 /// The name of Fairlead's table in each family.
 pub const TABLE: &str = "fairlead";
 /// The name of the verdict map from class numbers to their chains.
 pub const PICKS: &str = "picks";
 /// The maximum number of session affinity entries for each distinct timeout.
-pub const MOST_CLIENTS: u32 = 262_144;
+pub const MAX_AFFINITY_CLIENTS: u32 = 262_144;
 
 /// The hook priorities of destination and source NAT.
 const DSTNAT: i32 = -100;
@@ -39,7 +42,7 @@ const MAGLEV_SEED: &str = "0xf41e4d";
 
 /// The features in use that require additional sets, chains or rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct RequiredFeatures {
     /// The pool classes, by number.
     pub classes: BTreeMap<u16, Class>,
     /// The session affinity timeouts, in seconds.
@@ -63,23 +66,23 @@ pub struct Structure {
 
 /// Returns the desired structure of the table for `family`.
 #[must_use]
-pub fn structure(family: Family, facts: &NodeFacts, needs: &Needs) -> Structure {
-    let writer = Writer { family, facts, needs };
+pub fn desired_structure(family: Family, facts: &NodeFacts, required: &RequiredFeatures) -> Structure {
+    let builder = StructureBuilder { family, facts, required };
     let mut structure = Structure::default();
-    writer.sets(&mut structure.sets);
-    writer.fixed_chains(&mut structure.chains);
-    for (number, class) in &needs.classes {
-        structure.chains.insert(class.chain(), writer.pick(*class));
-        structure.picks.insert(*number, class.chain());
+    builder.add_sets(&mut structure.sets);
+    builder.add_fixed_chains(&mut structure.chains);
+    for (number, class) in &required.classes {
+        structure.chains.insert(class.chain_name(), builder.pick_rules(*class));
+        structure.picks.insert(*number, class.chain_name());
     }
     structure
 }
 
 /// Returns operations that create a table with one instance of each feature, to test whether the kernel supports them.
 #[must_use]
-pub fn sample(family: Family) -> Vec<Op> {
+pub fn feature_probe_ops(family: Family) -> Vec<Op> {
     let plain = Class { protocol: Protocol::Tcp, slots: 2, maglev: false, affinity: None };
-    let needs = Needs {
+    let required = RequiredFeatures {
         classes: BTreeMap::from([
             (1, plain),
             (2, Class { affinity: Some(60), ..plain }),
@@ -90,7 +93,12 @@ pub fn sample(family: Family) -> Vec<Op> {
         node_port_ranges: BTreeSet::from([24]),
     };
     let mut ops = vec![Op::Table { family }];
-    diff::build(family, &Structure::default(), &structure(family, &NodeFacts::default(), &needs), &mut ops);
+    diff::build_structure(
+        family,
+        &Structure::default(),
+        &desired_structure(family, &NodeFacts::default(), &required),
+        &mut ops,
+    );
     ops
 }
 
@@ -101,7 +109,7 @@ pub fn hook_line(kind: &str, hook: &str, priority: i32, policy: &str) -> String 
 }
 
 /// Matches the connections that a `pick` chain translated.
-fn is_service_flow() -> String {
+fn service_flow_match() -> String {
     format!("ct mark & {SERVICE_FLOW_MARK:#010x} == {SERVICE_FLOW_MARK:#010x}")
 }
 
@@ -111,80 +119,94 @@ pub fn declaration(family: Family, name: &str) -> Option<Vec<String>> {
     if name == PICKS {
         return Some(vec!["type classid : verdict".to_owned()]);
     }
-    if let Some(set) = Set::named(name) {
+    if let Some(set) = Set::from_name(name) {
         return Some(set.declaration(family));
     }
     let seconds: u32 = name.rsplit_once('-')?.1.parse().ok()?;
-    let holds_ports = client_maps(seconds).iter().position(|map| map == name)? == 1;
+    let holds_ports = affinity_map_names(seconds).iter().position(|map| map == name)? == 1;
     let kind = match (family, holds_ports) {
         (Family::V4, false) => "type classid . ipv4_addr : ipv4_addr",
         (Family::V4, true) => "type classid . ipv4_addr : inet_service",
         (Family::V6, false) => "typeof meta priority . @nh,96,96 : ip6 daddr",
         (Family::V6, true) => "typeof meta priority . @nh,96,96 : th dport",
     };
-    let timeout = format!("timeout {}", duration(seconds));
-    Some(vec![kind.to_owned(), format!("size {MOST_CLIENTS}"), "flags dynamic,timeout".to_owned(), timeout])
+    let timeout = format!("timeout {}", render_duration(seconds));
+    Some(vec![kind.to_owned(), format!("size {MAX_AFFINITY_CLIENTS}"), "flags dynamic,timeout".to_owned(), timeout])
 }
 
 /// Returns the names of the two session affinity maps for a timeout: client → endpoint address, and client → endpoint
 /// port.
 #[must_use]
-pub fn client_maps(seconds: u32) -> [String; 2] {
+pub fn affinity_map_names(seconds: u32) -> [String; 2] {
     [format!("clients-{seconds}"), format!("client-ports-{seconds}")]
 }
 
-struct Writer<'a> {
+struct StructureBuilder<'a> {
     family: Family,
     facts: &'a NodeFacts,
-    needs: &'a Needs,
+    required: &'a RequiredFeatures,
 }
 
-impl Writer<'_> {
-    fn sets(&self, sets: &mut BTreeMap<String, Vec<String>>) {
-        let sticky = self.needs.affinities.iter().map(|seconds| Set::Sticky(*seconds));
-        let ranges = self.needs.ranges.iter().map(|length| Set::Ranges(*length));
-        let node_ports = self.needs.node_port_ranges.iter().map(|length| Set::NodePortRanges(*length));
+impl StructureBuilder<'_> {
+    fn add_sets(&self, sets: &mut BTreeMap<String, Vec<String>>) {
+        let sticky = self.required.affinities.iter().map(|seconds| Set::Sticky(*seconds));
+        let ranges = self.required.ranges.iter().map(|length| Set::Ranges(*length));
+        let node_ports = self.required.node_port_ranges.iter().map(|length| Set::NodePortRanges(*length));
         for set in Set::FIXED.into_iter().chain(sticky).chain(ranges).chain(node_ports) {
             sets.insert(set.name(), set.declaration(self.family));
         }
-        for name in self.needs.affinities.iter().flat_map(|seconds| client_maps(*seconds)).chain([PICKS.to_owned()]) {
+        for name in
+            self.required.affinities.iter().flat_map(|seconds| affinity_map_names(*seconds)).chain([PICKS.to_owned()])
+        {
             sets.extend(declaration(self.family, &name).map(|lines| (name, lines)));
         }
     }
 
-    fn fixed_chains(&self, chains: &mut BTreeMap<String, Vec<String>>) {
-        let mut base = |name: &str, (kind, hook, priority): (&str, &str, i32), rules: Vec<String>| {
+    fn add_fixed_chains(&self, chains: &mut BTreeMap<String, Vec<String>>) {
+        let mut add_base_chain = |name: &str, (kind, hook, priority): (&str, &str, i32), rules: Vec<String>| {
             let line = hook_line(kind, hook, priority, "accept");
             chains.insert(name.to_owned(), std::iter::once(line).chain(rules).collect());
         };
-        let one = |rule: &str| vec![rule.to_owned()];
+        let single_rule = |rule: &str| vec![rule.to_owned()];
         for hook in ["prerouting", "output"] {
-            base(&format!("check-{hook}"), ("filter", hook, DSTNAT - 10), one("ct state new jump check"));
-            base(&format!("nat-{hook}"), ("nat", hook, DSTNAT), one("jump services"));
-            base(&format!("settle-{hook}"), ("filter", hook, DSTNAT + 1), one("ct state new jump settle"));
-            base(&format!("filter-{hook}"), ("filter", hook, DSTNAT + 10), one("jump refuse"));
+            add_base_chain(
+                &format!("check-{hook}"),
+                ("filter", hook, DSTNAT - 10),
+                single_rule("ct state new jump check"),
+            );
+            add_base_chain(&format!("nat-{hook}"), ("nat", hook, DSTNAT), single_rule("jump services"));
+            add_base_chain(
+                &format!("settle-{hook}"),
+                ("filter", hook, DSTNAT + 1),
+                single_rule("ct state new jump settle"),
+            );
+            add_base_chain(&format!("filter-{hook}"), ("filter", hook, DSTNAT + 10), single_rule("jump refuse"));
         }
-        base("filter-forward", ("filter", "forward", 0), self.transit_guard());
-        base("nat-postrouting", ("nat", "postrouting", SRCNAT), one("ct status dnat jump masquerading"));
-        chains.insert("check".to_owned(), self.check());
-        chains.insert("guard".to_owned(), self.guard());
-        chains.insert("guard-node-ports".to_owned(), self.guard_node_ports());
-        chains.insert("services".to_owned(), self.services());
-        chains.insert("settle".to_owned(), self.settle());
-        chains.insert("refuse".to_owned(), self.refuse());
+        add_base_chain("filter-forward", ("filter", "forward", 0), self.transit_guard_rules());
+        add_base_chain(
+            "nat-postrouting",
+            ("nat", "postrouting", SRCNAT),
+            single_rule("ct status dnat jump masquerading"),
+        );
+        chains.insert("check".to_owned(), self.check_rules());
+        chains.insert("guard".to_owned(), self.guard_rules());
+        chains.insert("guard-node-ports".to_owned(), self.guard_node_port_rules());
+        chains.insert("services".to_owned(), self.services_rules());
+        chains.insert("settle".to_owned(), self.settle_rules());
+        chains.insert("refuse".to_owned(), self.refuse_rules());
         // Prefer a TCP reset, which takes effect at once. ICMP errors are rate-limited, and over IPv6 Linux acts on one
         // only after a second SYN.
         let reject = ["meta l4proto tcp reject with tcp reset", "reject"];
         chains.insert("reject-it".to_owned(), reject.map(str::to_owned).to_vec());
-        chains.insert("masquerading".to_owned(), self.masquerading());
+        chains.insert("masquerading".to_owned(), self.masquerading_rules());
     }
 
-    fn ip(&self) -> &'static str {
+    fn family_keyword(&self) -> &'static str {
         family_name(self.family)
     }
 
-    fn frontend(&self) -> String {
-        format!("{} daddr . meta l4proto . th dport", self.ip())
+    fn frontend_key(&self) -> String {
+        format!("{} daddr . meta l4proto . th dport", self.family_keyword())
     }
 
     fn loopback(&self) -> &'static str {
@@ -195,53 +217,56 @@ impl Writer<'_> {
     }
 
     /// Returns a match for sources outside the cluster. The node itself counts as internal.
-    fn outsiders(&self) -> String {
-        let cidr = self.facts.local_cidr(self.family).map(|cidr| format!("{} saddr != {} ", self.ip(), shown(cidr)));
+    fn external_source_match(&self) -> String {
+        let cidr = self
+            .facts
+            .local_cidr(self.family)
+            .map(|cidr| format!("{} saddr != {} ", self.family_keyword(), render_net(cidr)));
         format!("{}fib saddr type != local", cidr.unwrap_or_default())
     }
 
-    fn check(&self) -> Vec<String> {
+    fn check_rules(&self) -> Vec<String> {
         vec![
-            format!("{} @guarded jump guard", self.frontend()),
+            format!("{} @guarded jump guard", self.frontend_key()),
             format!(
                 "fib daddr type local {} daddr != {} meta l4proto . th dport @guarded-node-ports jump guard-node-ports",
-                self.ip(),
+                self.family_keyword(),
                 self.loopback()
             ),
         ]
     }
 
-    fn guard(&self) -> Vec<String> {
-        let admitted = |length: &u8| {
-            format!("{} . {} @{} return", self.frontend(), self.source(*length), Set::Ranges(*length).name())
+    fn guard_rules(&self) -> Vec<String> {
+        let allow_rule = |length: &u8| {
+            format!("{} . {} @{} return", self.frontend_key(), self.masked_source(*length), Set::Ranges(*length).name())
         };
-        self.needs.ranges.iter().map(admitted).chain(["drop".to_owned()]).collect()
+        self.required.ranges.iter().map(allow_rule).chain(["drop".to_owned()]).collect()
     }
 
-    fn guard_node_ports(&self) -> Vec<String> {
-        let admitted = |length: &u8| {
+    fn guard_node_port_rules(&self) -> Vec<String> {
+        let allow_rule = |length: &u8| {
             let set = Set::NodePortRanges(*length).name();
-            format!("meta l4proto . th dport . {} @{set} return", self.source(*length))
+            format!("meta l4proto . th dport . {} @{set} return", self.masked_source(*length))
         };
-        self.needs.node_port_ranges.iter().map(admitted).chain(["drop".to_owned()]).collect()
+        self.required.node_port_ranges.iter().map(allow_rule).chain(["drop".to_owned()]).collect()
     }
 
     /// Returns an expression for the source address masked to a prefix `length`.
-    fn source(&self, length: u8) -> String {
+    fn masked_source(&self, length: u8) -> String {
         let zero = match self.family {
             Family::V4 => IpNet::new_assert(std::net::Ipv4Addr::UNSPECIFIED.into(), length.min(32)),
             Family::V6 => IpNet::new_assert(std::net::Ipv6Addr::UNSPECIFIED.into(), length.min(128)),
         };
         if length == zero.max_prefix_len() {
-            format!("{} saddr", self.ip())
+            format!("{} saddr", self.family_keyword())
         } else {
-            format!("{} saddr & {}", self.ip(), zero.netmask())
+            format!("{} saddr & {}", self.family_keyword(), zero.netmask())
         }
     }
 
-    fn services(&self) -> Vec<String> {
-        let (outsiders, frontend) = (self.outsiders(), self.frontend());
-        let draw = |key: &str, map: Set| {
+    fn services_rules(&self) -> Vec<String> {
+        let (external, frontend) = (self.external_source_match(), self.frontend_key());
+        let dispatch = |key: &str, map: Set| {
             format!(
                 "meta priority set {key} map @{} meta priority set meta priority map @pools meta priority & fff0:0 vmap @{PICKS}",
                 map.name()
@@ -249,14 +274,14 @@ impl Writer<'_> {
         };
         let node_port = "meta l4proto . th dport";
         vec![
-            format!("{outsiders} {frontend} @dropped drop"),
-            format!("{outsiders} {}", draw(&frontend, Set::Outside)),
-            draw(&frontend, Set::Frontends),
+            format!("{external} {frontend} @dropped drop"),
+            format!("{external} {}", dispatch(&frontend, Set::Outside)),
+            dispatch(&frontend, Set::Frontends),
             "fib daddr type != local return".to_owned(),
-            format!("{} daddr {} return", self.ip(), self.loopback()),
-            format!("{outsiders} {node_port} @dropped-node-ports drop"),
-            format!("{outsiders} {}", draw(node_port, Set::OutsideNodePorts)),
-            draw(node_port, Set::NodePorts),
+            format!("{} daddr {} return", self.family_keyword(), self.loopback()),
+            format!("{external} {node_port} @dropped-node-ports drop"),
+            format!("{external} {}", dispatch(node_port, Set::OutsideNodePorts)),
+            dispatch(node_port, Set::NodePorts),
         ]
     }
 
@@ -264,7 +289,7 @@ impl Writer<'_> {
     ///
     /// Only the last 12 bytes of an IPv6 address are used. `nft` 1.0.6 reserves 16 bytes for the key of an `update` and
     /// overwrites the rest of a longer key with the data.
-    fn client(&self) -> &'static str {
+    fn affinity_key(&self) -> &'static str {
         match self.family {
             Family::V4 => "meta priority & f:ffff . ip saddr",
             Family::V6 => "meta priority & f:ffff . @nh,96,96",
@@ -272,46 +297,46 @@ impl Writer<'_> {
     }
 
     /// Returns the rules of a class's chain, which selects the endpoint and translates the destination.
-    fn pick(&self, class: Class) -> Vec<String> {
+    fn pick_rules(&self, class: Class) -> Vec<String> {
         let protocol = format!("meta l4proto {}", class.protocol.name());
-        let (ip, map) = (self.ip(), Set::Endpoints(class.protocol).name());
-        let at = |slot: &str| format!("{protocol} dnat {ip} to meta priority & f:ffff . {slot} map @{map}");
-        let drawn = |slots: u32| at(&format!("numgen random mod {slots}"));
+        let (ip, map) = (self.family_keyword(), Set::Endpoints(class.protocol).name());
+        let dnat_to_slot = |slot: &str| format!("{protocol} dnat {ip} to meta priority & f:ffff . {slot} map @{map}");
+        let dnat_to_random_slot = |slots: u32| dnat_to_slot(&format!("numgen random mod {slots}"));
         let mut rules = vec![format!("ct mark set ct mark | {SERVICE_FLOW_MARK:#010x}")];
         if let Some(seconds) = class.affinity {
-            let key = self.client();
-            let [addresses, ports] = client_maps(seconds);
+            let key = self.affinity_key();
+            let [addresses, ports] = affinity_map_names(seconds);
             rules.push(format!("{protocol} dnat to {key} map @{addresses}:{key} map @{ports}"));
         }
         rules.push(if class.maglev {
-            at(&format!("jhash {ip} saddr mod {} seed {MAGLEV_SEED}", class.slots))
+            dnat_to_slot(&format!("jhash {ip} saddr mod {} seed {MAGLEV_SEED}", class.slots))
         } else {
-            drawn(class.slots)
+            dnat_to_random_slot(class.slots)
         });
-        rules.push(drawn(1));
+        rules.push(dnat_to_random_slot(1));
         rules
     }
 
     /// Returns the rules that run after DNAT to record session affinity and clear the pool tag. Connections of other
     /// programs keep their `meta priority`.
-    fn settle(&self) -> Vec<String> {
+    fn settle_rules(&self) -> Vec<String> {
         let mut rules = vec![format!("ct mark & {SERVICE_FLOW_MARK:#010x} == 0x00000000 return")];
-        for seconds in &self.needs.affinities {
+        for seconds in &self.required.affinities {
             let sticky = format!(
                 "ct status dnat meta priority & fff0:0 != none meta priority & f:ffff == @{}",
                 Set::Sticky(*seconds).name()
             );
-            let key = self.client();
-            let [addresses, ports] = client_maps(*seconds);
-            rules.push(format!("{sticky} update @{addresses} {{ {key} : {} daddr }}", self.ip()));
+            let key = self.affinity_key();
+            let [addresses, ports] = affinity_map_names(*seconds);
+            rules.push(format!("{sticky} update @{addresses} {{ {key} : {} daddr }}", self.family_keyword()));
             rules.push(format!("{sticky} update @{ports} {{ {key} : th dport }}"));
         }
         rules.push("ct status dnat meta priority & fff0:0 != none meta priority set none".to_owned());
         rules
     }
 
-    fn refuse(&self) -> Vec<String> {
-        let (ip, frontend) = (self.ip(), self.frontend());
+    fn refuse_rules(&self) -> Vec<String> {
+        let (ip, frontend) = (self.family_keyword(), self.frontend_key());
         let node_port = format!("fib daddr type local {ip} daddr != {} meta l4proto . th dport", self.loopback());
         let mut rules = vec![
             "ct status dnat accept".to_owned(),
@@ -323,15 +348,18 @@ impl Writer<'_> {
             format!("{node_port} @rejected-node-ports goto reject-it"),
         ];
         // Drop traffic to unallocated ClusterIPs silently, as if no such host existed.
-        rules.extend(self.facts.exclusive_ranges(self.family).map(|cidr| format!("{ip} daddr {} drop", shown(cidr))));
+        rules.extend(
+            self.facts.exclusive_ranges(self.family).map(|cidr| format!("{ip} daddr {} drop", render_net(cidr))),
+        );
         rules
     }
 
-    fn transit_guard(&self) -> Vec<String> {
+    fn transit_guard_rules(&self) -> Vec<String> {
         let Some(guard) = self.facts.host.transit_guard(self.family) else {
             return Vec::new();
         };
-        let mut rules = vec!["ct state established,related accept".to_owned(), format!("{} accept", is_service_flow())];
+        let mut rules =
+            vec!["ct state established,related accept".to_owned(), format!("{} accept", service_flow_match())];
         rules.extend(guard.bridges.iter().map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept")));
         let drop =
             |name: Option<&str>| name.map_or_else(|| "drop".to_owned(), |name| format!("iifname \"{name}\" drop"));
@@ -339,31 +367,31 @@ impl Writer<'_> {
         rules
     }
 
-    fn masquerading(&self) -> Vec<String> {
-        let ip = self.ip();
+    fn masquerading_rules(&self) -> Vec<String> {
+        let ip = self.family_keyword();
         let masquerade = "masquerade fully-random";
         let mut rules = vec![format!("{ip} saddr . {ip} daddr @hairpins {masquerade}")];
-        for net in self.facts.host.container_networks(self.family).map(shown) {
-            rules.push(format!("{} {ip} saddr {net} {ip} daddr {net} {masquerade}", is_service_flow()));
+        for net in self.facts.host.container_networks(self.family).map(render_net) {
+            rules.push(format!("{} {ip} saddr {net} {ip} daddr {net} {masquerade}", service_flow_match()));
         }
         let cluster = format!("ct original {ip} daddr @cluster-ips");
         match self.facts.local_cidr(self.family) {
             _ if self.facts.masquerade_all => rules.push(format!("{cluster} {masquerade}")),
-            Some(cidr) => rules.push(format!("{cluster} {ip} saddr != {} {masquerade}", shown(cidr))),
+            Some(cidr) => rules.push(format!("{cluster} {ip} saddr != {} {masquerade}", render_net(cidr))),
             None if self.facts.host.multihomed.contains(&self.family) => {
                 rules.push(format!("{cluster} fib saddr type local {masquerade}"));
             }
             None => {}
         }
         rules.push(format!("{cluster} return"));
-        let asked = |protocol: Protocol, what: &str| {
+        let match_original_destination = |protocol: Protocol, set_name: &str| {
             let address =
-                if what.ends_with("node-ports") { String::new() } else { format!("ct original {ip} daddr . ") };
-            format!("meta l4proto {} {address}meta l4proto . ct original proto-dst @{what}", protocol.name())
+                if set_name.ends_with("node-ports") { String::new() } else { format!("ct original {ip} daddr . ") };
+            format!("meta l4proto {} {address}meta l4proto . ct original proto-dst @{set_name}", protocol.name())
         };
-        for doors in [["masqueraded", "local-policy"], ["masqueraded-node-ports", "local-policy-node-ports"]] {
+        for set_names in [["masqueraded", "local-policy"], ["masqueraded-node-ports", "local-policy-node-ports"]] {
             for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-                let [always, local] = doors.map(|what| asked(protocol, what));
+                let [always, local] = set_names.map(|set_name| match_original_destination(protocol, set_name));
                 rules.push(format!("{always} {masquerade}"));
                 rules.push(format!("{local} fib saddr type local {masquerade}"));
                 rules.push(format!("{local} return"));
@@ -374,12 +402,12 @@ impl Writer<'_> {
 }
 
 /// Renders a network as `nft` lists it, without the prefix length for a single address.
-fn shown(net: IpNet) -> String {
+fn render_net(net: IpNet) -> String {
     if net.prefix_len() == net.max_prefix_len() { net.addr().to_string() } else { net.trunc().to_string() }
 }
 
 /// Renders a duration as `nft` lists it, such as `1m30s`.
-fn duration(seconds: u32) -> String {
+fn render_duration(seconds: u32) -> String {
     let parts = [(seconds / 86_400, "d"), (seconds / 3_600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect()
 }
@@ -391,7 +419,7 @@ mod tests {
     #[test]
     fn renders_durations_like_nft() {
         for (seconds, text) in [(10_800, "3h"), (86_400, "1d"), (90, "1m30s"), (1, "1s")] {
-            assert_eq!(duration(seconds), text);
+            assert_eq!(render_duration(seconds), text);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// An accept queue that does not shrink in this many intervals counts as stalled.
 const SAMPLES: u32 = 25;
-const INTERVAL: Duration = Duration::from_millis(20);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 /// The `TCP_LISTEN` state, as `/proc/net/tcp` prints it.
 const LISTEN: &str = "0A";
 
@@ -23,10 +23,10 @@ pub fn stalled(endpoints: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
         if waiting.is_empty() {
             break;
         }
-        std::thread::sleep(INTERVAL);
-        let mut now = queue_lengths(endpoints);
-        now.retain(|endpoint, length| waiting.get(endpoint).is_some_and(|before| *length >= *before));
-        waiting = now;
+        std::thread::sleep(SAMPLE_INTERVAL);
+        let mut current = queue_lengths(endpoints);
+        current.retain(|endpoint, length| waiting.get(endpoint).is_some_and(|before| *length >= *before));
+        waiting = current;
     }
     waiting.into_keys().collect()
 }
@@ -36,22 +36,24 @@ fn queue_lengths(endpoints: &BTreeSet<SocketAddr>) -> BTreeMap<SocketAddr, u32> 
         .into_iter()
         .filter_map(|name| std::fs::File::open(format!("/proc/thread-self/net/{name}")).ok());
     // Listeners come first, so the connections are not read.
-    let listeners = files.flat_map(|file| BufReader::new(file).lines().skip(1).map_while(|line| listener(&line.ok()?)));
+    let listeners =
+        files.flat_map(|file| BufReader::new(file).lines().skip(1).map_while(|line| parse_listener(&line.ok()?)));
     let mut lengths = BTreeMap::new();
     for (bound, length) in listeners {
         let ip = bound.ip().to_canonical();
-        let takes = |at: &&SocketAddr| at.port() == bound.port() && (ip.is_unspecified() || ip == at.ip());
-        endpoints.iter().filter(takes).for_each(|endpoint| *lengths.entry(*endpoint).or_default() += length);
+        let is_served =
+            |address: &&SocketAddr| address.port() == bound.port() && (ip.is_unspecified() || ip == address.ip());
+        endpoints.iter().filter(is_served).for_each(|endpoint| *lengths.entry(*endpoint).or_default() += length);
     }
     lengths
 }
 
 /// Parses a listener's address and accept queue length from a line of `/proc/net/tcp` or `tcp6`.
-fn listener(line: &str) -> Option<(SocketAddr, u32)> {
+fn parse_listener(line: &str) -> Option<(SocketAddr, u32)> {
     let [_, local, _, LISTEN, queues] = line.split_whitespace().take(5).collect::<Vec<_>>()[..] else { return None };
     let (address, port) = local.split_once(':')?;
     // The address is printed as 32-bit words in the machine's byte order.
-    let word = |at: usize| u32::from_str_radix(address.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let word = |offset: usize| u32::from_str_radix(address.get(offset..offset + 8)?, 16).ok().map(u32::to_ne_bytes);
     let bytes = (0..address.len()).step_by(8).map(word).collect::<Option<Vec<_>>>()?.concat();
     let ip = crate::kernel::linux::address_of(&bytes)?;
     let length = u32::from_str_radix(queues.split_once(':')?.1, 16).ok()?;
@@ -77,7 +79,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn parses_only_lines_in_listen_state(line in "([0-9A-F]{0,9}[: ]|0A |\\PC){0,12}") {
-            proptest::prop_assert!(listener(&line).is_none() || line.contains(LISTEN));
+            proptest::prop_assert!(parse_listener(&line).is_none() || line.contains(LISTEN));
         }
     }
 }

@@ -4,8 +4,8 @@
 //! namespace, like the agent's stream to the servers.
 
 use crate::diagnostics::connectivity::dns::{self, Kind, Reply};
-use crate::diagnostics::connectivity::plan::{Attempt, By, Outcome, Seen, Task};
-use crate::kernel::linux::{Asked, answering, in_namespace};
+use crate::diagnostics::connectivity::plan::{Attempt, Observation, Outcome, Responder, Task};
+use crate::kernel::linux::{FlowTuple, in_namespace, lookup_reply_sources};
 use crate::plan::service::Protocol;
 use futures::stream::{self, StreamExt as _};
 use socket2::{Domain, Socket, Type};
@@ -17,100 +17,110 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
 /// Timeout of one connection or DNS query.
-const WITHIN: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which an unanswered datagram or DNS query is resent, in case it was lost.
-const AGAIN: Duration = Duration::from_millis(350);
+const RESEND_INTERVAL: Duration = Duration::from_millis(350);
 /// Timeout of each phase: first all connections, then all DNS queries. An attempt that is unfinished by then has no
 /// result.
-const ALL_WITHIN: Duration = Duration::from_millis(1_700);
+const PHASE_TIMEOUT: Duration = Duration::from_millis(1_700);
 /// Maximum number of concurrent attempts in one test.
-const AT_ONCE: usize = 256;
+const MAX_CONCURRENT_ATTEMPTS: usize = 256;
 /// Number of connections in a session affinity test, which must all reach the same endpoint.
-const STAYS: usize = 4;
+const AFFINITY_CONNECTIONS: usize = 4;
 /// The payload of a UDP test datagram.
-const WORDS: &[u8] = b"fairlead connectivity test\n";
+const UDP_PAYLOAD: &[u8] = b"fairlead connectivity test\n";
 
 /// The outcome of one connection, with the key to look it up in conntrack.
-struct Tried {
+struct DialResult {
     outcome: Outcome,
-    flow: Option<Asked>,
+    flow: Option<FlowTuple>,
 }
 
 /// The result of one [`Task`] before its flows are looked up in conntrack.
-enum Came {
-    Once(Tried),
-    Often(Vec<Tried>),
-    Told(Result<Reply, String>),
-    Nothing,
+enum TaskResult {
+    Single(DialResult),
+    Repeated(Vec<DialResult>),
+    Dns(Result<Reply, String>),
+    NotRun,
 }
 
 /// Runs all attempts and returns, in the same order, each one's observation and duration in microseconds. Blocks.
 ///
 /// # Errors
 /// Returns an error if the network namespace cannot be entered or the runtime cannot be started.
-pub fn all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Seen, u64)>, String> {
-    let is_question = |attempt: &Attempt| matches!(attempt.task, Task::Ask { .. });
-    let dials = in_namespace(namespace, || here(attempts, |attempt| !is_question(attempt)));
+pub fn run_all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Observation, u64)>, String> {
+    let is_dns_query = |attempt: &Attempt| matches!(attempt.task, Task::Ask { .. });
+    let dials = in_namespace(namespace, || run_selected(attempts, |attempt| !is_dns_query(attempt)));
     let dials = dials.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let questions = here(attempts, is_question).map_err(|error| error.to_string())?;
+    let queries = run_selected(attempts, is_dns_query).map_err(|error| error.to_string())?;
     // Each phase returns no result for the attempts of the other phase, so merge the two.
-    let came = dials.into_iter().zip(questions).map(|(dial, question)| match dial.0 {
-        Came::Nothing => question,
+    let result = dials.into_iter().zip(queries).map(|(dial, query)| match dial.0 {
+        TaskResult::NotRun => query,
         _ => dial,
     });
-    let came: Vec<(Came, u64)> = came.collect();
-    let flows: Vec<Asked> = came.iter().flat_map(|(came, _)| flows(came)).collect();
-    let found = in_namespace(namespace, || answering(&flows)).map_err(|error| error.to_string())?;
-    let mut found = found.ok().map(Vec::into_iter);
-    let mut taken = |tried: Tried| {
-        let by = match (tried.flow, &mut found) {
-            (None, _) => By::Nobody,
-            (Some(_), None) => By::Unknown,
+    let result: Vec<(TaskResult, u64)> = result.collect();
+    let flows: Vec<FlowTuple> = result.iter().flat_map(|(result, _)| flows(result)).collect();
+    let reply_sources = in_namespace(namespace, || lookup_reply_sources(&flows)).map_err(|error| error.to_string())?;
+    let mut reply_sources = reply_sources.ok().map(Vec::into_iter);
+    let mut attribute = |dialed: DialResult| {
+        let responder = match (dialed.flow, &mut reply_sources) {
+            (None, _) => Responder::Nobody,
+            (Some(_), None) => Responder::Unknown,
             // If replies come from the original destination, no rule translated the flow.
-            (Some(flow), Some(found)) => {
-                found.next().flatten().filter(|endpoint| *endpoint != flow.to).map_or(By::Nobody, By::Endpoint)
-            }
+            (Some(flow), Some(reply_sources)) => reply_sources
+                .next()
+                .flatten()
+                .filter(|endpoint| *endpoint != flow.to)
+                .map_or(Responder::Nobody, Responder::Endpoint),
         };
-        (tried.outcome, by)
+        (dialed.outcome, responder)
     };
-    let seen = came.into_iter().map(|(came, took)| {
-        let seen = match came {
-            Came::Once(tried) => {
-                let (outcome, by) = taken(tried);
-                Seen::Dialled(outcome, by)
+    let observed = result.into_iter().map(|(result, took_us)| {
+        let observed = match result {
+            TaskResult::Single(dialed) => {
+                let (outcome, responder) = attribute(dialed);
+                Observation::Dialled(outcome, responder)
             }
-            Came::Often(all) => Seen::Stayed(all.into_iter().map(&mut taken).collect()),
-            Came::Told(told) => Seen::Told(told),
-            Came::Nothing => Seen::Nothing,
+            TaskResult::Repeated(connections) => {
+                Observation::Stayed(connections.into_iter().map(&mut attribute).collect())
+            }
+            TaskResult::Dns(reply) => Observation::Told(reply),
+            TaskResult::NotRun => Observation::Nothing,
         };
-        (seen, took)
+        (observed, took_us)
     });
-    Ok(seen.collect())
+    Ok(observed.collect())
 }
 
-fn flows(came: &Came) -> Vec<Asked> {
-    match came {
-        Came::Once(tried) => tried.flow.iter().cloned().collect(),
-        Came::Often(all) => all.iter().filter_map(|tried| tried.flow.clone()).collect(),
+fn flows(result: &TaskResult) -> Vec<FlowTuple> {
+    match result {
+        TaskResult::Single(dialed) => dialed.flow.iter().cloned().collect(),
+        TaskResult::Repeated(connections) => connections.iter().filter_map(|dialed| dialed.flow.clone()).collect(),
         _ => Vec::new(),
     }
 }
 
 /// Runs the attempts that `is_selected` accepts, in the calling thread's network namespace. The others get no result.
-fn here<'a>(attempts: &'a [Attempt], chosen: impl Fn(&Attempt) -> bool + Sync) -> io::Result<Vec<(Came, u64)>> {
-    let chosen = &chosen;
-    let work = || -> io::Result<Vec<(Came, u64)>> {
+fn run_selected<'a>(
+    attempts: &'a [Attempt],
+    is_selected: impl Fn(&Attempt) -> bool + Sync,
+) -> io::Result<Vec<(TaskResult, u64)>> {
+    let is_selected = &is_selected;
+    let work = || -> io::Result<Vec<(TaskResult, u64)>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(async {
-            let deadline = tokio::time::Instant::now() + ALL_WITHIN;
-            let one = |attempt: &'a Attempt| async move {
-                let begun = Instant::now();
-                let came =
-                    if chosen(attempt) { tokio::time::timeout_at(deadline, task(attempt)).await.ok() } else { None };
-                let took = u64::try_from(begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-                (came.unwrap_or(Came::Nothing), took)
+            let deadline = tokio::time::Instant::now() + PHASE_TIMEOUT;
+            let run_one = |attempt: &'a Attempt| async move {
+                let started_at = Instant::now();
+                let result = if is_selected(attempt) {
+                    tokio::time::timeout_at(deadline, run_task(attempt)).await.ok()
+                } else {
+                    None
+                };
+                let took_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+                (result.unwrap_or(TaskResult::NotRun), took_us)
             };
-            stream::iter(attempts).map(one).buffered(AT_ONCE).collect::<Vec<_>>().await
+            stream::iter(attempts).map(run_one).buffered(MAX_CONCURRENT_ATTEMPTS).collect::<Vec<_>>().await
         }))
     };
     // The caller may be on a runtime thread, where `block_on` panics. A new thread inherits the caller's namespace.
@@ -118,30 +128,30 @@ fn here<'a>(attempts: &'a [Attempt], chosen: impl Fn(&Attempt) -> bool + Sync) -
     joined.unwrap_or_else(|_| Err(io::Error::other("the connectivity test thread panicked")))
 }
 
-async fn task(attempt: &Attempt) -> Came {
+async fn run_task(attempt: &Attempt) -> TaskResult {
     match &attempt.task {
-        Task::Dial { protocol, to } => Came::Once(dial(*protocol, *to).await),
+        Task::Dial { protocol, to } => TaskResult::Single(dial(*protocol, *to).await),
         Task::Stay { protocol, to } => {
-            let mut all = Vec::with_capacity(STAYS);
-            for _ in 0..STAYS {
-                all.push(dial(*protocol, *to).await);
+            let mut connections = Vec::with_capacity(AFFINITY_CONNECTIONS);
+            for _ in 0..AFFINITY_CONNECTIONS {
+                connections.push(dial(*protocol, *to).await);
             }
-            Came::Often(all)
+            TaskResult::Repeated(connections)
         }
-        Task::Ask { server, name, kind } => Came::Told(ask(server, name, *kind).await),
-        Task::Follow { .. } | Task::Skip(_) => Came::Nothing,
+        Task::Ask { server, name, kind } => TaskResult::Dns(query_server(server, name, *kind).await),
+        Task::Follow { .. } | Task::Skip(_) => TaskResult::NotRun,
     }
 }
 
-async fn dial(protocol: Protocol, to: SocketAddr) -> Tried {
-    let tried = match protocol {
-        Protocol::Udp => datagram(to).await,
-        _ => connection(to).await,
+async fn dial(protocol: Protocol, to: SocketAddr) -> DialResult {
+    let dialed = match protocol {
+        Protocol::Udp => dial_udp(to).await,
+        _ => dial_tcp(to).await,
     };
-    tried.unwrap_or_else(|error| Tried { outcome: outcome(&error), flow: None })
+    dialed.unwrap_or_else(|error| DialResult { outcome: outcome_from_error(&error), flow: None })
 }
 
-fn outcome(error: &io::Error) -> Outcome {
+fn outcome_from_error(error: &io::Error) -> Outcome {
     match error.kind() {
         ErrorKind::ConnectionRefused => Outcome::Refused,
         ErrorKind::TimedOut => Outcome::Silent,
@@ -150,7 +160,7 @@ fn outcome(error: &io::Error) -> Outcome {
 }
 
 /// Starts a non-blocking connect and returns the socket with its local address, which the conntrack lookup needs.
-fn socket(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
+fn start_connect(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
     let socket = Socket::new(Domain::for_address(to), kind, None)?;
     socket.set_nonblocking(true)?;
     match socket.connect(&to.into()) {
@@ -163,97 +173,97 @@ fn socket(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
     Ok((socket, from))
 }
 
-async fn connection(to: SocketAddr) -> io::Result<Tried> {
-    let (socket, from) = socket(to, Type::STREAM)?;
+async fn dial_tcp(to: SocketAddr) -> io::Result<DialResult> {
+    let (socket, from) = start_connect(to, Type::STREAM)?;
     let stream = TcpStream::from_std(socket.into())?;
-    let outcome = match timeout(WITHIN, stream.writable()).await {
+    let outcome = match timeout(ATTEMPT_TIMEOUT, stream.writable()).await {
         Err(_) => Outcome::Silent,
-        Ok(Err(error)) => outcome(&error),
+        Ok(Err(error)) => outcome_from_error(&error),
         Ok(Ok(())) => match stream.take_error() {
             Ok(None) if stream.peer_addr().is_ok() => Outcome::Answered,
             Ok(None) => Outcome::Failed("the socket is not connected but reported no error".to_owned()),
-            Ok(Some(error)) | Err(error) => outcome(&error),
+            Ok(Some(error)) | Err(error) => outcome_from_error(&error),
         },
     };
-    Ok(Tried { outcome, flow: Some(Asked { protocol: Protocol::Tcp, from, to }) })
+    Ok(DialResult { outcome, flow: Some(FlowTuple { protocol: Protocol::Tcp, from, to }) })
 }
 
-async fn datagram(to: SocketAddr) -> io::Result<Tried> {
-    let (socket, from) = socket(to, Type::DGRAM)?;
+async fn dial_udp(to: SocketAddr) -> io::Result<DialResult> {
+    let (socket, from) = start_connect(to, Type::DGRAM)?;
     let socket = UdpSocket::from_std(socket.into())?;
-    let mut stopped = false;
+    let mut blocked_locally = false;
     let exchange = async {
         let mut answer = [0; 64];
         loop {
             // If a local rule rejects or drops the datagram, `send` fails with EPERM. A rejection may show up later, in
             // `recv`.
-            match socket.send(WORDS).await {
-                Err(error) if error.kind() == ErrorKind::PermissionDenied => stopped = true,
+            match socket.send(UDP_PAYLOAD).await {
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => blocked_locally = true,
                 sent => drop(sent?),
             }
-            if let Ok(received) = timeout(AGAIN, socket.recv(&mut answer)).await {
+            if let Ok(received) = timeout(RESEND_INTERVAL, socket.recv(&mut answer)).await {
                 return received.map(drop);
             }
         }
     };
-    let ended = timeout(WITHIN, exchange).await;
-    let outcome = match ended {
-        Err(_) if stopped => Outcome::Stopped,
+    let result = timeout(ATTEMPT_TIMEOUT, exchange).await;
+    let outcome = match result {
+        Err(_) if blocked_locally => Outcome::Stopped,
         Err(_) => Outcome::Silent,
         Ok(Ok(())) => Outcome::Answered,
-        Ok(Err(error)) => outcome(&error),
+        Ok(Err(error)) => outcome_from_error(&error),
     };
-    Ok(Tried { outcome, flow: Some(Asked { protocol: Protocol::Udp, from, to }) })
+    Ok(DialResult { outcome, flow: Some(FlowTuple { protocol: Protocol::Udp, from, to }) })
 }
 
-async fn ask(server: &str, name: &str, kind: Kind) -> Result<Reply, String> {
-    let found = tokio::net::lookup_host(server).await.map_err(|error| format!("{server}: {error}"))?.next();
-    let at = found.ok_or_else(|| format!("{server} did not resolve to an address"))?;
-    resolve(at, (name, kind), WITHIN).await
+async fn query_server(server: &str, name: &str, kind: Kind) -> Result<Reply, String> {
+    let resolved = tokio::net::lookup_host(server).await.map_err(|error| format!("{server}: {error}"))?.next();
+    let address = resolved.ok_or_else(|| format!("{server} did not resolve to an address"))?;
+    query_dns(address, name, kind, ATTEMPT_TIMEOUT).await
 }
 
 /// Sends one query to a DNS server over UDP, and resends it until a reply arrives or `time_limit` elapses.
 ///
 /// # Errors
 /// Returns a message if the name is invalid, the socket fails or no reply arrives in time.
-pub async fn resolve(at: SocketAddr, (name, kind): (&str, Kind), within: Duration) -> Result<Reply, String> {
+pub async fn query_dns(address: SocketAddr, name: &str, kind: Kind, time_limit: Duration) -> Result<Reply, String> {
     let id = rand::random();
     let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is not a valid DNS name"))?;
     let exchange = async {
-        let (socket, _) = socket(at, Type::DGRAM)?;
+        let (socket, _) = start_connect(address, Type::DGRAM)?;
         let socket = UdpSocket::from_std(socket.into())?;
         let mut bytes = [0; dns::PAYLOAD as usize];
         loop {
             socket.send(&question).await?;
-            if let Ok(received) = timeout(AGAIN, socket.recv(&mut bytes)).await
+            if let Ok(received) = timeout(RESEND_INTERVAL, socket.recv(&mut bytes)).await
                 && let Some(reply) = dns::reply(id, &bytes[..received?])
             {
                 return Ok::<Reply, io::Error>(reply);
             }
         }
     };
-    match timeout(within, exchange).await {
+    match timeout(time_limit, exchange).await {
         Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(error)) => Err(explained(&error, at)),
-        Err(_) => Err(format!("no reply from {at} within {} s", within.as_secs())),
+        Ok(Err(error)) => Err(describe_error(&error, address)),
+        Err(_) => Err(format!("no reply from {address} within {} s", time_limit.as_secs())),
     }
 }
 
-fn explained(error: &io::Error, at: SocketAddr) -> String {
+fn describe_error(error: &io::Error, address: SocketAddr) -> String {
     match error.kind() {
-        ErrorKind::ConnectionRefused => format!("{at}: connection refused; no DNS server is listening there"),
-        _ => format!("{at}: {error}"),
+        ErrorKind::ConnectionRefused => format!("{address}: connection refused; no DNS server is listening there"),
+        _ => format!("{address}: {error}"),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::connectivity::plan::Expect;
+    use crate::diagnostics::connectivity::plan::Expectation;
     use std::net::TcpListener;
 
     fn attempt(task: Task) -> Attempt {
-        Attempt { service: String::new(), kind: "", target: String::new(), task, expect: Expect::Answered }
+        Attempt { service: String::new(), kind: "", target: String::new(), task, expect: Expectation::Answered }
     }
 
     #[test]
@@ -261,9 +271,9 @@ mod tests {
         use Outcome::{Answered, Refused, Silent};
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let echo = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let mute = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let gone = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (open, echoes) = (listener.local_addr().unwrap(), echo.local_addr().unwrap());
+        let silent_socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let (open, echo_address) = (listener.local_addr().unwrap(), echo.local_addr().unwrap());
         std::thread::spawn(move || {
             let mut bytes = [0; 64];
             while let Ok((count, from)) = echo.recv_from(&mut bytes) {
@@ -271,29 +281,35 @@ mod tests {
             }
         });
         let dial = |protocol, to| attempt(Task::Dial { protocol, to });
-        let silent = mute.local_addr().unwrap();
+        let silent = silent_socket.local_addr().unwrap();
         let attempts = [
             dial(Protocol::Tcp, open),
-            dial(Protocol::Tcp, gone),
-            dial(Protocol::Udp, echoes),
+            dial(Protocol::Tcp, closed),
+            dial(Protocol::Udp, echo_address),
             dial(Protocol::Udp, silent),
             attempt(Task::Stay { protocol: Protocol::Tcp, to: open }),
             attempt(Task::Ask { server: silent.to_string(), name: "x".into(), kind: Kind::A }),
             attempt(Task::Skip("no")),
         ];
-        let seen = all(&attempts, None).unwrap();
-        let outcomes: Vec<Option<&Outcome>> = seen
+        let observed = run_all(&attempts, None).unwrap();
+        let outcomes: Vec<Option<&Outcome>> = observed
             .iter()
-            .map(|(seen, _)| match seen {
-                Seen::Dialled(outcome, _) => Some(outcome),
-                Seen::Stayed(all) => all.first().map(|(outcome, _)| outcome),
+            .map(|(observed, _)| match observed {
+                Observation::Dialled(outcome, _) => Some(outcome),
+                Observation::Stayed(connections) => connections.first().map(|(outcome, _)| outcome),
                 _ => None,
             })
             .collect();
-        let wanted = [Some(&Answered), Some(&Refused), Some(&Answered), Some(&Silent), Some(&Answered), None, None];
-        assert_eq!(outcomes, wanted);
-        assert!(matches!(&seen[5].0, Seen::Told(Err(why)) if why.contains("no reply")), "{:?}", seen[5]);
-        assert!(matches!(seen[6].0, Seen::Nothing));
-        assert!(matches!(&seen[4].0, Seen::Stayed(all) if all.len() == STAYS));
+        let expected = [Some(&Answered), Some(&Refused), Some(&Answered), Some(&Silent), Some(&Answered), None, None];
+        assert_eq!(outcomes, expected);
+        assert!(
+            matches!(&observed[5].0, Observation::Told(Err(error)) if error.contains("no reply")),
+            "{:?}",
+            observed[5]
+        );
+        assert!(matches!(observed[6].0, Observation::Nothing));
+        assert!(
+            matches!(&observed[4].0, Observation::Stayed(connections) if connections.len() == AFFINITY_CONNECTIONS)
+        );
     }
 }

@@ -4,8 +4,8 @@
 //! addresses and to its own NodePorts can reach every endpoint. At another node's NodePort it is an external client.
 
 use crate::diagnostics::connectivity::dns::{Kind, Record, Reply, reverse};
-use crate::plan::service::{Backend, PortPlan, Protocol, ports};
-use crate::plan::trace::{Ends, Packet};
+use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
+use crate::plan::trace::{Packet, TraceOutcomes};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::{Endpoint, HeadlessService, ReachQuery, ServiceItem};
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 /// Maximum number of connection attempts and of DNS queries in one test. The rest are left out and counted.
-const MOST: (usize, usize) = (256, 384);
+const MAX_DIALS_AND_QUERIES: (usize, usize) = (256, 384);
 /// Maximum number of other nodes whose NodePorts a node tests. It takes those that follow it in name order, so that
 /// every node is tested by some other node.
-const OTHERS: usize = 8;
+const MAX_PEER_NODES: usize = 8;
 
 /// The action of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub enum Task {
 
 /// The expected result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Expect {
+pub enum Expectation {
     /// The traffic reaches one of these endpoints.
     Reaches(BTreeSet<SocketAddr>),
     /// The traffic is answered. This node cannot see which endpoint answers.
@@ -86,7 +86,7 @@ pub struct Attempt {
     /// The action to perform.
     pub task: Task,
     /// The expected result.
-    pub expect: Expect,
+    pub expect: Expectation,
 }
 
 impl Attempt {
@@ -102,7 +102,7 @@ impl Attempt {
 
 /// The endpoint that received a connection, according to conntrack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum Responder {
     /// The connection was translated to this endpoint.
     Endpoint(SocketAddr),
     /// The flow is not in the table, or no rule translated it.
@@ -128,13 +128,13 @@ pub enum Outcome {
 
 /// The observed result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq)]
-pub enum Seen {
+pub enum Observation {
     /// The result of a [`Task::Dial`].
-    Dialled(Outcome, By),
+    Dialled(Outcome, Responder),
     /// The result of each connection of a [`Task::Stay`].
-    Stayed(Vec<(Outcome, By)>),
+    Stayed(Vec<(Outcome, Responder)>),
     /// The possible outcomes of the packet that a [`Task::Follow`] traced.
-    Followed(Ends),
+    Followed(TraceOutcomes),
     /// The reply to the DNS query of a [`Task::Ask`], or why there was none.
     Told(Result<Reply, String>),
     /// There is no result: the attempt was skipped or missed the deadline.
@@ -144,234 +144,248 @@ pub enum Seen {
 /// Returns the attempts for a query, and the number that were left out because they exceed the limits.
 #[must_use]
 pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Attempt>, u32) {
-    let zone = crate::plan::compile::zone(view, facts);
-    let mut all = Vec::new();
-    for wanted in &query.services {
-        let name = NamespacedName::parse(wanted);
+    let zone = crate::plan::compile::node_zone(view, facts);
+    let mut attempts = Vec::new();
+    for service_name in &query.services {
+        let name = NamespacedName::parse(service_name);
         let Some(service) = view.services.get(&name) else { continue };
         let item = service.item();
         let plans = |facts: &NodeFacts, zone: &str| -> Vec<(Family, PortPlan)> {
-            let of = |family| ports(service, facts, (zone, family)).into_iter().map(move |plan| (family, plan));
-            Family::ALL.into_iter().flat_map(of).collect()
+            let for_family =
+                |family| plan_ports(service, facts, zone, family).into_iter().map(move |plan| (family, plan));
+            Family::ALL.into_iter().flat_map(for_family).collect()
         };
-        let own = plans(facts, &zone);
-        for (family, plan) in &own {
-            all.extend(cluster_ips(plan));
-            all.extend(externals(plan));
-            all.extend(own_node_ports(plan, facts, *family));
-            all.extend(hairpins(plan, (service, facts), *family));
+        let local_plans = plans(facts, &zone);
+        for (family, plan) in &local_plans {
+            attempts.extend(cluster_ip_attempts(plan));
+            attempts.extend(external_attempts(plan));
+            attempts.extend(local_node_port_attempts(plan, facts, *family));
+            attempts.extend(hairpin_attempts(plan, service, facts, *family));
         }
-        for other in others(facts, query) {
-            let Some(node) = view.nodes.get(other) else { continue };
-            let there = NodeFacts { node_name: other.clone(), ..facts.clone() };
-            for (family, plan) in plans(&there, &node.zone) {
+        for peer in peer_nodes(facts, query) {
+            let Some(node) = view.nodes.get(peer) else { continue };
+            let peer_facts = NodeFacts { node_name: peer.clone(), ..facts.clone() };
+            for (family, plan) in plans(&peer_facts, &node.zone) {
                 let mut addresses = node.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
-                let has_source = facts.node_ips.iter().any(|ip| Family::of(*ip) == family);
-                let address = addresses.find(|ip| has_source && Family::of(*ip) == family);
-                all.extend(address.and_then(|ip| other_node_port(&plan, (other, ip))));
+                let has_source = facts.node_ips.iter().any(|ip| Family::from_ip(*ip) == family);
+                let address = addresses.find(|ip| has_source && Family::from_ip(*ip) == family);
+                attempts.extend(address.and_then(|ip| peer_node_port_attempt(&plan, peer, ip)));
             }
         }
-        all.extend(names(&item, query));
+        attempts.extend(service_dns_attempts(&item, query));
     }
-    all.extend(query.headless.iter().flat_map(|service| headless_name(service, query)));
-    bounded(all)
+    attempts.extend(query.headless.iter().flat_map(|service| headless_dns_attempts(service, query)));
+    apply_limits(attempts)
 }
 
-fn bounded(all: Vec<Attempt>) -> (Vec<Attempt>, u32) {
+fn apply_limits(attempts: Vec<Attempt>) -> (Vec<Attempt>, u32) {
     let (mut dials, mut questions, mut left_out) = (0, 0, 0);
-    let mut kept = all;
+    let mut kept = attempts;
     kept.retain(|attempt| {
-        let (count, most) = match attempt.task {
-            Task::Ask { .. } => (&mut questions, MOST.1),
-            _ => (&mut dials, MOST.0),
+        let (count, limit) = match attempt.task {
+            Task::Ask { .. } => (&mut questions, MAX_DIALS_AND_QUERIES.1),
+            _ => (&mut dials, MAX_DIALS_AND_QUERIES.0),
         };
         *count += 1;
-        left_out += u32::from(*count > most);
-        *count <= most
+        left_out += u32::from(*count > limit);
+        *count <= limit
     });
     (kept, left_out)
 }
 
 /// Returns the nodes that follow this one in name order, wrapping around.
-fn others<'a>(facts: &NodeFacts, query: &'a ReachQuery) -> impl Iterator<Item = &'a String> {
+fn peer_nodes<'a>(facts: &NodeFacts, query: &'a ReachQuery) -> impl Iterator<Item = &'a String> {
     let names: BTreeSet<&String> = query.nodes.iter().filter(|name| **name != facts.node_name).collect();
     let (before, after): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| **name < facts.node_name);
-    after.into_iter().chain(before).take(OTHERS)
+    after.into_iter().chain(before).take(MAX_PEER_NODES)
 }
 
-fn set(backends: &[Backend]) -> BTreeSet<SocketAddr> {
+fn backend_addresses(backends: &[Backend]) -> BTreeSet<SocketAddr> {
     backends.iter().map(|backend| backend.address).collect()
 }
 
 /// Returns the expected result for traffic that may reach only `backends`.
-fn reaches(plan: &PortPlan, backends: &[Backend]) -> Expect {
+fn expectation_for(plan: &PortPlan, backends: &[Backend]) -> Expectation {
     match (backends.is_empty(), plan.has_endpoints) {
-        (false, _) => Expect::Reaches(set(backends)),
+        (false, _) => Expectation::Reaches(backend_addresses(backends)),
         // The Service has endpoints, but the traffic policy excludes them all.
-        (true, true) => Expect::Lost,
-        (true, false) => Expect::Refused,
+        (true, true) => Expectation::Lost,
+        (true, false) => Expectation::Refused,
     }
 }
 
-fn dial(plan: &PortPlan, (kind, to): (&'static str, SocketAddr), (place, expect): (&str, Expect)) -> Attempt {
+fn dial_attempt(plan: &PortPlan, kind: &'static str, to: SocketAddr, location: &str, expect: Expectation) -> Attempt {
     let task = match plan.protocol {
         Protocol::Sctp => Task::Skip("SCTP is not tested"),
         protocol => Task::Dial { protocol, to },
     };
-    let target = format!("{to}/{}{place}", plan.protocol.name());
+    let target = format!("{to}/{}{location}", plan.protocol.name());
     Attempt { service: plan.name.clone(), kind, target, task, expect }
 }
 
-fn cluster_ips(plan: &PortPlan) -> Vec<Attempt> {
+fn cluster_ip_attempts(plan: &PortPlan) -> Vec<Attempt> {
     let mut attempts = Vec::new();
     for ip in &plan.cluster_ips {
         let to = SocketAddr::new(*ip, plan.port);
-        attempts.push(dial(plan, ("ClusterIP", to), ("", reaches(plan, plan.internal()))));
-        if plan.affinity_seconds.is_some() && plan.internal().len() > 1 && plan.protocol != Protocol::Sctp {
+        attempts.push(dial_attempt(plan, "ClusterIP", to, "", expectation_for(plan, plan.internal_backends())));
+        if plan.affinity_seconds.is_some() && plan.internal_backends().len() > 1 && plan.protocol != Protocol::Sctp {
             let task = Task::Stay { protocol: plan.protocol, to };
             let target = format!("{to}/{}", plan.protocol.name());
-            attempts.push(Attempt { service: plan.name.clone(), kind: "Affinity", target, task, expect: Expect::Same });
+            attempts.push(Attempt {
+                service: plan.name.clone(),
+                kind: "Affinity",
+                target,
+                task,
+                expect: Expectation::Same,
+            });
         }
     }
     attempts
 }
 
 /// Skips the attempt if the Service has source ranges, which may or may not include this node.
-fn guarded(plan: &PortPlan, attempt: Attempt) -> Attempt {
+fn skip_if_source_restricted(plan: &PortPlan, attempt: Attempt) -> Attempt {
     let task =
         if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("restricted by loadBalancerSourceRanges") };
     Attempt { task, ..attempt }
 }
 
-fn externals(plan: &PortPlan) -> Vec<Attempt> {
-    let at = |ip: &IpAddr| {
+fn external_attempts(plan: &PortPlan) -> Vec<Attempt> {
+    let attempt_at = |ip: &IpAddr| {
         let to = SocketAddr::new(*ip, plan.port);
-        dial(plan, ("External", to), ("", reaches(plan, &plan.cluster)))
+        dial_attempt(plan, "External", to, "", expectation_for(plan, &plan.cluster))
     };
-    let balanced = plan.load_balancer_ips.iter().map(|ip| guarded(plan, at(ip)));
-    plan.external_ips.iter().map(at).chain(balanced).collect()
+    let load_balancer = plan.load_balancer_ips.iter().map(|ip| skip_if_source_restricted(plan, attempt_at(ip)));
+    plan.external_ips.iter().map(attempt_at).chain(load_balancer).collect()
 }
 
-fn own_node_ports(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<Attempt> {
+fn local_node_port_attempts(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<Attempt> {
     let Some(port) = plan.node_port else { return Vec::new() };
-    let own = facts.node_ips.iter().filter(|ip| Family::of(**ip) == family).take(1);
-    let at = |ip: &IpAddr| {
+    let node_ip = facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == family).take(1);
+    let attempt_at = |ip: &IpAddr| {
         let to = SocketAddr::new(*ip, port);
-        guarded(plan, dial(plan, ("NodePort", to), (" here", reaches(plan, &plan.cluster))))
+        skip_if_source_restricted(
+            plan,
+            dial_attempt(plan, "NodePort", to, " here", expectation_for(plan, &plan.cluster)),
+        )
     };
-    own.map(at).collect()
+    node_ip.map(attempt_at).collect()
 }
 
 /// Plans a connection to another node's NodePort. `plan` must be computed from that node's point of view.
-fn other_node_port(plan: &PortPlan, (name, ip): (&str, IpAddr)) -> Option<Attempt> {
+fn peer_node_port_attempt(plan: &PortPlan, name: &str, ip: IpAddr) -> Option<Attempt> {
     let to = SocketAddr::new(ip, plan.node_port?);
-    let expect = match reaches(plan, plan.outside()) {
-        Expect::Reaches(_) => Expect::Answered,
+    let expect = match expectation_for(plan, plan.external_backends()) {
+        Expectation::Reaches(_) => Expectation::Answered,
         other => other,
     };
-    Some(guarded(plan, dial(plan, ("NodePort", to), (&format!(" at {name}"), expect))))
+    Some(skip_if_source_restricted(plan, dial_attempt(plan, "NodePort", to, &format!(" at {name}"), expect)))
 }
 
 /// Plans the hairpin checks: a pod whose traffic is forwarded back to it must not see its own address as the source.
 /// The agent cannot send packets as a pod, so they are traced instead.
-fn hairpins(plan: &PortPlan, (service, facts): (&ServiceView, &NodeFacts), family: Family) -> Vec<Attempt> {
+fn hairpin_attempts(plan: &PortPlan, service: &ServiceView, facts: &NodeFacts, family: Family) -> Vec<Attempt> {
     let Some(ip) = plan.cluster_ips.first().filter(|_| plan.protocol != Protocol::Sctp) else { return Vec::new() };
-    let is_here = |endpoint: &Endpoint| endpoint.node_name == facts.node_name;
-    let here: BTreeSet<String> = service.endpoints.values().filter(is_here).map(|endpoint| endpoint.address).collect();
-    let own = plan.internal().iter().map(|backend| backend.address).filter(|address| {
+    let is_local = |endpoint: &Endpoint| endpoint.node_name == facts.node_name;
+    let local_ips: BTreeSet<String> =
+        service.endpoints.values().filter(is_local).map(|endpoint| endpoint.address).collect();
+    let local_pods = plan.internal_backends().iter().map(|backend| backend.address).filter(|address| {
         let ip = address.ip();
-        here.contains(&ip.to_string()) && !facts.node_ips.contains(&ip) && Family::of(ip) == family
+        local_ips.contains(&ip.to_string()) && !facts.node_ips.contains(&ip) && Family::from_ip(ip) == family
     });
-    let follow = |itself: SocketAddr| {
+    let trace_attempt = |sender: SocketAddr| {
         let destination = SocketAddr::new(*ip, plan.port);
-        let packet = Packet { source: itself.ip(), destination, protocol: plan.protocol, remembered: None };
+        let packet = Packet { source: sender.ip(), destination, protocol: plan.protocol, remembered: None };
         Attempt {
             service: plan.name.clone(),
             kind: "Hairpin",
-            target: format!("{} to itself by {destination}/{}", itself.ip(), plan.protocol.name()),
-            task: Task::Follow { packet, itself },
-            expect: Expect::Masqueraded,
+            target: format!("{} to itself by {destination}/{}", sender.ip(), plan.protocol.name()),
+            task: Task::Follow { packet, itself: sender },
+            expect: Expectation::Masqueraded,
         }
     };
-    own.take(2).map(follow).collect()
+    local_pods.take(2).map(trace_attempt).collect()
 }
 
 /// Plans the DNS queries for a Service with a ClusterIP: its A, AAAA, SRV and PTR records.
-fn names(item: &ServiceItem, query: &ReachQuery) -> Vec<Attempt> {
-    let full = full_name((&item.namespace, &item.name), query);
+fn service_dns_attempts(item: &ServiceItem, query: &ReachQuery) -> Vec<Attempt> {
+    let fqdn = full_name(&item.namespace, &item.name, query);
     let vips: BTreeSet<IpAddr> = item.cluster_ips.iter().filter_map(|text| text.parse().ok()).collect();
-    let mut wanted = addresses(&full, (&vips, &vips));
+    let mut dns_questions = address_questions(&fqdn, &vips, &vips);
     for port in item.ports.iter().filter(|port| !port.name.is_empty()) {
         let protocol = if port.protocol.is_empty() { "TCP" } else { &port.protocol }.to_lowercase();
         let number = u16::try_from(port.port).unwrap_or(0);
-        let records = BTreeSet::from([Record::Service(number, full.clone())]);
-        wanted.push((
-            format!("_{}._{protocol}.{full}", port.name),
+        let records = BTreeSet::from([Record::Service(number, fqdn.clone())]);
+        dns_questions.push((
+            format!("_{}._{protocol}.{fqdn}", port.name),
             Kind::Srv,
-            Expect::Records(records.clone(), records),
+            Expectation::Records(records.clone(), records),
         ));
     }
-    let back = BTreeSet::from([Record::Name(full)]);
-    wanted.extend(vips.iter().map(|ip| (reverse(*ip), Kind::Ptr, Expect::Records(back.clone(), back.clone()))));
-    questions(&format!("{}/{}", item.namespace, item.name), &wanted, query)
+    let ptr_records = BTreeSet::from([Record::Name(fqdn)]);
+    dns_questions.extend(
+        vips.iter().map(|ip| (reverse(*ip), Kind::Ptr, Expectation::Records(ptr_records.clone(), ptr_records.clone()))),
+    );
+    dns_attempts(&format!("{}/{}", item.namespace, item.name), &dns_questions, query)
 }
 
 /// Plans the DNS queries for a headless Service. The expected addresses come from the server that requested the test.
-fn headless_name(service: &HeadlessService, query: &ReachQuery) -> Vec<Attempt> {
+fn headless_dns_attempts(service: &HeadlessService, query: &ReachQuery) -> Vec<Attempt> {
     let name = NamespacedName::parse(&service.service);
-    let read = |texts: &[String]| texts.iter().filter_map(|text| text.parse::<IpAddr>().ok()).collect::<BTreeSet<_>>();
-    let ready = read(&service.ready);
-    let all = &ready | &read(&service.others);
-    let wanted = addresses(&full_name((&name.namespace, &name.name), query), (&ready, &all));
-    questions(&service.service, &wanted, query)
+    let parse_ips =
+        |texts: &[String]| texts.iter().filter_map(|text| text.parse::<IpAddr>().ok()).collect::<BTreeSet<_>>();
+    let ready = parse_ips(&service.ready);
+    let all = &ready | &parse_ips(&service.others);
+    let dns_questions = address_questions(&full_name(&name.namespace, &name.name, query), &ready, &all);
+    dns_attempts(&service.service, &dns_questions, query)
 }
 
-fn full_name((namespace, name): (&str, &str), query: &ReachQuery) -> String {
+fn full_name(namespace: &str, name: &str, query: &ReachQuery) -> String {
     format!("{name}.{namespace}.svc.{}", query.domain).to_lowercase()
 }
 
 /// A DNS question (name and record type) with its expected answer.
-type Question = (String, Kind, Expect);
+type Question = (String, Kind, Expectation);
 
 /// Returns the A and AAAA questions for a name. Each answer must have the `required` addresses and only `allowed` ones.
-fn addresses(full: &str, (least, most): (&BTreeSet<IpAddr>, &BTreeSet<IpAddr>)) -> Vec<Question> {
-    let ask = |(kind, family): (Kind, Family)| {
-        let of = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Record> {
-            ips.iter().filter(|ip| Family::of(**ip) == family).map(|ip| Record::Address(*ip)).collect()
+fn address_questions(fqdn: &str, required: &BTreeSet<IpAddr>, allowed: &BTreeSet<IpAddr>) -> Vec<Question> {
+    let question = |(kind, family): (Kind, Family)| {
+        let to_records = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Record> {
+            ips.iter().filter(|ip| Family::from_ip(**ip) == family).map(|ip| Record::Address(*ip)).collect()
         };
-        let most = of(most);
-        (!most.is_empty()).then(|| (full.to_owned(), kind, Expect::Records(of(least), most)))
+        let allowed = to_records(allowed);
+        (!allowed.is_empty()).then(|| (fqdn.to_owned(), kind, Expectation::Records(to_records(required), allowed)))
     };
-    [(Kind::A, Family::V4), (Kind::Aaaa, Family::V6)].into_iter().filter_map(ask).collect()
+    [(Kind::A, Family::V4), (Kind::Aaaa, Family::V6)].into_iter().filter_map(question).collect()
 }
 
 /// Plans one attempt for each question at each DNS server.
-fn questions(service: &str, wanted: &[Question], query: &ReachQuery) -> Vec<Attempt> {
+fn dns_attempts(service: &str, dns_questions: &[Question], query: &ReachQuery) -> Vec<Attempt> {
     if query.domain.is_empty() {
         return Vec::new();
     }
-    let ask = |server: &String, (name, kind, expect): &Question| Attempt {
+    let to_attempt = |server: &String, (name, kind, expect): &Question| Attempt {
         service: service.to_owned(),
         kind: "DNS",
         target: format!("{} {name} at {server}", kind.name()),
         task: Task::Ask { server: server.clone(), name: name.clone(), kind: *kind },
         expect: expect.clone(),
     };
-    query.dns.iter().flat_map(|server| wanted.iter().map(move |one| ask(server, one))).collect()
+    query.dns.iter().flat_map(|server| dns_questions.iter().map(move |question| to_attempt(server, question))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::connectivity::judge::{list, written};
-    use crate::plan::Names;
+    use crate::diagnostics::connectivity::evaluate::{format_endpoints, format_record};
+    use crate::plan::ChainNames;
     use fairlead_proto::v1::{EndpointPort, NodeDelta, NodeItem, ServiceEndpoints, ServicePort};
 
     fn facts(node: &str) -> NodeFacts {
         NodeFacts {
             node_name: node.into(),
             node_ips: vec!["10.0.0.1".parse().unwrap()],
-            names: Names::new("KUBE").unwrap(),
+            names: ChainNames::new("KUBE").unwrap(),
             local_cidrs: Vec::new(),
             service_cidrs: Vec::new(),
             servers: Vec::new(),
@@ -438,15 +452,18 @@ mod tests {
     }
 
     /// Plans a test and renders each attempt as one line.
-    fn planned(view: &NodeView) -> Vec<String> {
+    fn render_plan(view: &NodeView) -> Vec<String> {
         let (attempts, left_out) = plan(view, &facts("n1"), &query());
         assert_eq!(left_out, 0);
-        let expect = |expect: &Expect| match expect {
-            Expect::Reaches(endpoints) => list(endpoints),
-            Expect::Records(least, _) => least.iter().map(written).collect::<Vec<_>>().join(","),
+        let expect = |expect: &Expectation| match expect {
+            Expectation::Reaches(endpoints) => format_endpoints(endpoints),
+            Expectation::Records(required, _) => required.iter().map(format_record).collect::<Vec<_>>().join(","),
             other => format!("{other:?}"),
         };
-        attempts.iter().map(|one| format!("{} {} => {}", one.kind, one.target, expect(&one.expect))).collect()
+        attempts
+            .iter()
+            .map(|attempt| format!("{} {} => {}", attempt.kind, attempt.target, expect(&attempt.expect)))
+            .collect()
     }
 
     const DNS: [&str; 3] = [
@@ -458,24 +475,24 @@ mod tests {
     #[test]
     fn plans_attempts_from_view() {
         let both = || vec![endpoint("10.244.1.2", "n1"), endpoint("10.244.2.2", "n2")];
-        let plain = planned(&view(|_| {}, both()));
+        let plain = render_plan(&view(|_| {}, both()));
         assert_eq!(plain[0], "ClusterIP 10.96.0.10:80/tcp => 10.244.1.2:8080, 10.244.2.2:8080");
         assert_eq!(plain[1], "Hairpin 10.244.1.2 to itself by 10.96.0.10:80/tcp => Masqueraded");
         assert_eq!(plain[2..], DNS);
-        assert_eq!(planned(&view(|_| {}, Vec::new()))[0], "ClusterIP 10.96.0.10:80/tcp => Refused");
-        let local = planned(&view(|item| item.internal_local = true, vec![endpoint("10.244.2.2", "n2")]));
+        assert_eq!(render_plan(&view(|_| {}, Vec::new()))[0], "ClusterIP 10.96.0.10:80/tcp => Refused");
+        let local = render_plan(&view(|item| item.internal_local = true, vec![endpoint("10.244.2.2", "n2")]));
         assert_eq!(local[0], "ClusterIP 10.96.0.10:80/tcp => Lost");
-        let stays = planned(&view(|item| item.affinity_seconds = 60, both()));
-        assert_eq!(stays[1], "Affinity 10.96.0.10:80/tcp => Same");
+        let affinity = render_plan(&view(|item| item.affinity_seconds = 60, both()));
+        assert_eq!(affinity[1], "Affinity 10.96.0.10:80/tcp => Same");
         let node_port = |item: &mut ServiceItem| {
             item.r#type = "NodePort".into();
             item.ports[0].node_port = 30_080;
         };
-        let ports = planned(&view(node_port, both()));
+        let ports = render_plan(&view(node_port, both()));
         assert_eq!(ports[1], "NodePort 10.0.0.1:30080/tcp here => 10.244.1.2:8080, 10.244.2.2:8080");
         assert_eq!(ports[3], "NodePort 10.0.0.2:30080/tcp at n2 => Answered");
         // At another node's NodePort, this node is an external client.
-        let local = planned(&view(
+        let local = render_plan(&view(
             |item| {
                 node_port(item);
                 item.external_local = true;
@@ -499,7 +516,7 @@ mod tests {
         let (ready, other) = (record("10.244.1.2"), record("10.244.2.2"));
         assert_eq!(attempts.len(), 1);
         assert_eq!(attempts[0].target, "A peers.default.svc.cluster.local at 10.0.0.11:53");
-        let expect = Expect::Records(BTreeSet::from([ready.clone()]), BTreeSet::from([ready, other]));
+        let expect = Expectation::Records(BTreeSet::from([ready.clone()]), BTreeSet::from([ready, other]));
         assert_eq!(attempts[0].expect, expect);
     }
 
@@ -507,18 +524,18 @@ mod tests {
     fn attempts_over_limit_are_left_out_and_counted() {
         let many = |item: &mut ServiceItem| {
             let port = item.ports[0].clone();
-            item.ports = (0..300).map(|at| ServicePort { port: 1_000 + at, ..port.clone() }).collect();
+            item.ports = (0..300).map(|index| ServicePort { port: 1_000 + index, ..port.clone() }).collect();
         };
         let (attempts, left_out) = plan(&view(many, Vec::new()), &facts("n1"), &query());
         let dials = attempts.iter().filter(|attempt| matches!(attempt.task, Task::Dial { .. })).count();
-        assert_eq!((dials, left_out), (MOST.0, 44));
+        assert_eq!((dials, left_out), (MAX_DIALS_AND_QUERIES.0, 44));
     }
 
     #[test]
     fn tests_following_nodes_in_name_order() {
-        let names: Vec<String> = (1..=12).map(|at| format!("n{at:02}")).collect();
+        let names: Vec<String> = (1..=12).map(|index| format!("n{index:02}")).collect();
         let query = ReachQuery { nodes: names, ..ReachQuery::default() };
-        let tried: Vec<&String> = others(&facts("n10"), &query).collect();
-        assert_eq!(tried, ["n11", "n12", "n01", "n02", "n03", "n04", "n05", "n06"]);
+        let peers: Vec<&String> = peer_nodes(&facts("n10"), &query).collect();
+        assert_eq!(peers, ["n11", "n12", "n01", "n02", "n03", "n04", "n05", "n06"]);
     }
 }

@@ -14,7 +14,7 @@ use crate::host::usage::Usage;
 use crate::kernel::KernelError;
 use crate::kernel::linux::{NftablesWatch, in_namespace};
 use crate::plan::published::PublishedPort;
-use fairlead_proto::simulation::aside;
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::HostConditionState;
 use probes::Context;
 use programs::Rules;
@@ -37,7 +37,7 @@ const PAUSE_FACTOR: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Burst allowance: checks may take this long in total before they are throttled, so that an occasional change is seen
 /// immediately.
-const CHECK_SAVINGS: Duration = Duration::from_secs(3);
+const CHECK_BURST: Duration = Duration::from_secs(3);
 
 /// The Services' requirements, and the node's context once the first rules are installed.
 type Input = watch::Receiver<(Usage, Option<Context>)>;
@@ -63,7 +63,7 @@ impl Firewall {
             // The kernel takes longer to install the first rules while anything listens for changes.
             if input.wait_for(|(_, context)| context.is_some()).await.is_ok() {
                 let changes = watch::Sender::new(());
-                tokio::join!(self.keep_accepting(&changes), self.keep_checking(input, changes.subscribe()));
+                tokio::join!(self.accept_chain_loop(&changes), self.check_loop(input, changes.subscribe()));
             }
         };
         cancel.run_until_cancelled(work).await;
@@ -71,15 +71,15 @@ impl Firewall {
     }
 
     /// Syncs the accept chain after each foreign change, and then signals `changes`.
-    async fn keep_accepting(&self, changes: &watch::Sender<()>) {
+    async fn accept_chain_loop(&self, changes: &watch::Sender<()>) {
         let (mut notified, mut last_error) = (self.listen(), None);
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             let must_poll = self.sync_accept_chains(&mut last_error).await || last_error.is_some();
             changes.send_replace(());
-            let took = begun.elapsed();
-            sleep(MIN_PAUSE.max(took)).await;
-            let interval = if must_poll { LEGACY_INTERVAL.max(took * POLL_FACTOR) } else { RESYNC_INTERVAL };
+            let elapsed = started.elapsed();
+            sleep(MIN_PAUSE.max(elapsed)).await;
+            let interval = if must_poll { LEGACY_INTERVAL.max(elapsed * POLL_FACTOR) } else { RESYNC_INTERVAL };
             // A legacy table can appear at any time. Checking for one only reads a file.
             let legacy_appears = async {
                 loop {
@@ -125,7 +125,7 @@ impl Firewall {
         let own_chains = format!("{}-", self.options.chain_prefix);
         let forward = move || {
             while !sender.is_closed() {
-                match socket.heard_foreign(|chain| chain.starts_with(&own_chains)) {
+                match socket.wait_for_foreign_change(|chain| chain.starts_with(&own_chains)) {
                     // A full channel already holds a signal.
                     Ok(true) => drop(sender.try_send(())),
                     Ok(false) => {}
@@ -141,13 +141,13 @@ impl Firewall {
     }
 
     /// Checks the Services against the firewall whenever either changes.
-    async fn keep_checking(&self, mut input: Input, mut changes: watch::Receiver<()>) {
-        let mut budget = crate::kernel::time_budget::Budget::new(PAUSE_FACTOR, CHECK_SAVINGS, Instant::now().into());
+    async fn check_loop(&self, mut input: Input, mut changes: watch::Receiver<()>) {
+        let mut budget = crate::kernel::time_budget::TimeBudget::new(PAUSE_FACTOR, CHECK_BURST, Instant::now().into());
         // The rules as last read, and whether they include the NAT tables.
         let mut cached: Option<(Arc<Rules>, bool)> = None;
         let mut is_stale = changes.changed().await.is_ok();
         loop {
-            let begun = Instant::now();
+            let started = Instant::now();
             is_stale |= changes.has_changed().unwrap_or(false);
             changes.mark_unchanged();
             if std::mem::take(&mut is_stale) {
@@ -158,9 +158,9 @@ impl Firewall {
                 let unknown = conditions::without_fix(FIREWALL, HostConditionState::Unknown, "Unreadable", &message);
                 self.reporter.set_conditions(vec![unknown]);
             }
-            let took = begun.elapsed();
-            let next = budget.spend(took, MAX_PAUSE.min(took * PAUSE_FACTOR), Instant::now().into());
-            sleep_until(Instant::from(next).max(begun + MIN_PAUSE)).await;
+            let elapsed = started.elapsed();
+            let next = budget.spend(elapsed, MAX_PAUSE.min(elapsed * PAUSE_FACTOR), Instant::now().into());
+            sleep_until(Instant::from(next).max(started + MIN_PAUSE)).await;
             tokio::select! {
                 Ok(()) = changes.changed() => is_stale = true,
                 Ok(()) = input.changed() => {}
@@ -175,7 +175,8 @@ impl Firewall {
             let context = context.clone().unwrap_or_default();
             (probes::unmapped_endpoints(usage, &context), context)
         };
-        let needs_nat = !endpoints.is_empty() && context.network.interfaces.values().any(|one| one.is_bridge);
+        let needs_nat =
+            !endpoints.is_empty() && context.network.interfaces.values().any(|interface| interface.is_bridge);
         let rules = match cached.as_ref().filter(|(_, has_nat)| *has_nat || !needs_nat) {
             Some((rules, _)) => rules.clone(),
             None => {
@@ -191,14 +192,14 @@ impl Firewall {
         };
         self.discovered.send_if_modified(|old| std::mem::replace(old, discovered.clone()) != discovered);
         let evaluate = move || probes::condition(&probes, &rules.all, &rules.native, is_partial);
-        self.reporter.set_conditions(vec![aside(evaluate).await.map_err(|error| error.to_string())?]);
+        self.reporter.set_conditions(vec![spawn_blocking(evaluate).await.map_err(|error| error.to_string())?]);
         Ok(())
     }
 
     /// Runs blocking work in the rules' network namespace; `None` if that cannot be entered.
     async fn in_namespace<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let namespace = self.options.namespace.clone();
-        aside(move || in_namespace(namespace.as_deref(), work)).await.ok()?.ok()
+        spawn_blocking(move || in_namespace(namespace.as_deref(), work)).await.ok()?.ok()
     }
 }
 

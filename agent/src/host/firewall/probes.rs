@@ -32,7 +32,7 @@ pub struct Context {
 pub struct Probe {
     service: NamespacedName,
     /// Describes the kind of traffic in messages.
-    what: &'static str,
+    description: &'static str,
     hook: Hook,
     packet: Packet,
     /// Set if Fairlead's IPVS chains accept the packet in iptables, so that only native nftables rules can stop it.
@@ -43,7 +43,9 @@ pub struct Probe {
 #[must_use]
 pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> {
     let targets = usage.local.values().flat_map(|local| &local.targets).copied();
-    targets.filter(|(protocol, at)| context.published.container(*protocol, *at, &context.node_ips).is_none()).collect()
+    targets
+        .filter(|(protocol, address)| context.published.container(*protocol, *address, &context.node_ips).is_none())
+        .collect()
 }
 
 /// Returns the endpoints that a foreign NAT rule translates again, such as ports published by a container engine that
@@ -52,8 +54,8 @@ pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> 
 pub fn discover_published(endpoints: &BTreeSet<Target>, context: &Context, rules: &Ruleset) -> Vec<PublishedPort> {
     let discover = |target: &Target| {
         let container = rules.translation(&Packet { translated: false, ..context.packet(*target) })?;
-        let (protocol, at) = *target;
-        Some(PublishedPort { protocol, host_address: Some(at.ip()), host_port: at.port(), container })
+        let (protocol, address) = *target;
+        Some(PublishedPort { protocol, host_address: Some(address.ip()), host_port: address.port(), container })
     };
     endpoints.iter().filter_map(discover).collect()
 }
@@ -63,17 +65,18 @@ pub fn discover_published(endpoints: &BTreeSet<Target>, context: &Context, rules
 pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> Vec<Probe> {
     let mut all = Vec::new();
     for (service, local) in &usage.local {
-        let mut add =
-            |what, hook, packet| all.push(Probe { service: service.clone(), what, hook, packet, native_only: false });
-        for target @ (protocol, at) in local.targets.iter().copied() {
-            let container = |ports: &PublishedPorts| ports.container(protocol, at, &context.node_ips);
+        let mut add = |description, hook, packet| {
+            all.push(Probe { service: service.clone(), description, hook, packet, native_only: false })
+        };
+        for target @ (protocol, address) in local.targets.iter().copied() {
+            let container = |ports: &PublishedPorts| ports.container(protocol, address, &context.node_ips);
             if let Some(container) = container(&context.published).or_else(|| container(discovered)) {
                 if local.is_exposed && !context.is_ipvs {
                     add("external traffic to a container", Hook::Forward, context.inbound((protocol, container)));
                 }
                 continue;
             }
-            if let Some(peer) = context.peer(at.ip()).filter(|_| local.used_by_other_nodes) {
+            if let Some(peer) = context.peer(address.ip()).filter(|_| local.used_by_other_nodes) {
                 let in_interface = context.interface_to(peer);
                 let packet = Packet { source: Some(peer), in_interface, translated: false, ..context.packet(target) };
                 add("traffic from other nodes to an endpoint", Hook::Input, packet);
@@ -92,9 +95,9 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
 impl Context {
     fn sample_probes(&self, service: &NamespacedName, sample: &Sample) -> Vec<Probe> {
         let mut all = Vec::new();
-        let mut add = |what, hook, packet| {
+        let mut add = |description, hook, packet| {
             let native_only = self.is_ipvs && matches!(hook, Hook::Input);
-            all.push(Probe { service: service.clone(), what, hook, packet, native_only });
+            all.push(Probe { service: service.clone(), description, hook, packet, native_only });
         };
         for target in sample.remote.iter().copied() {
             add("this node's traffic to an endpoint", Hook::Output, self.packet(target));
@@ -102,15 +105,15 @@ impl Context {
                 .container_bridge(target.1.ip())
                 .map(|name| Packet { in_interface: Some(name), ..self.packet(target) });
             let from_outside = sample.is_forwarded.then(|| self.inbound(target));
-            for (what, packet) in
+            for (description, packet) in
                 [("external traffic to an endpoint", from_outside), ("containers' traffic to an endpoint", from_bridge)]
             {
                 let Some(packet) = packet else { continue };
                 // With IPVS only replies are forwarded.
                 if !self.is_ipvs {
-                    add(what, Hook::Forward, packet.clone());
+                    add(description, Hook::Forward, packet.clone());
                 }
-                add(what, Hook::Forward, Packet { established: true, ..packet });
+                add(description, Hook::Forward, Packet { established: true, ..packet });
             }
         }
         for (protocol, port) in sample.node_ports.iter().filter(|_| self.is_ipvs) {
@@ -139,7 +142,7 @@ impl Context {
 
     /// Like [`Self::packet`], but arriving on the interface of the node's primary address.
     fn inbound(&self, target: Target) -> Packet {
-        let mut addresses = self.node_ips.iter().filter(|ip| Family::of(**ip) == Family::of(target.1.ip()));
+        let mut addresses = self.node_ips.iter().filter(|ip| Family::from_ip(**ip) == Family::from_ip(target.1.ip()));
         let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
         Packet { in_interface: name.map(str::to_owned), ..self.packet(target) }
     }
@@ -150,7 +153,7 @@ impl Context {
 
     /// Another node's address that connects to `ip`: one in the same network, if there is one.
     fn peer(&self, ip: IpAddr) -> Option<IpAddr> {
-        let of_family = || self.peers.iter().copied().filter(|peer| Family::of(*peer) == Family::of(ip));
+        let of_family = || self.peers.iter().copied().filter(|peer| Family::from_ip(*peer) == Family::from_ip(ip));
         let net = self.network.address(ip).map(|address| address.net);
         of_family().find(|peer| net.is_some_and(|net| net.contains(peer))).or_else(|| of_family().next())
     }
@@ -158,9 +161,11 @@ impl Context {
     /// The name of a container bridge that has a container, and an address in the family of `ip`.
     fn container_bridge(&self, ip: IpAddr) -> Option<String> {
         let network = &self.network;
-        let has_ports =
-            |bridge| network.interfaces.values().any(|one| one.port.is_some_and(|port| port.bridge == bridge));
-        let of_family = network.addresses.iter().filter(|address| Family::of(address.net.addr()) == Family::of(ip));
+        let has_ports = |bridge| {
+            network.interfaces.values().any(|interface| interface.port.is_some_and(|port| port.bridge == bridge))
+        };
+        let of_family =
+            network.addresses.iter().filter(|address| Family::from_ip(address.net.addr()) == Family::from_ip(ip));
         let mut bridges =
             of_family.map(|address| address.interface).filter(|index| network.is_container_bridge(*index));
         network.name(bridges.find(|bridge| has_ports(*bridge))?).map(str::to_owned)
@@ -177,7 +182,8 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
         return conditions::without_fix(FIREWALL, HostConditionState::Ok, "NotBlocked", message);
     };
     let Packet { protocol, destination, .. } = &first.packet;
-    let message = format!("{rule} blocks {} (port {}/{protocol} of {})", first.what, destination.port(), first.service);
+    let message =
+        format!("{rule} blocks {} (port {}/{protocol} of {})", first.description, destination.port(), first.service);
     let failing =
         conditions::failing(FIREWALL, "Blocked", &message, &join_fixes(blocked.iter().map(|(_, blocker)| blocker)));
     if is_partial && blocked.iter().any(|(probe, _)| !probe.packet.destination_is_local) {
@@ -206,7 +212,7 @@ mod tests {
 
     fn evaluate(endpoint: &str, dump: &str) -> HostCondition {
         let mut usage = Usage::default();
-        usage.note(&NamespacedName::new("default", "web"), Some(&service(30080, &[endpoint])), &facts());
+        usage.record(&NamespacedName::new("default", "web"), Some(&service(30080, &[endpoint])), &facts());
         let context = Context {
             network: Arc::new(host(&[("eth0", "10.0.0.11/24")])),
             node_ips: facts().node_ips,

@@ -55,7 +55,7 @@ fn has_legacy_table(family: Family, name: &str) -> bool {
 
 fn is_legacy_the_default() -> bool {
     static LEGACY: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
-    *LEGACY.get_or_init(|| run(None, "iptables", (&["--version"], "")).is_ok_and(|version| version.contains("legacy")))
+    *LEGACY.get_or_init(|| run(None, "iptables", &["--version"], "").is_ok_and(|version| version.contains("legacy")))
 }
 
 impl Table {
@@ -69,12 +69,12 @@ impl Table {
     /// # Errors
     /// `iptables-restore` fails. A table that iptables cannot list is not managed by iptables, and is left unchanged.
     pub fn sync_accept_chain(self, wanted: &[&str], chain_prefix: &str) -> Result<(), KernelError> {
-        let list = |chain| run(None, &self.program(), (&["-w", "5", "-S", chain], ""));
+        let list = |chain| run(None, &self.program(), &["-w", "5", "-S", chain], "");
         let Ok(mut listed) = BUILT_IN.into_iter().map(list).collect::<Result<String, _>>() else { return Ok(()) };
         listed.extend(list(ACCEPT_CHAIN));
         let input = accept::plan(&listed, wanted, chain_prefix);
         if !input.is_empty() {
-            run(None, &format!("{}-restore", self.program()), (&["--noflush", "-w", "5"], &input))?;
+            run(None, &format!("{}-restore", self.program()), &["--noflush", "-w", "5"], &input)?;
             tracing::info!(program = self.program(), chain = ACCEPT_CHAIN, "updated the host's firewall");
         }
         Ok(())
@@ -94,7 +94,7 @@ pub fn read_rules(with_nat: bool, chain_prefix: &str) -> Result<Rules, String> {
     rules.all.skip_prefix(chain_prefix);
     for name in ["filter"].into_iter().chain(with_nat.then_some("nat")) {
         for table in tables(name).map_err(|error| error.to_string())? {
-            let dump = optional(run(None, &format!("{}-save", table.program()), (&["-t", table.name], "")))?;
+            let dump = optional(run(None, &format!("{}-save", table.program()), &["-t", table.name], ""))?;
             let (program, is_ipv6) = (table.program(), table.family == Family::V6);
             rules.all.add_iptables(&program, is_ipv6, &dump);
             // An accept-all stand-in, so that this table is not read again from nft's listing.
@@ -104,7 +104,7 @@ pub fn read_rules(with_nat: bool, chain_prefix: &str) -> Result<Rules, String> {
         }
     }
     if Nftables::new(None).is_supported() {
-        let json = optional(run(None, "nft", (&["--json", "--terse", "list", "ruleset"], "")))?;
+        let json = optional(run(None, "nft", &["--json", "--terse", "list", "ruleset"], ""))?;
         if !json.is_empty() {
             rules.all.add_nftables(&json)?;
             rules.native.add_nftables(&json)?;

@@ -43,10 +43,10 @@ impl Bits {
 
     fn within(self, mask: u128, low: u128, high: u128) -> Truth {
         let (ones, unknown) = (self.ones & mask, self.unknown & mask);
-        let (least, most) = (ones, ones | unknown);
-        if most < low || high < least || (low == high && low & !unknown != ones) {
+        let (min, max) = (ones, ones | unknown);
+        if max < low || high < min || (low == high && low & !unknown != ones) {
             Truth::No
-        } else if low <= least && most <= high {
+        } else if low <= min && max <= high {
             Truth::Yes
         } else {
             Truth::Maybe

@@ -41,14 +41,16 @@ impl Blocked<'_> {
     }
 
     fn description(&self) -> String {
-        let name = shown(&self.table.name);
+        let name = display_name(&self.table.name);
         let (table, drop) = match &self.table.origin {
-            Origin::Iptables { program, .. } => (format!("{} table {name}", shown(program)), "DROP"),
+            Origin::Iptables { program, .. } => (format!("{} table {name}", display_name(program)), "DROP"),
             Origin::Nftables => (format!("nftables table {} {name}", self.table.family.name()), "drop"),
         };
         match self.outcome.last_drop {
-            Some(rule) => format!("rule {} of chain {} in {table} ({})", rule.number, shown(rule.chain), rule.verdict),
-            None => format!("the {drop} policy of chain {} in {table}", shown(self.chain)),
+            Some(rule) => {
+                format!("rule {} of chain {} in {table} ({})", rule.number, display_name(rule.chain), rule.verdict)
+            }
+            None => format!("the {drop} policy of chain {} in {table}", display_name(self.chain)),
         }
     }
 
@@ -233,7 +235,7 @@ fn is_identifier(name: &str) -> bool {
 }
 
 /// A foreign name as one short line of printable ASCII.
-fn shown(name: &str) -> String {
+fn display_name(name: &str) -> String {
     if is_identifier(name) && name.len() <= MAX_SHOWN {
         return name.to_owned();
     }

@@ -364,7 +364,8 @@ fn input_beyond_limits_reports_no_blocker() {
 fn query_all(ruleset: &Ruleset) {
     for packet in [web(), forwarded(true), incoming("[fd00::11]:8081"), incoming("10.0.0.11:9001")] {
         let _ = ruleset.translation(&packet);
-        for blocker in [Hook::Input, Hook::Forward, Hook::Output].iter().filter_map(|at| ruleset.blocker(*at, &packet))
+        for blocker in
+            [Hook::Input, Hook::Forward, Hook::Output].iter().filter_map(|hook| ruleset.blocker(*hook, &packet))
         {
             assert!(!format!("{}{}", blocker.rule, blocker.fix).contains(char::is_control), "{blocker:?}");
         }
@@ -372,15 +373,15 @@ fn query_all(ruleset: &Ruleset) {
 }
 
 /// The JSON pointers of `value` and of everything in it.
-fn pointers(value: &Value, at: String, found: &mut Vec<String>) {
+fn pointers(value: &Value, path: String, found: &mut Vec<String>) {
     match value {
         Value::Array(items) => {
-            items.iter().enumerate().for_each(|(n, item)| pointers(item, format!("{at}/{n}"), found))
+            items.iter().enumerate().for_each(|(n, item)| pointers(item, format!("{path}/{n}"), found))
         }
-        Value::Object(items) => items.iter().for_each(|(key, item)| pointers(item, format!("{at}/{key}"), found)),
+        Value::Object(items) => items.iter().for_each(|(key, item)| pointers(item, format!("{path}/{key}"), found)),
         _ => {}
     }
-    found.push(at);
+    found.push(path);
 }
 
 fn random_rule() -> impl Strategy<Value = String> {

@@ -111,7 +111,7 @@ impl<'a> Walk<'a, '_> {
         true
     }
 
-    fn rule(&mut self, steps: &'a [Step], at: Position<'a>) -> Flow {
+    fn rule(&mut self, steps: &'a [Step], position: Position<'a>) -> Flow {
         let (mut matched, mut returns) = (Truth::Yes, false);
         *self.budget = self.budget.saturating_sub(1);
         for step in steps {
@@ -131,7 +131,8 @@ impl<'a> Walk<'a, '_> {
                 Step::ActIf(condition, action) => (matched.min(self.facts.holds(condition, self.budget)), action),
             };
             if applies != Truth::No {
-                let flow = self.act(action, Position { certain: at.certain && applies == Truth::Yes, ..at });
+                let flow =
+                    self.act(action, Position { certain: position.certain && applies == Truth::Yes, ..position });
                 returns |= flow.returns;
                 if applies == Truth::Yes && !flow.continues {
                     return Flow { continues: false, returns };
@@ -144,19 +145,19 @@ impl<'a> Walk<'a, '_> {
         Flow { continues: *self.budget > 0, returns }
     }
 
-    fn act(&mut self, action: &'a Action, at: Position<'a>) -> Flow {
+    fn act(&mut self, action: &'a Action, position: Position<'a>) -> Flow {
         let mut flow = Flow::default();
         match action {
             Action::Accept => self.outcome.may_accept = true,
             Action::Drop(verdict) => {
                 self.outcome.may_drop = true;
-                if at.certain {
-                    self.outcome.last_drop = Some(DropRule { chain: at.chain, number: at.number, verdict });
+                if position.certain {
+                    self.outcome.last_drop = Some(DropRule { chain: position.chain, number: position.number, verdict });
                 }
             }
             Action::Return => flow.returns = true,
-            Action::Jump(chain) => flow.continues = self.may_return(chain, at.depth + 1, at.certain),
-            Action::Goto(chain) => flow.returns = self.may_return(chain, at.depth + 1, at.certain),
+            Action::Jump(chain) => flow.continues = self.may_return(chain, position.depth + 1, position.certain),
+            Action::Goto(chain) => flow.returns = self.may_return(chain, position.depth + 1, position.certain),
             Action::Rewrite(dnat) => {
                 let port = self.facts.packet.destination.port();
                 self.outcome.rewrites.insert(dnat.and_then(|dnat| dnat.target(port)));

@@ -4,47 +4,47 @@
 //! it skip entries, and it then sets `NLM_F_DUMP_INTR`. Under constant change every attempt may be interrupted. The
 //! attempts are then merged, since an entry that exists throughout is unlikely to be skipped by all of them.
 
-use crate::kernel::linux::wire::{DONE, ERROR, failure};
+use crate::kernel::linux::wire::{DONE, ERROR, check_status};
 use netlink_sys::Socket;
 use std::collections::BTreeSet;
 use std::io;
 
 /// Attempts before the results are merged.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 const NLM_F_DUMP_INTR: u16 = 0x10;
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// Receive buffer size, larger than any datagram of a dump.
-const PIECE_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Calls `attempt`, which returns entries and whether it was interrupted, until one is complete. Merged entries are
 /// unique, and those of later attempts come last.
 pub(super) fn retry<T: Clone + Ord>(mut attempt: impl FnMut() -> io::Result<(Vec<T>, bool)>) -> io::Result<Vec<T>> {
-    let mut all = Vec::new();
-    for _ in 0..ATTEMPTS {
+    let mut merged = Vec::new();
+    for _ in 0..MAX_ATTEMPTS {
         let (entries, interrupted) = attempt()?;
         if !interrupted {
             return Ok(entries);
         }
         let newer: BTreeSet<&T> = entries.iter().collect();
-        all.retain(|entry| !newer.contains(entry));
-        all.extend(entries);
+        merged.retain(|entry| !newer.contains(entry));
+        merged.extend(entries);
     }
-    Ok(all)
+    Ok(merged)
 }
 
 /// Passes the type and body of each message of a response to `on_message`. Returns whether the response was
 /// interrupted.
-pub(super) fn receive(socket: &Socket, mut take: impl FnMut(u16, &[u8])) -> io::Result<bool> {
+pub(super) fn receive(socket: &Socket, mut on_message: impl FnMut(u16, &[u8])) -> io::Result<bool> {
     let mut interrupted = false;
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
+    let mut datagram = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
     loop {
-        piece.clear();
-        socket.recv(&mut piece, 0)?;
-        for (kind, flags, body) in messages(&piece) {
+        datagram.clear();
+        socket.recv(&mut datagram, 0)?;
+        for (kind, flags, body) in messages(&datagram) {
             interrupted |= flags & NLM_F_DUMP_INTR != 0;
             match kind {
-                DONE | ERROR => return failure(body).map(|()| interrupted),
-                _ => take(kind, body),
+                DONE | ERROR => return check_status(body).map(|()| interrupted),
+                _ => on_message(kind, body),
             }
         }
     }
@@ -52,8 +52,9 @@ pub(super) fn receive(socket: &Socket, mut take: impl FnMut(u16, &[u8])) -> io::
 
 /// Returns the type, flags and body of each message in a datagram.
 fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u16, &[u8])> {
-    let half = |header: &[u8; HEADER], at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
-    super::wire::frames(bytes).map(move |(header, body)| (half(header, 4), half(header, 6), body))
+    let read_u16 =
+        |header: &[u8; HEADER_BYTES], offset: usize| u16::from_ne_bytes([header[offset], header[offset + 1]]);
+    super::wire::frames(bytes).map(move |(header, body)| (read_u16(header, 4), read_u16(header, 6), body))
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 //!
 //! It uses the host's default variant, nft or legacy, unless a [`Flavor`] is given.
 
-use crate::kernel::linux::conntrack::Forgetter;
+use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
 use crate::plan::iptables::rule::Target;
-use crate::plan::iptables::{IptablesPlane, Names, Observed, Op, Space, Table, parse, restore};
+use crate::plan::iptables::{ChainNames, FamilyTable, IptablesPlane, Observed, Op, Table, parse, restore};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Interval between drift checks while they are fast, so that changes by other programs are found within two seconds.
 /// With 1,000 Services this costs about 6% of a core.
-const READ_EVERY: Duration = Duration::from_millis(1_500);
+const AUDIT_INTERVAL: Duration = Duration::from_millis(1_500);
 
 /// The variant of iptables to run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,24 +33,24 @@ pub enum Flavor {
 /// The iptables [`Kernel`] of the host or of a network namespace.
 #[derive(Debug)]
 pub struct Iptables {
-    names: Names,
+    names: ChainNames,
     namespace: Option<PathBuf>,
     flavor: Flavor,
     /// Set once a failure to read the IPv6 tables (no ip6tables, or no IPv6) has been logged.
-    without_v6: AtomicBool,
-    forgetter: Forgetter,
+    logged_v6_error: AtomicBool,
+    conntrack: ConntrackCleaner,
 }
 
 impl Iptables {
     /// Creates a backend for the process's network namespace that uses the host's default iptables.
     #[must_use]
-    pub fn new(names: Names) -> Self {
+    pub fn new(names: ChainNames) -> Self {
         Self {
             names,
             namespace: None,
             flavor: Flavor::Host,
-            without_v6: AtomicBool::new(false),
-            forgetter: Forgetter::default(),
+            logged_v6_error: AtomicBool::new(false),
+            conntrack: ConntrackCleaner::default(),
         }
     }
 
@@ -59,19 +59,20 @@ impl Iptables {
     /// The nft and legacy variants have independent tables, so rules are left behind when the host switches its
     /// default.
     #[must_use]
-    pub fn other(names: &Names, namespace: Option<PathBuf>) -> Option<Self> {
-        let said = program::run(None, "iptables", (&["--version"], "")).ok()?;
-        let flavor = if said.contains("legacy") { Flavor::Nft } else { Flavor::Legacy };
-        if flavor == Flavor::Legacy && !has_legacy(namespace.as_deref()) {
+    pub fn find_other_flavor(names: &ChainNames, namespace: Option<PathBuf>) -> Option<Self> {
+        let version = program::run(None, "iptables", &["--version"], "").ok()?;
+        let flavor = if version.contains("legacy") { Flavor::Nft } else { Flavor::Legacy };
+        if flavor == Flavor::Legacy && !is_legacy_in_use(namespace.as_deref()) {
             return None;
         }
         let kernel = Self::new(names.clone()).in_namespace(namespace).flavor(flavor);
         let chain = format!(":{} ", names.marker());
-        let is_there = Family::ALL.into_iter().any(|family| {
-            let (inside, program) = (kernel.namespace.as_deref(), kernel.program(family, "save"));
-            program::run(inside, &program, (&["-t", Table::Nat.name()], "")).is_ok_and(|text| text.contains(&chain))
+        let has_our_chains = Family::ALL.into_iter().any(|family| {
+            let (namespace_path, program) = (kernel.namespace.as_deref(), kernel.program(family, "save"));
+            program::run(namespace_path, &program, &["-t", Table::Nat.name()], "")
+                .is_ok_and(|text| text.contains(&chain))
         });
-        is_there.then_some(kernel)
+        has_our_chains.then_some(kernel)
     }
 
     /// Selects the network namespace by the path of its file; `None` selects the process's own.
@@ -100,22 +101,22 @@ impl Iptables {
         }
     }
 
-    fn observe_space(&self, observed: &mut Observed, space: Space) -> Result<(), KernelError> {
+    fn observe_space(&self, observed: &mut Observed, space: FamilyTable) -> Result<(), KernelError> {
         let table = space.table.name();
-        let ours = match space.table {
+        let marker_chain = match space.table {
             Table::Nat => self.names.marker(),
             Table::Filter => self.names.forward(),
         };
         let program = |verb: &str| self.program(space.family, verb);
-        let text = save(self.namespace.as_deref(), program, (&["-t", table], &[(table, ours)]))?;
-        parse::save(observed, space, &text, &self.names);
+        let text = save(self.namespace.as_deref(), program, &["-t", table], &[(table, marker_chain)])?;
+        parse::parse_save(observed, space, &text, &self.names);
         Ok(())
     }
 }
 
 /// Returns whether iptables-legacy is in use, without running it: listing a legacy table creates that table, and every
 /// packet traverses it from then on.
-fn has_legacy(namespace: Option<&Path>) -> bool {
+fn is_legacy_in_use(namespace: Option<&Path>) -> bool {
     let names = program::in_namespace(namespace, || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     match names {
         Ok(Ok(names)) => !names.trim().is_empty(),
@@ -134,18 +135,18 @@ impl Kernel<IptablesPlane> for Iptables {
     }
 
     fn audit_every(&self) -> Duration {
-        READ_EVERY
+        AUDIT_INTERVAL
     }
 
     fn observe(&self) -> Result<Observed, KernelError> {
         let mut observed = Observed::default();
-        for space in Space::ALL {
+        for space in FamilyTable::ALL {
             match self.observe_space(&mut observed, space) {
                 Ok(()) => {}
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
                 // A host without IPv6 has no IPv6 rules. If it needs them, writing them fails later.
                 Err(error) if space.family == Family::V6 => {
-                    if !self.without_v6.swap(true, Ordering::Relaxed) {
+                    if !self.logged_v6_error.swap(true, Ordering::Relaxed) {
                         tracing::info!(%error, "failed to read the IPv6 tables; IPv6 Services cannot be programmed on this node");
                     }
                 }
@@ -156,27 +157,27 @@ impl Kernel<IptablesPlane> for Iptables {
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        self.forgetter.serve(ops.iter().flat_map(served));
-        let mut done = Ok(());
+        self.conntrack.protect_endpoints(ops.iter().flat_map(served_endpoints));
+        let mut result = Ok(());
         for family in Family::ALL {
             let input = restore::render(ops, family);
             if !input.is_empty() {
                 let program = self.program(family, "restore");
-                let ran = program::run(self.namespace.as_deref(), &program, (&["--noflush", "-w", "5"], &input));
-                done = done.and(ran.map(|_| ()));
+                let restored = program::run(self.namespace.as_deref(), &program, &["--noflush", "-w", "5"], &input);
+                result = result.and(restored.map(|_| ()));
             }
         }
         // Delete stale flows even after a failure: if a table was updated, the next diff will not report its flows
         // again. For a table that was not, it will.
         let flows: Vec<_> =
             ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None }).collect();
-        self.forgetter.forget(self.namespace.as_deref(), flows);
-        done
+        self.conntrack.schedule_deletion(self.namespace.as_deref(), flows);
+        result
     }
 }
 
 /// Returns the endpoints that may receive new flows once `op` is applied: the DNAT targets in the chain that it writes.
-fn served(op: &Op) -> impl Iterator<Item = SocketAddr> {
+fn served_endpoints(op: &Op) -> impl Iterator<Item = SocketAddr> {
     let rules = if let Op::Set { rules, .. } = op { rules.as_slice() } else { &[] };
     rules.iter().filter_map(|rule| if let Target::Dnat(endpoint) = rule.target { Some(endpoint) } else { None })
 }

@@ -12,15 +12,15 @@ mod save;
 pub mod sysctl;
 mod wire;
 
-#[doc(hidden)]
-pub use crate::compat::is_switched_on;
-
-pub use conntrack::{Asked, answering};
+pub use conntrack::{FlowTuple, lookup_reply_sources};
 pub use iptables::{Flavor, Iptables};
-pub use ipvs::{Connection, Finding, Ipvs, preflight};
+pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};
 pub use nftables::Nftables;
 pub(crate) use nftables::netlink::Watch as NftablesWatch;
 pub use program::in_namespace;
 pub(crate) use program::run;
-pub(crate) use wire::address as address_of;
+pub(crate) use wire::parse_address as address_of;
+
+#[doc(hidden)]
+pub use crate::compat::kernel::linux::*;

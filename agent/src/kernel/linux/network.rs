@@ -1,7 +1,8 @@
 //! Reads and changes the host's interfaces, addresses and routes over rtnetlink (linux/rtnetlink.h, linux/if_link.h).
 
 use crate::kernel::linux::wire::{
-    CREATE, Request, Wire, address, attribute, attributes, messages, nest, number, octets, string, within,
+    CREATE, NetlinkSocket, Request, attributes, find_attribute, messages, octets, parse_address, parse_string,
+    parse_u32, put_attribute, put_nested,
 };
 use crate::kernel::network::{Address, BridgePort, Interface, Network, Route};
 use crate::plan::ipvs::DEVICE;
@@ -69,7 +70,7 @@ const GROUPS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
 const MAX_NOTIFICATIONS: usize = 1_000;
 
 /// An rtnetlink socket. It stays in the network namespace of the thread that opened it.
-pub struct RouteSocket(Wire);
+pub struct RouteSocket(NetlinkSocket);
 
 impl RouteSocket {
     /// Opens a socket. Reading needs no privileges.
@@ -77,9 +78,9 @@ impl RouteSocket {
     /// # Errors
     /// The socket cannot be opened or configured.
     pub fn open() -> io::Result<Self> {
-        let wire = Wire::open(NETLINK_ROUTE)?;
-        wire.filter_dumps()?;
-        Ok(Self(wire))
+        let socket = NetlinkSocket::open(NETLINK_ROUTE)?;
+        socket.filter_dumps()?;
+        Ok(Self(socket))
     }
 
     /// Reads interfaces, addresses and routes.
@@ -87,14 +88,16 @@ impl RouteSocket {
     /// # Errors
     /// A netlink dump fails.
     pub fn read(&mut self) -> io::Result<Network> {
-        let links = self.0.dump((RTM_GETLINK, &[0; LINK_HEADER]))?;
-        let mut interfaces: BTreeMap<u32, Interface> = links.iter().filter_map(|(_, body)| interface(body)).collect();
+        let links = self.0.dump(RTM_GETLINK, &[0; LINK_HEADER])?;
+        let mut interfaces: BTreeMap<u32, Interface> =
+            links.iter().filter_map(|(_, body)| parse_interface(body)).collect();
         let ipvs = interfaces.iter().find(|(_, interface)| interface.name == DEVICE).map(|(index, _)| *index);
         interfaces.retain(|index, _| Some(*index) != ipvs);
         let mut addresses = self.addresses(&[0; ADDRESS_HEADER])?;
         addresses.retain(|address| Some(address.interface) != ipvs);
-        let listed = self.0.dump((RTM_GETROUTE, &[0; ROUTE_HEADER]))?;
-        let routes = listed.iter().filter_map(|(_, body)| route(body)).filter(|route| Some(route.interface) != ipvs);
+        let listed = self.0.dump(RTM_GETROUTE, &[0; ROUTE_HEADER])?;
+        let routes =
+            listed.iter().filter_map(|(_, body)| parse_route(body)).filter(|route| Some(route.interface) != ipvs);
         Ok(Network { interfaces, addresses, routes: routes.collect(), resolvers: Vec::new() })
     }
 
@@ -104,12 +107,12 @@ impl RouteSocket {
     /// The namespace does not exist, or the netlink dump fails.
     pub fn peer_addresses(&mut self, namespace: u32) -> io::Result<Vec<IpAddr>> {
         let mut request = vec![0; ADDRESS_HEADER];
-        attribute(&mut request, IFA_TARGET_NETNSID, &namespace.to_ne_bytes());
+        put_attribute(&mut request, IFA_TARGET_NETNSID, &namespace.to_ne_bytes());
         Ok(self.addresses(&request)?.iter().map(|address| address.net.addr()).collect())
     }
 
     fn addresses(&mut self, request: &[u8]) -> io::Result<Vec<Address>> {
-        Ok(self.0.dump((RTM_GETADDR, request))?.iter().filter_map(|(_, body)| interface_address(body)).collect())
+        Ok(self.0.dump(RTM_GETADDR, request)?.iter().filter_map(|(_, body)| parse_interface_address(body)).collect())
     }
 
     /// Adds a Fairlead route to the main table. An identical existing route is not an error.
@@ -117,9 +120,9 @@ impl RouteSocket {
     /// # Errors
     /// The kernel rejects the request.
     pub fn add_route(&mut self, destination: IpNet, interface: u32, source: IpAddr) -> io::Result<()> {
-        let mut body = our_route(destination, RT_SCOPE_LINK);
-        attribute(&mut body, RTA_OIF, &interface.to_ne_bytes());
-        attribute(&mut body, RTA_PREFSRC, &octets(source));
+        let mut body = encode_route(destination, RT_SCOPE_LINK);
+        put_attribute(&mut body, RTA_OIF, &interface.to_ne_bytes());
+        put_attribute(&mut body, RTA_PREFSRC, &octets(source));
         self.change(&Request { kind: RTM_NEWROUTE, flags: CREATE, body }, Errno::EEXIST)
     }
 
@@ -128,7 +131,7 @@ impl RouteSocket {
     /// # Errors
     /// The kernel rejects the request.
     pub fn delete_route(&mut self, destination: IpNet) -> io::Result<()> {
-        let body = our_route(destination, RT_SCOPE_NOWHERE);
+        let body = encode_route(destination, RT_SCOPE_NOWHERE);
         self.change(&Request { kind: RTM_DELROUTE, flags: 0, body }, Errno::ESRCH)
     }
 
@@ -140,12 +143,12 @@ impl RouteSocket {
         let mut body = vec![0; LINK_HEADER];
         body[0] = AF_BRIDGE;
         body[4..8].copy_from_slice(&port.to_ne_bytes());
-        nest(&mut body, IFLA_PROTINFO, |out| attribute(out, IFLA_BRPORT_MODE, &[u8::from(enabled)]));
+        put_nested(&mut body, IFLA_PROTINFO, |out| put_attribute(out, IFLA_BRPORT_MODE, &[u8::from(enabled)]));
         self.change(&Request { kind: RTM_SETLINK, flags: 0, body }, Errno::ENODEV)
     }
 
     fn change(&mut self, request: &Request, ignored: Errno) -> io::Result<()> {
-        match self.0.ask(request) {
+        match self.0.request(request) {
             Err(error) if error.raw_os_error() != Some(ignored as i32) => Err(error),
             _ => Ok(()),
         }
@@ -192,41 +195,45 @@ impl NetworkWatch {
     }
 }
 
-fn our_route(destination: IpNet, scope: u8) -> Vec<u8> {
+fn encode_route(destination: IpNet, scope: u8) -> Vec<u8> {
     let family = if destination.addr().is_ipv4() { AF_INET } else { AF_INET6 };
     let mut body = vec![family, destination.prefix_len(), 0, 0, RT_TABLE_MAIN, ROUTE_PROTOCOL, scope, RTN_UNICAST];
     body.resize(ROUTE_HEADER, 0);
-    attribute(&mut body, RTA_DST, &octets(destination.network()));
-    attribute(&mut body, RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes());
+    put_attribute(&mut body, RTA_DST, &octets(destination.network()));
+    put_attribute(&mut body, RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes());
     body
 }
 
-fn interface(body: &[u8]) -> Option<(u32, Interface)> {
+fn parse_interface(body: &[u8]) -> Option<(u32, Interface)> {
     let (header, fields) = body.split_at_checked(LINK_HEADER)?;
-    let info = within(fields, IFLA_LINKINFO);
-    let port = (string(within(info, IFLA_INFO_SLAVE_KIND)) == "bridge").then(|| BridgePort {
-        bridge: number(within(fields, IFLA_MASTER)),
-        hairpin: within(within(info, IFLA_INFO_SLAVE_DATA), IFLA_BRPORT_MODE) == [1],
-        peer_namespace: attributes(fields).find(|(kind, _)| *kind == IFLA_LINK_NETNSID).map(|(_, id)| number(id)),
+    let info = find_attribute(fields, IFLA_LINKINFO);
+    let port = (parse_string(find_attribute(info, IFLA_INFO_SLAVE_KIND)) == "bridge").then(|| BridgePort {
+        bridge: parse_u32(find_attribute(fields, IFLA_MASTER)),
+        hairpin: find_attribute(find_attribute(info, IFLA_INFO_SLAVE_DATA), IFLA_BRPORT_MODE) == [1],
+        peer_namespace: attributes(fields).find(|(kind, _)| *kind == IFLA_LINK_NETNSID).map(|(_, id)| parse_u32(id)),
     });
-    let is_bridge = string(within(info, IFLA_INFO_KIND)) == "bridge";
-    Some((number(&header[4..]), Interface { name: string(within(fields, IFLA_IFNAME)), is_bridge, port }))
+    let is_bridge = parse_string(find_attribute(info, IFLA_INFO_KIND)) == "bridge";
+    Some((
+        parse_u32(&header[4..]),
+        Interface { name: parse_string(find_attribute(fields, IFLA_IFNAME)), is_bridge, port },
+    ))
 }
 
-fn interface_address(body: &[u8]) -> Option<Address> {
+fn parse_interface_address(body: &[u8]) -> Option<Address> {
     let (header, fields) = body.split_at_checked(ADDRESS_HEADER)?;
     // On a point-to-point link IFA_ADDRESS is the peer's.
-    let ip = address(within(fields, IFA_LOCAL)).or_else(|| address(within(fields, IFA_ADDRESS)))?;
+    let ip = parse_address(find_attribute(fields, IFA_LOCAL))
+        .or_else(|| parse_address(find_attribute(fields, IFA_ADDRESS)))?;
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
         IpAddr::V6(ip) => ip.is_unicast_link_local(),
     };
     let is_stable = ip.is_ipv4() || header[2] & UNSTABLE_IPV6 == 0;
     let net = IpNet::new(ip, header[1]).ok().filter(|_| !is_link_local && !ip.is_loopback())?;
-    Some(Address { net, interface: number(&header[4..]), is_stable })
+    Some(Address { net, interface: parse_u32(&header[4..]), is_stable })
 }
 
-fn route(body: &[u8]) -> Option<Route> {
+fn parse_route(body: &[u8]) -> Option<Route> {
     let (header, fields) = body.split_at_checked(ROUTE_HEADER)?;
     let (table, protocol, kind) = (header[4], header[5], header[7]);
     let delivers = kind == RTN_UNICAST || (kind == RTN_LOCAL && protocol != RTPROT_KERNEL);
@@ -238,16 +245,17 @@ fn route(body: &[u8]) -> Option<Route> {
         AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
         _ => return None,
     };
-    let hops = next_hops(within(fields, RTA_MULTIPATH)).chain([fields]);
+    let hops = next_hops(find_attribute(fields, RTA_MULTIPATH)).chain([fields]);
     Some(Route {
-        destination: IpNet::new(address(within(fields, RTA_DST)).unwrap_or(unspecified), header[1]).ok()?,
+        destination: IpNet::new(parse_address(find_attribute(fields, RTA_DST)).unwrap_or(unspecified), header[1])
+            .ok()?,
         delivers,
         is_main: table == RT_TABLE_MAIN,
         is_ours: protocol == ROUTE_PROTOCOL,
-        gateways: hops.filter_map(|hop| address(within(hop, RTA_GATEWAY))).collect(),
-        interface: number(within(fields, RTA_OIF)),
-        source: address(within(fields, RTA_PREFSRC)),
-        metric: number(within(fields, RTA_PRIORITY)),
+        gateways: hops.filter_map(|hop| parse_address(find_attribute(hop, RTA_GATEWAY))).collect(),
+        interface: parse_u32(find_attribute(fields, RTA_OIF)),
+        source: parse_address(find_attribute(fields, RTA_PREFSRC)),
+        metric: parse_u32(find_attribute(fields, RTA_PRIORITY)),
     })
 }
 
@@ -263,7 +271,7 @@ mod tests {
     #[test]
     fn route_round_trips() {
         let destination = "10.96.0.0/12".parse().unwrap();
-        let read = route(&our_route(destination, RT_SCOPE_LINK)).unwrap();
+        let read = parse_route(&encode_route(destination, RT_SCOPE_LINK)).unwrap();
         assert_eq!((read.destination, read.metric), (destination, ROUTE_METRIC));
         assert!(read.is_ours && read.is_main && read.delivers);
     }
@@ -271,9 +279,9 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn parsers_tolerate_truncated_and_random_messages(body in proptest::collection::vec(0_u8..16, 0..96)) {
-            proptest::prop_assert_eq!(interface(&body).is_some(), body.len() >= LINK_HEADER);
-            proptest::prop_assert!(interface_address(&body).is_none_or(|address| !address.net.addr().is_loopback()));
-            proptest::prop_assert!(route(&body).is_none() || matches!(body[0], AF_INET | AF_INET6));
+            proptest::prop_assert_eq!(parse_interface(&body).is_some(), body.len() >= LINK_HEADER);
+            proptest::prop_assert!(parse_interface_address(&body).is_none_or(|address| !address.net.addr().is_loopback()));
+            proptest::prop_assert!(parse_route(&body).is_none() || matches!(body[0], AF_INET | AF_INET6));
         }
     }
 }

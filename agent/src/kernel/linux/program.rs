@@ -14,12 +14,12 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T 
     let Some(path) = namespace else {
         return Ok(work());
     };
-    let entered = || -> std::io::Result<T> {
+    let enter_and_run = || -> std::io::Result<T> {
         let file = std::fs::File::open(path)?;
         setns(&file, CloneFlags::CLONE_NEWNET)?;
         Ok(work())
     };
-    let joined = std::thread::scope(|scope| scope.spawn(entered).join());
+    let joined = std::thread::scope(|scope| scope.spawn(enter_and_run).join());
     let result = joined.unwrap_or_else(|_| Err(std::io::Error::other("the namespace thread panicked")));
     result.map_err(|source| KernelError::Namespace { path: path.display().to_string(), source })
 }
@@ -28,13 +28,14 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T 
 pub(crate) fn run(
     namespace: Option<&Path>,
     program: &str,
-    (arguments, input): (&[&str], &str),
+    arguments: &[&str],
+    input: &str,
 ) -> Result<String, KernelError> {
-    in_namespace(namespace, || run_here(program, arguments, input))?
+    in_namespace(namespace, || run_in_current_namespace(program, arguments, input))?
 }
 
-fn run_here(program: &str, arguments: &[&str], input: &str) -> Result<String, KernelError> {
-    let failed = |source: std::io::Error| match source.kind() {
+fn run_in_current_namespace(program: &str, arguments: &[&str], input: &str) -> Result<String, KernelError> {
+    let to_kernel_error = |source: std::io::Error| match source.kind() {
         std::io::ErrorKind::NotFound => {
             KernelError::Missing { program: program.to_owned(), package: package_of(program) }
         }
@@ -47,22 +48,22 @@ fn run_here(program: &str, arguments: &[&str], input: &str) -> Result<String, Ke
         .stderr(Stdio::piped())
         .env("LC_ALL", "C")
         .spawn()
-        .map_err(failed)?;
+        .map_err(to_kernel_error)?;
     let stdin = child.stdin.take();
     // Write from a second thread, to avoid a deadlock with a program that prints before it has read all its input.
     let output = std::thread::scope(|scope| {
         scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(input.as_bytes())));
         child.wait_with_output()
     });
-    let output = output.map_err(failed)?;
+    let output = output.map_err(to_kernel_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let mut said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-    if said.is_empty() {
-        said = output.status.to_string(); // For example, it was killed by a signal.
+    let mut message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    if message.is_empty() {
+        message = output.status.to_string(); // For example, it was killed by a signal.
     }
-    Err(KernelError::Failed { program: program.to_owned(), message: with_line(said, input) })
+    Err(KernelError::Failed { program: program.to_owned(), message: append_input_line(message, input) })
 }
 
 /// Returns the Debian package that provides `program`.
@@ -74,13 +75,13 @@ fn package_of(program: &str) -> &'static str {
 }
 
 /// Appends the input line that a message such as "line 4 failed" refers to.
-fn with_line(said: String, input: &str) -> String {
-    let number = said
+fn append_input_line(message: String, input: &str) -> String {
+    let number = message
         .split("line ")
         .nth(1)
         .and_then(|rest| rest.split(|c: char| !c.is_ascii_digit()).next()?.parse::<usize>().ok());
     match number.and_then(|number| input.lines().nth(number.checked_sub(1)?)) {
-        Some(line) => format!("{said} (line: {line})"),
-        None => said,
+        Some(line) => format!("{message} (line: {line})"),
+        None => message,
     }
 }

@@ -16,15 +16,16 @@ use std::path::Path;
 pub(super) fn save(
     namespace: Option<&Path>,
     program: impl Fn(&str) -> String,
-    (arguments, ours): (&[&str], &[(&str, String)]),
+    arguments: &[&str],
+    marker_chains: &[(&str, String)],
 ) -> Result<String, KernelError> {
-    let text = run(namespace, &program("save"), (arguments, ""))?;
-    for table in text.lines().filter_map(unreadable) {
-        let is_there = |chain: &str| {
+    let text = run(namespace, &program("save"), arguments, "")?;
+    for table in text.lines().filter_map(parse_unreadable_table) {
+        let chain_exists = |chain: &str| {
             let input = format!("*{table}\n-S {chain}\nCOMMIT\n");
-            run(namespace, &program("restore"), (&["--noflush", "-w", "5"], &input)).is_ok()
+            run(namespace, &program("restore"), &["--noflush", "-w", "5"], &input).is_ok()
         };
-        if ours.iter().any(|(of, chain)| *of == table && is_there(chain)) {
+        if marker_chains.iter().any(|(marker_table, chain)| *marker_table == table && chain_exists(chain)) {
             return Err(KernelError::Unreadable { table: table.to_owned() });
         }
     }
@@ -32,20 +33,20 @@ pub(super) fn save(
 }
 
 /// Returns the table's name if `line` reports that iptables cannot read a table.
-fn unreadable(line: &str) -> Option<&str> {
-    let (table, why) = line.strip_prefix("# Table `")?.split_once('\'')?;
-    why.starts_with(" is incompatible").then_some(table)
+fn parse_unreadable_table(line: &str) -> Option<&str> {
+    let (table, reason) = line.strip_prefix("# Table `")?.split_once('\'')?;
+    reason.starts_with(" is incompatible").then_some(table)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::unreadable;
+    use super::parse_unreadable_table;
 
     #[test]
     fn only_omitted_table_is_unreadable() {
         // Output of iptables-nft-save 1.8.9. After the second message, it still prints the table's rules.
-        assert_eq!(unreadable("# Table `nat' is incompatible, use 'nft' tool."), Some("nat"));
+        assert_eq!(parse_unreadable_table("# Table `nat' is incompatible, use 'nft' tool."), Some("nat"));
         let bases = "# Table `nat' contains incompatible base-chains, use 'nft' tool to list them.";
-        assert_eq!([bases, "*nat", "-A PREROUTING -j X"].map(unreadable), [None; 3]);
+        assert_eq!([bases, "*nat", "-A PREROUTING -j X"].map(parse_unreadable_table), [None; 3]);
     }
 }

@@ -27,10 +27,10 @@ pub(super) const CREATE: u16 = 0x400;
 pub(super) const DUMP: u16 = 0x300;
 /// `NLA_F_NESTED`: set in the type of an attribute that contains other attributes.
 pub(super) const NESTED: u16 = 0x8000;
-const HEADER: usize = 16;
+const HEADER_BYTES: usize = 16;
 
 /// Maximum bytes and maximum requests per send. The responses to all of them must fit in the socket's buffer.
-const SEND: (usize, usize) = (48 * 1024, 1024);
+const MAX_BATCH: (usize, usize) = (48 * 1024, 1024);
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Type and body of a message.
@@ -48,12 +48,12 @@ pub(super) struct Request {
 }
 
 /// A netlink socket for requests and dumps.
-pub(super) struct Wire {
+pub(super) struct NetlinkSocket {
     socket: Socket,
     sequence: u32,
 }
 
-impl Wire {
+impl NetlinkSocket {
     /// Opens a socket for `protocol`. It stays in the calling thread's network namespace.
     pub(super) fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
@@ -74,52 +74,52 @@ impl Wire {
 
     /// Sends `requests` in batches, and returns the index and error of each that failed. Requests succeed or fail
     /// independently.
-    pub(super) fn all(&mut self, requests: &[Request]) -> io::Result<Vec<(usize, io::Error)>> {
-        let mut refused = Vec::new();
-        let mut done = 0;
-        while done < requests.len() {
+    pub(super) fn send_batch(&mut self, requests: &[Request]) -> io::Result<Vec<(usize, io::Error)>> {
+        let mut failures = Vec::new();
+        let mut sent = 0;
+        while sent < requests.len() {
             let mut size = 0;
             let fits = |request: &&Request| {
-                size += request.body.len() + HEADER + 4;
-                size < SEND.0
+                size += request.body.len() + HEADER_BYTES + 4;
+                size < MAX_BATCH.0
             };
-            let count = requests[done..].iter().take(SEND.1).take_while(fits).count().max(1);
+            let count = requests[sent..].iter().take(MAX_BATCH.1).take_while(fits).count().max(1);
             let first = self.sequence.wrapping_add(1);
-            let mut bytes = Vec::with_capacity(SEND.0);
-            for (at, request) in requests[done..done + count].iter().enumerate() {
-                let flags = if at + 1 == count { request.flags | ACK } else { request.flags };
-                self.write(&mut bytes, (request.kind, flags), &request.body);
+            let mut bytes = Vec::with_capacity(MAX_BATCH.0);
+            for (index, request) in requests[sent..sent + count].iter().enumerate() {
+                let flags = if index + 1 == count { request.flags | ACK } else { request.flags };
+                self.put_message(&mut bytes, (request.kind, flags), &request.body);
             }
             self.send(&bytes)?;
-            self.answers((first, self.sequence), |at, error| refused.push((done + at, error)))?;
-            done += count;
+            self.receive_acks(first, self.sequence, |index, error| failures.push((sent + index, error)))?;
+            sent += count;
         }
-        Ok(refused)
+        Ok(failures)
     }
 
     /// Sends one request and returns the messages that precede its acknowledgement.
-    pub(super) fn ask(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    pub(super) fn request(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
         Ok(self.exchange((request.kind, request.flags | ACK), &request.body)?.0)
     }
 
     /// Returns every message of a dump. An interrupted dump is repeated.
-    pub(super) fn dump(&mut self, (kind, body): (u16, &[u8])) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    pub(super) fn dump(&mut self, kind: u16, body: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
         dump::retry(|| self.exchange((kind, DUMP), body))
     }
 
     /// Sends a request. Returns the messages of the response, and whether it was interrupted.
     fn exchange(&mut self, header: (u16, u16), body: &[u8]) -> io::Result<(Vec<Message>, bool)> {
         let mut bytes = Vec::new();
-        self.write(&mut bytes, header, body);
+        self.put_message(&mut bytes, header, body);
         self.send(&bytes)?;
-        let mut found = Vec::new();
-        let interrupted = dump::receive(&self.socket, |kind, body| found.push((kind, body.to_vec())))?;
-        Ok((found, interrupted))
+        let mut responses = Vec::new();
+        let interrupted = dump::receive(&self.socket, |kind, body| responses.push((kind, body.to_vec())))?;
+        Ok((responses, interrupted))
     }
 
-    fn write(&mut self, out: &mut Vec<u8>, (kind, flags): (u16, u16), body: &[u8]) {
+    fn put_message(&mut self, out: &mut Vec<u8>, (kind, flags): (u16, u16), body: &[u8]) {
         self.sequence = self.sequence.wrapping_add(1);
-        let length = u32::try_from(HEADER + body.len()).unwrap_or(u32::MAX);
+        let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or(u32::MAX);
         out.extend_from_slice(&length.to_ne_bytes());
         out.extend_from_slice(&kind.to_ne_bytes());
         out.extend_from_slice(&(flags | REQUEST).to_ne_bytes());
@@ -135,15 +135,15 @@ impl Wire {
 
     /// Reads until request `last` is acknowledged. Passes each error to `on_error`, with its request's offset from
     /// `first`.
-    fn answers(&self, (first, last): (u32, u32), mut refused: impl FnMut(usize, io::Error)) -> io::Result<()> {
+    fn receive_acks(&self, first: u32, last: u32, mut on_error: impl FnMut(usize, io::Error)) -> io::Result<()> {
         loop {
             let (bytes, _) = self.socket.recv_from_full()?;
             for (kind, sequence, body) in messages(&bytes) {
                 if kind != ERROR {
                     continue;
                 }
-                if let Err(error) = failure(body) {
-                    refused(sequence.wrapping_sub(first) as usize, error);
+                if let Err(error) = check_status(body) {
+                    on_error(sequence.wrapping_sub(first) as usize, error);
                 }
                 if sequence == last {
                     return Ok(());
@@ -160,7 +160,7 @@ pub(super) fn send(socket: &Socket, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Appends an attribute.
-pub(super) fn attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
+pub(super) fn put_attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
     out.extend_from_slice(&length.to_ne_bytes());
     out.extend_from_slice(&kind.to_ne_bytes());
@@ -169,14 +169,14 @@ pub(super) fn attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// Appends a NUL-terminated string attribute.
-pub(super) fn text(out: &mut Vec<u8>, kind: u16, value: &str) {
+pub(super) fn put_string(out: &mut Vec<u8>, kind: u16, value: &str) {
     let mut bytes = value.as_bytes().to_vec();
     bytes.push(0);
-    attribute(out, kind, &bytes);
+    put_attribute(out, kind, &bytes);
 }
 
 /// Appends a nested attribute whose content `body` writes.
-pub(super) fn nest(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
+pub(super) fn put_nested(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; 2]);
     out.extend_from_slice(&(kind | NESTED).to_ne_bytes());
@@ -186,11 +186,11 @@ pub(super) fn nest(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)
 }
 
 /// Returns the header and body of each message in a datagram.
-pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER], &[u8])> {
+pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER_BYTES], &[u8])> {
     std::iter::from_fn(move || {
-        let header = bytes.first_chunk::<HEADER>()?;
-        let length = number(header) as usize;
-        let body = bytes.get(HEADER..length)?;
+        let header = bytes.first_chunk::<HEADER_BYTES>()?;
+        let length = parse_u32(header) as usize;
+        let body = bytes.get(HEADER_BYTES..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some((header, body))
     })
@@ -198,7 +198,7 @@ pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER], &
 
 /// Returns the type, sequence number and body of each message in a datagram.
 pub(super) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
-    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[8..]), body))
+    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), parse_u32(&header[8..]), body))
 }
 
 /// Returns the type, without flags, and the value of each attribute.
@@ -213,12 +213,12 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Returns the value of the first attribute of type `kind`, or an empty slice if there is none.
-pub(super) fn within(bytes: &[u8], kind: u16) -> &[u8] {
-    attributes(bytes).find(|(one, _)| *one == kind).map(|(_, value)| value).unwrap_or_default()
+pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> &[u8] {
+    attributes(bytes).find(|(attribute_kind, _)| *attribute_kind == kind).map(|(_, value)| value).unwrap_or_default()
 }
 
 /// Parses a `u32` in native byte order. Returns 0 if there are too few bytes.
-pub(super) fn number(bytes: &[u8]) -> u32 {
+pub(super) fn parse_u32(bytes: &[u8]) -> u32 {
     bytes.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 
@@ -231,17 +231,17 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// Parses an IPv4 address from 4 bytes or an IPv6 address from 16.
-pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
+pub(crate) fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// Parses a string and removes its NUL terminator.
-pub(super) fn string(bytes: &[u8]) -> String {
+pub(super) fn parse_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
 /// Converts the status code in the body of an [`ERROR`] or [`DONE`] message to a result.
-pub(super) fn failure(body: &[u8]) -> io::Result<()> {
+pub(super) fn check_status(body: &[u8]) -> io::Result<()> {
     let code = body.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.wrapping_neg())) }
 }
@@ -253,15 +253,15 @@ mod tests {
     #[test]
     fn attributes_round_trip() {
         let mut body = Vec::new();
-        nest(&mut body, 7, |out| {
-            text(out, 1, "a");
-            attribute(out, 2, &5_u32.to_ne_bytes());
+        put_nested(&mut body, 7, |out| {
+            put_string(out, 1, "a");
+            put_attribute(out, 2, &5_u32.to_ne_bytes());
         });
-        text(&mut body, 3, "bc");
-        assert_eq!(string(within(within(&body, 7), 1)), "a");
-        assert_eq!(number(within(within(&body, 7), 2)), 5);
-        assert_eq!(string(within(&body, 3)), "bc");
-        assert_eq!(within(&body, 9), &[0; 0]);
+        put_string(&mut body, 3, "bc");
+        assert_eq!(parse_string(find_attribute(find_attribute(&body, 7), 1)), "a");
+        assert_eq!(parse_u32(find_attribute(find_attribute(&body, 7), 2)), 5);
+        assert_eq!(parse_string(find_attribute(&body, 3)), "bc");
+        assert_eq!(find_attribute(&body, 9), &[0; 0]);
     }
 
     #[test]

@@ -74,7 +74,7 @@ fn get(scheme: &str, address: SocketAddr, path: &str, headers: &[(&str, &str)]) 
         http_headers: http_headers.collect(),
         ..HttpGetAction::default()
     };
-    HttpGet::new(&action, &address.to_string(), Ports::default()).unwrap()
+    HttpGet::new(&action, &address.to_string(), PortMap::default()).unwrap()
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn redirects_are_followed_on_the_same_host_only() {
 async fn redirect_to_container_port_uses_host_port() {
     let (address, _) = serve("127.0.0.1", None).await;
     let mut get = get("HTTP", address, "/to/301?http://127.0.0.1/status/503", &[]);
-    get.ports = Ports { mapped: vec![(80, address.port())], is_shared: true };
+    get.ports = PortMap { mapped: vec![(80, address.port())], is_shared: true };
     assert!(get.run().await.unwrap_err().contains("statuscode: 503"));
 }
 

@@ -1,14 +1,14 @@
 //! Parses Docker API responses, as Docker and Podman send them, into [`Container`]s. Does no I/O.
 
 use crate::plan::Family;
-use crate::workload::container::{self, Container, Published};
+use crate::workload::container::{self, Container, PortBinding};
 use serde::Deserialize;
 use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-const TERM: i64 = 15;
+const SIGTERM: i64 = 15;
 
 /// The properties of an engine that affect how its responses are read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl EngineInfo {
 /// An element of `/containers/json`. Absent lists and maps are null.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-pub struct Listed {
+pub struct ContainerSummary {
     /// The container's ID.
     pub id: String,
     names: Option<Vec<String>>,
@@ -53,13 +53,13 @@ pub struct Listed {
     /// `running`, `exited` and so on.
     pub state: String,
     /// Podman lists only the first port of a range.
-    ports: Option<BTreeSet<ListedPort>>,
+    ports: Option<BTreeSet<PortSummary>>,
     network_settings: Option<NetworkSettings>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct ListedPort {
+struct PortSummary {
     #[serde(rename = "IP")]
     ip: String,
     private_port: u16,
@@ -100,7 +100,7 @@ impl Attachment {
     }
 }
 
-impl Listed {
+impl ContainerSummary {
     /// Returns whether the container has Fairlead's labels.
     pub fn is_workload(&self) -> bool {
         self.labels.as_ref().is_some_and(container::is_workload)
@@ -112,7 +112,7 @@ impl Listed {
     }
 
     /// Builds the container. `inspected` is the response of `/containers/ID/json`, or null if it was not requested.
-    pub fn container(&self, inspected: &Value, engine: &EngineInfo) -> Container {
+    pub fn to_container(&self, inspected: &Value, engine: &EngineInfo) -> Container {
         let text = |pointer: &str| inspected.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
         let name = self.names.iter().flatten().next().map(|name| name.trim_start_matches('/').to_owned());
         let seconds = inspected.pointer("/Config/StopTimeout").and_then(Value::as_i64);
@@ -133,7 +133,7 @@ impl Listed {
             started: text("/State/StartedAt"),
             is_stopping: false,
             host_network: text("/HostConfig/NetworkMode") == "host",
-            stop_signal: signal(inspected.pointer("/Config/StopSignal")).unwrap_or(TERM),
+            stop_signal: parse_signal(inspected.pointer("/Config/StopSignal")).unwrap_or(SIGTERM),
             stop_seconds: seconds.filter(|seconds| (0..=3_600).contains(seconds)).unwrap_or(10),
             published: ports.iter().flat_map(|port| port.bindings(engine, &addresses)).collect(),
             addresses,
@@ -147,20 +147,25 @@ impl Listed {
         let mut attachments: Vec<&Attachment> = usable.filter_map(|(_, attachment)| attachment.as_ref()).collect();
         // Podman forwards to every network, so the first by name will do. Docker uses only the default gateway's network.
         if !engine.is_podman {
-            attachments
-                .sort_by_key(|one| Reverse((one.priority, Family::ALL.map(|family| one.address(family).is_some()))));
+            attachments.sort_by_key(|network| {
+                Reverse((network.priority, Family::ALL.map(|family| network.address(family).is_some())))
+            });
         }
-        Family::ALL.into_iter().filter_map(|family| attachments.iter().find_map(|one| one.address(family))).collect()
+        Family::ALL
+            .into_iter()
+            .filter_map(|family| attachments.iter().find_map(|network| network.address(family)))
+            .collect()
     }
 }
 
-impl ListedPort {
+impl PortSummary {
     /// Returns one binding per address family. Podman reports a binding in both families as one, with an empty address
     /// before version 5 and `0.0.0.0` since, and forwards only the families in which the container has an address.
-    fn bindings(&self, engine: &EngineInfo, addresses: &[IpAddr]) -> Vec<Published> {
+    fn bindings(&self, engine: &EngineInfo, addresses: &[IpAddr]) -> Vec<PortBinding> {
         let hosts: Vec<IpAddr> = if self.ip.is_empty() || (engine.is_podman && self.ip == "0.0.0.0") {
-            let is_forwarded =
-                |any: &IpAddr| addresses.is_empty() || addresses.iter().any(|ip| Family::of(*ip) == Family::of(*any));
+            let is_forwarded = |wildcard: &IpAddr| {
+                addresses.is_empty() || addresses.iter().any(|ip| Family::from_ip(*ip) == Family::from_ip(*wildcard))
+            };
             [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()].into_iter().filter(is_forwarded).collect()
         } else {
             self.ip.parse().into_iter().collect()
@@ -168,20 +173,20 @@ impl ListedPort {
         let (inside, outside, protocol) = (self.private_port, self.public_port, self.r#type.to_ascii_uppercase());
         hosts
             .iter()
-            .map(|ip| Published { inside, outside, protocol: protocol.clone(), address: ip.to_string() })
+            .map(|ip| PortBinding { inside, outside, protocol: protocol.clone(), address: ip.to_string() })
             .collect()
     }
 }
 
 /// Reads `{"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}]}`, with null where nothing is published.
-fn inspected_ports(ports: &Value) -> Vec<ListedPort> {
-    let mut listed = Vec::new();
+fn inspected_ports(ports: &Value) -> Vec<PortSummary> {
+    let mut summaries = Vec::new();
     for (port, bindings) in ports.as_object().into_iter().flatten() {
-        let (inside, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+        let (container_port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
         for binding in bindings.as_array().into_iter().flatten() {
             let text = |name: &str| binding[name].as_str().unwrap_or_default();
-            if let (Ok(private_port), Ok(public_port)) = (inside.parse(), text("HostPort").parse()) {
-                listed.push(ListedPort {
+            if let (Ok(private_port), Ok(public_port)) = (container_port.parse(), text("HostPort").parse()) {
+                summaries.push(PortSummary {
                     ip: text("HostIp").into(),
                     private_port,
                     public_port,
@@ -190,12 +195,12 @@ fn inspected_ports(ports: &Value) -> Vec<ListedPort> {
             }
         }
     }
-    listed
+    summaries
 }
 
 /// Parses a signal given by number or by name.
-pub fn signal(said: Option<&Value>) -> Option<i64> {
-    let text = match said? {
+pub fn parse_signal(value: Option<&Value>) -> Option<i64> {
+    let text = match value? {
         Value::Number(number) => return number.as_i64(),
         Value::String(text) => text.to_ascii_uppercase(),
         _ => return None,
@@ -203,19 +208,20 @@ pub fn signal(said: Option<&Value>) -> Option<i64> {
     let name = if text.starts_with("SIG") { text.clone() } else { format!("SIG{text}") };
     let named = name.parse::<nix::sys::signal::Signal>().ok().map(|signal| i64::from(signal as i32));
     // Init systems stop on SIGRTMIN+3. In glibc, SIGRTMIN is 34.
-    let real = name.strip_prefix("SIGRTMIN+").and_then(|number| number.parse::<i64>().ok()).map(|number| 34 + number);
-    text.parse().ok().or(named).or(real)
+    let realtime =
+        name.strip_prefix("SIGRTMIN+").and_then(|number| number.parse::<i64>().ok()).map(|number| 34 + number);
+    text.parse().ok().or(named).or(realtime)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::bindings::forwarded;
+    use crate::workload::bindings::forwarded_ports;
     use serde_json::json;
 
     #[test]
     fn parses_signal_numbers_and_names() {
-        for (said, expected) in [
+        for (value, expected) in [
             (Value::from(15), Some(15)),
             (Value::from("15"), Some(15)),
             (Value::from("SIGTERM"), Some(15)),
@@ -224,7 +230,7 @@ mod tests {
             (Value::from(""), None),
             (Value::Null, None),
         ] {
-            assert_eq!(signal(Some(&said)), expected, "{said}");
+            assert_eq!(parse_signal(Some(&value)), expected, "{value}");
         }
     }
 
@@ -239,10 +245,11 @@ mod tests {
         let mut engine = EngineInfo::new(info);
         engine.set_networks(&json!([{"Name": "a-internal", "Internal": true, "Driver": "bridge"},
             {"Name": "b", "Internal": false, "Driver": "bridge"}]));
-        let listed: Listed = serde_json::from_value(json!({"NetworkSettings": {"Networks": networks}})).unwrap();
-        let container = listed.container(&json!({"NetworkSettings": {"Ports": ports}}), &engine);
+        let listed: ContainerSummary =
+            serde_json::from_value(json!({"NetworkSettings": {"Networks": networks}})).unwrap();
+        let container = listed.to_container(&json!({"NetworkSettings": {"Ports": ports}}), &engine);
         let host = |address: Option<IpAddr>| address.map_or("*".to_owned(), |address| address.to_string());
-        forwarded(&container)
+        forwarded_ports(&container)
             .map(|port| format!("{} {} {}", host(port.host_address), port.host_port, port.container))
             .collect()
     }

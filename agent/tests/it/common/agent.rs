@@ -1,6 +1,6 @@
 //! An in-process agent for kernel tests, and a background traffic generator.
 
-use super::net::{Net, PATIENCE};
+use super::net::{Net, RESPONSE_TIMEOUT};
 use fairlead_agent::{Config, Mode};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    pub fn start(net: &Net, (server, state): (&str, &Path), mode: Mode) -> Self {
+    pub fn start(net: &Net, server: &str, state: &Path, mode: Mode) -> Self {
         let config = Config {
             node_name: "node1".into(),
             servers: vec![server.to_owned()],
@@ -40,53 +40,56 @@ impl Agent {
 }
 
 /// Polls `condition` until it is true. Panics after `limit`.
-pub async fn within(what: &str, limit: Duration, holds: impl Fn() -> bool) {
-    let begun = Instant::now();
-    while !holds() {
-        assert!(begun.elapsed() < limit, "timed out after {limit:?} waiting until: {what}");
+pub async fn assert_within(description: &str, limit: Duration, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < limit, "timed out after {limit:?} waiting until: {description}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// A background thread that opens connections from the external client, one at a time, until it is stopped.
 pub struct Traffic {
-    goes_on: Arc<AtomicBool>,
+    running: Arc<AtomicBool>,
     phase: Arc<Mutex<String>>,
     thread: JoinHandle<BTreeMap<String, usize>>,
 }
 
 impl Traffic {
-    pub fn start(net: Arc<Net>, to: &'static str) -> Self {
-        let (goes_on, phase) = (Arc::new(AtomicBool::new(true)), Arc::<Mutex<String>>::default());
-        let (asks, now) = (goes_on.clone(), phase.clone());
-        let ask = move || {
-            let mut seen = BTreeMap::new();
-            while asks.load(Ordering::Relaxed) {
+    pub fn start(net: Arc<Net>, destination: &'static str) -> Self {
+        let (running, phase) = (Arc::new(AtomicBool::new(true)), Arc::<Mutex<String>>::default());
+        let (keep_running, current_phase) = (running.clone(), phase.clone());
+        let send_requests = move || {
+            let mut responses = BTreeMap::new();
+            while keep_running.load(Ordering::Relaxed) {
                 // Among thousands of short connections, one may hit a TIME_WAIT entry and need a second SYN, whatever
                 // the rules are.
-                for (answer, count) in net.ask_within(PATIENCE, ("out", to), 10) {
-                    let said =
-                        if answer.starts_with("pod") { answer } else { format!("{answer} in {}", now.lock().unwrap()) };
-                    *seen.entry(said).or_default() += count;
+                for (response, count) in net.count_responses_within(RESPONSE_TIMEOUT, "out", destination, 10) {
+                    let label = if response.starts_with("pod") {
+                        response
+                    } else {
+                        format!("{response} in {}", current_phase.lock().unwrap())
+                    };
+                    *responses.entry(label).or_default() += count;
                 }
             }
-            seen
+            responses
         };
-        Self { goes_on, phase, thread: std::thread::spawn(ask) }
+        Self { running, phase, thread: std::thread::spawn(send_requests) }
     }
 
     /// Sets the label that is attached to subsequent failures.
-    pub fn phase(&self, text: String) {
+    pub fn set_phase(&self, text: String) {
         *self.phase.lock().unwrap() = text;
     }
 
     /// Stops the traffic. Asserts that no request failed and that more than `min_requests` were sent.
-    pub fn end(self, least: usize) {
-        self.goes_on.store(false, Ordering::Relaxed);
-        let seen = self.thread.join().unwrap();
-        let asked: usize = seen.values().sum();
-        let failed: Vec<_> = seen.iter().filter(|(answer, _)| !answer.starts_with("pod")).collect();
-        assert!(failed.is_empty(), "failures among {asked} requests: {failed:?}");
-        assert!(asked > least, "only {asked} requests were sent");
+    pub fn stop_and_verify(self, min_requests: usize) {
+        self.running.store(false, Ordering::Relaxed);
+        let responses = self.thread.join().unwrap();
+        let total: usize = responses.values().sum();
+        let failed: Vec<_> = responses.iter().filter(|(response, _)| !response.starts_with("pod")).collect();
+        assert!(failed.is_empty(), "failures among {total} requests: {failed:?}");
+        assert!(total > min_requests, "only {total} requests were sent");
     }
 }

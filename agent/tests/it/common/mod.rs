@@ -1,19 +1,19 @@
 //! Shared test fixtures: builders for Services, endpoints, views and node facts.
 
 pub mod agent;
-pub mod ask;
-pub mod cases;
-pub mod guest;
-pub mod moody;
-pub mod programmed;
-pub mod random;
-pub mod server;
-pub mod shares;
-pub mod traced;
+pub mod contract;
+pub mod distribution;
+pub mod fake_kernel;
+pub mod guest_kernel;
+pub mod mock_server;
+pub mod programmed_kernel;
+pub mod requests;
+pub mod strategies;
+pub mod traced_contract;
 
 pub use fairlead_testkit::net;
 
-use fairlead_agent::plan::{Desired, IptablesPlane, IpvsPlane, Names, NodeFacts, compile};
+use fairlead_agent::plan::{ChainNames, Desired, IptablesPlane, IpvsPlane, NodeFacts, compile};
 use fairlead_proto::v1::{
     Endpoint, EndpointPort, EndpointRef, NodeDelta, NodeItem, ServiceEndpoints, ServiceItem, ServicePort,
 };
@@ -24,7 +24,7 @@ pub fn facts(node: &str) -> NodeFacts {
     NodeFacts {
         node_name: node.into(),
         node_ips: vec!["10.0.0.11".parse().unwrap()],
-        names: Names::new("KUBE").unwrap(),
+        names: ChainNames::new("KUBE").unwrap(),
         local_cidrs: vec!["10.244.0.0/16".parse().unwrap(), "fd00:244::/32".parse().unwrap()],
         service_cidrs: vec!["10.96.0.0/12".parse().unwrap(), "fd00:96::/108".parse().unwrap()],
         servers: Vec::new(),
@@ -41,12 +41,12 @@ pub fn service(name: &str, ip: &str, ports: &[&str]) -> ServiceItem {
         name: name.into(),
         r#type: "ClusterIP".into(),
         cluster_ips: vec![ip.into()],
-        ports: ports.iter().map(|text| port(text)).collect(),
+        ports: ports.iter().map(|text| parse_port(text)).collect(),
         ..ServiceItem::default()
     }
 }
 
-fn port(text: &str) -> ServicePort {
+fn parse_port(text: &str) -> ServicePort {
     let (numbers, protocol) = text.split_once('/').unwrap();
     let parts: Vec<&str> = numbers.split(':').collect();
     let (name, port, node_port) = match parts[..] {
@@ -75,7 +75,7 @@ pub fn endpoint(address: &str, node: &str, ports: &[&str]) -> Endpoint {
         ports: ports
             .iter()
             .map(|text| {
-                let port = port(text);
+                let port = parse_port(text);
                 EndpointPort { name: port.name, port: port.port, protocol: port.protocol, app_protocol: None }
             })
             .collect(),
@@ -84,7 +84,7 @@ pub fn endpoint(address: &str, node: &str, ports: &[&str]) -> Endpoint {
 }
 
 /// Returns a delta that contains a complete view of `services`.
-pub fn full(revision: u64, services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeDelta {
+pub fn full_delta(revision: u64, services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeDelta {
     let group = |(service, endpoints): &(ServiceItem, Vec<Endpoint>)| ServiceEndpoints {
         namespace: service.namespace.clone(),
         service: service.name.clone(),
@@ -101,7 +101,7 @@ pub fn full(revision: u64, services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeDel
 }
 
 /// Returns the endpoint changes of one Service in the `default` namespace, for use in a [`NodeDelta`].
-pub fn changed(service: &str, remove: &[EndpointRef], upsert: &[Endpoint]) -> Vec<ServiceEndpoints> {
+pub fn endpoint_changes(service: &str, remove: &[EndpointRef], upsert: &[Endpoint]) -> Vec<ServiceEndpoints> {
     vec![ServiceEndpoints {
         namespace: "default".into(),
         service: service.into(),
@@ -111,18 +111,18 @@ pub fn changed(service: &str, remove: &[EndpointRef], upsert: &[Endpoint]) -> Ve
 }
 
 /// Compiles a view for the iptables data plane.
-pub fn iptables(view: &NodeView, facts: &NodeFacts) -> Desired<IptablesPlane> {
+pub fn compile_iptables(view: &NodeView, facts: &NodeFacts) -> Desired<IptablesPlane> {
     compile(view, facts)
 }
 
 /// Compiles Services for the IPVS data plane, with the node facts of the contract tests.
 pub fn compile_ipvs(services: &[(ServiceItem, Vec<Endpoint>)]) -> Desired<IpvsPlane> {
-    compile(&view(services), &cases::node())
+    compile(&view(services), &contract::node_facts())
 }
 
 /// Returns a view that contains `services` and their endpoints.
 pub fn view(services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeView {
     let mut view = NodeView::default();
-    view.fold(&full(1, services)).unwrap();
+    view.fold(&full_delta(1, services)).unwrap();
     view
 }

@@ -4,8 +4,8 @@
 //! [`cluster`], [`nodes`] and [`conditions`] turn the facts into findings. Each finding with a hint names a section of
 //! CHECKS.md.
 
-pub mod ask;
 pub mod cluster;
+pub mod cluster_facts;
 pub mod conditions;
 pub mod host;
 pub mod host_facts;
@@ -86,12 +86,12 @@ impl Section {
 }
 
 /// Returns the number of findings at `level`.
-pub fn count(sections: &[Section], level: Level) -> usize {
+pub fn count_findings(sections: &[Section], level: Level) -> usize {
     sections.iter().flat_map(|section| &section.findings).filter(|finding| finding.level == level).count()
 }
 
 /// Renders all sections as text, followed by a summary line.
-pub fn text(sections: &[Section]) -> String {
+pub fn render_sections(sections: &[Section]) -> String {
     let mut text = String::new();
     for section in sections {
         text.push_str(&format!("{}\n", section.name));
@@ -99,8 +99,8 @@ pub fn text(sections: &[Section]) -> String {
             text.push_str(&finding.render(true));
         }
     }
-    let incomplete = sections.iter().flat_map(|section| &section.findings).filter(|one| one.incomplete).count();
-    text.push_str(&match (count(sections, Level::Wrong), count(sections, Level::Warn)) {
+    let incomplete = sections.iter().flat_map(|section| &section.findings).filter(|item| item.incomplete).count();
+    text.push_str(&match (count_findings(sections, Level::Wrong), count_findings(sections, Level::Warn)) {
         (0, _) if incomplete > 0 => format!("No check failed, but {incomplete} could not be completed.\n"),
         (0, 0) => "All is well.\n".to_owned(),
         (0, 1) => "All is well, with 1 warning.\n".to_owned(),
@@ -120,20 +120,22 @@ mod tests {
         let document = include_str!("../../../../docs/CHECKS.md");
         let anchor = |line: &str| line.strip_prefix("### ").map(|title| title.to_lowercase().replace(' ', "-"));
         let sections: BTreeSet<String> = document.lines().filter_map(anchor).collect();
-        let topics: BTreeSet<String> = topic::ALL.iter().map(|one| (*one).to_owned()).collect();
+        let topics: BTreeSet<String> = topic::ALL.iter().map(|name| (*name).to_owned()).collect();
         assert_eq!(sections, topics);
     }
 
     #[test]
     fn summary_counts_warnings_and_reports_failures() {
-        let of = |findings: Vec<Finding>| text(&[Section::new("disk", findings)]);
-        assert_eq!(of(vec![Finding::fine("a")]), "disk\n  [ok]    a\nAll is well.\n");
-        assert!(of(vec![Finding::note("a"), Finding::warn("b", "c")]).ends_with("All is well, with 1 warning.\n"));
-        assert!(of(vec![Finding::warn("b", "c"); 2]).ends_with("All is well, with 2 warnings.\n"));
+        let render = |findings: Vec<Finding>| render_sections(&[Section::new("disk", findings)]);
+        assert_eq!(render(vec![Finding::ok("a")]), "disk\n  [ok]    a\nAll is well.\n");
+        assert!(render(vec![Finding::note("a"), Finding::warn("b", "c")]).ends_with("All is well, with 1 warning.\n"));
+        assert!(render(vec![Finding::warn("b", "c"); 2]).ends_with("All is well, with 2 warnings.\n"));
         assert!(
-            of(vec![Finding::unexamined("b", "c")]).ends_with("\nNo check failed, but 1 could not be completed.\n")
+            render(vec![Finding::unexamined("b", "c")]).ends_with("\nNo check failed, but 1 could not be completed.\n")
         );
-        assert!(of(vec![Finding::unexamined("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n"));
-        assert!(of(vec![Finding::warn("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n"));
+        assert!(
+            render(vec![Finding::unexamined("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n")
+        );
+        assert!(render(vec![Finding::warn("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n"));
     }
 }

@@ -7,76 +7,76 @@ use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadRe
 use serde_json::{Value, json};
 
 /// Maximum number of differences or workload problems listed for one node.
-const NAMED: usize = 5;
+const MAX_LISTED_DETAILS: usize = 5;
 
 /// The findings for one node.
-pub struct Checked {
+pub struct NodeFindings {
     node: String,
     mode: String,
     findings: Vec<Finding>,
 }
 
 /// Evaluates every node against the cluster's current revision and returns the result as JSON.
-pub fn judged(status: &StatusResponse, kernels: &[NodeDataplane]) -> Value {
-    let checked = judge(status, status.revision, kernels);
-    let healthy = !checked.is_empty() && !any_wrong(checked.iter().flat_map(|one| &one.findings));
-    json!({"ok": healthy, "nodes": to_json(&checked)})
+pub fn evaluate_to_json(status: &StatusResponse, dataplanes: &[NodeDataplane]) -> Value {
+    let evaluated = evaluate(status, status.revision, dataplanes);
+    let healthy = !evaluated.is_empty() && !any_wrong(evaluated.iter().flat_map(|entry| &entry.findings));
+    json!({"ok": healthy, "nodes": to_json(&evaluated)})
 }
 
 /// Returns one section per node, or a failure if there are no nodes.
-pub fn sections(checked: &[Checked]) -> Vec<Section> {
-    let section = |one: &Checked| Section::new(format!("node {}", one.node), one.findings.clone());
-    if checked.is_empty() {
-        let none = Finding::wrong("no node has an agent", "run `fairlead agent --server HOST:7400` on each node");
-        return vec![Section::new("nodes", vec![none.see(topic::NODES)])];
+pub fn sections(evaluated: &[NodeFindings]) -> Vec<Section> {
+    let section = |entry: &NodeFindings| Section::new(format!("node {}", entry.node), entry.findings.clone());
+    if evaluated.is_empty() {
+        let no_nodes = Finding::wrong("no node has an agent", "run `fairlead agent --server HOST:7400` on each node");
+        return vec![Section::new("nodes", vec![no_nodes.with_topic(topic::NODES)])];
     }
-    checked.iter().map(section).collect()
+    evaluated.iter().map(section).collect()
 }
 
 /// Returns the findings of each node as JSON.
-pub fn to_json(checked: &[Checked]) -> Vec<Value> {
-    let node = |one: &Checked| {
-        let findings = one.findings.iter().map(Finding::to_json).collect::<Vec<_>>();
-        json!({"node": one.node, "mode": one.mode, "ok": !any_wrong(one.findings.iter()), "findings": findings})
+pub fn to_json(evaluated: &[NodeFindings]) -> Vec<Value> {
+    let node = |entry: &NodeFindings| {
+        let findings = entry.findings.iter().map(Finding::to_json).collect::<Vec<_>>();
+        json!({"node": entry.node, "mode": entry.mode, "ok": !any_wrong(entry.findings.iter()), "findings": findings})
     };
-    checked.iter().map(node).collect()
+    evaluated.iter().map(node).collect()
 }
 
 /// Evaluates every node, expecting it to have programmed `revision`.
-pub fn judge(status: &StatusResponse, revision: u64, kernels: &[NodeDataplane]) -> Vec<Checked> {
-    let checked = |node: &NodeProgress| {
-        let kernel = kernels.iter().find(|kernel| kernel.node == node.name);
-        let findings = [findings(node, revision, kernel), conditions::judge(node)].concat();
-        Checked { node: node.name.clone(), mode: node.mode.clone(), findings }
+pub fn evaluate(status: &StatusResponse, revision: u64, dataplanes: &[NodeDataplane]) -> Vec<NodeFindings> {
+    let evaluate_node = |node: &NodeProgress| {
+        let dataplane = dataplanes.iter().find(|dataplane| dataplane.node == node.name);
+        let findings = [check_node(node, revision, dataplane), conditions::evaluate(node)].concat();
+        NodeFindings { node: node.name.clone(), mode: node.mode.clone(), findings }
     };
-    status.nodes.iter().map(checked).collect()
+    status.nodes.iter().map(evaluate_node).collect()
 }
 
-fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) -> Vec<Finding> {
-    let Some(kernel) = kernel else {
-        let silent = format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
+fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDataplane>) -> Vec<Finding> {
+    let Some(dataplane) = dataplane else {
+        let silent_for = format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
         let text = if node.server.is_empty() {
             "the agent is not connected to any server".to_owned()
         } else {
-            format!("the agent has sent no heartbeat for {silent}")
+            format!("the agent has sent no heartbeat for {silent_for}")
         };
         let hint = format!(
             "run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime",
             node.name
         );
-        return vec![Finding::wrong(text, hint).see(topic::NODES)];
+        return vec![Finding::wrong(text, hint).with_topic(topic::NODES)];
     };
-    let mut findings = vec![Finding::fine(format!("connected to {}, mode {}", node.server, node.mode))];
+    let mut findings = vec![Finding::ok(format!("connected to {}, mode {}", node.server, node.mode))];
     if node.mode == "dry-run" {
         findings.push(Finding::note("mode dry-run: rules are computed but not installed in the kernel"));
     }
     if !node.live {
         let hint = "the agent renews its lease automatically; if it does not, check the agent's log";
-        findings.push(Finding::wrong("the node's lease has expired", hint).see(topic::NODES));
+        findings.push(Finding::wrong("the node's lease has expired", hint).with_topic(topic::NODES));
     }
     if !node.error.is_empty() {
         let text = format!("the kernel rejected the rules: {}", node.error);
-        findings.push(Finding::wrong(text, hint(&node.error)).see(topic::DATA_PLANE));
+        findings.push(Finding::wrong(text, kernel_error_hint(&node.error)).with_topic(topic::DATA_PLANE));
     } else if node.acknowledged < revision {
         let text = format!(
             "the node is at revision {}, {} behind the cluster",
@@ -84,53 +84,53 @@ fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) 
             revision.saturating_sub(node.acknowledged)
         );
         let hint = "the agent is slow or stuck; check its log and the host's load";
-        findings.push(Finding::wrong(text, hint).see(topic::NODES));
+        findings.push(Finding::wrong(text, hint).with_topic(topic::NODES));
     } else {
-        findings.push(Finding::fine(format!("the node has programmed revision {}", node.acknowledged)));
+        findings.push(Finding::ok(format!("the node has programmed revision {}", node.acknowledged)));
     }
-    findings.push(drift(node, kernel));
-    findings.extend(node.workloads.iter().map(|report| workloads(node, report)));
-    let settings = kernel.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
+    findings.push(check_drift(node, dataplane));
+    findings.extend(node.workloads.iter().map(|report| check_workloads(node, report)));
+    let settings = dataplane.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
     findings.extend(settings.map(|setting| {
         let hint = "set this sysctl on the node and persist it in /etc/sysctl.d; the agent sets it only at startup";
-        Finding::wrong(setting.as_str(), hint).see(topic::DATA_PLANE)
+        Finding::wrong(setting.as_str(), hint).with_topic(topic::DATA_PLANE)
     }));
     findings
 }
 
 /// Summarizes the workloads that the agent found on its host, or lists their problems.
-fn workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
+fn check_workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
     if report.problem_count == 0 {
-        let of = |(source, count): (&String, &u32)| format!("{count} from {source}");
-        let found: Vec<String> = report.found.iter().map(of).collect();
+        let describe_source = |(source, count): (&String, &u32)| format!("{count} from {source}");
+        let found: Vec<String> = report.found.iter().map(describe_source).collect();
         let found = if found.is_empty() { "none".to_owned() } else { found.join(", ") };
         let stopped = if report.stopped == 0 { String::new() } else { format!("; not running: {}", report.stopped) };
-        return Finding::fine(format!("workloads: {found}{stopped}"));
+        return Finding::ok(format!("workloads: {found}{stopped}"));
     }
-    let details = named(&report.problems, report.problem_count.into());
+    let details = truncate_details(&report.problems, report.problem_count.into());
     let hint = format!(
         "fix or remove the invalid definitions on {}; the last valid versions stay in service until then",
         node.name
     );
     let text = format!("workloads: {} problem(s)", report.problem_count);
-    Finding::wrong(text, hint).with(details).see(topic::WORKLOADS)
+    Finding::wrong(text, hint).with_details(details).with_topic(topic::WORKLOADS)
 }
 
 /// Returns the first [`MAX_LISTED_DETAILS`] of `names`, followed by a line that counts the rest of `total`.
-fn named(names: &[String], count: u64) -> Vec<String> {
-    let mut details: Vec<String> = names.iter().take(NAMED).cloned().collect();
-    let more = count.saturating_sub(details.len() as u64);
-    details.extend((more > 0).then(|| format!("and {more} more")));
+fn truncate_details(names: &[String], total: u64) -> Vec<String> {
+    let mut details: Vec<String> = names.iter().take(MAX_LISTED_DETAILS).cloned().collect();
+    let omitted = total.saturating_sub(details.len() as u64);
+    details.extend((omitted > 0).then(|| format!("and {omitted} more")));
     details
 }
 
-fn drift(node: &NodeProgress, kernel: &NodeDataplane) -> Finding {
-    let Some(answer) = &kernel.answer else {
+fn check_drift(node: &NodeProgress, dataplane: &NodeDataplane) -> Finding {
+    let Some(response) = &dataplane.answer else {
         let hint = "the agent or its kernel is busy; run the check again";
-        return Finding::wrong("the agent did not respond in time", hint).see(topic::NODES);
+        return Finding::wrong("the agent did not respond in time", hint).with_topic(topic::NODES);
     };
-    match &answer.diff {
-        Some(diff) if diff.count == 0 => Finding::fine("the kernel rules match the desired state"),
+    match &response.diff {
+        Some(diff) if diff.count == 0 => Finding::ok("the kernel rules match the desired state"),
         Some(diff) => {
             let hint = format!(
                 "the agent repairs them automatically; to see whether it keeps happening, run `fairlead \
@@ -138,36 +138,36 @@ fn drift(node: &NodeProgress, kernel: &NodeDataplane) -> Finding {
                 node.name
             );
             Finding::wrong(format!("another program changed the kernel rules: {} difference(s)", diff.count), hint)
-                .with(named(&diff.names, diff.count))
-                .see(topic::DRIFT)
+                .with_details(truncate_details(&diff.names, diff.count))
+                .with_topic(topic::DRIFT)
         }
-        None if !answer.error.is_empty() && answer.error != node.error => {
-            let text = format!("failed to compare the kernel rules with the desired state: {}", answer.error);
-            Finding::wrong(text, hint(&answer.error)).see(topic::DATA_PLANE)
+        None if !response.error.is_empty() && response.error != node.error => {
+            let text = format!("failed to compare the kernel rules with the desired state: {}", response.error);
+            Finding::wrong(text, kernel_error_hint(&response.error)).with_topic(topic::DATA_PLANE)
         }
-        None if !answer.error.is_empty() => {
+        None if !response.error.is_empty() => {
             Finding::note("the kernel rules could not be compared with the desired state")
         }
         None => Finding::unexamined(
             "the agent is too old to compare the kernel rules with the desired state",
             "upgrade the node's agent",
         )
-        .see(topic::DRIFT),
+        .with_topic(topic::DRIFT),
     }
 }
 
 /// Returns the hint for a data plane error, chosen by the text of the error.
-fn hint(error: &str) -> &'static str {
-    let has = |parts: &[&str]| parts.iter().any(|part| error.to_ascii_lowercase().contains(part));
-    if has(&["is not installed"]) {
+fn kernel_error_hint(error: &str) -> &'static str {
+    let mentions = |parts: &[&str]| parts.iter().any(|part| error.to_ascii_lowercase().contains(part));
+    if mentions(&["is not installed"]) {
         "install the missing program on the node"
-    } else if has(&["not permitted", "permission denied", "need to be root"]) {
+    } else if mentions(&["not permitted", "permission denied", "need to be root"]) {
         "the agent needs root, or CAP_NET_ADMIN and CAP_NET_RAW in the host's network namespace"
-    } else if has(&["no space left", "cannot allocate memory", "no buffer space"]) {
+    } else if mentions(&["no space left", "cannot allocate memory", "no buffer space"]) {
         "a set is full or the kernel is out of memory; free memory or reduce the number of Services"
-    } else if has(&["xtables lock", "resource temporarily unavailable", "device or resource busy"]) {
+    } else if mentions(&["xtables lock", "resource temporarily unavailable", "device or resource busy"]) {
         "another program is holding the packet filter lock; the agent retries automatically"
-    } else if has(&[
+    } else if mentions(&[
         "not supported",
         "no such file or directory",
         "module",
@@ -198,7 +198,7 @@ mod tests {
         node
     }
 
-    fn kernel(count: u64, error: &str) -> NodeDataplane {
+    fn dataplane_with_drift(count: u64, error: &str) -> NodeDataplane {
         let names = (0..count).map(|n| format!("element {n} missing")).collect();
         let diff = error.is_empty().then_some(DataplaneDiff { names, count, revision: 60, settings: Vec::new() });
         let answer = DataplaneAnswer { diff, error: error.into(), ..DataplaneAnswer::default() };
@@ -207,57 +207,66 @@ mod tests {
 
     #[test]
     fn each_node_failure_has_message_and_hint() {
-        let silent = NodeDataplane { node: "n1".into(), answer: None };
-        let fine = kernel(0, "");
-        let mut unset = kernel(0, "");
-        let diff = unset.answer.as_mut().and_then(|answer| answer.diff.as_mut()).unwrap();
+        let unresponsive = NodeDataplane { node: "n1".into(), answer: None };
+        let healthy = dataplane_with_drift(0, "");
+        let mut wrong_sysctl = dataplane_with_drift(0, "");
+        let diff = wrong_sysctl.answer.as_mut().and_then(|answer| answer.diff.as_mut()).unwrap();
         diff.settings = vec!["net.ipv4.vs.conntrack = 0, not 1".into()];
-        for (node, kernel, says, hint) in [
-            (node(|_| {}), Some(fine.clone()), "", ""),
+        for (node, dataplane, expected, hint) in [
+            (node(|_| {}), Some(healthy.clone()), "", ""),
             (node(|node| node.server.clear()), None, "the agent is not connected to any server", "systemctl status"),
             (node(|_| {}), None, "the agent has sent no heartbeat", "systemctl status"),
-            (node(|node| node.live = false), Some(fine.clone()), "lease has expired", "renews its lease"),
+            (node(|node| node.live = false), Some(healthy.clone()), "lease has expired", "renews its lease"),
             (
                 node(|node| node.acknowledged = 55),
-                Some(fine.clone()),
+                Some(healthy.clone()),
                 "the node is at revision 55, 5 behind",
                 "slow or stuck",
             ),
             (
                 node(|_| {}),
-                Some(kernel(7, "")),
+                Some(dataplane_with_drift(7, "")),
                 "another program changed the kernel rules: 7 difference(s)",
                 "fairlead events --for node/n1",
             ),
-            (node(|_| {}), Some(unset), "net.ipv4.vs.conntrack = 0, not 1", "/etc/sysctl.d"),
-            (node(|_| {}), Some(silent), "did not respond in time", "run the check again"),
-            (node(|_| {}), Some(kernel(0, "netlink: Operation not permitted")), "failed to compare", "CAP_NET_ADMIN"),
+            (node(|_| {}), Some(wrong_sysctl), "net.ipv4.vs.conntrack = 0, not 1", "/etc/sysctl.d"),
+            (node(|_| {}), Some(unresponsive), "did not respond in time", "run the check again"),
+            (
+                node(|_| {}),
+                Some(dataplane_with_drift(0, "netlink: Operation not permitted")),
+                "failed to compare",
+                "CAP_NET_ADMIN",
+            ),
             (
                 node(|node| node.error = "nft is not installed: …".into()),
-                Some(fine.clone()),
+                Some(healthy.clone()),
                 "the kernel rejected the rules",
                 "install",
             ),
             (
                 node(|node| node.error = "netlink, frontends: No space left on device".into()),
-                Some(fine.clone()),
+                Some(healthy.clone()),
                 "rejected",
                 "a set is full",
             ),
             (
                 node(|node| node.error = "Another app is currently holding the xtables lock".into()),
-                Some(fine.clone()),
+                Some(healthy.clone()),
                 "rejected",
                 "another program",
             ),
-            (node(|node| node.error = "Operation not supported".into()), Some(fine.clone()), "rejected", "modprobe"),
-            (node(|node| node.error = "odd".into()), Some(fine.clone()), "rejected", "journalctl"),
+            (node(|node| node.error = "Operation not supported".into()), Some(healthy.clone()), "rejected", "modprobe"),
+            (node(|node| node.error = "odd".into()), Some(healthy.clone()), "rejected", "journalctl"),
         ] {
-            let found = findings(&node, 60, kernel.as_ref());
-            let wrong: Vec<_> = found.iter().filter(|one| one.level == crate::client::findings::Level::Wrong).collect();
-            assert_eq!(wrong.len(), usize::from(!says.is_empty()), "{found:?}");
-            assert!(wrong.iter().all(|one| one.text.contains(says) && one.hint.contains(hint)), "{says}: {found:?}");
-            assert!(wrong.iter().all(|one| topic::ALL.contains(&one.see)), "{found:?}");
+            let results = check_node(&node, 60, dataplane.as_ref());
+            let failures: Vec<_> =
+                results.iter().filter(|finding| finding.level == crate::client::findings::Level::Wrong).collect();
+            assert_eq!(failures.len(), usize::from(!expected.is_empty()), "{results:?}");
+            assert!(
+                failures.iter().all(|finding| finding.text.contains(expected) && finding.hint.contains(hint)),
+                "{expected}: {results:?}"
+            );
+            assert!(failures.iter().all(|finding| topic::ALL.contains(&finding.topic)), "{results:?}");
         }
     }
 
@@ -269,21 +278,24 @@ mod tests {
             problem_count: count,
             stopped: 1,
         };
-        let fine = workloads(&node(|_| {}), &report(0));
-        assert_eq!(fine.text, "workloads: 2 from file, 1 from systemd; not running: 1");
-        let wrong = workloads(&node(|_| {}), &report(7));
-        assert!(wrong.text.contains("7 problem(s)") && wrong.hint.contains("n1"), "{wrong:?}");
-        assert_eq!((wrong.details[0].as_str(), wrong.details[NAMED].as_str()), ("file 0.yaml: wrong", "and 2 more"));
+        let healthy = check_workloads(&node(|_| {}), &report(0));
+        assert_eq!(healthy.text, "workloads: 2 from file, 1 from systemd; not running: 1");
+        let failing = check_workloads(&node(|_| {}), &report(7));
+        assert!(failing.text.contains("7 problem(s)") && failing.hint.contains("n1"), "{failing:?}");
+        assert_eq!(
+            (failing.details[0].as_str(), failing.details[MAX_LISTED_DETAILS].as_str()),
+            ("file 0.yaml: wrong", "and 2 more")
+        );
     }
 
     #[test]
     fn reports_empty_cluster_and_truncates_drift_details() {
-        assert!(judge(&StatusResponse::default(), 1, &[]).is_empty());
-        assert!(crate::client::check::text(&sections(&[])).contains("no node has an agent"));
-        let found = drift(&node(|_| {}), &kernel(7, ""));
-        assert_eq!(found.details.len(), NAMED + 1);
-        assert_eq!(found.details[NAMED], "and 2 more");
-        let checked = vec![Checked { node: "n1".into(), mode: "nftables".into(), findings: vec![found] }];
-        assert_eq!(to_json(&checked)[0]["ok"], false);
+        assert!(evaluate(&StatusResponse::default(), 1, &[]).is_empty());
+        assert!(crate::client::check::render_sections(&sections(&[])).contains("no node has an agent"));
+        let finding = check_drift(&node(|_| {}), &dataplane_with_drift(7, ""));
+        assert_eq!(finding.details.len(), MAX_LISTED_DETAILS + 1);
+        assert_eq!(finding.details[MAX_LISTED_DETAILS], "and 2 more");
+        let evaluated = vec![NodeFindings { node: "n1".into(), mode: "nftables".into(), findings: vec![finding] }];
+        assert_eq!(to_json(&evaluated)[0]["ok"], false);
     }
 }

@@ -3,42 +3,42 @@
 //! A missing field yields no result. An invalid operation, such as an index out of bounds or a filter on a string, is
 //! an error. Intermediate results and output are charged to a fixed budget, which bounds the cost of any template.
 
-use super::{Op, Part, Slice, Step, as_text};
+use super::{Op, Part, Slice, Step, format_result};
 use serde_json::Value;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
 /// The budget for evaluating one template. Each intermediate result and each 64 bytes of output cost one unit.
-const MOST: usize = 2_000_000;
+const EVALUATION_BUDGET: usize = 2_000_000;
 
 type Results<'v> = Vec<Cow<'v, Value>>;
 
 /// Renders `parts` for `value` and appends the output to `text`.
 pub fn render(parts: &[Part], value: &Value, text: &mut String) -> Result<(), String> {
-    Walk { left: MOST }.parts(parts, value, text)
+    Evaluator { remaining_budget: EVALUATION_BUDGET }.render_parts(parts, value, text)
 }
 
 /// Returns the values that the path `steps` selects from `value`.
-pub fn walk<'v>(steps: &[Step], value: &'v Value) -> Result<Results<'v>, String> {
-    Walk { left: MOST }.steps(steps, vec![Cow::Borrowed(value)])
+pub fn evaluate_path<'v>(steps: &[Step], value: &'v Value) -> Result<Results<'v>, String> {
+    Evaluator { remaining_budget: EVALUATION_BUDGET }.apply_steps(steps, vec![Cow::Borrowed(value)])
 }
 
-struct Walk {
-    left: usize,
+struct Evaluator {
+    remaining_budget: usize,
 }
 
-impl Walk {
-    fn parts(&mut self, parts: &[Part], value: &Value, text: &mut String) -> Result<(), String> {
+impl Evaluator {
+    fn render_parts(&mut self, parts: &[Part], value: &Value, text: &mut String) -> Result<(), String> {
         for part in parts {
             match part {
-                Part::Text(plain) => {
-                    self.spend(plain.len() / 64 + 1)?;
-                    text.push_str(plain);
+                Part::Text(literal) => {
+                    self.spend(literal.len() / 64 + 1)?;
+                    text.push_str(literal);
                 }
                 Part::Path(steps) => {
                     let mut results = Vec::new();
-                    for result in self.steps(steps, vec![Cow::Borrowed(value)])? {
-                        let printed = as_text(&result);
+                    for result in self.apply_steps(steps, vec![Cow::Borrowed(value)])? {
+                        let printed = format_result(&result);
                         self.spend(printed.len() / 64)?;
                         results.push(printed);
                     }
@@ -46,8 +46,8 @@ impl Walk {
                     text.push_str(&results.join(" "));
                 }
                 Part::Range(steps, body) => {
-                    for result in self.steps(steps, vec![Cow::Borrowed(value)])? {
-                        self.parts(body, &result, text)?;
+                    for result in self.apply_steps(steps, vec![Cow::Borrowed(value)])? {
+                        self.render_parts(body, &result, text)?;
                     }
                 }
             }
@@ -56,101 +56,107 @@ impl Walk {
     }
 
     /// Deducts `cost` from the budget, and fails if the budget is exhausted.
-    fn spend(&mut self, results: usize) -> Result<(), String> {
-        self.left = self.left.checked_sub(results).ok_or("the template has too many results")?;
+    fn spend(&mut self, cost: usize) -> Result<(), String> {
+        self.remaining_budget = self.remaining_budget.checked_sub(cost).ok_or("the template has too many results")?;
         Ok(())
     }
 
-    fn steps<'v>(&mut self, steps: &[Step], input: Results<'v>) -> Result<Results<'v>, String> {
+    fn apply_steps<'v>(&mut self, steps: &[Step], input: Results<'v>) -> Result<Results<'v>, String> {
         let mut current = input;
         for step in steps {
-            current = self.step(step, current)?;
+            current = self.apply_step(step, current)?;
             self.spend(current.len() + 1)?;
         }
         Ok(current)
     }
 
-    fn step<'v>(&mut self, step: &Step, input: Results<'v>) -> Result<Results<'v>, String> {
+    fn apply_step<'v>(&mut self, step: &Step, input: Results<'v>) -> Result<Results<'v>, String> {
         match step {
             Step::Field(name) => {
                 Ok(input.iter().filter_map(|value| borrowed(value)?.get(name.as_str()).map(Cow::Borrowed)).collect())
             }
             Step::Wildcard => Ok(input.iter().flat_map(children).map(Cow::Borrowed).collect()),
             Step::Recursive => {
-                let mut found = Vec::new();
+                let mut output = Vec::new();
                 for value in &input {
                     if let Some(value) = borrowed(value) {
-                        self.descend(value, &mut found)?;
+                        self.descend(value, &mut output)?;
                     }
                 }
-                Ok(found)
+                Ok(output)
             }
             Step::Slice(slice) => {
-                let mut found = Vec::new();
+                let mut output = Vec::new();
                 for value in input.iter().filter(|value| !value.is_null()) {
                     let list = borrowed(value)
                         .and_then(Value::as_array)
                         .ok_or_else(|| format!("{} is not array or slice", type_name(value)))?;
-                    found.extend(cut(slice, list)?);
+                    output.extend(apply_slice(slice, list)?);
                 }
-                Ok(found)
+                Ok(output)
             }
             Step::Union(paths) => {
-                let mut found = Vec::new();
+                let mut output = Vec::new();
                 for path in paths {
-                    found.extend(self.steps(path, input.clone())?);
+                    output.extend(self.apply_steps(path, input.clone())?);
                 }
-                Ok(found)
+                Ok(output)
             }
-            Step::Filter(left, condition) => self.filter((left, condition.as_ref()), input),
+            Step::Filter(left, condition) => self.apply_filter((left, condition.as_ref()), input),
             Step::Literal(value @ Value::String(_)) => Ok(vec![Cow::Owned(value.clone())]),
             Step::Literal(value) => Ok(input.iter().map(|_| Cow::Owned(value.clone())).collect()),
         }
     }
 
     /// Collects `value` and its descendants for `..`, keeping only non-empty arrays, objects and strings.
-    fn descend<'v>(&mut self, value: &'v Value, found: &mut Results<'v>) -> Result<(), String> {
-        let holds = match value {
+    fn descend<'v>(&mut self, value: &'v Value, output: &mut Results<'v>) -> Result<(), String> {
+        let is_non_empty = match value {
             Value::Array(list) => !list.is_empty(),
             Value::Object(map) => !map.is_empty(),
             Value::String(text) => !text.is_empty(),
             _ => false,
         };
-        if holds {
+        if is_non_empty {
             self.spend(1)?;
-            found.push(Cow::Borrowed(value));
+            output.push(Cow::Borrowed(value));
             for child in children(&Cow::Borrowed(value)) {
-                self.descend(child, found)?;
+                self.descend(child, output)?;
             }
         }
         Ok(())
     }
 
-    fn filter<'v>(
+    fn apply_filter<'v>(
         &mut self,
-        test: (&[Step], Option<&(Op, Vec<Step>)>),
+        predicate: (&[Step], Option<&(Op, Vec<Step>)>),
         input: Results<'v>,
     ) -> Result<Results<'v>, String> {
-        let mut found = Vec::new();
+        let mut output = Vec::new();
         for value in &input {
             let Some(list) = borrowed(value).and_then(Value::as_array) else {
-                return Err(format!("{} is not array or slice and cannot be filtered", as_text(value)));
+                return Err(format!("{} is not array or slice and cannot be filtered", format_result(value)));
             };
-            for one in list {
-                if self.passes(test, one)? {
-                    found.push(Cow::Borrowed(one));
+            for element in list {
+                if self.matches_filter(predicate, element)? {
+                    output.push(Cow::Borrowed(element));
                 }
             }
         }
-        Ok(found)
+        Ok(output)
     }
 
-    fn passes(&mut self, test: (&[Step], Option<&(Op, Vec<Step>)>), value: &Value) -> Result<bool, String> {
-        let lefts = self.steps(test.0, vec![Cow::Borrowed(value)]);
-        let Some((operator, right)) = test.1 else { return Ok(lefts.is_ok_and(|found| !found.is_empty())) };
-        let lefts = lefts?;
-        let rights = self.steps(right, vec![Cow::Borrowed(value)])?;
-        match (lefts.as_slice(), rights.as_slice()) {
+    fn matches_filter(
+        &mut self,
+        predicate: (&[Step], Option<&(Op, Vec<Step>)>),
+        value: &Value,
+    ) -> Result<bool, String> {
+        let left_values = self.apply_steps(predicate.0, vec![Cow::Borrowed(value)]);
+        let Some((operator, right)) = predicate.1 else {
+            return Ok(left_values.is_ok_and(|values| !values.is_empty()));
+        };
+        let left_values = left_values?;
+        let right_values = self.apply_steps(right, vec![Cow::Borrowed(value)])?;
+        match (left_values.as_slice(), right_values.as_slice()) {
             ([], _) | (_, []) => Ok(false),
             ([left], [right]) => compare(*operator, left, right),
             _ => Err("can only compare one element at a time".to_owned()),
@@ -185,12 +191,12 @@ fn type_name(value: &Value) -> &'static str {
     }
 }
 
-fn cut<'v>(slice: &Slice, list: &'v [Value]) -> Result<Results<'v>, String> {
+fn apply_slice<'v>(slice: &Slice, list: &'v [Value]) -> Result<Results<'v>, String> {
     let length = i64::try_from(list.len()).unwrap_or(i64::MAX);
     let from_end = |index: i64| if index < 0 { index.saturating_add(length) } else { index };
     let from = from_end(slice.from.unwrap_or(0));
     let to = match slice.to {
-        _ if slice.single => from.saturating_add(1),
+        _ if slice.is_index => from.saturating_add(1),
         Some(index) => from_end(index),
         None => length,
     };

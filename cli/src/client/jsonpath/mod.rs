@@ -54,7 +54,7 @@ struct Slice {
     to: Option<i64>,
     step: Option<i64>,
     /// True for `[index]`, which selects only the element at `from`.
-    single: bool,
+    is_index: bool,
 }
 
 /// A comparison operator in a filter.
@@ -74,7 +74,7 @@ impl Template {
     /// # Errors
     /// Returns kubectl's message for a syntax error.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let parts = parse::template(text).map_err(|problem| format!("error parsing jsonpath {text}, {problem}"))?;
+        let parts = parse::template(text).map_err(|error| format!("error parsing jsonpath {text}, {error}"))?;
         Ok(Self { source: text.to_owned(), parts })
     }
 
@@ -84,8 +84,8 @@ impl Template {
     /// # Errors
     /// Returns kubectl's message for a syntax error.
     pub fn parse_relaxed(text: &str) -> Result<Self, String> {
-        let bare = text.trim();
-        let inner = bare.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(bare);
+        let trimmed = text.trim();
+        let inner = trimmed.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(trimmed);
         if inner.is_empty() || inner.contains(['{', '}']) {
             return Err(format!(
                 "unexpected path string, expected a 'name1.name2' or '.name1.name2' or '{{name1.name2}}' or '{{.name1.name2}}': {text}"
@@ -102,7 +102,7 @@ impl Template {
     /// not a list.
     pub fn render(&self, value: &Value) -> Result<String, String> {
         let mut text = String::new();
-        eval::render(&self.parts, value, &mut text).map_err(|problem| self.failed(&problem))?;
+        eval::render(&self.parts, value, &mut text).map_err(|error| self.execution_error(&error))?;
         Ok(text)
     }
 
@@ -111,27 +111,27 @@ impl Template {
     /// # Errors
     /// Fails in the same cases as [`Template::render`].
     pub fn find(&self, value: &Value) -> Result<Vec<Value>, String> {
-        let mut found = Vec::new();
+        let mut values = Vec::new();
         for part in &self.parts {
             if let Part::Path(steps) = part {
-                let results = eval::walk(steps, value).map_err(|problem| self.failed(&problem))?;
-                found.extend(results.into_iter().map(std::borrow::Cow::into_owned));
+                let results = eval::evaluate_path(steps, value).map_err(|error| self.execution_error(&error))?;
+                values.extend(results.into_iter().map(std::borrow::Cow::into_owned));
             }
         }
-        Ok(found)
+        Ok(values)
     }
 
-    fn failed(&self, problem: &str) -> String {
-        format!("error executing jsonpath {:?}: Error executing template: {problem}", self.source)
+    fn execution_error(&self, error: &str) -> String {
+        format!("error executing jsonpath {:?}: Error executing template: {error}", self.source)
     }
 }
 
 /// Formats one result: a string without quotes, null as nothing, and any other value as compact JSON with sorted keys.
-pub fn as_text(value: &Value) -> String {
+pub fn format_result(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
         Value::Null => String::new(),
-        other => crate::client::output::sorted(other).to_string(),
+        other => crate::client::output::with_sorted_keys(other).to_string(),
     }
 }
 
@@ -146,30 +146,30 @@ mod tests {
                 "ports": [{"name": "http", "port": 80, "nodePort": 30080, "ok": true}, {"name": "dns", "port": 53, "ok": false}]}})
     }
 
-    fn ok(template: &str, value: &Value, expect: &str) {
+    fn assert_renders(template: &str, value: &Value, expected: &str) {
         let rendered = Template::parse(template).and_then(|template| template.render(value));
-        assert_eq!(rendered.as_deref(), Ok(expect), "{template}");
+        assert_eq!(rendered.as_deref(), Ok(expected), "{template}");
     }
 
-    fn fails(template: &str, value: &Value, says: &str) {
-        let problem = Template::parse(template).and_then(|template| template.render(value)).expect_err(template);
-        assert!(problem.contains(says), "{template}: {problem}");
+    fn assert_fails(template: &str, value: &Value, expected: &str) {
+        let error = Template::parse(template).and_then(|template| template.render(value)).expect_err(template);
+        assert!(error.contains(expected), "{template}: {error}");
     }
 
     #[test]
     fn output_size_is_limited() {
         let many: Value = (0..40_000).collect();
         let text = "x".repeat(4096);
-        fails(&format!("{{range [*]}}{text}"), &many, "too many results");
-        let named = json!({"a": text});
+        assert_fails(&format!("{{range [*]}}{text}"), &many, "too many results");
+        let object = json!({"a": text});
         let paths = vec!["'a'"; 1500].join(",");
-        fails(&format!("{{[{paths}]}}").repeat(30), &named, "too many results");
+        assert_fails(&format!("{{[{paths}]}}").repeat(30), &object, "too many results");
     }
 
     #[test]
     fn results_match_kubectl() {
         let web = service();
-        for (template, expect) in [
+        for (template, expected) in [
             ("plain", "plain"),
             (".foo", ".foo"),
             ("{.foo}", ""),
@@ -214,7 +214,7 @@ mod tests {
             ("{\"a\\\"b\"}{'it'}{\"\\n\\t\\u00e9\"}", "a\"bit\n\té"),
             ("{'{'}{1}{true}{-2.5}", "{1true-2.5"),
         ] {
-            ok(template, &web, expect);
+            assert_renders(template, &web, expected);
         }
     }
 
@@ -225,20 +225,20 @@ mod tests {
             {"n": "b", "c": []},
             {"n": "c"},
         ]});
-        ok("{range .items[*]}{.n},{end}done", &list, "a,b,c,done");
-        ok("{range .items[*]}{.n}:{range .c[*]}{@.x};{end}|{end}{.items[0].n}", &list, "a:1;2;|b:|c:|a");
-        ok("{range .items[*]}{$.n}{end}", &list, "abc");
-        ok("{range .items[*]}{.n}", &list, "abc");
-        ok("{range .none[*]}{.n}{end}", &list, "");
-        ok("{range .items[?(@.c)]}{.n}{\" \"}{end}", &list, "a b ");
-        fails("{end}", &list, "not in range, nothing to end");
-        fails("{range .items[*]}{end}{end}", &list, "not in range, nothing to end");
+        assert_renders("{range .items[*]}{.n},{end}done", &list, "a,b,c,done");
+        assert_renders("{range .items[*]}{.n}:{range .c[*]}{@.x};{end}|{end}{.items[0].n}", &list, "a:1;2;|b:|c:|a");
+        assert_renders("{range .items[*]}{$.n}{end}", &list, "abc");
+        assert_renders("{range .items[*]}{.n}", &list, "abc");
+        assert_renders("{range .none[*]}{.n}{end}", &list, "");
+        assert_renders("{range .items[?(@.c)]}{.n}{\" \"}{end}", &list, "a b ");
+        assert_fails("{end}", &list, "not in range, nothing to end");
+        assert_fails("{range .items[*]}{end}{end}", &list, "not in range, nothing to end");
     }
 
     #[test]
     fn errors_match_kubectl() {
         let web = service();
-        for (template, says) in [
+        for (template, expected) in [
             ("{.foo", "error parsing jsonpath {.foo, unclosed action"),
             ("{[\"a\"]}", "invalid array index \"a\""),
             ("{.a[}", "unterminated array"),
@@ -261,7 +261,7 @@ mod tests {
             ("{.spec.ports[?(@.port<>1)]}", "unrecognized filter operator <>"),
             ("{.kind[?(@.a)]}", "is not array or slice and cannot be filtered"),
         ] {
-            fails(template, &web, says);
+            assert_fails(template, &web, expected);
         }
     }
 

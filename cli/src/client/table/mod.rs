@@ -19,13 +19,14 @@ pub struct Aligner {
 impl Aligner {
     /// Renders `rows` as aligned lines. All rows must have the same number of cells.
     pub fn render(&mut self, rows: &[Vec<String>]) -> String {
-        let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
+        let rows: Vec<Vec<String>> =
+            rows.iter().map(|row| row.iter().map(|cell| sanitize_cell(cell)).collect()).collect();
         for row in &rows {
-            let aligned = row.len().saturating_sub(1);
-            if self.widths.len() < aligned {
-                self.widths.resize(aligned, MIN_COLUMN_WIDTH);
+            let padded_columns = row.len().saturating_sub(1);
+            if self.widths.len() < padded_columns {
+                self.widths.resize(padded_columns, MIN_COLUMN_WIDTH);
             }
-            for (width, cell) in self.widths.iter_mut().zip(&row[..aligned]) {
+            for (width, cell) in self.widths.iter_mut().zip(&row[..padded_columns]) {
                 *width = (*width).max(cell.chars().count() + COLUMN_PADDING);
             }
         }
@@ -45,13 +46,13 @@ impl Aligner {
 }
 
 /// Truncates a cell at its first line break and replaces control characters, so that it cannot affect the terminal.
-fn printable(cell: &str) -> String {
-    let (line, cut) = match cell.find(['\n', '\r', '\u{c}']) {
+fn sanitize_cell(cell: &str) -> String {
+    let (line, ellipsis) = match cell.find(['\n', '\r', '\u{c}']) {
         Some(end) => (&cell[..end], "..."),
         None => (cell, ""),
     };
     let mut text: String = line.replace('\u{1b}', "^[").chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
-    text.push_str(cut);
+    text.push_str(ellipsis);
     text
 }
 
@@ -64,7 +65,7 @@ pub struct Description {
 impl Description {
     /// Adds a line whose cells are separated by tabs. Leading spaces are part of the first cell.
     pub fn line(&mut self, text: impl AsRef<str>) {
-        self.lines.push(text.as_ref().split('\t').map(printable).collect());
+        self.lines.push(text.as_ref().split('\t').map(sanitize_cell).collect());
     }
 
     /// Adds a `label: text` line.
@@ -78,8 +79,8 @@ impl Description {
             self.field(label, "<none>");
         }
         for (index, (key, value)) in pairs.iter().enumerate() {
-            let head = if index == 0 { format!("{label}:") } else { String::new() };
-            self.line(format!("{head}\t{key}={value}"));
+            let prefix = if index == 0 { format!("{label}:") } else { String::new() };
+            self.line(format!("{prefix}\t{key}={value}"));
         }
     }
 
@@ -92,15 +93,16 @@ impl Description {
         for column in 0..columns {
             let mut start = 0;
             while start < padded.len() {
-                let goes_on = |line: &Vec<String>| line.len() > column + 1;
-                let Some(offset) = padded[start..].iter().position(goes_on) else { break };
+                let has_next_cell = |line: &Vec<String>| line.len() > column + 1;
+                let Some(offset) = padded[start..].iter().position(has_next_cell) else { break };
                 start += offset;
-                let length = padded[start..].iter().position(|line| !goes_on(line)).unwrap_or(padded.len() - start);
+                let length =
+                    padded[start..].iter().position(|line| !has_next_cell(line)).unwrap_or(padded.len() - start);
                 let block = &mut padded[start..start + length];
                 let width = block.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
                 for line in block {
-                    let missing = width - line[column].chars().count() + 2;
-                    line[column].extend(std::iter::repeat_n(' ', missing));
+                    let padding = width - line[column].chars().count() + 2;
+                    line[column].extend(std::iter::repeat_n(' ', padding));
                 }
                 start += length;
             }
@@ -131,8 +133,8 @@ mod tests {
 
     #[test]
     fn sanitizes_line_breaks_and_control_characters() {
-        assert_eq!(printable("a\nb"), "a...");
-        assert_eq!(printable("\u{1b}[31mred\u{7}"), "^[[31mred ");
+        assert_eq!(sanitize_cell("a\nb"), "a...");
+        assert_eq!(sanitize_cell("\u{1b}[31mred\u{7}"), "^[[31mred ");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! that only the CLI shows with `-o wide`. Pure.
 
 use crate::client::kinds::Resource;
-use crate::client::output::{items, number, text};
-use fairlead_kube::table::{self, Of};
+use crate::client::output::{array_at, i64_at, str_at};
+use fairlead_kube::table::{self, TableKind};
 use fairlead_proto::v1::{Kind, NodeProgress};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -40,14 +40,14 @@ pub fn columns(resource: &Resource) -> Vec<(String, bool)> {
         Kind::Node => &["REVISION", "LAG", "MODE"],
         _ => &[],
     };
-    let shared = table::column_list(Of::stored(resource.kind)).iter();
+    let shared = table::column_list(TableKind::stored(resource.kind)).iter();
     let shared = shared.map(|column| (column.name.to_uppercase(), column.is_wide()));
     shared.chain(extra.iter().map(|title| ((*title).to_owned(), true))).collect()
 }
 
 /// Returns an object's cell for each of the [`columns`].
 pub fn cells(resource: &Resource, value: &Value, context: &TableContext, now: Timestamp) -> Vec<String> {
-    let shared = table::row(Of::stored(resource.kind), value, now.as_second());
+    let shared = table::row_cells(TableKind::stored(resource.kind), value, now.as_second());
     let mut cells: Vec<String> = shared.iter().map(|cell| cell.as_str().unwrap_or_default().to_owned()).collect();
     match resource.kind {
         Kind::Service => add_service_cells(&mut cells, value, context),
@@ -58,20 +58,20 @@ pub fn cells(resource: &Resource, value: &Value, context: &TableContext, now: Ti
 }
 
 fn add_service_cells(cells: &mut Vec<String>, service: &Value, context: &TableContext) {
-    let key = (text(service, "/metadata/namespace").to_owned(), text(service, "/metadata/name").to_owned());
+    let key = (str_at(service, "/metadata/namespace").to_owned(), str_at(service, "/metadata/name").to_owned());
     let count = context.endpoints.get(&key).copied().unwrap_or_default();
-    let revision = text(service, "/metadata/resourceVersion").parse().unwrap_or(0).max(count.revision);
+    let revision = str_at(service, "/metadata/resourceVersion").parse().unwrap_or(0).max(count.revision);
     cells.push(format!("{}/{}", count.ready, count.total));
     cells.push(context.nodes.as_deref().map_or_else(|| UNKNOWN.to_owned(), |nodes| programmed(nodes, revision)));
 }
 
 /// Appends the agent's progress, and fills in the agent's version if the Node has none.
 fn add_node_cells(cells: &mut Vec<String>, node: &Value, context: &TableContext) {
-    let name = text(node, "/metadata/name");
+    let name = str_at(node, "/metadata/name");
     let Some(progress) = context.nodes.iter().flatten().find(|progress| progress.name == name) else {
         return cells.extend([UNKNOWN; 3].map(str::to_owned));
     };
-    for (column, cell) in table::column_list(Of::Node).iter().zip(cells.iter_mut()) {
+    for (column, cell) in table::column_list(TableKind::Node).iter().zip(cells.iter_mut()) {
         if column.name == "Version" && cell.is_empty() && !progress.version.is_empty() {
             *cell = format!("v{}", progress.version.trim_start_matches('v'));
         }
@@ -88,17 +88,17 @@ pub fn programmed(nodes: &[NodeProgress], revision: u64) -> String {
 
 /// Returns an object's condition of the given type.
 pub fn condition<'a>(value: &'a Value, condition_type: &str) -> Option<&'a Value> {
-    items(value, "/status/conditions").iter().find(|condition| text(condition, "/type") == condition_type)
+    array_at(value, "/status/conditions").iter().find(|condition| str_at(condition, "/type") == condition_type)
 }
 
 /// Lists the ready endpoints of a Service port, as `describe service` shows them.
 pub fn service_endpoints(slices: &[Value], port_name: &str) -> String {
     let mut list = Vec::new();
     for slice in slices {
-        for port in items(slice, "/ports").iter().filter(|port| text(port, "/name") == port_name) {
-            let endpoints = items(slice, "/endpoints").iter();
+        for port in array_at(slice, "/ports").iter().filter(|port| str_at(port, "/name") == port_name) {
+            let endpoints = array_at(slice, "/endpoints").iter();
             for endpoint in endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false) {
-                let (address, port) = (text(endpoint, "/addresses/0"), number(port, "/port"));
+                let (address, port) = (str_at(endpoint, "/addresses/0"), i64_at(port, "/port"));
                 list.push(if address.contains(':') {
                     format!("[{address}]:{port}")
                 } else {

@@ -2,9 +2,9 @@
 
 use crate::client::failure::Failure;
 use crate::client::kinds::ALL;
-use crate::client::output::{json_text, print, yaml};
+use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
@@ -54,26 +54,28 @@ enum Shell {
 /// # Errors
 /// Fails if the output format is unknown.
 pub fn api_resources(args: &ApiResourcesArgs) -> Result<(), Failure> {
-    print(&resources(args)?)
+    print(&render_resources(args)?)
 }
 
-fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
+fn render_resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
     let matching =
         ALL.iter().filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
     let wide = match args.output.as_deref() {
         None | Some("") => false,
         Some("wide") => true,
         Some("name") => {
-            let dotted = |group: &str| if group.is_empty() { String::new() } else { format!(".{group}") };
-            return Ok(matching.map(|resource| format!("{}{}\n", resource.plural, dotted(resource.group))).collect());
+            let group_suffix = |group: &str| if group.is_empty() { String::new() } else { format!(".{group}") };
+            return Ok(matching
+                .map(|resource| format!("{}{}\n", resource.plural, group_suffix(resource.group)))
+                .collect());
         }
         Some(other) => {
             return Err(Failure::local(format!("--output {other} is not available, it must be one of wide, name")));
         }
     };
-    let titles = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
+    let headers = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
     let mut rows: Vec<Vec<String>> =
-        if args.no_headers { Vec::new() } else { vec![titles.map(str::to_owned).to_vec()] };
+        if args.no_headers { Vec::new() } else { vec![headers.map(str::to_owned).to_vec()] };
     rows.extend(matching.map(|resource| {
         vec![
             resource.plural.to_owned(),
@@ -95,26 +97,26 @@ fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
 ///
 /// # Errors
 /// Fails if the output format is unknown or no server responds. In the latter case the client version is still printed.
-pub async fn version(global: &Global, args: &VersionArgs) -> Result<(), Failure> {
-    let own = concat!("v", env!("CARGO_PKG_VERSION"));
-    let asked = if args.client { None } else { Some(ask(global).await) };
-    let (server, failure) = match asked {
+pub async fn version(global: &GlobalOptions, args: &VersionArgs) -> Result<(), Failure> {
+    let client_version = concat!("v", env!("CARGO_PKG_VERSION"));
+    let server_result = if args.client { None } else { Some(fetch_server_version(global).await) };
+    let (server_version, failure) = match server_result {
         None => (None, None),
         Some(Ok(version)) => (Some(format!("v{version}")), None),
         Some(Err(failure)) => (None, Some(failure)),
     };
     match args.output.as_deref() {
         Some(format @ ("json" | "yaml")) => {
-            let mut value = json!({"clientVersion": {"gitVersion": own}});
-            if let Some(server) = &server {
-                value["serverVersion"] = json!({"gitVersion": server});
+            let mut value = json!({"clientVersion": {"gitVersion": client_version}});
+            if let Some(server_version) = &server_version {
+                value["serverVersion"] = json!({"gitVersion": server_version});
             }
-            print(&if format == "json" { json_text(&value)? } else { yaml(&value)? })?;
+            print(&if format == "json" { to_json_string(&value)? } else { to_yaml_string(&value)? })?;
         }
         None | Some("") => {
-            print(&format!("Client Version: {own}\n"))?;
-            if let Some(server) = &server {
-                print(&format!("Server Version: {server}\n"))?;
+            print(&format!("Client Version: {client_version}\n"))?;
+            if let Some(server_version) = &server_version {
+                print(&format!("Server Version: {server_version}\n"))?;
             }
         }
         Some(_) => return Err(Failure::local("--output must be 'yaml' or 'json'")),
@@ -122,7 +124,7 @@ pub async fn version(global: &Global, args: &VersionArgs) -> Result<(), Failure>
     failure.map_or(Ok(()), Err)
 }
 
-async fn ask(global: &Global) -> Result<String, Failure> {
+async fn fetch_server_version(global: &GlobalOptions) -> Result<String, Failure> {
     Ok(global.session()?.servers.status().await?.version)
 }
 
@@ -148,7 +150,11 @@ mod tests {
     #[test]
     fn lists_resources_in_kubectl_format() {
         let list = |output: Option<&str>| {
-            resources(&ApiResourcesArgs { output: output.map(str::to_owned), no_headers: false, namespaced: None })
+            render_resources(&ApiResourcesArgs {
+                output: output.map(str::to_owned),
+                no_headers: false,
+                namespaced: None,
+            })
         };
         let text = list(None).unwrap();
         assert!(text.starts_with("NAME             SHORTNAMES   APIVERSION            NAMESPACED   KIND\nendpoints        ep           v1                    true         Endpoints\n"), "{text}");

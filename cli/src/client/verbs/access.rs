@@ -1,11 +1,11 @@
 //! The `token`, `cert`, `auth` and `user` commands, which manage join tokens, CAs, role bindings and user credentials.
 
 use crate::client::Session;
-use crate::client::connect::Link;
+use crate::client::connect::InterceptedChannel;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::options::duration::parse_timeout;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::tls::{self, Credentials};
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 /// The kind of process that may join with a token.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Joiner {
+pub enum JoinRole {
     /// Let agents join as nodes
     Agent,
     /// Let servers join as members
@@ -30,7 +30,7 @@ pub enum Joiner {
 
 /// Selects one of the cluster's two CAs.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Purpose {
+pub enum CaPurpose {
     /// The CA for API traffic between servers and agents or users
     Client,
     /// The CA for traffic between servers
@@ -50,7 +50,7 @@ pub enum Role {
 
 /// A permission that `auth can-i` checks.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub enum Verb {
+pub enum Permission {
     /// Read objects
     Read,
     /// Create, update and delete objects
@@ -63,7 +63,7 @@ pub enum Verb {
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
     /// Create a join token for agents or servers; it is printed only once
-    Create(TokenArgs),
+    Create(CreateTokenArgs),
     /// List join tokens, without their secrets
     List,
     /// Revoke a join token
@@ -75,10 +75,10 @@ pub enum TokenVerb {
 
 /// Flags of `token create`.
 #[derive(Args, Debug)]
-pub struct TokenArgs {
+pub struct CreateTokenArgs {
     /// Kind of process that may join with the token
     #[arg(long, value_enum, default_value = "agent")]
-    role: Joiner,
+    role: JoinRole,
     /// How long the token is valid, such as 30m or 24h; 0 means that it never expires
     #[arg(long, default_value = "1h", value_parser = parse_timeout)]
     ttl: Duration,
@@ -105,13 +105,13 @@ pub enum CertVerb {
     Rotate {
         /// CA to rotate
         #[arg(value_enum)]
-        authority: Purpose,
+        authority: CaPurpose,
     },
     /// Stop trusting an old generation of a CA
     Retire {
         /// CA that the generation belongs to
         #[arg(value_enum)]
-        authority: Purpose,
+        authority: CaPurpose,
         /// Generation to retire, as shown by `fairlead cert status`
         generation: u32,
         /// Retire the generation even if certificates that it signed may still be in use
@@ -127,7 +127,7 @@ pub enum AuthVerb {
     CanI {
         /// Permission to check
         #[arg(value_enum)]
-        verb: Verb,
+        verb: Permission,
         /// Check the permission cluster-wide instead of in one namespace
         #[arg(short = 'A', long)]
         all_namespaces: bool,
@@ -156,7 +156,7 @@ pub enum AuthVerb {
 pub enum UserVerb {
     /// Create a key and certificate for a user and print its client configuration; grant access with `fairlead auth
     /// bind`
-    Create(UserArgs),
+    Create(CreateUserArgs),
     /// Create, list and delete bearer tokens, for use with kubectl, --token-file and programs without a client
     /// certificate
     #[command(subcommand)]
@@ -167,7 +167,7 @@ pub enum UserVerb {
 #[derive(Debug, Subcommand)]
 pub enum UserTokenVerb {
     /// Create a bearer token for a user; it is printed only once. Grant access with `fairlead auth bind`
-    Create(UserTokenArgs),
+    Create(CreateUserTokenArgs),
     /// List bearer tokens, without their secrets
     List,
     /// Revoke a bearer token; new requests are rejected immediately and open watches end within seconds
@@ -179,7 +179,7 @@ pub enum UserTokenVerb {
 
 /// Flags of `user token create`.
 #[derive(Args, Debug)]
-pub struct UserTokenArgs {
+pub struct CreateUserTokenArgs {
     /// Name of the user that the token authenticates
     name: String,
     /// Group that the user belongs to; can be repeated
@@ -195,7 +195,7 @@ pub struct UserTokenArgs {
 
 /// Flags of `user create`.
 #[derive(Args, Debug)]
-pub struct UserArgs {
+pub struct CreateUserArgs {
     /// Name of the user
     name: String,
     /// Group that the user belongs to; can be repeated
@@ -207,17 +207,17 @@ pub struct UserArgs {
 }
 
 /// Returns the command-line spelling of an enum value, which the API also uses.
-fn name(value: impl ValueEnum) -> String {
+fn value_name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
-fn yes_or_no(is: bool) -> String {
-    if is { "yes" } else { "no" }.to_owned()
+fn yes_or_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
 }
 
-fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Result<(), Failure> {
-    let titles = titles.iter().map(|title| (*title).to_owned()).collect();
-    let rows: Vec<Vec<String>> = std::iter::once(titles).chain(rows).collect();
+fn print_table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Result<(), Failure> {
+    let headers = headers.iter().map(|header| (*header).to_owned()).collect();
+    let rows: Vec<Vec<String>> = std::iter::once(headers).chain(rows).collect();
     print(&Aligner::default().render(&rows))
 }
 
@@ -225,23 +225,24 @@ fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Result
 ///
 /// # Errors
 /// Fails if no server responds or the request is rejected.
-pub async fn token(global: &Global, verb: TokenVerb) -> Result<(), Failure> {
+pub async fn token(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failure> {
     let Session { servers, .. } = global.session()?;
     match verb {
         TokenVerb::Create(args) => {
             let request = CreateTokenRequest {
-                role: name(args.role),
+                role: value_name(args.role),
                 ttl_seconds: args.ttl.as_secs(),
                 single_use: args.single_use,
                 description: args.description,
             };
-            let made = servers.access(request, async |mut client, request| client.create_token(request).await).await?;
-            print(&format!("{}\n", made.token))
+            let created =
+                servers.access(request, async |mut client, request| client.create_token(request).await).await?;
+            print(&format!("{}\n", created.token))
         }
         TokenVerb::List => {
             let list = async |mut client: Client, request| client.list_tokens(request).await;
-            let answer = servers.access(ListTokensRequest {}, list).await?;
-            let rows = answer.tokens.into_iter().map(|token| {
+            let response = servers.access(ListTokensRequest {}, list).await?;
+            let rows = response.tokens.into_iter().map(|token| {
                 let expires = match (token.expired, token.expires.is_empty()) {
                     (true, _) => "<expired>".to_owned(),
                     (_, true) => "<never>".to_owned(),
@@ -250,7 +251,7 @@ pub async fn token(global: &Global, verb: TokenVerb) -> Result<(), Failure> {
                 let uses = token.uses.to_string();
                 vec![token.id, token.role, expires, yes_or_no(token.single_use), uses, token.used_by, token.description]
             });
-            table(&["ID", "ROLE", "EXPIRES", "SINGLE-USE", "USES", "USED BY", "DESCRIPTION"], rows)
+            print_table(&["ID", "ROLE", "EXPIRES", "SINGLE-USE", "USES", "USED BY", "DESCRIPTION"], rows)
         }
         TokenVerb::Delete { id } => {
             let request = DeleteTokenRequest { id: id.clone() };
@@ -260,13 +261,13 @@ pub async fn token(global: &Global, verb: TokenVerb) -> Result<(), Failure> {
     }
 }
 
-type Client = AccessClient<Link>;
+type Client = AccessClient<InterceptedChannel>;
 
 /// Runs `cert`.
 ///
 /// # Errors
 /// Fails if no server responds, the request is rejected, or `cert init` cannot create its files.
-pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
+pub async fn cert(global: &GlobalOptions, verb: CertVerb) -> Result<(), Failure> {
     if let CertVerb::Init { dir } = &verb {
         let servers = if global.server.is_empty() { vec!["127.0.0.1:7400".to_owned()] } else { global.server.clone() };
         certificates::init(dir, &servers).map_err(|error| Failure::local(error.to_string()))?;
@@ -281,20 +282,32 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
         CertVerb::Init { .. } => Ok(()),
         CertVerb::Status => {
             let list = async |mut client: Client, request| client.certificates(request).await;
-            let answer = servers.access(CertificatesRequest {}, list).await?;
-            let rows = answer.certificates.into_iter().map(|one| {
-                let what = if one.member.is_empty() { one.what } else { format!("{} of {}", one.what, one.member) };
-                let generation = if one.generation == 0 { String::new() } else { one.generation.to_string() };
-                let signs = if one.generation == 0 { String::new() } else { yes_or_no(one.signs) };
-                vec![what, generation, signs, one.not_before, one.not_after, one.sha256.chars().take(16).collect()]
+            let response = servers.access(CertificatesRequest {}, list).await?;
+            let rows = response.certificates.into_iter().map(|certificate| {
+                let label = if certificate.member.is_empty() {
+                    certificate.what
+                } else {
+                    format!("{} of {}", certificate.what, certificate.member)
+                };
+                let generation =
+                    if certificate.generation == 0 { String::new() } else { certificate.generation.to_string() };
+                let signs = if certificate.generation == 0 { String::new() } else { yes_or_no(certificate.signs) };
+                vec![
+                    label,
+                    generation,
+                    signs,
+                    certificate.not_before,
+                    certificate.not_after,
+                    certificate.sha256.chars().take(16).collect(),
+                ]
             });
-            table(&["CERTIFICATE", "GENERATION", "SIGNS", "FROM", "TO", "SHA-256"], rows)
+            print_table(&["CERTIFICATE", "GENERATION", "SIGNS", "FROM", "TO", "SHA-256"], rows)
         }
         CertVerb::Rotate { authority } => {
-            let request = RotateAuthorityRequest { purpose: name(authority) };
+            let request = RotateAuthorityRequest { purpose: value_name(authority) };
             let rotate = async |mut client: Client, request| client.rotate_authority(request).await;
-            let made = servers.access(request, rotate).await?;
-            let (authority, generation) = (name(authority), made.generation);
+            let rotated = servers.access(request, rotate).await?;
+            let (authority, generation) = (value_name(authority), rotated.generation);
             print(&format!(
                 "{authority} CA generation {generation} now signs new certificates; retire generation {} once \
                      all certificates have been renewed\n",
@@ -302,10 +315,10 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
             ))
         }
         CertVerb::Retire { authority, generation, force } => {
-            let request = RetireAuthorityRequest { purpose: name(authority), generation, force };
+            let request = RetireAuthorityRequest { purpose: value_name(authority), generation, force };
             let retire = async |mut client: Client, request| client.retire_authority(request).await;
             servers.access(request, retire).await?;
-            print(&format!("{} CA generation {generation} is no longer trusted\n", name(authority)))
+            print(&format!("{} CA generation {generation} is no longer trusted\n", value_name(authority)))
         }
     }
 }
@@ -314,59 +327,59 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Fails if no server responds or the request is rejected. Returns [`Failure::Silent`] if `can-i` is denied.
-pub async fn auth(global: &Global, verb: AuthVerb) -> Result<(), Failure> {
+pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure> {
     let Session { servers, namespace, namespace_given } = global.session()?;
-    let place = if namespace_given { namespace.clone() } else { String::new() };
+    let scope = if namespace_given { namespace.clone() } else { String::new() };
     let can_i = async |mut client: Client, request| client.can_i(request).await;
     match verb {
         AuthVerb::CanI { verb, all_namespaces } => {
             let namespace = if all_namespaces { String::new() } else { namespace };
-            let answer = servers.access(CanIRequest { verb: name(verb), namespace }, can_i).await?;
-            print(&format!("{}\n", yes_or_no(answer.allowed)))?;
-            if answer.allowed {
+            let response = servers.access(CanIRequest { verb: value_name(verb), namespace }, can_i).await?;
+            print(&format!("{}\n", yes_or_no(response.allowed)))?;
+            if response.allowed {
                 return Ok(());
             }
-            eprintln!("{}", answer.reason);
+            eprintln!("{}", response.reason);
             Err(Failure::Silent)
         }
         AuthVerb::Whoami => {
-            let answer = servers.access(CanIRequest::default(), can_i).await?;
+            let response = servers.access(CanIRequest::default(), can_i).await?;
             let groups =
-                if answer.groups.is_empty() { String::new() } else { format!(" ({})", answer.groups.join(", ")) };
-            let by = if answer.authentication.starts_with("token ") {
-                format!(" by {}", answer.authentication)
+                if response.groups.is_empty() { String::new() } else { format!(" ({})", response.groups.join(", ")) };
+            let token_suffix = if response.authentication.starts_with("token ") {
+                format!(" by {}", response.authentication)
             } else {
                 String::new()
             };
-            print(&format!("{}{groups}{by}\n", answer.identity))
+            print(&format!("{}{groups}{token_suffix}\n", response.identity))
         }
         AuthVerb::Bind { subject, role } => {
-            let binding = RoleBinding { subject: subject.clone(), role: name(role), namespace: place.clone() };
+            let binding = RoleBinding { subject: subject.clone(), role: value_name(role), namespace: scope.clone() };
             let bind = async |mut client: Client, request| client.bind(request).await;
             let BindResponse { warning } = servers.access(BindRequest { binding: Some(binding) }, bind).await?;
             if !warning.is_empty() {
                 eprintln!("warning: {warning}");
             }
-            print(&format!("granted role {} to {subject} {}\n", name(role), whole(&place)))
+            print(&format!("granted role {} to {subject} {}\n", value_name(role), describe_scope(&scope)))
         }
         AuthVerb::Unbind { subject } => {
-            let request = UnbindRequest { subject: subject.clone(), namespace: place.clone() };
+            let request = UnbindRequest { subject: subject.clone(), namespace: scope.clone() };
             servers.access(request, async |mut client: Client, request| client.unbind(request).await).await?;
-            print(&format!("removed the role binding of {subject} {}\n", whole(&place)))
+            print(&format!("removed the role binding of {subject} {}\n", describe_scope(&scope)))
         }
         AuthVerb::List => {
             let list = async |mut client: Client, request| client.list_bindings(request).await;
-            let answer = servers.access(ListBindingsRequest { namespace: place }, list).await?;
-            let rows = answer.bindings.into_iter().map(|binding| {
-                let place = if binding.namespace.is_empty() { "<all>".to_owned() } else { binding.namespace };
-                vec![binding.subject, binding.role, place]
+            let response = servers.access(ListBindingsRequest { namespace: scope }, list).await?;
+            let rows = response.bindings.into_iter().map(|binding| {
+                let scope = if binding.namespace.is_empty() { "<all>".to_owned() } else { binding.namespace };
+                vec![binding.subject, binding.role, scope]
             });
-            table(&["SUBJECT", "ROLE", "NAMESPACE"], rows)
+            print_table(&["SUBJECT", "ROLE", "NAMESPACE"], rows)
         }
     }
 }
 
-fn whole(namespace: &str) -> String {
+fn describe_scope(namespace: &str) -> String {
     if namespace.is_empty() { "in the whole cluster".to_owned() } else { format!("in namespace {namespace}") }
 }
 
@@ -374,27 +387,28 @@ fn whole(namespace: &str) -> String {
 ///
 /// # Errors
 /// Fails if no server responds, the request is rejected, or a key cannot be generated.
-pub async fn user(global: &Global, verb: UserVerb) -> Result<(), Failure> {
+pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure> {
     let args = match verb {
         UserVerb::Create(args) => args,
         UserVerb::Token(verb) => return user_token(global, verb).await,
     };
     let target = global.target()?;
     let Session { servers, .. } = global.session()?;
-    let local = |error: tls::TlsError| Failure::local(error.to_string());
-    let (key, certificate_request) = tls::certificate_request(&[]).map_err(local)?;
+    let to_failure = |error: tls::TlsError| Failure::local(error.to_string());
+    let (key, certificate_request) = tls::certificate_request(&[]).map_err(to_failure)?;
     let request = IssueUserRequest {
         name: args.name.clone(),
         groups: args.group,
         certificate_request,
         ttl_seconds: args.ttl.as_secs(),
     };
-    let answer = servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
-    let credentials = Credentials { ca: answer.ca, certificate: answer.certificate, key };
-    print(&certificates::client_config(("fairlead", &args.name), &target.servers, &credentials))
+    let response =
+        servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
+    let credentials = Credentials { ca: response.ca, certificate: response.certificate, key };
+    print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials))
 }
 
-async fn user_token(global: &Global, verb: UserTokenVerb) -> Result<(), Failure> {
+async fn user_token(global: &GlobalOptions, verb: UserTokenVerb) -> Result<(), Failure> {
     let Session { servers, .. } = global.session()?;
     match verb {
         UserTokenVerb::Create(args) => {
@@ -405,19 +419,19 @@ async fn user_token(global: &Global, verb: UserTokenVerb) -> Result<(), Failure>
                 description: args.description,
             };
             let create = async |mut client: Client, request| client.create_user_token(request).await;
-            let made = servers.access(request, create).await?;
-            eprintln!("The token expires at {} and will not be shown again.", made.expires);
-            print(&format!("{}\n", made.token))
+            let created = servers.access(request, create).await?;
+            eprintln!("The token expires at {} and will not be shown again.", created.expires);
+            print(&format!("{}\n", created.token))
         }
         UserTokenVerb::List => {
             let list = async |mut client: Client, request| client.list_user_tokens(request).await;
-            let answer = servers.access(ListUserTokensRequest {}, list).await?;
-            let rows = answer.tokens.into_iter().map(|token| {
+            let response = servers.access(ListUserTokensRequest {}, list).await?;
+            let rows = response.tokens.into_iter().map(|token| {
                 let expires = if token.expired { "<expired>".to_owned() } else { token.expires };
                 let groups = token.groups.join(",");
                 vec![token.id, token.name, groups, expires, token.created, token.created_by, token.description]
             });
-            table(&["ID", "USER", "GROUPS", "EXPIRES", "CREATED", "CREATED BY", "DESCRIPTION"], rows)
+            print_table(&["ID", "USER", "GROUPS", "EXPIRES", "CREATED", "CREATED BY", "DESCRIPTION"], rows)
         }
         UserTokenVerb::Delete { id } => {
             let request = DeleteUserTokenRequest { id: id.clone() };

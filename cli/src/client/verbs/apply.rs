@@ -1,18 +1,18 @@
 //! The `apply` command: a server-side three-way merge of manifests, optionally waiting until nodes program the result.
 
-use super::manifests::{How, WriteArgs, Writing};
+use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use super::{DryRun, Subresource};
 use crate::client::failure::Failure;
 use crate::client::files::Files;
 use crate::client::output::print;
 use crate::client::programmed;
-use crate::options::{Global, duration};
+use crate::options::{GlobalOptions, duration};
 use clap::{Args, ValueEnum};
 use std::time::Duration;
 
 /// Values of `apply --wait`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Until {
+pub enum WaitCondition {
     /// Every live node has programmed the change into its kernel
     Programmed,
 }
@@ -26,7 +26,7 @@ pub struct ApplyArgs {
     write: WriteArgs,
     /// Wait until every live node has programmed the change into its kernel
     #[arg(long, value_enum, value_name = "programmed", num_args = 0..=1, require_equals = true, default_missing_value = "programmed")]
-    wait: Option<Until>,
+    wait: Option<WaitCondition>,
     /// Maximum time for --wait, such as 30s or 2m; 0 checks once, and a negative value waits up to a week
     #[arg(long, default_value = "30s", value_parser = duration::parse_wait, allow_hyphen_values = true)]
     timeout: Duration,
@@ -39,11 +39,12 @@ pub struct ApplyArgs {
 ///
 /// # Errors
 /// Returns the failures of all manifests that could not be applied, or a timeout from `--wait`.
-pub async fn run(global: &Global, args: &ApplyArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &ApplyArgs) -> Result<(), Failure> {
     let documents = args.files.documents("apply")?;
     let session = global.session()?;
-    let writing = Writing { session: &session, how: How::Apply, args: &args.write, subresource: args.subresource };
-    let revision = writing.all(documents).await?;
+    let writer =
+        ManifestWriter { session: &session, mode: WriteMode::Apply, args: &args.write, subresource: args.subresource };
+    let revision = writer.write_all(documents).await?;
     if args.wait.is_some() && args.write.dry_run == DryRun::None {
         let nodes = programmed::wait(&session, revision, args.timeout).await?;
         if args.write.output.is_none() {

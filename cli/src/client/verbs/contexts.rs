@@ -3,9 +3,9 @@
 
 use crate::client::config;
 use crate::client::failure::Failure;
-use crate::client::output::{print, yaml};
+use crate::client::output::{print, to_yaml_string};
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Subcommand;
 use serde_json::Value;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub enum ConfigVerb {
 ///
 /// # Errors
 /// Fails if no configuration file is specified, the file cannot be read or written, or the context does not exist.
-pub fn run(global: &Global, verb: ConfigVerb) -> Result<(), Failure> {
+pub fn run(global: &GlobalOptions, verb: ConfigVerb) -> Result<(), Failure> {
     let path = global.config.as_deref().ok_or_else(|| {
         Failure::local("no client configuration specified; pass --config FILE or set FAIRLEAD_CONFIG")
     })?;
@@ -55,22 +55,22 @@ pub fn run(global: &Global, verb: ConfigVerb) -> Result<(), Failure> {
             print(&format!("{}\n", file.current_context))
         }
         ConfigVerb::GetContexts { no_headers, output } => {
-            print(&contexts(&config::read(path)?, no_headers, output.as_deref())?)
+            print(&render_contexts(&config::read(path)?, no_headers, output.as_deref())?)
         }
         ConfigVerb::UseContext { name } => use_context(path, &name),
         ConfigVerb::View { raw } => {
             let mut file = config::read_value(path)?;
             if !raw {
-                hide_secrets(&mut file);
+                redact_secrets(&mut file);
             }
-            print(&yaml(&file)?)
+            print(&to_yaml_string(&file)?)
         }
     }
 }
 
 /// Replaces the secrets in a kubeconfig with the placeholders that kubectl uses.
-fn hide_secrets(file: &mut Value) {
-    const SECRET: [(&str, &str); 5] = [
+fn redact_secrets(file: &mut Value) {
+    const PLACEHOLDERS: [(&str, &str); 5] = [
         ("certificate-authority-data", "DATA+OMITTED"),
         ("client-certificate-data", "DATA+OMITTED"),
         ("client-key-data", "DATA+OMITTED"),
@@ -80,31 +80,31 @@ fn hide_secrets(file: &mut Value) {
     match file {
         Value::Object(fields) => {
             for (name, value) in fields {
-                match SECRET.iter().find(|(secret, _)| secret == name) {
-                    Some((_, shown)) if !value.is_null() => *value = Value::from(*shown),
-                    _ => hide_secrets(value),
+                match PLACEHOLDERS.iter().find(|(field, _)| field == name) {
+                    Some((_, placeholder)) if !value.is_null() => *value = Value::from(*placeholder),
+                    _ => redact_secrets(value),
                 }
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(hide_secrets),
+        Value::Array(items) => items.iter_mut().for_each(redact_secrets),
         _ => {}
     }
 }
 
-fn contexts(file: &config::ClientConfig, no_headers: bool, output: Option<&str>) -> Result<String, Failure> {
+fn render_contexts(file: &config::ClientConfig, no_headers: bool, output: Option<&str>) -> Result<String, Failure> {
     match output {
         None | Some("") => {}
-        Some("name") => return Ok(file.contexts.iter().map(|one| format!("{}\n", one.name)).collect()),
+        Some("name") => return Ok(file.contexts.iter().map(|entry| format!("{}\n", entry.name)).collect()),
         Some(other) => return Err(Failure::local(format!("output must be one of '' or 'name': {other}"))),
     }
-    let titles = ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"];
-    let mut rows: Vec<Vec<String>> = if no_headers { Vec::new() } else { vec![titles.map(str::to_owned).to_vec()] };
-    rows.extend(file.contexts.iter().map(|one| {
-        let mark = if one.name == file.current_context { "*" } else { "" };
-        let context = &one.context;
+    let headers = ["CURRENT", "NAME", "CLUSTER", "AUTHINFO", "NAMESPACE"];
+    let mut rows: Vec<Vec<String>> = if no_headers { Vec::new() } else { vec![headers.map(str::to_owned).to_vec()] };
+    rows.extend(file.contexts.iter().map(|entry| {
+        let marker = if entry.name == file.current_context { "*" } else { "" };
+        let context = &entry.context;
         vec![
-            mark.to_owned(),
-            one.name.clone(),
+            marker.to_owned(),
+            entry.name.clone(),
             context.cluster.clone(),
             context.user.clone(),
             context.namespace.clone(),
@@ -114,7 +114,7 @@ fn contexts(file: &config::ClientConfig, no_headers: bool, output: Option<&str>)
 }
 
 fn use_context(path: &Path, name: &str) -> Result<(), Failure> {
-    if !config::read(path)?.contexts.iter().any(|one| one.name == name) {
+    if !config::read(path)?.contexts.iter().any(|entry| entry.name == name) {
         return Err(Failure::local(format!("no context exists with the name: {name:?}")));
     }
     let mut value = config::read_value(path)?;
@@ -133,12 +133,12 @@ mod tests {
             "clusters": [{"cluster": {"server": "https://h:1", "certificate-authority-data": "Q0E="}}],
             "users": [{"name": "me", "user": {"client-key-data": "S0VZ", "token": "secret", "client-key": "key.pem"}}],
         });
-        hide_secrets(&mut file);
-        let shown = file.to_string();
-        assert!(!shown.contains("S0VZ") && !shown.contains("secret") && !shown.contains("Q0E="), "{shown}");
+        redact_secrets(&mut file);
+        let output = file.to_string();
+        assert!(!output.contains("S0VZ") && !output.contains("secret") && !output.contains("Q0E="), "{output}");
         assert!(
-            shown.contains("https://h:1") && shown.contains("key.pem") && shown.contains("DATA+OMITTED"),
-            "{shown}"
+            output.contains("https://h:1") && output.contains("key.pem") && output.contains("DATA+OMITTED"),
+            "{output}"
         );
     }
 
@@ -151,10 +151,10 @@ mod tests {
         use_context(&path, "b").unwrap();
         let file = config::read(&path).unwrap();
         assert_eq!(
-            contexts(&file, false, None).unwrap(),
+            render_contexts(&file, false, None).unwrap(),
             "CURRENT   NAME   CLUSTER   AUTHINFO   NAMESPACE\n          a      one                  \n*         b      two       me         team\n"
         );
-        assert_eq!(contexts(&file, true, Some("name")).unwrap(), "a\nb\n");
+        assert_eq!(render_contexts(&file, true, Some("name")).unwrap(), "a\nb\n");
         assert_eq!(config::read_value(&path).unwrap()["users"][0]["user"]["token"], "secret");
         assert_eq!(use_context(&path, "c").unwrap_err().text(), "error: no context exists with the name: \"c\"");
     }

@@ -1,11 +1,11 @@
 //! The `create` and `replace` commands. Both take manifests; `create` can also build a Namespace or Service from flags.
 
 use super::expose::{Ports, parse_tcp};
-use super::manifests::{How, WriteArgs, Writing};
+use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use super::{Subresource, Validate};
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -18,12 +18,12 @@ pub struct CreateArgs {
     #[command(flatten)]
     write: WriteArgs,
     #[command(subcommand)]
-    what: Option<What>,
+    what: Option<CreateTarget>,
 }
 
 /// The objects that `create` can build from flags.
 #[derive(Debug, Subcommand)]
-enum What {
+enum CreateTarget {
     /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace {
@@ -34,16 +34,16 @@ enum What {
     },
     /// Create a Service
     #[command(visible_alias = "svc", subcommand)]
-    Service(Type),
+    Service(ServiceType),
 }
 
 /// Subcommands of `create service`, one per Service type.
 #[derive(Debug, Subcommand)]
-enum Type {
+enum ServiceType {
     /// Create a ClusterIP Service
     Clusterip {
         #[command(flatten)]
-        common: Common,
+        common: CommonServiceArgs,
         /// ClusterIP to assign, or None for a headless Service [default: allocated automatically]
         #[arg(long)]
         clusterip: Option<String>,
@@ -51,7 +51,7 @@ enum Type {
     /// Create a NodePort Service
     Nodeport {
         #[command(flatten)]
-        common: Common,
+        common: CommonServiceArgs,
         /// Port to expose on every node [default: allocated automatically]
         #[arg(long)]
         node_port: Option<u16>,
@@ -59,12 +59,12 @@ enum Type {
     /// Create a LoadBalancer Service
     Loadbalancer {
         #[command(flatten)]
-        common: Common,
+        common: CommonServiceArgs,
     },
     /// Create an ExternalName Service
     Externalname {
         #[command(flatten)]
-        common: Common,
+        common: CommonServiceArgs,
         /// DNS name that the Service is an alias for
         #[arg(long)]
         external_name: String,
@@ -73,7 +73,7 @@ enum Type {
 
 /// Flags shared by all Service types.
 #[derive(Args, Debug)]
-struct Common {
+struct CommonServiceArgs {
     /// Name of the Service; it selects pods with the label app=NAME
     name: String,
     /// TCP ports, as a comma-separated list of PORT or PORT:TARGETPORT
@@ -99,61 +99,67 @@ pub struct ReplaceArgs {
 ///
 /// # Errors
 /// Fails if the flags are invalid. Otherwise returns the failures of all objects that could not be created.
-pub async fn run(global: &Global, args: CreateArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: CreateArgs) -> Result<(), Failure> {
     let (documents, write) = match args.what {
         None => (args.files.documents("create")?, args.write),
-        Some(What::Namespace { name, write }) => {
-            (vec![made(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))], write)
-        }
-        Some(What::Service(kind)) => {
-            let (value, write) = service(kind)?;
-            (vec![made(value)], write)
+        Some(CreateTarget::Namespace { name, write }) => (
+            vec![generated_document(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))],
+            write,
+        ),
+        Some(CreateTarget::Service(kind)) => {
+            let (value, write) = build_service(kind)?;
+            (vec![generated_document(value)], write)
         }
     };
     let session = global.session()?;
-    let writing = Writing { session: &session, how: How::Create, args: &write, subresource: None };
-    writing.all(documents).await.map(drop)
+    let writer = ManifestWriter { session: &session, mode: WriteMode::Create, args: &write, subresource: None };
+    writer.write_all(documents).await.map(drop)
 }
 
 /// Runs `replace`.
 ///
 /// # Errors
 /// Returns the failures of all objects that could not be replaced.
-pub async fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), Failure> {
+pub async fn replace(global: &GlobalOptions, args: &ReplaceArgs) -> Result<(), Failure> {
     let documents = args.files.documents("replace")?;
     let session = global.session()?;
-    let writing = Writing { session: &session, how: How::Replace, args: &args.write, subresource: args.subresource };
-    writing.all(documents).await.map(drop)
+    let writer = ManifestWriter {
+        session: &session,
+        mode: WriteMode::Replace,
+        args: &args.write,
+        subresource: args.subresource,
+    };
+    writer.write_all(documents).await.map(drop)
 }
 
-fn made(value: Value) -> Document {
+fn generated_document(value: Value) -> Document {
     Document { value, source: String::new() }
 }
 
 /// Builds the Service manifest for `create service`, and returns it with the write flags.
-fn service(kind: Type) -> Result<(Value, WriteArgs), Failure> {
-    let (common, title, extra) = match kind {
-        Type::Clusterip { common, clusterip } => {
+fn build_service(kind: ServiceType) -> Result<(Value, WriteArgs), Failure> {
+    let (common, type_name, extra_field) = match kind {
+        ServiceType::Clusterip { common, clusterip } => {
             (common, "ClusterIP", clusterip.map(|address| ("clusterIP", Value::from(address))))
         }
-        Type::Nodeport { common, node_port } => {
+        ServiceType::Nodeport { common, node_port } => {
             (common, "NodePort", node_port.map(|port| ("nodePort", Value::from(port))))
         }
-        Type::Loadbalancer { common } => (common, "LoadBalancer", None),
-        Type::Externalname { common, external_name } => {
+        ServiceType::Loadbalancer { common } => (common, "LoadBalancer", None),
+        ServiceType::Externalname { common, external_name } => {
             (common, "ExternalName", Some(("externalName", Value::from(external_name))))
         }
     };
-    let headless = extra.as_ref().is_some_and(|(field, value)| *field == "clusterIP" && value == "None");
-    if common.tcp.is_empty() && title != "ExternalName" && !headless {
+    let headless = extra_field.as_ref().is_some_and(|(field, value)| *field == "clusterIP" && value == "None");
+    if common.tcp.is_empty() && type_name != "ExternalName" && !headless {
         return Err(Failure::local("at least one tcp port specifier must be provided"));
     }
     let mut ports: Ports = common.tcp.iter().map(|text| parse_tcp(text)).collect::<Result<_, _>>()?;
-    let mut spec = json!({"type": title, "selector": {"app": common.name}});
-    match extra {
+    let mut spec = json!({"type": type_name, "selector": {"app": common.name}});
+    match extra_field {
         Some(("nodePort", port)) => {
-            for one in &mut ports {
-                one["nodePort"] = port.clone();
+            for service_port in &mut ports {
+                service_port["nodePort"] = port.clone();
             }
         }
         Some((field, value)) => spec[field] = value,
@@ -171,31 +177,40 @@ fn service(kind: Type) -> Result<(Value, WriteArgs), Failure> {
 mod tests {
     use super::*;
 
-    fn common(tcp: &[&str]) -> Common {
-        Common { name: "s1".into(), tcp: tcp.iter().map(|&one| one.to_owned()).collect(), write: WriteArgs::default() }
+    fn common_args(tcp: &[&str]) -> CommonServiceArgs {
+        CommonServiceArgs {
+            name: "s1".into(),
+            tcp: tcp.iter().map(|&port| port.to_owned()).collect(),
+            write: WriteArgs::default(),
+        }
     }
 
     #[test]
     fn builds_same_services_as_kubectl() {
-        let (value, _) = service(Type::Clusterip { common: common(&["80:8080", "90:http"]), clusterip: None }).unwrap();
+        let (value, _) =
+            build_service(ServiceType::Clusterip { common: common_args(&["80:8080", "90:http"]), clusterip: None })
+                .unwrap();
         assert_eq!(
             value["spec"],
             json!({"type": "ClusterIP", "selector": {"app": "s1"}, "ports": [
                 {"name": "80-8080", "port": 80, "protocol": "TCP", "targetPort": 8080},
                 {"name": "90-http", "port": 90, "protocol": "TCP", "targetPort": "http"}]})
         );
-        let (value, _) = service(Type::Nodeport { common: common(&["80"]), node_port: Some(30_000) }).unwrap();
+        let (value, _) =
+            build_service(ServiceType::Nodeport { common: common_args(&["80"]), node_port: Some(30_000) }).unwrap();
         assert_eq!(
             value["spec"]["ports"],
             json!([{"name": "80", "port": 80, "protocol": "TCP", "targetPort": 80, "nodePort": 30_000}])
         );
-        let (value, _) = service(Type::Clusterip { common: common(&[]), clusterip: Some("None".into()) }).unwrap();
+        let (value, _) =
+            build_service(ServiceType::Clusterip { common: common_args(&[]), clusterip: Some("None".into()) }).unwrap();
         assert_eq!(value["spec"], json!({"type": "ClusterIP", "selector": {"app": "s1"}, "clusterIP": "None"}));
-        let (value, _) = service(Type::Externalname { common: common(&[]), external_name: "a.b".into() }).unwrap();
+        let (value, _) =
+            build_service(ServiceType::Externalname { common: common_args(&[]), external_name: "a.b".into() }).unwrap();
         assert_eq!(value["spec"]["externalName"], "a.b");
-        assert!(service(Type::Loadbalancer { common: common(&[]) }).is_err());
-        for wrong in ["x", "80:80:80", "0", "70000"] {
-            assert!(service(Type::Loadbalancer { common: common(&[wrong]) }).is_err(), "{wrong}");
+        assert!(build_service(ServiceType::Loadbalancer { common: common_args(&[]) }).is_err());
+        for invalid in ["x", "80:80:80", "0", "70000"] {
+            assert!(build_service(ServiceType::Loadbalancer { common: common_args(&[invalid]) }).is_err(), "{invalid}");
         }
     }
 }

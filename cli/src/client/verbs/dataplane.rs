@@ -2,9 +2,9 @@
 
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
-use crate::client::output::{json_text, print};
+use crate::client::output::{print, to_json_string};
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneFrontend, DataplaneRequest, DataplaneResponse, NodeDataplane};
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ pub struct ListArgs {
     node: Option<String>,
     /// Output format; rules prints the rule set as text
     #[arg(short, long, value_enum, default_value = "table")]
-    output: View,
+    output: ListFormat,
 }
 
 /// Flags of `dataplane diff`.
@@ -42,7 +42,7 @@ pub struct DiffArgs {
 
 /// Output formats of `dataplane list`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum View {
+enum ListFormat {
     Table,
     Json,
     Rules,
@@ -53,92 +53,94 @@ enum View {
 /// # Errors
 /// Fails if no server responds, or if a node times out or reports an error; the other nodes' results are still printed.
 /// `diff` also fails if it finds a difference.
-pub async fn run(global: &Global, verb: DataplaneVerb) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, verb: DataplaneVerb) -> Result<(), Failure> {
     match verb {
         DataplaneVerb::List(args) => list(global, args).await,
         DataplaneVerb::Diff(args) => diff(global, args).await,
     }
 }
 
-async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
+async fn list(global: &GlobalOptions, args: ListArgs) -> Result<(), Failure> {
     let request = DataplaneRequest {
         node: args.node.unwrap_or_default(),
-        rules: args.output != View::Table,
-        observed: args.output != View::Rules,
+        rules: args.output != ListFormat::Table,
+        observed: args.output != ListFormat::Rules,
         ..DataplaneRequest::default()
     };
-    let answer = ask(global, request).await?;
+    let response = query_agents(global, request).await?;
     print(&match args.output {
-        View::Table => table(&answer),
-        View::Json => json_text(&to_json(&answer))?,
-        View::Rules => rules(&answer),
+        ListFormat::Table => render_table(&response),
+        ListFormat::Json => to_json_string(&to_json(&response))?,
+        ListFormat::Rules => render_rules(&response),
     })?;
-    Failure::all(troubles(&answer))
+    Failure::combine(node_failures(&response))
 }
 
-async fn diff(global: &Global, args: DiffArgs) -> Result<(), Failure> {
+async fn diff(global: &GlobalOptions, args: DiffArgs) -> Result<(), Failure> {
     let request = DataplaneRequest { node: args.node.unwrap_or_default(), diff: true, ..DataplaneRequest::default() };
-    let response = ask(global, request).await?;
-    print(&args.output.choose(|| differences(&response), || differences_json(&response))?)?;
-    let mut troubles = troubles(&response);
-    let old = response
+    let response = query_agents(global, request).await?;
+    print(&args.output.render_with(|| render_diff(&response), || diff_to_json(&response))?)?;
+    let mut failures = node_failures(&response);
+    let outdated = response
         .nodes
         .iter()
         .filter(|node| node.answer.as_ref().is_some_and(|answer| answer.diff.is_none() && answer.error.is_empty()));
-    troubles.extend(old.map(|node| {
+    failures.extend(outdated.map(|node| {
         Failure::local(format!("the agent on node {} is too old to compare kernel rules; upgrade it", node.node))
     }));
-    let drifted = response.nodes.iter().any(|node| count(node) > 0);
-    if drifted && troubles.is_empty() { Err(Failure::Silent) } else { Failure::all(troubles) }
+    let drifted = response.nodes.iter().any(|node| difference_count(node) > 0);
+    if drifted && failures.is_empty() { Err(Failure::Silent) } else { Failure::combine(failures) }
 }
 
-async fn ask(global: &Global, request: DataplaneRequest) -> Result<DataplaneResponse, Failure> {
-    let answer = global.session()?.servers.dataplane(request).await?;
-    if answer.nodes.is_empty() {
+async fn query_agents(global: &GlobalOptions, request: DataplaneRequest) -> Result<DataplaneResponse, Failure> {
+    let response = global.session()?.servers.dataplane(request).await?;
+    if response.nodes.is_empty() {
         eprintln!("No nodes are connected.");
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Returns a failure for each node that timed out or reported an error.
-fn troubles(response: &DataplaneResponse) -> Vec<Failure> {
-    let trouble = |node: &NodeDataplane| match &node.answer {
+fn node_failures(response: &DataplaneResponse) -> Vec<Failure> {
+    let to_failure = |node: &NodeDataplane| match &node.answer {
         None => Some(Failure::local(format!("node {} did not respond in time", node.node))),
-        Some(said) if !said.error.is_empty() => Some(Failure::local(format!("node {}: {}", node.node, said.error))),
+        Some(answer) if !answer.error.is_empty() => {
+            Some(Failure::local(format!("node {}: {}", node.node, answer.error)))
+        }
         Some(_) => None,
     };
-    response.nodes.iter().filter_map(trouble).collect()
+    response.nodes.iter().filter_map(to_failure).collect()
 }
 
-fn count(node: &NodeDataplane) -> u64 {
+fn difference_count(node: &NodeDataplane) -> u64 {
     node.answer.as_ref().and_then(|answer| answer.diff.as_ref()).map_or(0, |diff| diff.count)
 }
 
-fn differences(response: &DataplaneResponse) -> String {
+fn render_diff(response: &DataplaneResponse) -> String {
     let mut text = String::new();
     for node in &response.nodes {
         let Some((answer, diff)) = node.answer.as_ref().and_then(|answer| Some((answer, answer.diff.as_ref()?))) else {
             continue;
         };
-        let what = match diff.count {
+        let summary = match diff.count {
             0 => "matches".to_owned(),
             1 => "has 1 difference from".to_owned(),
-            many => format!("has {many} differences from"),
+            total => format!("has {total} differences from"),
         };
         text.push_str(&format!(
-            "node {} ({}) {what} the desired state at revision {}\n",
+            "node {} ({}) {summary} the desired state at revision {}\n",
             node.node, answer.mode, diff.revision
         ));
         text.extend(diff.names.iter().map(|name| format!("  {name}\n")));
-        let more = diff.count.saturating_sub(diff.names.len() as u64);
-        if more > 0 {
-            text.push_str(&format!("  and {more} more\n"));
+        let omitted = diff.count.saturating_sub(diff.names.len() as u64);
+        if omitted > 0 {
+            text.push_str(&format!("  and {omitted} more\n"));
         }
     }
     text
 }
 
-fn differences_json(response: &DataplaneResponse) -> Value {
+fn diff_to_json(response: &DataplaneResponse) -> Value {
     let nodes = response.nodes.iter().map(|node| {
         let answer = node.answer.clone().unwrap_or_default();
         let diff = answer.diff.clone().unwrap_or_default();
@@ -156,7 +158,7 @@ fn differences_json(response: &DataplaneResponse) -> Value {
 }
 
 /// Returns the name and response of each node that responded without an error.
-fn answers(response: &DataplaneResponse) -> impl Iterator<Item = (&str, &DataplaneAnswer)> {
+fn successful_answers(response: &DataplaneResponse) -> impl Iterator<Item = (&str, &DataplaneAnswer)> {
     response
         .nodes
         .iter()
@@ -164,13 +166,13 @@ fn answers(response: &DataplaneResponse) -> impl Iterator<Item = (&str, &Datapla
         .filter(|(_, answer)| answer.error.is_empty())
 }
 
-fn table(response: &DataplaneResponse) -> String {
-    let titles = ["NODE", "MODE", "REVISION", "SERVICE", "FRONTEND", "DESIRED", "KERNEL"];
-    let mut rows = vec![titles.map(str::to_owned).to_vec()];
-    for (node, answer) in answers(response) {
-        let head = [node.to_owned(), answer.mode.clone(), answer.revision.to_string()];
+fn render_table(response: &DataplaneResponse) -> String {
+    let headers = ["NODE", "MODE", "REVISION", "SERVICE", "FRONTEND", "DESIRED", "KERNEL"];
+    let mut rows = vec![headers.map(str::to_owned).to_vec()];
+    for (node, answer) in successful_answers(response) {
+        let node_cells = [node.to_owned(), answer.mode.clone(), answer.revision.to_string()];
         if answer.frontends.is_empty() {
-            rows.push(head.iter().cloned().chain(["<none>", "", "", ""].map(str::to_owned)).collect());
+            rows.push(node_cells.iter().cloned().chain(["<none>", "", "", ""].map(str::to_owned)).collect());
         }
         for frontend in &answer.frontends {
             let address = if frontend.address.contains(':') {
@@ -178,10 +180,10 @@ fn table(response: &DataplaneResponse) -> String {
             } else {
                 frontend.address.clone()
             };
-            let place = format!("{address}:{}/{}", frontend.port, frontend.protocol);
+            let frontend_address = format!("{address}:{}/{}", frontend.port, frontend.protocol);
             let backends = if frontend.backends.is_empty() { "<none>".to_owned() } else { frontend.backends.join(",") };
-            let cells = [frontend.service.clone(), place, backends, kernel(frontend)];
-            rows.push(head.iter().cloned().chain(cells).collect());
+            let cells = [frontend.service.clone(), frontend_address, backends, kernel_column(frontend)];
+            rows.push(node_cells.iter().cloned().chain(cells).collect());
         }
     }
     if rows.len() > 1 { Aligner::default().render(&rows) } else { String::new() }
@@ -189,7 +191,7 @@ fn table(response: &DataplaneResponse) -> String {
 
 /// Returns the KERNEL cell: `same`, the kernel's backends if they have drifted, or `<unknown>` if the agent is too old
 /// to report them.
-fn kernel(frontend: &DataplaneFrontend) -> String {
+fn kernel_column(frontend: &DataplaneFrontend) -> String {
     match (frontend.observed.is_empty(), frontend.drifted) {
         (true, _) => "<unknown>".to_owned(),
         (false, false) => "same".to_owned(),
@@ -197,11 +199,11 @@ fn kernel(frontend: &DataplaneFrontend) -> String {
     }
 }
 
-fn rules(response: &DataplaneResponse) -> String {
-    let several = response.nodes.len() > 1;
+fn render_rules(response: &DataplaneResponse) -> String {
+    let multiple_nodes = response.nodes.len() > 1;
     let mut text = String::new();
-    for (node, answer) in answers(response) {
-        if several {
+    for (node, answer) in successful_answers(response) {
+        if multiple_nodes {
             text.push_str(&format!("# node {node} ({}, revision {})\n", answer.mode, answer.revision));
         }
         text.push_str(&answer.rules);
@@ -268,33 +270,38 @@ mod tests {
             ],
         };
         assert_eq!(
-            table(&response),
+            render_table(&response),
             "NODE   MODE       REVISION   SERVICE       FRONTEND            DESIRED                       KERNEL\na      iptables   7          default/web   10.96.0.10:80/TCP   10.244.0.1:80,10.244.0.2:80   same\na      iptables   7          default/web   10.96.0.10:80/TCP   <none>                        unserved (differs)\nb      iptables   7          <none>                                                          \n"
         );
         assert_eq!(
-            rules(&response),
+            render_rules(&response),
             "# node a (iptables, revision 7)\n*nat\nCOMMIT\n# node b (iptables, revision 7)\n*nat\nCOMMIT\n"
         );
-        let one = DataplaneResponse { nodes: vec![node("a", Vec::new(), "")] };
-        assert_eq!(rules(&one), "*nat\nCOMMIT\n");
+        let single_node = DataplaneResponse { nodes: vec![node("a", Vec::new(), "")] };
+        assert_eq!(render_rules(&single_node), "*nat\nCOMMIT\n");
         assert_eq!(to_json(&response)["nodes"][2]["error"], "gone");
-        assert_eq!(table(&DataplaneResponse::default()), "");
+        assert_eq!(render_table(&DataplaneResponse::default()), "");
     }
     #[test]
     fn lists_and_counts_differences() {
-        let mut one = node("a", Vec::new(), "");
+        let mut drifted = node("a", Vec::new(), "");
         let names = vec!["chain services in ip missing or different".to_owned()];
-        one.answer.as_mut().unwrap().diff = Some(DataplaneDiff { names, count: 3, revision: 9, settings: Vec::new() });
-        let mut two = node("b", Vec::new(), "");
-        two.answer.as_mut().unwrap().diff = Some(DataplaneDiff { revision: 9, ..DataplaneDiff::default() });
-        let response = DataplaneResponse { nodes: vec![one, two, NodeDataplane { node: "c".into(), answer: None }] };
+        drifted.answer.as_mut().unwrap().diff =
+            Some(DataplaneDiff { names, count: 3, revision: 9, settings: Vec::new() });
+        let mut in_sync = node("b", Vec::new(), "");
+        in_sync.answer.as_mut().unwrap().diff = Some(DataplaneDiff { revision: 9, ..DataplaneDiff::default() });
+        let response =
+            DataplaneResponse { nodes: vec![drifted, in_sync, NodeDataplane { node: "c".into(), answer: None }] };
         assert_eq!(
-            differences(&response),
+            render_diff(&response),
             "node a (iptables) has 3 differences from the desired state at revision 9\n  chain services in ip \
                  missing or different\n  and 2 more\nnode b (iptables) matches the desired state at revision 9\n"
         );
-        assert_eq!(differences_json(&response)["nodes"][0]["count"], 3);
-        assert_eq!(differences_json(&response)["nodes"][2]["answered"], false);
-        assert_eq!(Failure::all(troubles(&response)).unwrap_err().text(), "error: node c did not respond in time");
+        assert_eq!(diff_to_json(&response)["nodes"][0]["count"], 3);
+        assert_eq!(diff_to_json(&response)["nodes"][2]["answered"], false);
+        assert_eq!(
+            Failure::combine(node_failures(&response)).unwrap_err().text(),
+            "error: node c did not respond in time"
+        );
     }
 }

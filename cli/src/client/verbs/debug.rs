@@ -5,7 +5,7 @@ use crate::client::check::nodes;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::verbs::status;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::v1::{DataplaneRequest, DiagnoseResponse};
 use serde_json::{Map, Value, json};
@@ -27,27 +27,30 @@ pub struct DebugArgs {
 ///
 /// # Errors
 /// Fails if no server is configured, none returns diagnostics, or the file cannot be written.
-pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &DebugArgs) -> Result<(), Failure> {
     let session = global.session()?;
     let servers = &session.servers;
     let now = jiff::Timestamp::now();
     let mut bundle = Map::new();
     bundle.insert("fairlead".into(), env!("CARGO_PKG_VERSION").into());
     bundle.insert("at".into(), now.strftime("%FT%TZ").to_string().into());
-    let asked = servers.diagnose().await;
-    if let Some((_, Err(why))) = asked.first().filter(|_| asked.iter().all(|(_, answer)| answer.is_err())) {
+    let responses = servers.diagnose().await;
+    if let Some((_, Err(reason))) =
+        responses.first().filter(|_| responses.iter().all(|(_, response)| response.is_err()))
+    {
         return Err(Failure::Connection(format!(
-            "Unable to collect diagnostics from any server, so no bundle was written: {why}"
+            "Unable to collect diagnostics from any server, so no bundle was written: {reason}"
         )));
     }
-    let servers_said: Vec<Value> = asked.into_iter().map(|(address, answer)| server(&address, answer)).collect();
-    bundle.insert("servers".into(), servers_said.into());
+    let server_reports: Vec<Value> =
+        responses.into_iter().map(|(address, response)| server_to_json(&address, response)).collect();
+    bundle.insert("servers".into(), server_reports.into());
     match servers.status().await {
-        Ok(found) => {
-            bundle.insert("status".into(), status::to_json(&found));
-            let kernels = servers.dataplane(DataplaneRequest { diff: true, ..DataplaneRequest::default() }).await;
-            let checked = kernels.map(|kernels| nodes::judged(&found, &kernels.nodes));
-            bundle.insert("nodes".into(), checked.unwrap_or_else(|failure| json!({"error": failure.text()})));
+        Ok(cluster_status) => {
+            bundle.insert("status".into(), status::to_json(&cluster_status));
+            let dataplanes = servers.dataplane(DataplaneRequest { diff: true, ..DataplaneRequest::default() }).await;
+            let node_results = dataplanes.map(|dataplanes| nodes::evaluate_to_json(&cluster_status, &dataplanes.nodes));
+            bundle.insert("nodes".into(), node_results.unwrap_or_else(|failure| json!({"error": failure.text()})));
         }
         Err(failure) => drop(bundle.insert("status".into(), json!({"error": failure.text()}))),
     }
@@ -57,12 +60,12 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
         Some(file) => file.clone(),
         None => PathBuf::from(format!("fairlead-debug-{}.json", now.strftime("%Y%m%dT%H%M%SZ"))),
     };
-    let written = || {
-        let mut to = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
-        to.write_all(text.as_bytes())?;
-        to.sync_all()
+    let write_bundle = || {
+        let mut output = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&file)?;
+        output.write_all(text.as_bytes())?;
+        output.sync_all()
     };
-    written()
+    write_bundle()
         .map_err(|error: std::io::Error| Failure::local(format!("failed to write {}: {error}", file.display())))?;
     print(&format!(
         "wrote {}; it contains names and addresses but no keys, tokens or object contents. Review it before \
@@ -71,17 +74,17 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
     ))
 }
 
-fn server(address: &str, answer: Result<DiagnoseResponse, String>) -> Value {
-    match answer {
-        Ok(said) => json!({
+fn server_to_json(address: &str, result: Result<DiagnoseResponse, String>) -> Value {
+    match result {
+        Ok(response) => json!({
             "address": address,
-            "name": said.server,
-            "version": said.version,
-            "at": said.at,
-            "settings": serde_json::from_str::<Value>(&said.settings_json).unwrap_or(Value::Null),
-            "raft": said.raft,
-            "objects": said.objects,
-            "metrics": said.metrics.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).collect::<Vec<_>>(),
+            "name": response.server,
+            "version": response.version,
+            "at": response.at,
+            "settings": serde_json::from_str::<Value>(&response.settings_json).unwrap_or(Value::Null),
+            "raft": response.raft,
+            "objects": response.objects,
+            "metrics": response.metrics.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).collect::<Vec<_>>(),
         }),
         Err(error) => json!({"address": address, "error": error}),
     }

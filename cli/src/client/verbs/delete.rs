@@ -1,14 +1,14 @@
 //! The `delete` command: deletes objects by name, manifest, selector or kind. By default it waits until they are gone.
 
-use super::watch::{Watch, until};
+use super::watch::{Watch, wait_until};
 use super::{DryRun, wait};
 use crate::client::Session;
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter, Selected};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
-use crate::client::output::{Shown, print, text};
+use crate::client::output::{DisplayObject, print, str_at};
 use crate::client::targets::{self, Targets};
-use crate::options::{Global, duration};
+use crate::options::{GlobalOptions, duration};
 use clap::{ArgAction, Args};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
@@ -68,10 +68,10 @@ pub struct DeleteArgs {
 /// # Errors
 /// Fails if the flags conflict. Otherwise returns the failures of all objects that could not be deleted or were not
 /// gone before the timeout.
-pub async fn run(global: &Global, args: &DeleteArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
-    args.check(&targets)?;
-    let grace = args.grace()?;
+    args.validate(&targets)?;
+    let grace = args.grace_period_seconds()?;
     if grace == Some(0) {
         eprintln!(
             "Warning: Immediate deletion does not wait for confirmation that the running resource has been terminated. The resource may continue to run on the cluster indefinitely."
@@ -79,7 +79,7 @@ pub async fn run(global: &Global, args: &DeleteArgs) -> Result<(), Failure> {
     }
     let session = global.session()?;
     let selected = args.select(&session, &targets).await?;
-    let selecting = args.selector.is_some() || args.field_selector.is_some() || args.all;
+    let has_selector = args.selector.is_some() || args.field_selector.is_some() || args.all;
     if selected.objects.is_empty() && selected.failures.is_empty() {
         if !args.ignore_not_found {
             print("No resources found\n")?;
@@ -87,34 +87,41 @@ pub async fn run(global: &Global, args: &DeleteArgs) -> Result<(), Failure> {
         return Ok(());
     }
     let mut failures = selected.failures;
-    let mut going = Vec::new();
-    for shown in &selected.objects {
-        match one(&session, args, (shown, grace)).await {
-            Ok(uid) => going.extend(uid.map(|uid| (shown, uid))),
-            Err(failure) if failure.is_not_found() && (selecting || args.ignore_not_found) => {}
+    let mut terminating = Vec::new();
+    for object in &selected.objects {
+        match delete_object(&session, args, (object, grace)).await {
+            Ok(uid) => terminating.extend(uid.map(|uid| (object, uid))),
+            Err(failure) if failure.is_not_found() && (has_selector || args.ignore_not_found) => {}
             Err(failure) => failures.push(failure),
         }
     }
     if args.wait && args.dry_run == DryRun::None {
         let deadline =
             Instant::now() + if args.timeout.is_zero() { Duration::from_secs(7 * 86_400) } else { args.timeout };
-        for (shown, uid) in going {
-            if let Err(failure) = gone(&session, (shown, &uid), deadline).await {
+        for (object, uid) in terminating {
+            if let Err(failure) = wait_for_deletion(&session, (object, &uid), deadline).await {
                 failures.push(failure);
             }
         }
     }
-    Failure::all(failures)
+    Failure::combine(failures)
 }
 
 /// Deletes one object and prints the result. Returns the object's UID if it is still terminating.
-async fn one(session: &Session, args: &DeleteArgs, what: (&Shown, Option<i64>)) -> Result<Option<String>, Failure> {
-    let (shown, grace) = what;
-    let mut going = None;
+async fn delete_object(
+    session: &Session,
+    args: &DeleteArgs,
+    target_and_grace: (&DisplayObject, Option<i64>),
+) -> Result<Option<String>, Failure> {
+    let (target, grace) = target_and_grace;
+    let mut terminating_uid = None;
     if args.dry_run != DryRun::Client {
-        let resource = shown.resource.must_be_stored()?;
-        let key =
-            Key::new(resource.kind, text(&shown.value, "/metadata/namespace"), text(&shown.value, "/metadata/name"));
+        let resource = target.resource.must_be_stored()?;
+        let key = Key::new(
+            resource.kind,
+            str_at(&target.value, "/metadata/namespace"),
+            str_at(&target.value, "/metadata/name"),
+        );
         let options = WriteOptions { dry_run: args.dry_run == DryRun::Server, ..WriteOptions::default() };
         let request = DeleteRequest {
             key: Some(key.to_wire()),
@@ -122,55 +129,59 @@ async fn one(session: &Session, args: &DeleteArgs, what: (&Shown, Option<i64>)) 
             grace_period_seconds: grace,
             ..DeleteRequest::default()
         };
-        let answer = session.servers.delete(request).await?;
-        if answer.effect() == WriteEffect::Terminating {
-            let uid = answer.object.as_ref().map(|object| object.metadata().uid.clone());
-            going = Some(uid.unwrap_or_else(|| text(&shown.value, "/metadata/uid").to_owned()));
+        let response = session.servers.delete(request).await?;
+        if response.effect() == WriteEffect::Terminating {
+            let uid = response.object.as_ref().map(|object| object.metadata().uid.clone());
+            terminating_uid = Some(uid.unwrap_or_else(|| str_at(&target.value, "/metadata/uid").to_owned()));
         }
     }
-    print(&message(shown, args, grace))?;
-    Ok(going)
+    print(&deleted_message(target, args, grace))?;
+    Ok(terminating_uid)
 }
 
 /// Formats kubectl's message for a deleted object.
-fn message(shown: &Shown, args: &DeleteArgs, grace: Option<i64>) -> String {
+fn deleted_message(object: &DisplayObject, args: &DeleteArgs, grace: Option<i64>) -> String {
     if args.output.as_deref() == Some("name") {
-        return shown.path() + "\n";
+        return object.path() + "\n";
     }
-    let done = if grace == Some(0) { "force deleted" } else { "deleted" };
-    let place = if shown.resource.is_namespaced() {
-        format!(" from {} namespace", text(&shown.value, "/metadata/namespace"))
+    let action = if grace == Some(0) { "force deleted" } else { "deleted" };
+    let namespace_suffix = if object.resource.is_namespaced() {
+        format!(" from {} namespace", str_at(&object.value, "/metadata/namespace"))
     } else {
         String::new()
     };
     format!(
-        "{} {:?} {done}{place}{}\n",
-        shown.resource.prefix(),
-        text(&shown.value, "/metadata/name"),
+        "{} {:?} {action}{namespace_suffix}{}\n",
+        object.resource.prefix(),
+        str_at(&object.value, "/metadata/name"),
         args.dry_run.suffix()
     )
 }
 
 /// Waits until the object with this UID is gone. A new object with the same name does not delay it.
-async fn gone(session: &Session, what: (&Shown, &str), deadline: Instant) -> Result<(), Failure> {
-    let (shown, uid) = what;
-    let filter = Filter { namespace: text(&shown.value, "/metadata/namespace").to_owned(), ..Filter::default() };
-    let mut watch = Watch::new(session, shown.resource, &filter, text(&shown.value, "/metadata/name"));
-    let done =
-        until(&mut watch, deadline, |object| Ok(object.is_none_or(|object| object.metadata().uid != uid))).await?;
-    if done { Ok(()) } else { Err(wait::timed_out(shown.resource, text(&shown.value, "/metadata/name"))) }
+async fn wait_for_deletion(
+    session: &Session,
+    target_and_uid: (&DisplayObject, &str),
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let (target, uid) = target_and_uid;
+    let filter = Filter { namespace: str_at(&target.value, "/metadata/namespace").to_owned(), ..Filter::default() };
+    let mut watch = Watch::new(session, target.resource, &filter, str_at(&target.value, "/metadata/name"));
+    let deleted =
+        wait_until(&mut watch, deadline, |object| Ok(object.is_none_or(|object| object.metadata().uid != uid))).await?;
+    if deleted { Ok(()) } else { Err(wait::timeout_failure(target.resource, str_at(&target.value, "/metadata/name"))) }
 }
 
 impl DeleteArgs {
-    fn check(&self, targets: &Targets) -> Result<(), Failure> {
-        let selecting = self.selector.is_some() || self.field_selector.is_some();
+    fn validate(&self, targets: &Targets) -> Result<(), Failure> {
+        let has_selector = self.selector.is_some() || self.field_selector.is_some();
         if self.output.as_deref().is_some_and(|output| output != "name" && !output.is_empty()) {
             return Err(Failure::local(format!(
                 "unexpected -o output mode: {}. We only support '-o name'",
                 self.output.as_deref().unwrap_or_default()
             )));
         }
-        if self.all && selecting {
+        if self.all && has_selector {
             let flag = if self.selector.is_some() { "--selector" } else { "--field-selector" };
             return Err(Failure::local(format!("cannot set --all and {flag} at the same time")));
         }
@@ -178,16 +189,16 @@ impl DeleteArgs {
             return Ok(());
         }
         if targets.is_empty() {
-            return Err(if selecting || self.all {
+            return Err(if has_selector || self.all {
                 Failure::local("at least one resource must be specified to use a selector")
             } else {
-                targets::required()
+                targets::no_resources_failure()
             });
         }
-        if !targets.named.is_empty() && (selecting || self.all) {
+        if !targets.named.is_empty() && (has_selector || self.all) {
             return Err(Failure::local("name cannot be provided when a selector is specified"));
         }
-        if !targets.whole.is_empty() && !selecting && !self.all {
+        if !targets.types.is_empty() && !has_selector && !self.all {
             return Err(Failure::local("resource(s) were provided, but no name was specified"));
         }
         if !targets.named.is_empty() && self.all_namespaces {
@@ -197,7 +208,7 @@ impl DeleteArgs {
     }
 
     /// Returns the grace period in seconds, or `None` to use the pod's own.
-    fn grace(&self) -> Result<Option<i64>, Failure> {
+    fn grace_period_seconds(&self) -> Result<Option<i64>, Failure> {
         if self.now && self.grace_period != -1 {
             return Err(Failure::local("--now and --grace-period cannot be specified together"));
         }
@@ -216,46 +227,46 @@ impl DeleteArgs {
 
     /// Returns the objects to delete. Named objects are not fetched first, because the delete request itself reports a
     /// missing object.
-    async fn select(&self, session: &Session, targets: &Targets) -> Result<Selected, Failure> {
-        let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
+    async fn select(&self, session: &Session, targets: &Targets) -> Result<Selection, Failure> {
+        let mut selected = Selection { objects: Vec::new(), failures: Vec::new() };
         if !self.files.filename.is_empty() {
             for document in self.files.documents("delete")? {
                 match document.identify(session) {
-                    Ok((resource, key)) => selected.objects.push(named(resource, &key.namespace, &key.name)),
+                    Ok((resource, key)) => selected.objects.push(stub_object(resource, &key.namespace, &key.name)),
                     Err(failure) => selected.failures.push(failure),
                 }
             }
             return Ok(selected);
         }
-        if targets.whole.is_empty() {
+        if targets.types.is_empty() {
             selected.objects =
-                targets.named.iter().map(|(resource, name)| named(resource, &session.namespace, name)).collect();
+                targets.named.iter().map(|(resource, name)| stub_object(resource, &session.namespace, name)).collect();
             return Ok(selected);
         }
         let filter = Filter {
             namespace: if self.all_namespaces { String::new() } else { session.namespace.clone() },
             labels: self.selector.clone().unwrap_or_default(),
             fields: self.field_selector.clone().unwrap_or_default(),
-            chunk: CHUNK,
+            chunk_size: DEFAULT_CHUNK_SIZE,
             ..Filter::default()
         };
-        for resource in &targets.whole {
-            let listed = session.list(resource.must_be_stored()?, &filter).await?;
+        for resource in &targets.types {
+            let objects = session.list(resource.must_be_stored()?, &filter).await?;
             // Skip derived EndpointSlices: they disappear with the Endpoints that they are rendered from.
-            selected.objects.extend(listed.into_iter().filter(|one| !is_rendered(one)));
+            selected.objects.extend(objects.into_iter().filter(|object| !is_derived_slice(object)));
         }
         Ok(selected)
     }
 }
 
-fn is_rendered(shown: &Shown) -> bool {
-    shown.resource.rendered_from().is_some()
-        && manifest::record_of_slice(text(&shown.value, "/metadata/name")).is_some()
+fn is_derived_slice(object: &DisplayObject) -> bool {
+    object.resource.rendered_from().is_some()
+        && manifest::record_of_slice(str_at(&object.value, "/metadata/name")).is_some()
 }
 
 /// Builds a stub object that has only a name and namespace.
-fn named(resource: &'static crate::client::kinds::Resource, namespace: &str, name: &str) -> Shown {
-    Shown { resource, value: serde_json::json!({"metadata": {"name": name, "namespace": namespace}}) }
+fn stub_object(resource: &'static crate::client::kinds::Resource, namespace: &str, name: &str) -> DisplayObject {
+    DisplayObject { resource, value: serde_json::json!({"metadata": {"name": name, "namespace": namespace}}) }
 }
 
 #[cfg(test)]
@@ -265,36 +276,36 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: DeleteArgs,
     }
 
     fn parse(flags: &[&str]) -> DeleteArgs {
-        Line::parse_from(["delete"].iter().chain(flags)).args
+        TestCli::parse_from(["delete"].iter().chain(flags)).args
     }
 
     #[test]
     fn messages_match_kubectl() {
-        let web = named(&SERVICES, "default", "web");
-        let says = |shown: &Shown, flags: &[&str]| {
+        let web = stub_object(&SERVICES, "default", "web");
+        let message_for = |object: &DisplayObject, flags: &[&str]| {
             let args = parse(flags);
-            message(shown, &args, args.grace().unwrap())
+            deleted_message(object, &args, args.grace_period_seconds().unwrap())
         };
-        assert_eq!(says(&web, &[]), "service \"web\" deleted from default namespace\n");
+        assert_eq!(message_for(&web, &[]), "service \"web\" deleted from default namespace\n");
         assert_eq!(
-            says(&web, &["--dry-run=server"]),
+            message_for(&web, &["--dry-run=server"]),
             "service \"web\" deleted from default namespace (server dry run)\n"
         );
-        assert_eq!(says(&web, &["--dry-run"]), "service \"web\" deleted from default namespace (dry run)\n");
-        assert_eq!(says(&web, &["--force"]), "service \"web\" force deleted from default namespace\n");
-        assert_eq!(says(&web, &["-o", "name"]), "service/web\n");
-        assert_eq!(says(&named(&NODES, "", "n1"), &[]), "node \"n1\" deleted\n");
+        assert_eq!(message_for(&web, &["--dry-run"]), "service \"web\" deleted from default namespace (dry run)\n");
+        assert_eq!(message_for(&web, &["--force"]), "service \"web\" force deleted from default namespace\n");
+        assert_eq!(message_for(&web, &["-o", "name"]), "service/web\n");
+        assert_eq!(message_for(&stub_object(&NODES, "", "n1"), &[]), "node \"n1\" deleted\n");
     }
 
     #[test]
     fn resolves_grace_period_and_rejects_conflicting_flags() {
-        for (flags, expect) in [
+        for (flags, expected) in [
             (&[] as &[&str], Ok(None)),
             (&["--now"], Ok(Some(1))),
             (&["--grace-period=0"], Ok(Some(1))),
@@ -304,9 +315,9 @@ mod tests {
             (&["--grace-period=9", "--force"], Err(())),
             (&["--now", "--grace-period=9"], Err(())),
         ] {
-            assert_eq!(parse(flags).grace().map_err(drop), expect, "{flags:?}");
+            assert_eq!(parse(flags).grace_period_seconds().map_err(drop), expected, "{flags:?}");
         }
-        for (flags, says) in [
+        for (flags, expected_error) in [
             (&["svc"] as &[&str], "no name was specified"),
             (&[], "You must provide one or more resources"),
             (&["--all"], "at least one resource must be specified"),
@@ -316,7 +327,7 @@ mod tests {
         ] {
             let args = parse(flags);
             let targets = Targets::parse(&args.targets).unwrap();
-            assert!(args.check(&targets).unwrap_err().text().contains(says), "{flags:?}");
+            assert!(args.validate(&targets).unwrap_err().text().contains(expected_error), "{flags:?}");
         }
         assert!(parse(&["svc", "x"]).wait && !parse(&["svc", "x", "--wait=false"]).wait);
     }

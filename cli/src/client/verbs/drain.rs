@@ -5,12 +5,12 @@
 //! silent node may still use old rules, or a Service has no other endpoint, it names the cause and exits with 1.
 
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::{ENDPOINTS, PODS, SERVICES};
 use crate::client::output::print;
 use crate::client::targets::{self, Targets};
 use crate::client::{Session, programmed};
-use crate::options::{Global, duration};
+use crate::options::{GlobalOptions, duration};
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Maximum number of attempts to update a node when concurrent writes conflict.
-const ATTEMPTS: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 /// Flags of `drain`.
 #[derive(Args, Debug)]
@@ -46,11 +46,11 @@ type PodName = (String, String);
 ///
 /// # Errors
 /// Returns every failure that occurred. After an error, new connections may still reach the pods.
-pub async fn run(global: &Global, args: &DrainArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     let (mut pods, mut nodes) = (Vec::new(), Vec::new());
     if targets.named.is_empty() {
-        return Err(targets::required());
+        return Err(targets::no_resources_failure());
     }
     for (resource, name) in &targets.named {
         match resource.kind {
@@ -70,7 +70,7 @@ pub async fn run(global: &Global, args: &DrainArgs) -> Result<(), Failure> {
         ));
     }
     let drain = Drain { session: &global.session()?, grace: args.grace };
-    if args.undo { drain.undo(&nodes, args.timeout).await } else { drain.run((&pods, &nodes), args.timeout).await }
+    if args.undo { drain.undo(&nodes, args.timeout).await } else { drain.run(&pods, &nodes, args.timeout).await }
 }
 
 struct Drain<'a> {
@@ -79,31 +79,32 @@ struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    async fn run(&self, (pods, nodes): (&[&str], &[&str]), timeout: Duration) -> Result<(), Failure> {
+    async fn run(&self, pods: &[&str], nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
         let mut revision = 0;
         let mut failures = Vec::new();
         // Mark the nodes first: the mark changes all of a node's endpoints at once, and also covers pods created later.
-        let mut marked = Vec::new();
+        let mut marked_nodes = Vec::new();
         for node in nodes {
-            match self.mark(node, true).await {
-                Ok(at) => {
-                    revision = revision.max(at);
-                    marked.push(*node);
+            match self.set_node_drained(node, true).await {
+                Ok(write_revision) => {
+                    revision = revision.max(write_revision);
+                    marked_nodes.push(*node);
                 }
                 Err(failure) => failures.push(failure),
             }
         }
-        let mut wanted: Vec<PodName> =
+        let mut to_drain: Vec<PodName> =
             pods.iter().map(|name| (self.session.namespace.clone(), (*name).to_owned())).collect();
-        for node in marked {
-            wanted
-                .extend(self.pods_of(node).await?.into_iter().filter(|pod| !wanted.contains(pod)).collect::<Vec<_>>());
+        for node in marked_nodes {
+            to_drain.extend(
+                self.pods_on_node(node).await?.into_iter().filter(|pod| !to_drain.contains(pod)).collect::<Vec<_>>(),
+            );
         }
         let mut drained = BTreeSet::new();
-        for pod in wanted {
-            match self.end(&pod).await {
-                Ok(at) => {
-                    revision = revision.max(at);
+        for pod in to_drain {
+            match self.terminate_pod(&pod).await {
+                Ok(write_revision) => {
+                    revision = revision.max(write_revision);
                     drained.insert(pod);
                 }
                 // A pod that was found through its node and has been deleted since needs no drain.
@@ -112,53 +113,58 @@ impl Drain<'_> {
             }
         }
         if revision > 0 {
-            match programmed::prove(self.session, revision, timeout).await {
-                Ok(_) => failures.extend(self.still_used(&drained).await?),
+            match programmed::wait_strict(self.session, revision, timeout).await {
+                Ok(_) => failures.extend(self.services_still_using(&drained).await?),
                 Err(failure) => failures.push(failure),
             }
         }
-        Failure::all(failures)?;
+        Failure::combine(failures)?;
         print(&format!("drained: no node sends new connections to the drained pods (revision {revision})\n"))
     }
 
     async fn undo(&self, nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
         let mut revision = 0;
         for node in nodes {
-            revision = revision.max(self.mark(node, false).await?);
+            revision = revision.max(self.set_node_drained(node, false).await?);
         }
         programmed::wait(self.session, revision, timeout).await.map(drop)
     }
 
     /// Sets or clears a node's drain mark. Returns the revision at which the change is in effect.
-    async fn mark(&self, name: &str, drained: bool) -> Result<u64, Failure> {
+    async fn set_node_drained(&self, name: &str, drained: bool) -> Result<u64, Failure> {
         let key = Key::new(Kind::Node, "", name);
         for attempt in 1.. {
-            let mut object = self.session.object(&key).await?;
-            set_mark(&mut object, drained);
+            let mut object = self.session.get_object(&key).await?;
+            set_drain_mark(&mut object, drained);
             let request = UpdateRequest {
                 input: Some(Input { form: Some(input::Form::Object(object)) }),
                 options: Some(WriteOptions::default()),
             };
             match self.session.servers.update(request).await {
-                Ok(answer) => {
+                Ok(response) => {
                     print(&format!("node/{name} {}\n", if drained { "draining" } else { "back in service" }))?;
-                    return Ok(answer.revision);
+                    return Ok(response.revision);
                 }
-                Err(failure) if failure.is_conflict() && attempt < ATTEMPTS => {}
+                Err(failure) if failure.is_conflict() && attempt < MAX_ATTEMPTS => {}
                 Err(failure) => return Err(failure),
             }
         }
         Ok(0)
     }
 
-    async fn pods_of(&self, node: &str) -> Result<Vec<PodName>, Failure> {
-        let filter = Filter { fields: format!("spec.nodeName={node}"), chunk: CHUNK, ..Filter::default() };
-        let pods = self.session.stored(&PODS, &filter).await?;
-        Ok(pods.iter().map(Object::metadata).map(|one| (one.namespace.clone(), one.name.clone())).collect())
+    async fn pods_on_node(&self, node: &str) -> Result<Vec<PodName>, Failure> {
+        let filter =
+            Filter { fields: format!("spec.nodeName={node}"), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+        let pods = self.session.list_stored(&PODS, &filter).await?;
+        Ok(pods
+            .iter()
+            .map(Object::metadata)
+            .map(|metadata| (metadata.namespace.clone(), metadata.name.clone()))
+            .collect())
     }
 
     /// Marks a pod for deletion. Returns the revision at which the change is in effect.
-    async fn end(&self, (namespace, name): &PodName) -> Result<u64, Failure> {
+    async fn terminate_pod(&self, (namespace, name): &PodName) -> Result<u64, Failure> {
         // A grace period of 0 would delete the pod immediately and cut its connections.
         let seconds = i64::try_from(self.grace.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX).max(1);
         let request = DeleteRequest {
@@ -166,49 +172,50 @@ impl Drain<'_> {
             grace_period_seconds: Some(seconds),
             ..DeleteRequest::default()
         };
-        let answer = self.session.servers.delete(request).await?;
-        print(&match answer.effect() {
+        let response = self.session.servers.delete(request).await?;
+        print(&match response.effect() {
             WriteEffect::Terminating => {
                 format!("pod/{name} terminating in {namespace} namespace (grace {seconds}s)\n")
             }
             _ => format!("pod/{name} deleted from {namespace} namespace immediately: no live agent manages it\n"),
         })?;
-        Ok(answer.revision)
+        Ok(response.revision)
     }
 
     /// Returns a failure for each Service that still sends new connections to a drained pod.
-    async fn still_used(&self, drained: &BTreeSet<PodName>) -> Result<Vec<Failure>, Failure> {
+    async fn services_still_using(&self, drained: &BTreeSet<PodName>) -> Result<Vec<Failure>, Failure> {
         let namespaces: BTreeSet<&String> = drained.iter().map(|(namespace, _)| namespace).collect();
-        let mut found = Vec::new();
+        let mut failures = Vec::new();
         for namespace in namespaces {
-            let filter = Filter { namespace: namespace.clone(), chunk: CHUNK, ..Filter::default() };
-            let services = self.session.stored(&SERVICES, &filter).await?;
-            let records = self.session.stored(&ENDPOINTS, &filter).await?;
+            let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+            let services = self.session.list_stored(&SERVICES, &filter).await?;
+            let records = self.session.list_stored(&ENDPOINTS, &filter).await?;
             for service in services.iter().filter_map(Object::as_service) {
                 let name = service.metadata.as_ref().map_or("", |metadata| metadata.name.as_str());
                 let record =
                     records.iter().find(|record| record.metadata().name == name).and_then(Object::as_endpoints);
-                let pods = record.map(|record| used(service, record, drained)).unwrap_or_default();
+                let pods = record.map(|record| drained_pods_in_use(service, record, drained)).unwrap_or_default();
                 if !pods.is_empty() {
-                    let elsewhere = record.is_some_and(|record| record.endpoints.iter().any(|one| one.ready));
-                    let place = if elsewhere && is_local(service) {
+                    let has_ready_endpoint =
+                        record.is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready));
+                    let qualifier = if has_ready_endpoint && has_local_traffic_policy(service) {
                         " on the same node (its traffic policy is Local)"
                     } else {
                         ""
                     };
-                    found.push(Failure::local(format!(
-                        "service {namespace}/{name} has no other ready endpoint{place}: new connections still \
+                    failures.push(Failure::local(format!(
+                        "service {namespace}/{name} has no other ready endpoint{qualifier}: new connections still \
                              go to {} until the grace period ends",
                         pods.join(", ")
                     )));
                 }
             }
         }
-        Ok(found)
+        Ok(failures)
     }
 }
 
-fn set_mark(object: &mut Object, drained: bool) {
+fn set_drain_mark(object: &mut Object, drained: bool) {
     if let Some(metadata) = object.metadata_mut() {
         if drained {
             metadata.annotations.insert(annotations::DRAIN.to_owned(), "true".to_owned());
@@ -222,7 +229,7 @@ fn set_mark(object: &mut Object, drained: bool) {
 }
 
 /// Returns whether the Service's internal or external traffic policy is `Local`.
-fn is_local(service: &Service) -> bool {
+fn has_local_traffic_policy(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.external_traffic_policy == "Local" || spec.internal_traffic_policy.as_deref() == Some("Local")
     })
@@ -232,16 +239,19 @@ fn is_local(service: &Service) -> bool {
 ///
 /// That happens if the Service publishes not-ready addresses, or if it falls back to terminating endpoints because none
 /// is ready (KEP-1669). With a `Local` traffic policy, the fallback applies per node.
-fn used(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Vec<String> {
+fn drained_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Vec<String> {
     let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
-    let ready = |node: Option<&str>| {
-        record.endpoints.iter().any(|one| one.ready && node.is_none_or(|node| one.node_name == node))
+    let has_ready_endpoint = |node: Option<&str>| {
+        record.endpoints.iter().any(|endpoint| endpoint.ready && node.is_none_or(|node| endpoint.node_name == node))
     };
-    let is_used = |one: &&fairlead_proto::v1::Endpoint| {
-        drained.contains(&(namespace.to_owned(), one.pod_name.clone()))
-            && (one.ready || (one.serving && (!ready(None) || (is_local(service) && !ready(Some(&one.node_name))))))
+    let is_used = |endpoint: &&fairlead_proto::v1::Endpoint| {
+        drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone()))
+            && (endpoint.ready
+                || (endpoint.serving
+                    && (!has_ready_endpoint(None)
+                        || (has_local_traffic_policy(service) && !has_ready_endpoint(Some(&endpoint.node_name))))))
     };
-    record.endpoints.iter().filter(is_used).map(|one| format!("pod {}", one.pod_name)).collect()
+    record.endpoints.iter().filter(is_used).map(|endpoint| format!("pod {}", endpoint.pod_name)).collect()
 }
 
 #[cfg(test)]
@@ -254,40 +264,40 @@ mod tests {
         Endpoint { pod_name, node_name, ready, serving: true, terminating: !ready, ..Endpoint::default() }
     }
 
-    fn still(policy: &str, endpoints: &[Endpoint]) -> Vec<String> {
+    fn pods_in_use(policy: &str, endpoints: &[Endpoint]) -> Vec<String> {
         let spec = ServiceSpec { external_traffic_policy: policy.into(), ..ServiceSpec::default() };
         let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
         let record = Endpoints { metadata, endpoints: endpoints.to_vec(), ..Endpoints::default() };
         let service = Service { spec: Some(spec), ..Service::default() };
-        used(&service, &record, &BTreeSet::from([("default".to_owned(), "a".to_owned())]))
+        drained_pods_in_use(&service, &record, &BTreeSet::from([("default".to_owned(), "a".to_owned())]))
     }
 
     #[test]
     fn reports_drained_pods_that_still_get_traffic() {
-        let gone = endpoint("a", "n1", false);
-        let silent = Endpoint { serving: false, ..gone.clone() };
-        assert_eq!(still("Cluster", &[gone.clone(), endpoint("b", "n2", true)]), [""; 0]);
-        assert_eq!(still("Cluster", std::slice::from_ref(&gone)), ["pod a"]);
-        assert_eq!(still("Cluster", &[gone.clone(), endpoint("b", "n2", false)]), ["pod a"]);
-        assert_eq!(still("Cluster", &[silent]), [""; 0], "an endpoint that is not serving gets no traffic");
-        assert_eq!(still("Local", &[gone.clone(), endpoint("b", "n2", true)]), ["pod a"]);
-        assert_eq!(still("Local", &[gone, endpoint("b", "n1", true)]), [""; 0]);
+        let terminating = endpoint("a", "n1", false);
+        let not_serving = Endpoint { serving: false, ..terminating.clone() };
+        assert_eq!(pods_in_use("Cluster", &[terminating.clone(), endpoint("b", "n2", true)]), [""; 0]);
+        assert_eq!(pods_in_use("Cluster", std::slice::from_ref(&terminating)), ["pod a"]);
+        assert_eq!(pods_in_use("Cluster", &[terminating.clone(), endpoint("b", "n2", false)]), ["pod a"]);
+        assert_eq!(pods_in_use("Cluster", &[not_serving]), [""; 0], "an endpoint that is not serving gets no traffic");
+        assert_eq!(pods_in_use("Local", &[terminating.clone(), endpoint("b", "n2", true)]), ["pod a"]);
+        assert_eq!(pods_in_use("Local", &[terminating, endpoint("b", "n1", true)]), [""; 0]);
         assert_eq!(
-            still("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]),
+            pods_in_use("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]),
             ["pod a"],
             "published as ready"
         );
-        assert_eq!(still("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "pod c was not drained");
+        assert_eq!(pods_in_use("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "pod c was not drained");
     }
 
     #[test]
     fn sets_and_clears_drain_mark() {
         let mut object = Object::from(Node { metadata: Some(ObjectMeta::default()), ..Node::default() });
         let before = object.clone();
-        set_mark(&mut object, true);
+        set_drain_mark(&mut object, true);
         assert_eq!(object.metadata().annotations["fairlead.io/drain"], "true");
         assert!(object.as_node().unwrap().spec.as_ref().unwrap().unschedulable);
-        set_mark(&mut object, false);
+        set_drain_mark(&mut object, false);
         assert_eq!(object.metadata(), before.metadata());
         assert!(!object.as_node().unwrap().spec.as_ref().unwrap().unschedulable);
     }

@@ -1,11 +1,11 @@
 //! The `expose` command: creates a Service from a pod's labels or another Service's selector.
 
-use super::manifests::{How, WriteArgs, Writing};
+use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
-use crate::client::output::{Format, Shown, items, number, pairs, text};
+use crate::client::output::{DisplayObject, Format, array_at, i64_at, sorted_pairs, str_at};
 use crate::client::targets::{self, Targets};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::Kind;
@@ -60,12 +60,12 @@ pub struct ExposeArgs {
 ///
 /// # Errors
 /// Fails if no object is named. Otherwise returns the failures of all objects that could not be exposed.
-pub async fn run(global: &Global, args: &ExposeArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.target)?;
     if args.files.filename.is_empty() && targets.is_empty() {
-        return Err(targets::required());
+        return Err(targets::no_resources_failure());
     }
-    if !targets.whole.is_empty() {
+    if !targets.types.is_empty() {
         return Err(Failure::local("resource(s) were provided, but no name was specified"));
     }
     let session = global.session()?;
@@ -75,75 +75,75 @@ pub async fn run(global: &Global, args: &ExposeArgs) -> Result<(), Failure> {
         session.select_files(&args.files, "expose").await?
     };
     let mut failures = selected.failures;
-    let writing = Writing { session: &session, how: How::Create, args: &args.write, subresource: None };
+    let writer = ManifestWriter { session: &session, mode: WriteMode::Create, args: &args.write, subresource: None };
     for object in &selected.objects {
-        if let Err(failure) = one(&writing, object, args).await {
+        if let Err(failure) = expose_object(&writer, object, args).await {
             failures.push(failure);
         }
     }
-    Failure::all(failures)
+    Failure::combine(failures)
 }
 
-async fn one(writing: &Writing<'_>, object: &Shown, args: &ExposeArgs) -> Result<(), Failure> {
-    let value = service(object, args)?;
-    if writing.args.dry_run == super::DryRun::Client {
+async fn expose_object(writer: &ManifestWriter<'_>, object: &DisplayObject, args: &ExposeArgs) -> Result<(), Failure> {
+    let value = build_service(object, args)?;
+    if writer.args.dry_run == super::DryRun::Client {
         let document = Document { value, source: String::new() };
-        let (resource, _) = document.identify(writing.session)?;
+        let (resource, _) = document.identify(writer.session)?;
         let format = Format::parse(args.write.output.as_deref())?;
-        return super::report(Shown { resource, value: document.value }, "exposed (dry run)", &format);
+        return super::print_result(DisplayObject { resource, value: document.value }, "exposed (dry run)", &format);
     }
-    let answer = writing.send(&value).await?;
-    super::warn(&answer.warnings);
-    let shown = Shown {
+    let response = writer.send(&value).await?;
+    super::print_warnings(&response.warnings);
+    let created = DisplayObject {
         resource: &crate::client::kinds::SERVICES,
-        value: manifest::render(&answer.object.unwrap_or_default()),
+        value: manifest::render(&response.object.unwrap_or_default()),
     };
-    super::report(
-        shown,
+    super::print_result(
+        created,
         &format!("exposed{}", args.write.dry_run.suffix()),
         &Format::parse(args.write.output.as_deref())?,
     )
 }
 
 /// Builds the manifest of the Service that exposes `object`.
-fn service(object: &Shown, args: &ExposeArgs) -> Result<Value, Failure> {
+fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Failure> {
     let value = &object.value;
-    let (selector, what) = match object.resource.kind {
+    let (selector, missing_selector_reason) = match object.resource.kind {
         Kind::Pod => (value.pointer("/metadata/labels"), "the pod has no labels and cannot be exposed"),
         Kind::Service => (value.pointer("/spec/selector"), "the service has no pod selector set"),
         _ => return Err(Failure::local(format!("cannot expose a {}", object.resource.title))),
     };
     let selector = match &args.selector {
-        Some(given) => parse_pairs(given)?,
-        None => to_map(&pairs(selector)),
+        Some(flag_value) => parse_pairs(flag_value)?,
+        None => to_map(&sorted_pairs(selector)),
     };
     if selector.is_empty() {
         return Err(Failure::local(format!(
-            "couldn't retrieve selectors via --selector flag or introspection: {what}"
+            "couldn't retrieve selectors via --selector flag or introspection: {missing_selector_reason}"
         )));
     }
     let labels = match &args.labels {
-        Some(given) => parse_pairs(given)?,
-        None => to_map(&pairs(value.pointer("/metadata/labels"))),
+        Some(flag_value) => parse_pairs(flag_value)?,
+        None => to_map(&sorted_pairs(value.pointer("/metadata/labels"))),
     };
-    let name = args.name.as_deref().unwrap_or_else(|| text(value, "/metadata/name"));
-    let mut metadata = json!({"name": name, "namespace": text(value, "/metadata/namespace")});
+    let name = args.name.as_deref().unwrap_or_else(|| str_at(value, "/metadata/name"));
+    let mut metadata = json!({"name": name, "namespace": str_at(value, "/metadata/namespace")});
     if !labels.is_empty() {
         metadata["labels"] = Value::Object(labels);
     }
     let mut spec = json!({"selector": selector});
-    let ports = ports(object, args);
+    let ports = build_ports(object, args);
     if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") {
         return Err(Failure::local("couldn't find port via --port flag or introspection"));
     }
     if !ports.is_empty() {
         spec["ports"] = Value::Array(ports);
     }
-    for (field, given) in
+    for (field, flag_value) in
         [("type", &args.kind), ("clusterIP", &args.cluster_ip), ("sessionAffinity", &args.session_affinity)]
     {
-        if let Some(given) = given {
-            spec[field] = given.clone().into();
+        if let Some(flag_value) = flag_value {
+            spec[field] = flag_value.clone().into();
         }
     }
     if let Some(address) = &args.external_ip {
@@ -153,39 +153,45 @@ fn service(object: &Shown, args: &ExposeArgs) -> Result<Value, Failure> {
 }
 
 /// Builds the Service's ports from `--port` if it is set, or else from the object's ports.
-fn ports(object: &Shown, args: &ExposeArgs) -> Ports {
-    let own: Vec<(i64, String)> = match object.resource.kind {
+fn build_ports(object: &DisplayObject, args: &ExposeArgs) -> Ports {
+    let object_ports: Vec<(i64, String)> = match object.resource.kind {
         Kind::Pod => {
-            let containers = items(&object.value, "/spec/containers").iter();
+            let containers = array_at(&object.value, "/spec/containers").iter();
             containers
-                .flat_map(|container| items(container, "/ports"))
-                .map(|port| (number(port, "/containerPort"), protocol(port)))
+                .flat_map(|container| array_at(container, "/ports"))
+                .map(|port| (i64_at(port, "/containerPort"), protocol_or_default(port)))
                 .collect()
         }
-        _ => items(&object.value, "/spec/ports").iter().map(|port| (number(port, "/port"), protocol(port))).collect(),
+        _ => array_at(&object.value, "/spec/ports")
+            .iter()
+            .map(|port| (i64_at(port, "/port"), protocol_or_default(port)))
+            .collect(),
     };
-    let wanted: Vec<(i64, String)> = match args.port {
+    let selected: Vec<(i64, String)> = match args.port {
         Some(port) => {
-            let known = own.iter().find(|(number, _)| *number == i64::from(port)).map(|(_, protocol)| protocol.clone());
-            vec![(port.into(), known.unwrap_or_else(|| "TCP".to_owned()))]
+            let matching_protocol = object_ports
+                .iter()
+                .find(|(number, _)| *number == i64::from(port))
+                .map(|(_, protocol)| protocol.clone());
+            vec![(port.into(), matching_protocol.unwrap_or_else(|| "TCP".to_owned()))]
         }
-        None => own,
+        None => object_ports,
     };
-    let several = wanted.len() > 1;
+    let needs_names = selected.len() > 1;
     let render = |(index, (number, protocol)): (usize, &(i64, String))| {
         let target = args.target_port.as_deref().map_or(Value::from(*number), port_value);
         let protocol = args.protocol.clone().unwrap_or_else(|| protocol.clone()).to_uppercase();
         let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
-        if several {
+        if needs_names {
             port["name"] = format!("port-{}", index + 1).into();
         }
         port
     };
-    wanted.iter().enumerate().map(render).collect()
+    selected.iter().enumerate().map(render).collect()
 }
 
-fn protocol(port: &Value) -> String {
-    let protocol = text(port, "/protocol");
+fn protocol_or_default(port: &Value) -> String {
+    let protocol = str_at(port, "/protocol");
     if protocol.is_empty() { "TCP".to_owned() } else { protocol.to_owned() }
 }
 
@@ -211,12 +217,12 @@ fn to_map(pairs: &[(&str, &str)]) -> Map<String, Value> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))).collect()
 }
 
-fn parse_pairs(given: &str) -> Result<Map<String, Value>, Failure> {
-    let pair = |part: &str| match part.split_once('=') {
+fn parse_pairs(input: &str) -> Result<Map<String, Value>, Failure> {
+    let parse_pair = |part: &str| match part.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), Value::from(value))),
         _ => Err(Failure::local(format!("unexpected label spec: {part}"))),
     };
-    given.split(',').filter(|part| !part.is_empty()).map(pair).collect()
+    input.split(',').filter(|part| !part.is_empty()).map(parse_pair).collect()
 }
 
 #[cfg(test)]
@@ -226,35 +232,36 @@ mod tests {
     use clap::Parser;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: ExposeArgs,
     }
 
-    fn exposed(object: &Shown, flags: &[&str]) -> Result<Value, Failure> {
-        let line = Line::parse_from(["expose"].iter().chain(flags));
-        service(object, &line.args)
+    fn expose_with_flags(object: &DisplayObject, flags: &[&str]) -> Result<Value, Failure> {
+        let cli = TestCli::parse_from(["expose"].iter().chain(flags));
+        build_service(object, &cli.args)
     }
 
-    fn pod() -> Shown {
+    fn pod() -> DisplayObject {
         let value = json!({"metadata": {"name": "p1", "namespace": "default", "labels": {"app": "web"}},
             "spec": {"containers": [{"ports": [{"containerPort": 80, "protocol": "TCP"}, {"containerPort": 53, "protocol": "UDP"}]}]}});
-        Shown { resource: &PODS, value }
+        DisplayObject { resource: &PODS, value }
     }
 
     #[test]
     fn builds_service_from_pod() {
-        let value = exposed(&pod(), &["--name=q", "--port=80"]).unwrap();
+        let value = expose_with_flags(&pod(), &["--name=q", "--port=80"]).unwrap();
         assert_eq!(
             value,
             json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "q", "namespace": "default", "labels": {"app": "web"}},
                 "spec": {"selector": {"app": "web"}, "ports": [{"port": 80, "protocol": "TCP", "targetPort": 80}]}})
         );
         let value =
-            exposed(&pod(), &["--port=53", "--target-port=dns", "--type=NodePort", "--cluster-ip=10.96.0.9"]).unwrap();
+            expose_with_flags(&pod(), &["--port=53", "--target-port=dns", "--type=NodePort", "--cluster-ip=10.96.0.9"])
+                .unwrap();
         assert_eq!(value["spec"]["ports"], json!([{"port": 53, "protocol": "UDP", "targetPort": "dns"}]));
         assert_eq!((&value["spec"]["type"], &value["spec"]["clusterIP"]), (&json!("NodePort"), &json!("10.96.0.9")));
-        let value = exposed(&pod(), &["--selector=a=b,c=d", "-l", "x=y"]).unwrap();
+        let value = expose_with_flags(&pod(), &["--selector=a=b,c=d", "-l", "x=y"]).unwrap();
         assert_eq!(
             (&value["spec"]["selector"], &value["metadata"]["labels"]),
             (&json!({"a": "b", "c": "d"}), &json!({"x": "y"}))
@@ -267,19 +274,23 @@ mod tests {
 
     #[test]
     fn explains_why_object_cannot_be_exposed() {
-        let bare = Shown {
+        let without_selector = DisplayObject {
             resource: &SERVICES,
             value: json!({"metadata": {"name": "plain"}, "spec": {"ports": [{"port": 80}]}}),
         };
-        let says = |object: &Shown, flags: &[&str]| exposed(object, flags).unwrap_err().text();
+        let error_text = |object: &DisplayObject, flags: &[&str]| expose_with_flags(object, flags).unwrap_err().text();
         assert_eq!(
-            says(&bare, &["--port=80"]),
+            error_text(&without_selector, &["--port=80"]),
             "error: couldn't retrieve selectors via --selector flag or introspection: the service has no pod selector set"
         );
-        assert_eq!(says(&Shown { resource: &NODES, value: json!({}) }, &[]), "error: cannot expose a Node");
-        assert!(says(&bare, &["--selector=x"]).contains("unexpected label spec: x"));
-        let portless = Shown { resource: &PODS, value: json!({"metadata": {"name": "p", "labels": {"a": "b"}}}) };
-        assert_eq!(says(&portless, &[]), "error: couldn't find port via --port flag or introspection");
-        assert!(exposed(&portless, &["--cluster-ip=None"]).is_ok());
+        assert_eq!(
+            error_text(&DisplayObject { resource: &NODES, value: json!({}) }, &[]),
+            "error: cannot expose a Node"
+        );
+        assert!(error_text(&without_selector, &["--selector=x"]).contains("unexpected label spec: x"));
+        let portless =
+            DisplayObject { resource: &PODS, value: json!({"metadata": {"name": "p", "labels": {"a": "b"}}}) };
+        assert_eq!(error_text(&portless, &[]), "error: couldn't find port via --port flag or introspection");
+        assert!(expose_with_flags(&portless, &["--cluster-ip=None"]).is_ok());
     }
 }

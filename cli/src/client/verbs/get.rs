@@ -3,14 +3,14 @@
 use super::{sort, watch};
 use crate::client::Session;
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter, Selected};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
 use crate::client::kinds::Resource;
-use crate::client::output::{Format, Shown, labels, pairs, print, text};
+use crate::client::output::{DisplayObject, Format, join_labels, print, sorted_pairs, str_at};
 use crate::client::table::Aligner;
 use crate::client::table::rows::{TableContext, cells, columns};
 use crate::client::targets::Targets;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Args;
 use jiff::Timestamp;
 
@@ -60,7 +60,7 @@ pub struct GetArgs {
     #[arg(long, value_name = "PATH")]
     sort_by: Option<String>,
     /// Number of objects to fetch per request; 0 fetches all at once
-    #[arg(long, default_value_t = CHUNK)]
+    #[arg(long, default_value_t = DEFAULT_CHUNK_SIZE)]
     chunk_size: u32,
     /// Show the named objects as they were at this cluster revision; see `fairlead history`
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -78,7 +78,7 @@ pub struct GetArgs {
 /// # Errors
 /// Fails if the flags conflict. Otherwise returns the failures of all objects that could not be read, after printing
 /// the others.
-pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let targets = Targets::parse(&args.targets)?;
     if targets.is_empty() && args.files.filename.is_empty() {
@@ -86,8 +86,8 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
             "Required resource not specified: see `fairlead api-resources` for the resource types",
         ));
     }
-    let selecting = args.selector.is_some() || args.field_selector.is_some();
-    if !targets.named.is_empty() && selecting {
+    let has_selector = args.selector.is_some() || args.field_selector.is_some();
+    if !targets.named.is_empty() && has_selector {
         return Err(Failure::local("name cannot be provided when a selector is specified"));
     }
     if !targets.named.is_empty() && args.all_namespaces {
@@ -100,7 +100,7 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
     }
     let mut session = global.session()?;
     if args.stale {
-        session.servers = session.servers.stale();
+        session.servers = session.servers.with_stale_reads();
     }
     if args.watch || args.watch_only {
         return watch::run((global, &session), &targets, args, &format).await;
@@ -114,11 +114,11 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
         selected.failures.retain(|failure| !failure.is_not_found());
     }
     if let Some(path) = &args.sort_by {
-        sort::by(path, &mut selected.objects)?;
+        sort::by_path(path, &mut selected.objects)?;
     }
-    let one = targets.named.len() == 1;
-    let printed = args.print(&session, (&format, one), &selected).await;
-    printed.and_then(|()| Failure::all(selected.failures))
+    let single_object = targets.named.len() == 1;
+    let print_outcome = args.print(&session, (&format, single_object), &selected).await;
+    print_outcome.and_then(|()| Failure::combine(selected.failures))
 }
 
 impl GetArgs {
@@ -128,46 +128,46 @@ impl GetArgs {
             namespace: if self.all_namespaces { String::new() } else { session.namespace.clone() },
             labels: self.selector.clone().unwrap_or_default(),
             fields: self.field_selector.clone().unwrap_or_default(),
-            chunk: self.chunk_size,
+            chunk_size: self.chunk_size,
             revision: self.revision.unwrap_or(0),
         }
     }
 
-    async fn print(&self, session: &Session, how: (&Format, bool), selected: &Selected) -> Result<(), Failure> {
-        let (format, one) = how;
+    async fn print(&self, session: &Session, output: (&Format, bool), selected: &Selection) -> Result<(), Failure> {
+        let (format, single_object) = output;
         let Format::Table { wide } = *format else {
-            if one && selected.objects.is_empty() {
+            if single_object && selected.objects.is_empty() {
                 return Ok(());
             }
             if let (Format::Columns(columns), true) = (format, self.no_headers) {
                 return print(&columns.render(&selected.objects, false).map_err(Failure::Local)?);
             }
-            return print(&format.render(&selected.objects, one)?);
+            return print(&format.render(&selected.objects, single_object)?);
         };
         if selected.objects.is_empty() {
             if selected.failures.is_empty() && !self.ignore_not_found {
-                let nowhere =
+                let namespace_suffix =
                     if self.all_namespaces { String::new() } else { format!(" in {} namespace.", session.namespace) };
-                eprintln!("No resources found{nowhere}");
+                eprintln!("No resources found{namespace_suffix}");
             }
             return Ok(());
         }
-        let beside = session.beside(&selected.objects, wide).await?;
-        let mut groups: Vec<(&'static Resource, Vec<&Shown>)> = Vec::new();
+        let related = session.fetch_table_context(&selected.objects, wide).await?;
+        let mut groups: Vec<(&'static Resource, Vec<&DisplayObject>)> = Vec::new();
         for object in &selected.objects {
             match groups.iter_mut().find(|(resource, _)| *resource == object.resource) {
                 Some((_, group)) => group.push(object),
                 None => groups.push((object.resource, vec![object])),
             }
         }
-        let several = groups.len() > 1;
+        let multiple_kinds = groups.len() > 1;
         let tables: Vec<String> = groups
             .iter()
             .map(|(resource, objects)| {
                 let mut table = Table::new(resource, self, wide);
-                table.with_kind |= several;
+                table.with_kind |= multiple_kinds;
                 let mut rows = table.header();
-                rows.extend(objects.iter().map(|object| table.row(object, &beside)));
+                rows.extend(objects.iter().map(|object| table.row(object, &related)));
                 table.aligner.render(&rows)
             })
             .collect();
@@ -196,45 +196,46 @@ impl<'a> Table<'a> {
         if self.args.no_headers {
             return Vec::new();
         }
-        let mut titles: Vec<String> = if self.with_namespace() { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
-        titles
+        let mut headers: Vec<String> = if self.with_namespace() { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
+        headers
             .extend(columns(self.resource).into_iter().filter(|(_, wide)| self.wide || !wide).map(|(title, _)| title));
-        titles.extend(
+        headers.extend(
             self.args.label_columns.iter().map(|label| label.rsplit('/').next().unwrap_or(label).to_uppercase()),
         );
         if self.args.show_labels {
-            titles.push("LABELS".to_owned());
+            headers.push("LABELS".to_owned());
         }
-        vec![titles]
+        vec![headers]
     }
 
     /// Returns the row for one object.
-    pub fn row(&self, object: &Shown, beside: &TableContext) -> Vec<String> {
+    pub fn row(&self, object: &DisplayObject, related: &TableContext) -> Vec<String> {
         let value = &object.value;
         let mut row =
-            if self.with_namespace() { vec![text(value, "/metadata/namespace").to_owned()] } else { Vec::new() };
-        let all = cells(self.resource, value, beside, Timestamp::now());
-        let mut shown: Vec<String> = columns(self.resource)
+            if self.with_namespace() { vec![str_at(value, "/metadata/namespace").to_owned()] } else { Vec::new() };
+        let all_cells = cells(self.resource, value, related, Timestamp::now());
+        let mut visible_cells: Vec<String> = columns(self.resource)
             .iter()
-            .zip(all)
+            .zip(all_cells)
             .filter(|((_, wide), _)| self.wide || !wide)
             .map(|(_, cell)| cell)
             .collect();
         if self.with_kind
-            && let Some(first) =
-                shown.first_mut().filter(|_| columns(self.resource).first().is_some_and(|(title, _)| *title == "NAME"))
+            && let Some(first) = visible_cells
+                .first_mut()
+                .filter(|_| columns(self.resource).first().is_some_and(|(title, _)| *title == "NAME"))
         {
             *first = format!("{}/{first}", self.resource.prefix());
         }
-        row.extend(shown);
-        let own = value.pointer("/metadata/labels");
+        row.extend(visible_cells);
+        let object_labels = value.pointer("/metadata/labels");
         for label in &self.args.label_columns {
             // kubectl leaves a missing label's cell empty.
-            let found = pairs(own).into_iter().find(|(key, _)| key == label);
+            let found = sorted_pairs(object_labels).into_iter().find(|(key, _)| key == label);
             row.push(found.map_or_else(String::new, |(_, value)| value.to_owned()));
         }
         if self.args.show_labels {
-            row.push(labels(own));
+            row.push(join_labels(object_labels));
         }
         row
     }
@@ -252,19 +253,19 @@ mod tests {
     use serde_json::json;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: GetArgs,
     }
 
-    fn table(resource: &'static Resource, flags: &[&str], wide: bool) -> String {
-        let line = Line::parse_from(["get", "svc"].iter().chain(flags));
+    fn render_table(resource: &'static Resource, flags: &[&str], wide: bool) -> String {
+        let cli = TestCli::parse_from(["get", "svc"].iter().chain(flags));
         let spec = json!({"type": "ClusterIP", "clusterIP": "10.96.0.10", "clusterIPs": ["10.96.0.10"], "ports": [{"port": 80, "protocol": "TCP"}]});
-        let object = |name: &str, labels| Shown {
+        let object = |name: &str, labels| DisplayObject {
             resource,
             value: json!({"metadata": {"name": name, "namespace": "default", "labels": labels}, "spec": spec}),
         };
-        let mut table = Table::new(resource, &line.args, wide);
+        let mut table = Table::new(resource, &cli.args, wide);
         let mut rows = table.header();
         rows.push(table.row(&object("web", json!({"app": "web", "b": "c"})), &TableContext::default()));
         rows.push(table.row(&object("plain", json!({})), &TableContext::default()));
@@ -274,18 +275,18 @@ mod tests {
     #[test]
     fn renders_service_table() {
         assert_eq!(
-            table(&SERVICES, &[], false),
+            render_table(&SERVICES, &[], false),
             "NAME    TYPE        CLUSTER-IP   EXTERNAL-IP   PORT(S)   AGE\nweb     ClusterIP   10.96.0.10   <none>        80/TCP    <unknown>\nplain   ClusterIP   10.96.0.10   <none>        80/TCP    <unknown>\n"
         );
         assert_eq!(
-            table(&SERVICES, &["--no-headers"], true),
+            render_table(&SERVICES, &["--no-headers"], true),
             "web     ClusterIP   10.96.0.10   <none>   80/TCP   <unknown>   <none>   0/0   <unknown>\nplain   ClusterIP   10.96.0.10   <none>   80/TCP   <unknown>   <none>   0/0   <unknown>\n"
         );
     }
 
     #[test]
     fn orders_extra_columns_like_kubectl() {
-        let text = table(&SERVICES, &["-A", "-L", "app,foo.io/bar", "--show-labels", "--show-kind"], false);
+        let text = render_table(&SERVICES, &["-A", "-L", "app,foo.io/bar", "--show-labels", "--show-kind"], false);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -299,6 +300,6 @@ mod tests {
             lines[2],
             "default     service/plain   ClusterIP   10.96.0.10   <none>        80/TCP    <unknown>               <none>"
         );
-        assert!(table(&NODES, &["-A"], false).starts_with("NAME    STATUS    ROLES"), "a node has no namespace");
+        assert!(render_table(&NODES, &["-A"], false).starts_with("NAME    STATUS    ROLES"), "a node has no namespace");
     }
 }

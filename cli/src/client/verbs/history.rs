@@ -1,16 +1,16 @@
 //! The `history`, `diff` and `rollback` commands, which work on the past revisions of an object that servers retain.
 
 use crate::client::Session;
-use crate::client::changes::changes;
+use crate::client::changes::diff_manifests;
 use crate::client::failure::Failure;
-use crate::client::output::{Format, Shown, print};
+use crate::client::output::{DisplayObject, Format, print};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
-use crate::client::verbs::{DryRun, report, warn};
-use crate::options::Global;
+use crate::client::verbs::{DryRun, print_result, print_warnings};
+use crate::options::GlobalOptions;
 use crate::options::duration::age;
 use clap::Args;
-use fairlead_proto::convert::needs::needs_address;
+use fairlead_proto::convert::needs::needs_cluster_ip;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
@@ -21,10 +21,10 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 /// Maximum number of changes listed for one revision.
-const FEW: usize = 4;
+const MAX_CHANGES_PER_ROW: usize = 4;
 /// Maximum value of `--limit`. Servers return up to 1,000 revisions, and one is needed as the baseline for the first
 /// row.
-const MOST: i64 = 999;
+const MAX_REVISIONS: i64 = 999;
 
 /// Flags of `history`.
 #[derive(Args, Debug)]
@@ -33,7 +33,7 @@ pub struct HistoryArgs {
     #[arg(required = true, value_name = "KIND NAME")]
     object: Vec<String>,
     /// Number of most recent revisions to show, from 1 to 999
-    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=MOST))]
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=MAX_REVISIONS))]
     limit: u32,
     /// Do not print column headers
     #[arg(long)]
@@ -50,7 +50,7 @@ pub struct DiffArgs {
     #[arg(required = true, value_name = "KIND NAME")]
     object: Vec<String>,
     /// Revisions to compare: A..B, or A alone to compare with the current object
-    #[arg(long, value_name = "A[..B]", value_parser = range)]
+    #[arg(long, value_name = "A[..B]", value_parser = parse_revision_range)]
     revision: (u64, u64),
 }
 
@@ -72,7 +72,7 @@ pub struct RollbackArgs {
 }
 
 /// Parses a range such as `7..9`. In `7` and `7..` the end is the current state, which is returned as 0.
-fn range(text: &str) -> Result<(u64, u64), String> {
+fn parse_revision_range(text: &str) -> Result<(u64, u64), String> {
     let (from, to) = text.split_once("..").unwrap_or((text, ""));
     let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0);
     let from =
@@ -85,57 +85,59 @@ fn range(text: &str) -> Result<(u64, u64), String> {
 ///
 /// # Errors
 /// Fails if the arguments are invalid, no server responds or the request is rejected.
-pub async fn run(global: &Global, args: &HistoryArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &HistoryArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
-    let (resource, key) = session.one(&args.object)?;
+    let (resource, key) = session.parse_single_object(&args.object)?;
     // Fetch one extra revision as the baseline for the first row's changes.
     let request = RevisionsRequest { key: Some(key.to_wire()), limit: args.limit + 1 };
-    let answer = session.servers.revisions(request).await?;
-    let mut revisions = answer.revisions;
-    let before = if answer.more || revisions.len() > args.limit as usize { Some(revisions.remove(0)) } else { None };
+    let response = session.servers.revisions(request).await?;
+    let mut revisions = response.revisions;
+    let baseline =
+        if response.more || revisions.len() > args.limit as usize { Some(revisions.remove(0)) } else { None };
     if !matches!(format, Format::Table { .. }) {
-        let objects = revisions.iter().filter_map(|one| one.object.as_ref());
-        let shown: Vec<Shown> = objects.map(|object| Shown { resource, value: manifest::render(object) }).collect();
-        return print(&format.render(&shown, false)?);
+        let objects = revisions.iter().filter_map(|entry| entry.object.as_ref());
+        let rendered: Vec<DisplayObject> =
+            objects.map(|object| DisplayObject { resource, value: manifest::render(object) }).collect();
+        return print(&format.render(&rendered, false)?);
     }
     let mut rows = Vec::new();
     if !args.no_headers {
         rows.push(["REVISION", "AGE", "BY", "CHANGE"].map(str::to_owned).to_vec());
     }
-    rows.extend(table(before.as_ref(), &revisions, Timestamp::now()));
+    rows.extend(revision_rows(baseline.as_ref(), &revisions, Timestamp::now()));
     print(&Aligner::default().render(&rows))
 }
 
 /// Returns one row per revision. `baseline` is the revision before the first, if it is known.
-fn table(before: Option<&ObjectRevision>, revisions: &[ObjectRevision], now: Timestamp) -> Vec<Vec<String>> {
-    let mut last: Option<Value> = before.and_then(|one| one.object.as_ref()).map(manifest::render);
+fn revision_rows(baseline: Option<&ObjectRevision>, revisions: &[ObjectRevision], now: Timestamp) -> Vec<Vec<String>> {
+    let mut previous: Option<Value> = baseline.and_then(|entry| entry.object.as_ref()).map(manifest::render);
     let mut rows = Vec::new();
-    for one in revisions {
-        let value = one.object.as_ref().map(manifest::render);
-        let said = match (&last, &value) {
-            _ if one.time.is_empty() => "state before the retained history".to_owned(),
+    for entry in revisions {
+        let value = entry.object.as_ref().map(manifest::render);
+        let summary = match (&previous, &value) {
+            _ if entry.time.is_empty() => "state before the retained history".to_owned(),
             (None, Some(_)) => "created".to_owned(),
             (_, None) => "deleted".to_owned(),
-            (Some(old), Some(new)) => few(changes(old, new)),
+            (Some(old), Some(new)) => summarize_changes(diff_manifests(old, new)),
         };
-        let age = if one.time.is_empty() { "<unknown>".to_owned() } else { age(&one.time, now) };
-        let by = match one.by.as_str() {
-            "" if one.time.is_empty() => "<unknown>",
+        let age = if entry.time.is_empty() { "<unknown>".to_owned() } else { age(&entry.time, now) };
+        let author = match entry.by.as_str() {
+            "" if entry.time.is_empty() => "<unknown>",
             "" => "servers",
-            by => by,
+            author => author,
         };
-        rows.push(vec![one.revision.to_string(), age, by.to_owned(), said]);
-        last = value;
+        rows.push(vec![entry.revision.to_string(), age, author.to_owned(), summary]);
+        previous = value;
     }
     rows
 }
 
-fn few(mut changes: Vec<String>) -> String {
-    let more = changes.len().saturating_sub(FEW);
-    changes.truncate(FEW);
-    if more > 0 {
-        changes.push(format!("and {more} more"));
+fn summarize_changes(mut changes: Vec<String>) -> String {
+    let omitted = changes.len().saturating_sub(MAX_CHANGES_PER_ROW);
+    changes.truncate(MAX_CHANGES_PER_ROW);
+    if omitted > 0 {
+        changes.push(format!("and {omitted} more"));
     }
     if changes.is_empty() { "no visible changes".to_owned() } else { changes.join("; ") }
 }
@@ -145,39 +147,39 @@ fn few(mut changes: Vec<String>) -> String {
 /// # Errors
 /// Returns [`Failure::Silent`] (exit code 1) if the revisions differ, and [`Failure::NotRun`] (exit code 2) if they
 /// could not be compared.
-pub async fn diff(global: &Global, args: &DiffArgs) -> Result<(), Failure> {
-    let found = differences(global, args).await.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
-    if found.is_empty() {
+pub async fn diff(global: &GlobalOptions, args: &DiffArgs) -> Result<(), Failure> {
+    let lines = compare_revisions(global, args).await.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
+    if lines.is_empty() {
         return Ok(());
     }
-    print(&(found.join("\n") + "\n"))?;
+    print(&(lines.join("\n") + "\n"))?;
     Err(Failure::Silent)
 }
 
-async fn differences(global: &Global, args: &DiffArgs) -> Result<Vec<String>, Failure> {
+async fn compare_revisions(global: &GlobalOptions, args: &DiffArgs) -> Result<Vec<String>, Failure> {
     let session = global.session()?;
-    let (_, key) = session.one(&args.object)?;
+    let (_, key) = session.parse_single_object(&args.object)?;
     let (from, to) = args.revision;
-    let (old, new) = (session.at(&key, from).await?, session.at(&key, to).await?);
-    Ok(changes(&manifest::render(&old), &manifest::render(&new)))
+    let (old, new) = (session.object_at(&key, from).await?, session.object_at(&key, to).await?);
+    Ok(diff_manifests(&manifest::render(&old), &manifest::render(&new)))
 }
 
 /// Runs `rollback`.
 ///
 /// # Errors
 /// Fails if the object cannot be read at that revision, it changes concurrently, or the write is rejected.
-pub async fn rollback(global: &Global, args: &RollbackArgs) -> Result<(), Failure> {
+pub async fn rollback(global: &GlobalOptions, args: &RollbackArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
-    let (resource, key) = session.one(&args.object)?;
-    let mut object = session.at(&key, args.to_revision).await?;
-    let live = match session.object(&key).await {
+    let (resource, key) = session.parse_single_object(&args.object)?;
+    let mut object = session.object_at(&key, args.to_revision).await?;
+    let live = match session.get_object(&key).await {
         Ok(live) => Some(live),
         Err(failure) if failure.is_not_found() => None,
         Err(failure) => return Err(failure),
     };
     if let Some(live) = &live {
-        keep_addresses(&mut object, live);
+        preserve_live_addresses(&mut object, live);
     }
     // Use the live revision and UID as preconditions, so that a concurrent change is not overwritten.
     let live = live.as_ref().map(|live| live.metadata());
@@ -185,31 +187,31 @@ pub async fn rollback(global: &Global, args: &RollbackArgs) -> Result<(), Failur
         metadata.revision = live.map_or(0, |live| live.revision);
         metadata.uid = live.map(|live| live.uid.clone()).unwrap_or_default();
     }
-    let done = format!("rolled back to revision {}{}", args.to_revision, args.dry_run.suffix());
+    let action = format!("rolled back to revision {}{}", args.to_revision, args.dry_run.suffix());
     let written = match args.dry_run {
         DryRun::Client => object,
         dry_run => {
             let options = Some(WriteOptions { dry_run: dry_run == DryRun::Server, ..WriteOptions::default() });
             let input = Some(Input { form: Some(input::Form::Object(object)) });
-            let answer = match live {
+            let response = match live {
                 Some(_) => session.servers.update(UpdateRequest { input, options }).await?,
                 None => session.servers.create(CreateRequest { input, options }).await?,
             };
-            warn(&answer.warnings);
-            answer.object.unwrap_or_default()
+            print_warnings(&response.warnings);
+            response.object.unwrap_or_default()
         }
     };
-    report(Shown { resource, value: manifest::render(&written) }, &done, &format)
+    print_result(DisplayObject { resource, value: manifest::render(&written) }, &action, &format)
 }
 
 /// Copies the live ClusterIPs into `object` if the Service has been recreated since. The new Service may have different
 /// ClusterIPs, and they are immutable.
-fn keep_addresses(object: &mut Object, live: &Object) {
-    let is_another = object.metadata().uid != live.metadata().uid;
-    let live = live.as_service().and_then(|service| service.spec.as_ref()).filter(|_| is_another);
+fn preserve_live_addresses(object: &mut Object, live: &Object) {
+    let was_recreated = object.metadata().uid != live.metadata().uid;
+    let live = live.as_service().and_then(|service| service.spec.as_ref()).filter(|_| was_recreated);
     if let (Some(object::Kind::Service(Service { spec: Some(spec), .. })), Some(live)) = (&mut object.kind, live)
-        && needs_address(spec)
-        && needs_address(live)
+        && needs_cluster_ip(spec)
+        && needs_cluster_ip(live)
     {
         spec.cluster_ip.clone_from(&live.cluster_ip);
         spec.cluster_ips.clone_from(&live.cluster_ips);
@@ -220,7 +222,10 @@ fn keep_addresses(object: &mut Object, live: &Object) {
 
 impl Session {
     /// Parses arguments that must name exactly one object.
-    fn one(&self, arguments: &[String]) -> Result<(&'static crate::client::kinds::Resource, Key), Failure> {
+    fn parse_single_object(
+        &self,
+        arguments: &[String],
+    ) -> Result<(&'static crate::client::kinds::Resource, Key), Failure> {
         let targets = Targets::parse(arguments)?;
         match targets.named.as_slice() {
             [(resource, name)] => {
@@ -232,10 +237,10 @@ impl Session {
     }
 
     /// Fetches an object as it was at `revision`, or the current object if `revision` is 0.
-    pub async fn at(&self, key: &Key, revision: u64) -> Result<Object, Failure> {
+    pub async fn object_at(&self, key: &Key, revision: u64) -> Result<Object, Failure> {
         let request = GetRequest { key: Some(key.to_wire()), at_revision: revision, ..GetRequest::default() };
-        let answer = self.servers.get(request).await?;
-        answer.object.ok_or_else(|| Failure::local("the server's response contains no object"))
+        let response = self.servers.get(request).await?;
+        response.object.ok_or_else(|| Failure::local("the server's response contains no object"))
     }
 }
 
@@ -246,9 +251,12 @@ mod tests {
 
     #[test]
     fn parses_revision_ranges() {
-        assert_eq!((range("7..9"), range("7.."), range("7")), (Ok((7, 9)), Ok((7, 0)), Ok((7, 0))));
-        for wrong in ["", "..", "0", "a..b", "7..x", "7..0", "-1"] {
-            assert!(range(wrong).is_err(), "{wrong}");
+        assert_eq!(
+            (parse_revision_range("7..9"), parse_revision_range("7.."), parse_revision_range("7")),
+            (Ok((7, 9)), Ok((7, 0)), Ok((7, 0)))
+        );
+        for invalid in ["", "..", "0", "a..b", "7..x", "7..0", "-1"] {
+            assert!(parse_revision_range(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -258,13 +266,13 @@ mod tests {
             let ports = vec![ServicePort { port, protocol: "TCP".into(), ..ServicePort::default() }];
             Some(Service { spec: Some(ServiceSpec { ports, ..ServiceSpec::default() }), ..Service::default() }.into())
         };
-        let one = |revision, object| {
+        let entry = |revision, object| {
             let by = if revision == 5 { "user:anna" } else { "" };
             ObjectRevision { revision, time: "2026-01-01T00:00:00Z".into(), object, by: by.into() }
         };
-        let all = [one(3, service(80)), one(5, service(81)), one(6, None), one(9, service(81))];
+        let revisions = [entry(3, service(80)), entry(5, service(81)), entry(6, None), entry(9, service(81))];
         let now = "2026-01-01T00:00:09Z".parse().unwrap();
-        let rows: Vec<String> = table(None, &all, now).iter().map(|row| row.join(" ")).collect();
+        let rows: Vec<String> = revision_rows(None, &revisions, now).iter().map(|row| row.join(" ")).collect();
         assert_eq!(
             rows,
             [
@@ -274,12 +282,12 @@ mod tests {
                 "9 9s servers created"
             ]
         );
-        let early = ObjectRevision { time: String::new(), ..one(2, service(80)) };
+        let before_history = ObjectRevision { time: String::new(), ..entry(2, service(80)) };
         assert_eq!(
-            table(None, std::slice::from_ref(&early), now)[0].join(" "),
+            revision_rows(None, std::slice::from_ref(&before_history), now)[0].join(" "),
             "2 <unknown> <unknown> state before the retained history"
         );
-        assert_eq!(table(Some(&early), &all[1..2], now)[0][3], "spec.ports[0].port: 80 → 81");
-        assert_eq!(few((0..6).map(|n| n.to_string()).collect()), "0; 1; 2; 3; and 2 more");
+        assert_eq!(revision_rows(Some(&before_history), &revisions[1..2], now)[0][3], "spec.ports[0].port: 80 → 81");
+        assert_eq!(summarize_changes((0..6).map(|n| n.to_string()).collect()), "0; 1; 2; 3; and 2 more");
     }
 }

@@ -3,8 +3,8 @@
 use crate::client::config;
 use crate::client::config::{Target, kubeconfig};
 use crate::client::failure::Failure;
-use crate::client::output::{print, yaml};
-use crate::options::Global;
+use crate::client::output::{print, to_yaml_string};
+use crate::options::GlobalOptions;
 use clap::Args;
 use serde_json::Value;
 use std::path::PathBuf;
@@ -22,28 +22,28 @@ pub struct KubeconfigArgs {
 }
 
 /// The HTTPS port to use when `--url` is not set.
-const PORT: u16 = 7443;
+const DEFAULT_HTTPS_PORT: u16 = 7443;
 
 /// Runs `kubeconfig`.
 ///
 /// # Errors
 /// Fails if no server is configured, the URL is invalid or would send a token in plaintext, or the file cannot be
 /// written.
-pub fn run(global: &Global, args: &KubeconfigArgs) -> Result<(), Failure> {
+pub fn run(global: &GlobalOptions, args: &KubeconfigArgs) -> Result<(), Failure> {
     let target = global.target()?;
     let url = match &args.url {
         Some(url) if url.starts_with("https://") || url.starts_with("http://") => url.clone(),
         Some(url) => return Err(Failure::local(format!("invalid --url {url:?}: must start with https:// or http://"))),
-        None => url(&target)?,
+        None => default_url(&target)?,
     };
-    let made = checked(&url, &target)?;
+    let document = build_kubeconfig(&url, &target)?;
     match &args.output {
-        Some(path) => config::write_value(path, &made),
-        None => print(&yaml(&made)?),
+        Some(path) => config::write_value(path, &document),
+        None => print(&to_yaml_string(&document)?),
     }
 }
 
-fn checked(url: &str, target: &Target) -> Result<Value, Failure> {
+fn build_kubeconfig(url: &str, target: &Target) -> Result<Value, Failure> {
     if target.token.is_some() && url.starts_with("http://") {
         return Err(Failure::local(format!(
             "a token is never sent in plaintext; use an https:// URL instead of {url}"
@@ -52,12 +52,12 @@ fn checked(url: &str, target: &Target) -> Result<Value, Failure> {
     Ok(kubeconfig(url, target))
 }
 
-fn url(target: &Target) -> Result<String, Failure> {
+fn default_url(target: &Target) -> Result<String, Failure> {
     let server =
         target.servers.first().ok_or_else(|| Failure::local("no server is configured; pass --url or --server"))?;
     let host = server.rsplit_once(':').map_or(server.as_str(), |(host, _)| host);
     let scheme = if target.credentials.is_some() { "https" } else { "http" };
-    Ok(format!("{scheme}://{host}:{PORT}"))
+    Ok(format!("{scheme}://{host}:{DEFAULT_HTTPS_PORT}"))
 }
 
 #[cfg(test)]
@@ -73,24 +73,25 @@ mod tests {
 
     #[test]
     fn uses_first_server_and_embeds_credentials() {
-        let held = Credentials { ca: "CA".into(), certificate: "CERT".into(), key: "KEY".into() };
-        let made = kubeconfig(&url(&target(Some(held.clone()))).unwrap(), &target(Some(held)));
-        assert_eq!(made["clusters"][0]["cluster"]["server"], "https://[fd00::1]:7443");
-        assert_eq!(made["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
-        assert_eq!(made["users"][0]["user"]["client-key-data"], "S0VZ");
-        assert_eq!(made["contexts"][0]["context"]["namespace"], "team");
-        assert_eq!(made["current-context"], "fairlead");
-        assert_eq!(url(&target(None)).unwrap(), "http://[fd00::1]:7443");
+        let credentials = Credentials { ca: "CA".into(), certificate: "CERT".into(), key: "KEY".into() };
+        let document =
+            kubeconfig(&default_url(&target(Some(credentials.clone()))).unwrap(), &target(Some(credentials)));
+        assert_eq!(document["clusters"][0]["cluster"]["server"], "https://[fd00::1]:7443");
+        assert_eq!(document["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
+        assert_eq!(document["users"][0]["user"]["client-key-data"], "S0VZ");
+        assert_eq!(document["contexts"][0]["context"]["namespace"], "team");
+        assert_eq!(document["current-context"], "fairlead");
+        assert_eq!(default_url(&target(None)).unwrap(), "http://[fd00::1]:7443");
     }
 
     #[test]
     fn token_replaces_certificate_and_requires_https() {
-        let held = Credentials { ca: "CA".into(), ..Credentials::default() };
+        let credentials = Credentials { ca: "CA".into(), ..Credentials::default() };
         let token = UserToken { id: "0123456789".into(), secret: "0f".repeat(16) };
-        let target = Target { token: Some(token.clone()), ..target(Some(held)) };
-        assert!(checked("http://h:7443", &target).unwrap_err().text().contains("https://"));
-        let made = checked(&url(&target).unwrap(), &target).unwrap();
-        assert_eq!(made["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
-        assert_eq!(made["users"][0]["user"], serde_json::json!({"token": token.to_string()}));
+        let target = Target { token: Some(token.clone()), ..target(Some(credentials)) };
+        assert!(build_kubeconfig("http://h:7443", &target).unwrap_err().text().contains("https://"));
+        let document = build_kubeconfig(&default_url(&target).unwrap(), &target).unwrap();
+        assert_eq!(document["clusters"][0]["cluster"]["certificate-authority-data"], "Q0E=");
+        assert_eq!(document["users"][0]["user"], serde_json::json!({"token": token.to_string()}));
     }
 }

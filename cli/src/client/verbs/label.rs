@@ -1,14 +1,14 @@
 //! The `label` and `annotate` commands. They edit individual keys with optimistic concurrency, so concurrent changes
 //! are not lost.
 
-use super::{DryRun, report, warn};
+use super::{DryRun, print_result, print_warnings};
 use crate::client::Session;
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::files::Files;
-use crate::client::output::{Format, Shown, print, text};
+use crate::client::output::{DisplayObject, Format, print, str_at};
 use crate::client::targets::{self, Targets};
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
@@ -16,7 +16,7 @@ use fairlead_proto::v1::{Input, Object, UpdateRequest, WriteOptions, input};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of attempts to update an object when concurrent writes conflict.
-const ATTEMPTS: u32 = 8;
+const MAX_ATTEMPTS: u32 = 8;
 
 /// Flags of `label` and `annotate`.
 #[derive(Args, Debug)]
@@ -57,14 +57,14 @@ pub struct LabelArgs {
 
 /// The metadata map that a command edits: [`LABELS`] or [`ANNOTATIONS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Map {
+pub struct MetadataMap {
     singular: &'static str,
 }
 
 /// Selects `metadata.labels`.
-pub const LABELS: Map = Map { singular: "label" };
+pub const LABELS: MetadataMap = MetadataMap { singular: "label" };
 /// Selects `metadata.annotations`.
-pub const ANNOTATIONS: Map = Map { singular: "annotation" };
+pub const ANNOTATIONS: MetadataMap = MetadataMap { singular: "annotation" };
 
 /// The keys to set in and remove from a [`MetadataMap`].
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -77,25 +77,25 @@ struct Edit {
 ///
 /// # Errors
 /// Fails if the arguments are invalid. Otherwise returns the failures of all objects that could not be updated.
-pub async fn run(global: &Global, args: &LabelArgs, map: Map) -> Result<(), Failure> {
-    let (names, edit) = split(&args.arguments, map)?;
+pub async fn run(global: &GlobalOptions, args: &LabelArgs, map: MetadataMap) -> Result<(), Failure> {
+    let (names, edit) = parse_arguments(&args.arguments, map)?;
     let targets = Targets::parse(&names)?;
     if targets.is_empty() && args.files.filename.is_empty() {
         return Err(if names.is_empty() {
             Failure::local("one or more resources must be specified as <resource> <name> or <resource>/<name>")
         } else {
-            targets::required()
+            targets::no_resources_failure()
         });
     }
     if edit == Edit::default() && !args.list {
         return Err(Failure::local(format!("at least one {} update is required", map.singular)));
     }
-    let selecting = args.all || args.selector.is_some() || args.field_selector.is_some();
-    if !targets.whole.is_empty() && !selecting {
+    let has_selector = args.all || args.selector.is_some() || args.field_selector.is_some();
+    if !targets.types.is_empty() && !has_selector {
         // For example `label svc a=b`: a kind needs a name, a selector or --all.
         return Err(Failure::local("resource(s) were provided, but no name was specified"));
     }
-    for resource in targets.named.iter().map(|(resource, _)| resource).chain(&targets.whole) {
+    for resource in targets.named.iter().map(|(resource, _)| resource).chain(&targets.types) {
         resource.must_be_stored()?;
     }
     let session = global.session()?;
@@ -103,7 +103,7 @@ pub async fn run(global: &Global, args: &LabelArgs, map: Map) -> Result<(), Fail
         namespace: if args.all_namespaces { String::new() } else { session.namespace.clone() },
         labels: args.selector.clone().unwrap_or_default(),
         fields: args.field_selector.clone().unwrap_or_default(),
-        chunk: CHUNK,
+        chunk_size: DEFAULT_CHUNK_SIZE,
         ..Filter::default()
     };
     let selected = if args.files.filename.is_empty() {
@@ -112,81 +112,90 @@ pub async fn run(global: &Global, args: &LabelArgs, map: Map) -> Result<(), Fail
         session.select_files(&args.files, map.singular).await?
     };
     let mut failures = selected.failures;
-    for shown in selected.objects {
-        if let Err(failure) = one(&session, (args, map, &edit), &shown).await {
+    for object in selected.objects {
+        if let Err(failure) = edit_object(&session, (args, map, &edit), &object).await {
             failures.push(failure);
         }
     }
-    Failure::all(failures)
+    Failure::combine(failures)
 }
 
-async fn one(session: &Session, how: (&LabelArgs, Map, &Edit), shown: &Shown) -> Result<(), Failure> {
-    let (args, map, edit) = how;
-    let key =
-        Key::new(shown.resource.kind, text(&shown.value, "/metadata/namespace"), text(&shown.value, "/metadata/name"));
+async fn edit_object(
+    session: &Session,
+    operation: (&LabelArgs, MetadataMap, &Edit),
+    target: &DisplayObject,
+) -> Result<(), Failure> {
+    let (args, map, edit) = operation;
+    let key = Key::new(
+        target.resource.kind,
+        str_at(&target.value, "/metadata/namespace"),
+        str_at(&target.value, "/metadata/name"),
+    );
     let format = Format::parse(args.output.as_deref())?;
     for attempt in 1.. {
-        let mut object = session.object(&key).await?;
+        let mut object = session.get_object(&key).await?;
         if args.list {
-            let lines: String = map.of(&object).iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+            let lines: String = map.entries(&object).iter().map(|(key, value)| format!("{key}={value}\n")).collect();
             return print(&lines);
         }
-        let done = map.edit(&mut object, edit, args.overwrite)?;
+        let outcome = map.apply_edit(&mut object, edit, args.overwrite)?;
         if let (Some(expected), Some(metadata)) = (args.resource_version, object.metadata_mut()) {
             metadata.revision = expected;
         }
-        let changed = done != format!("not {}", map.done());
-        let report_it = |object: &Object| {
-            let shown = Shown { resource: shown.resource, value: manifest::render(object) };
-            report(shown, &format!("{done}{}", args.dry_run.suffix()), &format)
+        let changed = outcome != format!("not {}", map.past_tense());
+        let print_outcome = |object: &Object| {
+            let target = DisplayObject { resource: target.resource, value: manifest::render(object) };
+            print_result(target, &format!("{outcome}{}", args.dry_run.suffix()), &format)
         };
         if args.dry_run == DryRun::Client || !changed {
-            return report_it(&object);
+            return print_outcome(&object);
         }
         let options = WriteOptions { dry_run: args.dry_run == DryRun::Server, ..WriteOptions::default() };
         let request =
             UpdateRequest { input: Some(Input { form: Some(input::Form::Object(object)) }), options: Some(options) };
         match session.servers.update(request).await {
-            Ok(answer) => {
-                warn(&answer.warnings);
-                return report_it(&answer.object.unwrap_or_default());
+            Ok(response) => {
+                print_warnings(&response.warnings);
+                return print_outcome(&response.object.unwrap_or_default());
             }
             // A concurrent write won. Read the object again and retry, unless --resource-version pins the revision.
-            Err(failure) if failure.is_conflict() && attempt < ATTEMPTS && args.resource_version.is_none() => {}
+            Err(failure) if failure.is_conflict() && attempt < MAX_ATTEMPTS && args.resource_version.is_none() => {}
             Err(failure) => return Err(failure),
         }
     }
     Ok(())
 }
 
-impl Map {
-    fn done(self) -> &'static str {
+impl MetadataMap {
+    fn past_tense(self) -> &'static str {
         if self == LABELS { "labeled" } else { "annotated" }
     }
 
-    fn of(self, object: &Object) -> BTreeMap<String, String> {
+    fn entries(self, object: &Object) -> BTreeMap<String, String> {
         let metadata = object.metadata();
         if self == LABELS { metadata.labels.clone() } else { metadata.annotations.clone() }
     }
 
     /// Applies `edit` to the object's map. Returns kubectl's term for the outcome, such as `labeled` or `not labeled`.
-    fn edit(self, object: &mut Object, edit: &Edit, overwrite: bool) -> Result<String, Failure> {
-        let old = self.of(object);
+    fn apply_edit(self, object: &mut Object, edit: &Edit, overwrite: bool) -> Result<String, Failure> {
+        let old = self.entries(object);
         if !overwrite {
-            let taken: Vec<String> = edit
+            let conflicts: Vec<String> = edit
                 .set
                 .iter()
                 .filter_map(|(key, value)| {
-                    old.get(key).filter(|had| *had != value).map(|had| format!("'{key}' already has a value ({had})"))
+                    old.get(key)
+                        .filter(|existing| *existing != value)
+                        .map(|existing| format!("'{key}' already has a value ({existing})"))
                 })
                 .collect();
-            if !taken.is_empty() && self == LABELS {
-                return Err(Failure::local(format!("{}, and --overwrite is false", taken.join("; "))));
+            if !conflicts.is_empty() && self == LABELS {
+                return Err(Failure::local(format!("{}, and --overwrite is false", conflicts.join("; "))));
             }
-            if !taken.is_empty() {
+            if !conflicts.is_empty() {
                 return Err(Failure::local(format!(
                     "--overwrite is false but found the following declared annotation(s): {}",
-                    taken.join("; ")
+                    conflicts.join("; ")
                 )));
             }
         }
@@ -197,7 +206,7 @@ impl Map {
                 print(&format!("label {key:?} not found.\n"))?;
             }
         }
-        let word = match (self == LABELS, new == old) {
+        let outcome = match (self == LABELS, new == old) {
             (false, _) => "annotated",
             (true, true) => "not labeled",
             (true, false) if edit.set.is_empty() => "unlabeled",
@@ -206,12 +215,12 @@ impl Map {
         if let Some(metadata) = object.metadata_mut() {
             if self == LABELS { metadata.labels = new } else { metadata.annotations = new }
         }
-        Ok(word.to_owned())
+        Ok(outcome.to_owned())
     }
 }
 
 /// Splits the arguments into object names and edits. The edits start at the first `KEY=VALUE` or `KEY-`.
-fn split(arguments: &[String], map: Map) -> Result<(Vec<String>, Edit), Failure> {
+fn parse_arguments(arguments: &[String], map: MetadataMap) -> Result<(Vec<String>, Edit), Failure> {
     let is_edit = |argument: &&String| argument.contains('=') || (argument.ends_with('-') && argument.len() > 1);
     let names: Vec<String> = arguments.iter().take_while(|argument| !is_edit(argument)).cloned().collect();
     let mut edit = Edit::default();
@@ -242,50 +251,54 @@ mod tests {
     use super::*;
     use fairlead_proto::v1::{ObjectMeta, Service};
 
-    fn edited(map: Map, arguments: &[&str], overwrite: bool) -> Result<(String, BTreeMap<String, String>), Failure> {
-        let had: BTreeMap<_, _> = [("app".to_owned(), "web".to_owned())].into();
+    fn run_edit(
+        map: MetadataMap,
+        arguments: &[&str],
+        overwrite: bool,
+    ) -> Result<(String, BTreeMap<String, String>), Failure> {
+        let existing: BTreeMap<_, _> = [("app".to_owned(), "web".to_owned())].into();
         let metadata =
-            ObjectMeta { name: "web".into(), labels: had.clone(), annotations: had, ..ObjectMeta::default() };
+            ObjectMeta { name: "web".into(), labels: existing.clone(), annotations: existing, ..ObjectMeta::default() };
         let mut object = Object::from(Service { metadata: Some(metadata), ..Service::default() });
-        let arguments: Vec<String> = arguments.iter().map(|&one| one.to_owned()).collect();
-        let (_, edit) = split(&arguments, map)?;
-        let word = map.edit(&mut object, &edit, overwrite)?;
-        Ok((word, map.of(&object)))
+        let arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
+        let (_, edit) = parse_arguments(&arguments, map)?;
+        let outcome = map.apply_edit(&mut object, &edit, overwrite)?;
+        Ok((outcome, map.entries(&object)))
     }
 
     #[test]
     fn outcomes_match_kubectl() {
-        let word = |map, arguments: &[&str]| edited(map, arguments, false).unwrap().0;
-        assert_eq!(word(LABELS, &["svc", "web", "x=y"]), "labeled");
-        assert_eq!(word(LABELS, &["svc", "web", "app=web"]), "not labeled");
-        assert_eq!(word(LABELS, &["svc/web", "app-"]), "unlabeled");
-        assert_eq!(word(LABELS, &["svc/web", "nope-"]), "not labeled");
-        assert_eq!(word(ANNOTATIONS, &["svc/web", "app-"]), "annotated");
-        let (_, map) = edited(LABELS, &["svc/web", "x=y=z", "app-", "e="], false).unwrap();
+        let outcome = |map, arguments: &[&str]| run_edit(map, arguments, false).unwrap().0;
+        assert_eq!(outcome(LABELS, &["svc", "web", "x=y"]), "labeled");
+        assert_eq!(outcome(LABELS, &["svc", "web", "app=web"]), "not labeled");
+        assert_eq!(outcome(LABELS, &["svc/web", "app-"]), "unlabeled");
+        assert_eq!(outcome(LABELS, &["svc/web", "nope-"]), "not labeled");
+        assert_eq!(outcome(ANNOTATIONS, &["svc/web", "app-"]), "annotated");
+        let (_, map) = run_edit(LABELS, &["svc/web", "x=y=z", "app-", "e="], false).unwrap();
         assert_eq!(map, [("e".to_owned(), String::new()), ("x".to_owned(), "y=z".to_owned())].into());
-        assert_eq!(edited(LABELS, &["svc/web", "app=other"], true).unwrap().1["app"], "other");
+        assert_eq!(run_edit(LABELS, &["svc/web", "app=other"], true).unwrap().1["app"], "other");
     }
 
     #[test]
     fn errors_match_kubectl() {
-        let says = |map, arguments: &[&str]| edited(map, arguments, false).unwrap_err().text();
+        let error_text = |map, arguments: &[&str]| run_edit(map, arguments, false).unwrap_err().text();
         assert_eq!(
-            says(LABELS, &["svc", "web", "app=other"]),
+            error_text(LABELS, &["svc", "web", "app=other"]),
             "error: 'app' already has a value (web), and --overwrite is false"
         );
         assert_eq!(
-            says(ANNOTATIONS, &["svc", "web", "app=other"]),
+            error_text(ANNOTATIONS, &["svc", "web", "app=other"]),
             "error: --overwrite is false but found the following declared annotation(s): 'app' already has a value (web)"
         );
         assert_eq!(
-            says(LABELS, &["svc", "web", "b=c", "b-"]),
+            error_text(LABELS, &["svc", "web", "b=c", "b-"]),
             "error: can not both modify and remove a label in the same command"
         );
         assert_eq!(
-            says(ANNOTATIONS, &["svc", "web", "b=c", "b-"]),
+            error_text(ANNOTATIONS, &["svc", "web", "b=c", "b-"]),
             "error: can not both modify and remove an annotation in the same command"
         );
-        assert!(says(LABELS, &["svc", "web", "a=b", "oops"]).contains("unknown label spec: oops"));
-        assert!(says(LABELS, &["svc", "web", "=b"]).contains("invalid label spec"));
+        assert!(error_text(LABELS, &["svc", "web", "a=b", "oops"]).contains("unknown label spec: oops"));
+        assert!(error_text(LABELS, &["svc", "web", "=b"]).contains("invalid label spec"));
     }
 }

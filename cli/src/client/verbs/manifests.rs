@@ -1,11 +1,11 @@
 //! Flags and write logic shared by the commands that send manifests: `apply`, `create`, `replace` and `expose`.
 
-use super::{DryRun, Subresource, Validate, report, warn};
+use super::{DryRun, Subresource, Validate, print_result, print_warnings};
 use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::files::Document;
 use crate::client::kinds::Resource;
-use crate::client::output::{Format, Shown, text};
+use crate::client::output::{DisplayObject, Format, str_at};
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
@@ -31,7 +31,7 @@ pub struct WriteArgs {
 
 /// The kind of write request that is sent for a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
+pub enum WriteMode {
     /// Updates the object with a three-way merge, or creates it.
     Apply,
     /// Creates the object, which must not exist.
@@ -41,28 +41,28 @@ pub enum How {
 }
 
 /// Writes manifests to the servers and prints the result of each.
-pub struct Writing<'a> {
+pub struct ManifestWriter<'a> {
     /// The servers and the default namespace.
     pub session: &'a Session,
     /// The kind of write request to send.
-    pub how: How,
+    pub mode: WriteMode,
     /// The dry-run, validation and output flags.
     pub args: &'a WriteArgs,
     /// If set, only this subresource is written.
     pub subresource: Option<Subresource>,
 }
 
-impl Writing<'_> {
+impl ManifestWriter<'_> {
     /// Writes all documents and returns the highest resulting revision. A rejected document does not stop the others.
     ///
     /// # Errors
     /// Returns the failures of all documents that could not be written.
-    pub async fn all(&self, documents: Vec<Document>) -> Result<u64, Failure> {
+    pub async fn write_all(&self, documents: Vec<Document>) -> Result<u64, Failure> {
         let format = Format::parse(self.args.output.as_deref())?;
         let (mut revision, mut failures) = (0, Vec::new());
         for document in documents {
-            match self.one(&document, &format).await {
-                Ok(reached) => revision = revision.max(reached),
+            match self.write_document(&document, &format).await {
+                Ok(write_revision) => revision = revision.max(write_revision),
                 Err(failure @ (Failure::Connection(_) | Failure::Silent)) => {
                     // The remaining documents would fail in the same way.
                     failures.push(failure);
@@ -71,31 +71,32 @@ impl Writing<'_> {
                 Err(failure) => failures.push(failure),
             }
         }
-        Failure::all(failures).map(|()| revision)
+        Failure::combine(failures).map(|()| revision)
     }
 
-    async fn one(&self, document: &Document, format: &Format) -> Result<u64, Failure> {
+    async fn write_document(&self, document: &Document, format: &Format) -> Result<u64, Failure> {
         let (resource, key) = document.identify(self.session)?;
         if self.args.dry_run == DryRun::Client {
-            let (shown, done) = self.pretend(document, resource, &key).await?;
-            return report(shown, &format!("{done}{}", DryRun::Client.suffix()), format).map(|()| 0);
+            let (object, action) = self.client_dry_run(document, resource, &key).await?;
+            return print_result(object, &format!("{action}{}", DryRun::Client.suffix()), format).map(|()| 0);
         }
-        let verb = match self.how {
-            How::Apply => "applying",
-            How::Create => "creating",
-            How::Replace => "replacing",
+        let verb = match self.mode {
+            WriteMode::Apply => "applying",
+            WriteMode::Create => "creating",
+            WriteMode::Replace => "replacing",
         };
-        let answer = self.send(&document.value).await.map_err(|failure| failure.at_source(verb, &document.source))?;
-        warn(&answer.warnings);
-        let done = match (self.how, answer.effect()) {
-            (How::Create, _) | (How::Apply, WriteEffect::Created) => "created",
-            (How::Replace, _) => "replaced",
-            (How::Apply, WriteEffect::Unchanged) => "unchanged",
-            (How::Apply, _) => "configured",
+        let response =
+            self.send(&document.value).await.map_err(|failure| failure.with_source(verb, &document.source))?;
+        print_warnings(&response.warnings);
+        let action = match (self.mode, response.effect()) {
+            (WriteMode::Create, _) | (WriteMode::Apply, WriteEffect::Created) => "created",
+            (WriteMode::Replace, _) => "replaced",
+            (WriteMode::Apply, WriteEffect::Unchanged) => "unchanged",
+            (WriteMode::Apply, _) => "configured",
         };
-        let value = manifest::render(&answer.object.unwrap_or_default());
-        report(Shown { resource, value }, &format!("{done}{}", self.args.dry_run.suffix()), format)?;
-        Ok(answer.revision)
+        let value = manifest::render(&response.object.unwrap_or_default());
+        print_result(DisplayObject { resource, value }, &format!("{action}{}", self.args.dry_run.suffix()), format)?;
+        Ok(response.revision)
     }
 
     /// Sends one manifest to the servers, without printing anything.
@@ -111,21 +112,21 @@ impl Writing<'_> {
             default_namespace: self.session.namespace.clone(),
             status: self.subresource.is_some(),
         });
-        match self.how {
-            How::Apply => self.session.servers.apply(ApplyRequest { input, options }).await,
-            How::Create => self.session.servers.create(CreateRequest { input, options }).await,
-            How::Replace => self.session.servers.update(UpdateRequest { input, options }).await,
+        match self.mode {
+            WriteMode::Apply => self.session.servers.apply(ApplyRequest { input, options }).await,
+            WriteMode::Create => self.session.servers.create(CreateRequest { input, options }).await,
+            WriteMode::Replace => self.session.servers.update(UpdateRequest { input, options }).await,
         }
     }
 
     /// Validates a document locally for `--dry-run=client`. Returns the object and the action that a write would
     /// report. It may read the live object but writes nothing.
-    async fn pretend(
+    async fn client_dry_run(
         &self,
         document: &Document,
         resource: &'static Resource,
         key: &Key,
-    ) -> Result<(Shown, &'static str), Failure> {
+    ) -> Result<(DisplayObject, &'static str), Failure> {
         let decoded = manifest::decode(&document.value).map_err(|problems| {
             let causes = problems.iter().map(fairlead_proto::model::Invalid::to_wire).collect();
             let message = problems.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -146,22 +147,22 @@ impl Writing<'_> {
                     unknown.join(", ")
                 )));
             }
-            Validate::Warn => warn(&unknown),
+            Validate::Warn => print_warnings(&unknown),
             _ => {}
         }
         let mut value = manifest::render(&decoded.object);
-        if resource.is_namespaced() && text(&value, "/metadata/namespace").is_empty() {
+        if resource.is_namespaced() && str_at(&value, "/metadata/namespace").is_empty() {
             value["metadata"]["namespace"] = key.namespace.clone().into();
         }
-        let shown = Shown { resource, value };
-        match self.how {
-            How::Create => Ok((shown, "created")),
-            How::Replace => self.session.object(key).await.map(|_| (shown, "replaced")),
-            How::Apply => match self.session.object(key).await {
+        let object = DisplayObject { resource, value };
+        match self.mode {
+            WriteMode::Create => Ok((object, "created")),
+            WriteMode::Replace => self.session.get_object(key).await.map(|_| (object, "replaced")),
+            WriteMode::Apply => match self.session.get_object(key).await {
                 Ok(live) => {
-                    Ok((shown.clone(), if would_change(&live, &shown.value) { "configured" } else { "unchanged" }))
+                    Ok((object.clone(), if would_change(&live, &object.value) { "configured" } else { "unchanged" }))
                 }
-                Err(failure) if failure.is_not_found() => Ok((shown, "created")),
+                Err(failure) if failure.is_not_found() => Ok((object, "created")),
                 Err(failure) => Err(failure),
             },
         }
@@ -170,7 +171,7 @@ impl Writing<'_> {
 
 /// Returns whether applying the manifest would change the live object.
 fn would_change(live: &Object, value: &Value) -> bool {
-    let last: Option<Value> = serde_json::from_str(&live.metadata().last_applied).ok();
+    let last_applied: Option<Value> = serde_json::from_str(&live.metadata().last_applied).ok();
     let live = manifest::render(live);
-    manifest::three_way(last.as_ref(), &live, value) != live
+    manifest::three_way(last_applied.as_ref(), &live, value) != live
 }

@@ -1,11 +1,11 @@
 //! The `member` and `operator` commands, which manage cluster membership, leadership and recovery from quorum loss.
 
 use crate::client::Session;
-use crate::client::connect::Link;
+use crate::client::connect::InterceptedChannel;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Subcommand;
 use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::{DrainRequest, MemberChanged, PromoteRequest, RemoveRequest, TransferRequest};
@@ -63,28 +63,32 @@ pub enum OperatorVerb {
     },
 }
 
-type Client = MembersClient<Link>;
+type Client = MembersClient<InterceptedChannel>;
 
 /// Runs `member`.
 ///
 /// # Errors
 /// Fails if no server responds, the request is rejected, or the name for `member add` is invalid or in use.
-pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
+pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Failure> {
     let Session { servers, .. } = global.session()?;
     match verb {
         MemberVerb::List => {
             let status = servers.status().await?;
-            let newest = status.members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
-            let titles = ["NAME", "ID", "ROLE", "PEER", "GRPC", "BEHIND", "STATUS"].map(str::to_owned).to_vec();
+            let last_log_index = status.members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
+            let headers = ["NAME", "ID", "ROLE", "PEER", "GRPC", "BEHIND", "STATUS"].map(str::to_owned).to_vec();
             let rows = status.members.into_iter().map(|member| {
                 let role = match (member.leader, member.voter) {
                     (true, _) => "leader",
                     (_, true) => "voter",
                     _ => "learner",
                 };
-                let reached = member.error.is_empty();
-                let behind = if reached { (newest - member.applied_index.min(newest)).to_string() } else { "?".into() };
-                let state = match (reached, member.drained) {
+                let reachable = member.error.is_empty();
+                let behind = if reachable {
+                    (last_log_index - member.applied_index.min(last_log_index)).to_string()
+                } else {
+                    "?".into()
+                };
+                let state = match (reachable, member.drained) {
                     (false, _) => member.error,
                     (_, true) => "drained".into(),
                     _ => "ok".into(),
@@ -92,7 +96,7 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
                 let id = format!("{:x}", member.id);
                 vec![member.name, id, role.to_owned(), member.peer_address, member.grpc_address, behind, state]
             });
-            let rows: Vec<Vec<String>> = std::iter::once(titles).chain(rows).collect();
+            let rows: Vec<Vec<String>> = std::iter::once(headers).chain(rows).collect();
             print(&Aligner::default().render(&rows))
         }
         MemberVerb::Add { name } => {
@@ -106,8 +110,8 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
                     "invalid member name {name:?}: use only letters, digits, '-', '_' and '.'"
                 )));
             }
-            let known = status.members.iter().find(|member| member.leader).or(status.members.first());
-            let server = known.map(|member| member.grpc_address.clone()).unwrap_or_default();
+            let join_target = status.members.iter().find(|member| member.leader).or(status.members.first());
+            let server = join_target.map(|member| member.grpc_address.clone()).unwrap_or_default();
             print(&format!(
                 "Create a join token with `fairlead token create --role server --single-use` (not needed with \
                      --insecure).\nSave it to FILE on the new server and run there:\n  fairlead server --name \
@@ -117,15 +121,15 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
         }
         MemberVerb::Promote { name } => {
             let promote = async |mut client: Client, request| client.promote(request).await;
-            said(servers.members(PromoteRequest { name }, promote).await?)
+            print_change(servers.members(PromoteRequest { name }, promote).await?)
         }
         MemberVerb::Remove { name } => {
             let remove = async |mut client: Client, request| client.remove(request).await;
-            said(servers.members(RemoveRequest { name }, remove).await?)
+            print_change(servers.members(RemoveRequest { name }, remove).await?)
         }
         MemberVerb::Drain { name, undo } => {
             let drain = async |mut client: Client, request| client.drain(request).await;
-            said(servers.members(DrainRequest { name, undo }, drain).await?)
+            print_change(servers.members(DrainRequest { name, undo }, drain).await?)
         }
     }
 }
@@ -135,38 +139,39 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
 /// # Errors
 /// `transfer-leader` fails if no server responds or the request is rejected. `recover` fails if the data directory is
 /// in use or damaged, or, with `--yes`, if another member is still reachable.
-pub async fn operator(global: &Global, verb: OperatorVerb) -> Result<(), Failure> {
+pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), Failure> {
     match verb {
         OperatorVerb::TransferLeader { name } => {
             let Session { servers, .. } = global.session()?;
             let transfer = async |mut client: Client, request| client.transfer_leader(request).await;
-            said(servers.members(TransferRequest { name: name.unwrap_or_default() }, transfer).await?)
+            print_change(servers.members(TransferRequest { name: name.unwrap_or_default() }, transfer).await?)
         }
         OperatorVerb::Recover { data_dir, yes } => {
-            let looked = recover(&data_dir, true).map_err(|error| Failure::local(error.to_string()))?;
-            let alive = looked.lost.iter().find(|member| answers(&member.peer_address));
-            let alive = alive.map(|member| format!("{} is still reachable at {}", member.name, member.peer_address));
+            let preview = recover(&data_dir, true).map_err(|error| Failure::local(error.to_string()))?;
+            let reachable_member = preview.lost.iter().find(|member| accepts_connections(&member.peer_address));
+            let reachable_member =
+                reachable_member.map(|member| format!("{} is still reachable at {}", member.name, member.peer_address));
             if yes {
-                if let Some(alive) = &alive {
+                if let Some(reachable_member) = &reachable_member {
                     return Err(Failure::local(format!(
-                        "{alive}; stop it permanently first, or two separate clusters would be running; \
+                        "{reachable_member}; stop it permanently first, or two separate clusters would be running; \
                              nothing was changed"
                     )));
                 }
                 recover(&data_dir, false).map_err(|error| Failure::local(error.to_string()))?;
             }
-            let (name, revision, unapplied) = (looked.name, looked.revision, looked.unapplied);
-            let lost: Vec<String> = looked.lost.into_iter().map(|member| member.name).collect();
+            let (name, revision, unapplied) = (preview.name, preview.revision, preview.unapplied);
+            let lost: Vec<String> = preview.lost.into_iter().map(|member| member.name).collect();
             let lost = if lost.is_empty() { "(none)".to_owned() } else { lost.join(", ") };
             if !yes {
-                let next = match alive {
-                    Some(alive) => format!("{alive}; stop it permanently, then rerun with --yes"),
+                let next_step = match reachable_member {
+                    Some(reachable_member) => format!("{reachable_member}; stop it permanently, then rerun with --yes"),
                     None => "stop all other members permanently, then rerun with --yes".to_owned(),
                 };
                 return print(&format!(
                     "{name} is at revision {revision}; recovery would also commit {unapplied} later entries \
                          in its log\nthese members would be removed permanently, and writes that only they have \
-                         would be lost: {lost}\nnothing was changed: {next}\n"
+                         would be lost: {lost}\nnothing was changed: {next_step}\n"
                 ));
             }
             print(&format!(
@@ -179,11 +184,11 @@ pub async fn operator(global: &Global, verb: OperatorVerb) -> Result<(), Failure
 }
 
 /// Returns whether `address` accepts TCP connections, waiting up to one second for each address that it resolves to.
-fn answers(address: &str) -> bool {
+fn accepts_connections(address: &str) -> bool {
     let addresses = address.to_socket_addrs().into_iter().flatten();
     addresses.into_iter().any(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())
 }
 
-fn said(changed: MemberChanged) -> Result<(), Failure> {
+fn print_change(changed: MemberChanged) -> Result<(), Failure> {
     print(&format!("{}\n", changed.message))
 }

@@ -29,7 +29,7 @@ pub mod watch;
 pub mod why;
 
 use crate::client::failure::Failure;
-use crate::client::output::{Format, Shown, print};
+use crate::client::output::{DisplayObject, Format, print};
 use clap::ValueEnum;
 use fairlead_proto::v1::FieldValidation;
 
@@ -94,15 +94,15 @@ pub enum Subresource {
 ///
 /// # Errors
 /// Fails if the object cannot be rendered or standard output cannot be written.
-pub fn report(shown: Shown, done: &str, format: &Format) -> Result<(), Failure> {
+pub fn print_result(object: DisplayObject, action: &str, format: &Format) -> Result<(), Failure> {
     match format {
-        Format::Table { .. } => print(&format!("{} {done}\n", shown.path())),
-        format => print(&format.render(&[shown], true)?),
+        Format::Table { .. } => print(&format!("{} {action}\n", object.path())),
+        format => print(&format.render(&[object], true)?),
     }
 }
 
 /// Prints each warning to standard error.
-pub fn warn(warnings: &[String]) {
+pub fn print_warnings(warnings: &[String]) {
     for warning in warnings {
         eprintln!("Warning: {warning}");
     }

@@ -1,16 +1,16 @@
 //! The `snapshot` command: saves the cluster state to a file, inspects such a file, or restores a new cluster from it.
 
 use crate::client::Session;
-use crate::client::connect::Link;
+use crate::client::connect::InterceptedChannel;
 use crate::client::failure::Failure;
 use crate::client::output::print;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::options::host_name;
 use crate::options::settings;
 use clap::{Args, Subcommand};
 use fairlead_proto::v1::SaveSnapshotRequest;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
-use fairlead_server::storage::backup::{self, Contents};
+use fairlead_server::storage::backup::{self, BackupInfo};
 use serde_json::json;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -71,14 +71,14 @@ pub struct RestoreArgs {
 ///
 /// # Errors
 /// Fails if a file cannot be read or written, the snapshot is invalid, or `save` cannot download it from a server.
-pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, verb: SnapshotVerb) -> Result<(), Failure> {
     match verb {
         SnapshotVerb::Save(args) => save(global, &args).await,
         SnapshotVerb::Status { file, output } => {
-            let contents = checked(&file)?;
+            let contents = verify_snapshot(&file)?;
             match output.as_deref() {
-                None => print(&described(&contents)),
-                Some("json") => print(&format!("{:#}\n", as_json(&contents))),
+                None => print(&render_summary(&contents)),
+                Some("json") => print(&format!("{:#}\n", to_json(&contents))),
                 Some(other) => {
                     Err(Failure::local(format!("unsupported output format {other:?}; only json is supported")))
                 }
@@ -88,7 +88,7 @@ pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
     }
 }
 
-async fn save(global: &Global, args: &SaveArgs) -> Result<(), Failure> {
+async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     if args.file.exists() && !args.force {
         return Err(Failure::local(format!(
             "{} already exists; choose another file or pass --force to overwrite it",
@@ -99,44 +99,44 @@ async fn save(global: &Global, args: &SaveArgs) -> Result<(), Failure> {
         return Err(Failure::local(format!("cannot overwrite {}: not a regular file", args.file.display())));
     }
     let Session { servers, .. } = global.session()?;
-    let mut staged = args.file.as_os_str().to_owned();
-    staged.push(".part");
-    let staged = PathBuf::from(staged);
-    let saved = receive(&servers, args.stale, &staged).await;
-    let kept = saved.and_then(|()| {
-        let contents = checked(&staged)?;
-        std::fs::rename(&staged, &args.file).map_err(|error| unwritable(&args.file, &error))?;
+    let mut temp_path = args.file.as_os_str().to_owned();
+    temp_path.push(".part");
+    let temp_path = PathBuf::from(temp_path);
+    let downloaded = download(&servers, args.stale, &temp_path).await;
+    let result = downloaded.and_then(|()| {
+        let contents = verify_snapshot(&temp_path)?;
+        std::fs::rename(&temp_path, &args.file).map_err(|error| write_failure(&args.file, &error))?;
         Ok(contents)
     });
-    if kept.is_err() {
-        let _ = std::fs::remove_file(&staged);
+    if result.is_err() {
+        let _ = std::fs::remove_file(&temp_path);
     }
-    print(&format!("saved to {}\n{}", args.file.display(), described(&kept?)))
+    print(&format!("saved to {}\n{}", args.file.display(), render_summary(&result?)))
 }
 
-async fn receive(servers: &crate::client::connect::Servers, stale: bool, staged: &Path) -> Result<(), Failure> {
-    let open = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(staged);
-    let mut file: File = open.map_err(|error| unwritable(staged, &error))?;
-    let call = async |link: Link, request| MaintenanceClient::new(link).save_snapshot(request).await;
-    let mut parts = servers.stream(SaveSnapshotRequest { stale }, call).await?;
-    while let Some(part) = parts.message().await.map_err(|status| Failure::from_status(&status))? {
-        file.write_all(&part.data).map_err(|error| unwritable(staged, &error))?;
-        if part.last {
-            return file.sync_all().map_err(|error| unwritable(staged, &error));
+async fn download(servers: &crate::client::connect::ServerPool, stale: bool, temp_path: &Path) -> Result<(), Failure> {
+    let open = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temp_path);
+    let mut file: File = open.map_err(|error| write_failure(temp_path, &error))?;
+    let call = async |link: InterceptedChannel, request| MaintenanceClient::new(link).save_snapshot(request).await;
+    let mut chunks = servers.stream(SaveSnapshotRequest { stale }, call).await?;
+    while let Some(chunk) = chunks.message().await.map_err(|status| Failure::from_status(&status))? {
+        file.write_all(&chunk.data).map_err(|error| write_failure(temp_path, &error))?;
+        if chunk.last {
+            return file.sync_all().map_err(|error| write_failure(temp_path, &error));
         }
     }
     Err(Failure::local("the server ended the snapshot stream early; nothing was saved"))
 }
 
-fn unwritable(path: &Path, error: &io::Error) -> Failure {
+fn write_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::local(format!("failed to write {}: {error}", path.display()))
 }
 
-fn checked(path: &Path) -> Result<Contents, Failure> {
+fn verify_snapshot(path: &Path) -> Result<BackupInfo, Failure> {
     backup::inspect(path).map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 
-fn described(contents: &Contents) -> String {
+fn render_summary(contents: &BackupInfo) -> String {
     let objects: Vec<String> = contents.objects.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     format!(
         "cluster {} at revision {}, {}\n{} bytes, SHA-256 {}, state digest {}\n",
@@ -149,7 +149,7 @@ fn described(contents: &Contents) -> String {
     )
 }
 
-fn as_json(contents: &Contents) -> serde_json::Value {
+fn to_json(contents: &BackupInfo) -> serde_json::Value {
     json!({
         "clusterId": contents.cluster_id,
         "revision": contents.revision,
@@ -162,13 +162,14 @@ fn as_json(contents: &Contents) -> serde_json::Value {
 }
 
 async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let local = |error: anyhow::Error| Failure::local(format!("{error:#}"));
-    let name = args.name.clone().map_or_else(host_name, Ok).map_err(local)?;
-    let founders = match &args.initial_cluster {
-        Some(text) => settings::initial_cluster(text).map_err(local)?,
+    let to_failure = |error: anyhow::Error| Failure::local(format!("{error:#}"));
+    let name = args.name.clone().map_or_else(host_name, Ok).map_err(to_failure)?;
+    let initial_members = match &args.initial_cluster {
+        Some(text) => settings::parse_initial_cluster(text).map_err(to_failure)?,
         None => vec![(name.clone(), "127.0.0.1:7401".to_owned())],
     };
-    let restored = backup::restore(&args.file, &args.data_dir, (&name, &founders), args.bump_revision).await;
+    let restored =
+        backup::restore_data_dir(&args.file, &args.data_dir, &name, &initial_members, args.bump_revision).await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
     print(&format!(
         "restored {} as member {name} of a new cluster at revision {revision}\nrestore every other initial \

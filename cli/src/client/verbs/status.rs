@@ -1,16 +1,16 @@
 //! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
 
 use crate::client::failure::Failure;
-use crate::client::output::{json_text, print, yaml};
+use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::options::duration::format_millis;
 use clap::Args;
 use fairlead_proto::v1::{MemberStatus, NodeProgress, StatusResponse};
 use serde_json::{Value, json};
 
 /// Number of hex digits of the state digest that the table shows.
-const DIGITS: usize = 12;
+const DIGEST_PREFIX_LEN: usize = 12;
 
 /// Flags of `status`.
 #[derive(Args, Debug)]
@@ -24,11 +24,11 @@ pub struct StatusArgs {
 ///
 /// # Errors
 /// Fails if the output format is unknown or no server responds.
-pub async fn run(global: &Global, args: &StatusArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &StatusArgs) -> Result<(), Failure> {
     let render: fn(&StatusResponse) -> Result<String, Failure> = match args.output.as_str() {
-        "table" | "wide" | "" => |status| Ok(table(status)),
-        "json" => |status| json_text(&to_json(status)),
-        "yaml" => |status| yaml(&to_json(status)),
+        "table" | "wide" | "" => |status| Ok(render_table(status)),
+        "json" => |status| to_json_string(&to_json(status)),
+        "yaml" => |status| to_yaml_string(&to_json(status)),
         other => {
             return Err(Failure::local(format!(
                 "unable to match a printer suitable for the output format {other:?}, allowed formats are: table,json,yaml"
@@ -49,12 +49,12 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
         "machineVersion": status.machine_version,
         "clusterDomain": status.cluster_domain,
         "alarms": status.alarms,
-        "members": status.members.iter().map(member).collect::<Vec<_>>(),
-        "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
+        "members": status.members.iter().map(member_to_json).collect::<Vec<_>>(),
+        "nodes": status.nodes.iter().map(node_to_json).collect::<Vec<_>>(),
     })
 }
 
-fn member(member: &MemberStatus) -> Value {
+fn member_to_json(member: &MemberStatus) -> Value {
     json!({
         "id": member.id,
         "name": member.name,
@@ -71,7 +71,7 @@ fn member(member: &MemberStatus) -> Value {
     })
 }
 
-fn node(node: &NodeProgress) -> Value {
+fn node_to_json(node: &NodeProgress) -> Value {
     json!({
         "name": node.name,
         "live": node.live,
@@ -85,13 +85,13 @@ fn node(node: &NodeProgress) -> Value {
     })
 }
 
-fn table(status: &StatusResponse) -> String {
+fn render_table(status: &StatusResponse) -> String {
     let mut text = format!(
         "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
         status.cluster_id, status.revision, status.machine_version, status.server, status.version
     );
-    let titles = ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "ERROR"];
-    let mut rows = vec![titles.map(str::to_owned).to_vec()];
+    let headers = ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "ERROR"];
+    let mut rows = vec![headers.map(str::to_owned).to_vec()];
     rows.extend(status.members.iter().map(|member| {
         vec![
             member.name.clone(),
@@ -100,7 +100,7 @@ fn table(status: &StatusResponse) -> String {
             member.term.to_string(),
             member.applied_index.to_string(),
             member.revision.to_string(),
-            member.state_digest.chars().take(DIGITS).collect(),
+            member.state_digest.chars().take(DIGEST_PREFIX_LEN).collect(),
             member.grpc_address.clone(),
             member.error.clone(),
         ]
@@ -110,8 +110,8 @@ fn table(status: &StatusResponse) -> String {
     if status.nodes.is_empty() {
         text.push_str("No nodes.\n");
     } else {
-        let titles = ["NODE", "LIVE", "ACKNOWLEDGED", "LAG", "MODE", "SERVER", "SILENT", "VERSION", "ERROR"];
-        let mut rows = vec![titles.map(str::to_owned).to_vec()];
+        let headers = ["NODE", "LIVE", "ACKNOWLEDGED", "LAG", "MODE", "SERVER", "SILENT", "VERSION", "ERROR"];
+        let mut rows = vec![headers.map(str::to_owned).to_vec()];
         rows.extend(status.nodes.iter().map(|node| {
             vec![
                 node.name.clone(),
@@ -187,10 +187,10 @@ mod tests {
 
     #[test]
     fn table_shows_members_nodes_and_alarms() {
-        let text = table(&status());
+        let text = render_table(&status());
         assert!(text.contains("n1       true     true    3      9         7          abababababab"), "{text}");
         assert!(text.contains("node-1   true   6              1     iptables"), "{text}");
         assert!(text.ends_with("ALARM: a digest differs\n"), "{text}");
-        assert!(table(&StatusResponse::default()).contains("No nodes."));
+        assert!(render_table(&StatusResponse::default()).contains("No nodes."));
     }
 }

@@ -5,7 +5,7 @@ use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
 use crate::client::output::print;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest, Kind, TraceAnswer, TraceQuery, Traced};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::net::IpAddr;
 
 /// Traffic shares that differ by less than this are treated as equal.
-const SHARE: f64 = 1e-6;
+const SHARE_TOLERANCE: f64 = 1e-6;
 
 /// Flags of `trace`.
 #[derive(Args, Debug)]
@@ -34,37 +34,37 @@ pub struct TraceArgs {
 
 /// The parsed `DST:PORT/PROTO` argument.
 #[derive(Debug, PartialEq)]
-struct To {
+struct Destination {
     host: String,
     port: String,
     protocol: &'static str,
 }
 
 /// The result of a trace, with the context needed to print it.
-struct Told {
+struct TraceReport {
     node: String,
     query: TraceQuery,
     answer: DataplaneAnswer,
     trace: TraceAnswer,
     /// The revisions of the matched Service and of its Endpoints, if both could be read.
-    made_by: Option<(u64, u64)>,
+    revisions: Option<(u64, u64)>,
 }
 
 /// Runs `trace`.
 ///
 /// # Errors
 /// Fails if the source or destination cannot be resolved, or the node does not return a trace.
-pub async fn run(global: &Global, args: &TraceArgs) -> Result<(), Failure> {
-    let to = To::parse(&args.to)?;
+pub async fn run(global: &GlobalOptions, args: &TraceArgs) -> Result<(), Failure> {
+    let to = Destination::parse(&args.to)?;
     let session = global.session()?;
-    let (sources, home) = source(&session, &args.from).await?;
-    let (destinations, port) = destination(&session, &to).await?;
+    let (sources, source_node) = resolve_source(&session, &args.from).await?;
+    let (destinations, port) = resolve_destination(&session, &to).await?;
     let node = args
         .node
         .clone()
-        .or(home)
+        .or(source_node)
         .ok_or_else(|| Failure::local("cannot determine which node to trace on; pass --node NAME"))?;
-    let (source, destination) = pair(&sources, &destinations)
+    let (source, destination) = first_same_family_pair(&sources, &destinations)
         .ok_or_else(|| Failure::local(format!("{} and {} have no IP family in common", args.from, to.host)))?;
     let query = TraceQuery {
         source: source.to_string(),
@@ -72,14 +72,14 @@ pub async fn run(global: &Global, args: &TraceArgs) -> Result<(), Failure> {
         port: u32::from(port),
         protocol: to.protocol.to_owned(),
     };
-    let told = ask(&session, node, query).await?;
-    print(&args.output.choose(|| text(&told), || to_json(&told))?)
+    let report = request_trace(&session, node, query).await?;
+    print(&args.output.render_with(|| render_text(&report), || to_json(&report))?)
 }
 
-async fn ask(session: &Session, node: String, query: TraceQuery) -> Result<Told, Failure> {
+async fn request_trace(session: &Session, node: String, query: TraceQuery) -> Result<TraceReport, Failure> {
     let request = DataplaneRequest { node: node.clone(), trace: Some(query.clone()), ..DataplaneRequest::default() };
     let answers = session.servers.dataplane(request).await?.nodes;
-    let answer = answers.into_iter().find_map(|one| one.answer);
+    let answer = answers.into_iter().find_map(|entry| entry.answer);
     let mut answer = answer.ok_or_else(|| Failure::local(format!("node {node} did not respond in time")))?;
     let Some(trace) = answer.trace.take() else {
         return Err(Failure::local(match answer.error.as_str() {
@@ -87,20 +87,20 @@ async fn ask(session: &Session, node: String, query: TraceQuery) -> Result<Told,
             error => format!("node {node}: {error}"),
         }));
     };
-    let mut made_by = None;
+    let mut revisions = None;
     if let Some((namespace, name)) = trace.service.split_once('/') {
         let revision = async |kind| {
-            let object = session.object(&Key::new(kind, namespace, name)).await.ok()?;
+            let object = session.get_object(&Key::new(kind, namespace, name)).await.ok()?;
             Some(object.metadata().revision)
         };
-        made_by = revision(Kind::Service).await.zip(revision(Kind::Endpoints).await);
+        revisions = revision(Kind::Service).await.zip(revision(Kind::Endpoints).await);
     }
-    Ok(Told { node, query, answer, trace, made_by })
+    Ok(TraceReport { node, query, answer, trace, revisions })
 }
 
-impl To {
+impl Destination {
     fn parse(text: &str) -> Result<Self, Failure> {
-        let wrong = || {
+        let invalid = || {
             Failure::local(format!(
                 "invalid destination {text:?}: expected DST:PORT or DST:PORT/PROTO, such as default/web:80/tcp"
             ))
@@ -108,30 +108,30 @@ impl To {
         let (rest, protocol) = match text.rsplit_once('/') {
             Some((rest, last)) if !last.contains(':') => {
                 let known = ["TCP", "UDP", "SCTP"].into_iter().find(|known| known.eq_ignore_ascii_case(last));
-                (rest, known.ok_or_else(wrong)?)
+                (rest, known.ok_or_else(invalid)?)
             }
             _ => (text, "TCP"),
         };
-        let (host, port) = rest.rsplit_once(':').ok_or_else(wrong)?;
-        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let host = bare.unwrap_or(host);
-        if host.is_empty() || port.is_empty() || (bare.is_none() && host.contains(':')) {
-            return Err(wrong());
+        let (host, port) = rest.rsplit_once(':').ok_or_else(invalid)?;
+        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        let host = unbracketed.unwrap_or(host);
+        if host.is_empty() || port.is_empty() || (unbracketed.is_none() && host.contains(':')) {
+            return Err(invalid());
         }
         Ok(Self { host: host.to_owned(), port: port.to_owned(), protocol })
     }
 }
 
 /// Resolves the source argument to its IP addresses and, if known, the node that it is on.
-async fn source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<String>), Failure> {
+async fn resolve_source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<String>), Failure> {
     if let Ok(address) = from.parse() {
         return Ok((vec![address], None));
     }
-    let (object, what) = match from.split_once('/') {
-        Some((namespace, name)) => (session.object(&Key::new(Kind::Pod, namespace, name)).await?, "pod"),
-        None => (session.object(&Key::new(Kind::Node, "", from)).await?, "node"),
+    let (object, kind_name) = match from.split_once('/') {
+        Some((namespace, name)) => (session.get_object(&Key::new(Kind::Pod, namespace, name)).await?, "pod"),
+        None => (session.get_object(&Key::new(Kind::Node, "", from)).await?, "node"),
     };
-    let (texts, home) = match (object.as_pod(), object.as_node()) {
+    let (raw_addresses, source_node) = match (object.as_pod(), object.as_node()) {
         (Some(pod), _) => {
             let status = pod.status.clone().unwrap_or_default();
             let ips = status.pod_ips.into_iter().map(|ip| ip.ip).chain([status.pod_ip]).collect();
@@ -139,19 +139,19 @@ async fn source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<St
         }
         (_, Some(node)) => {
             let addresses = node.status.clone().unwrap_or_default().addresses;
-            (addresses.into_iter().map(|one| one.address).collect::<Vec<_>>(), Some(from.to_owned()))
+            (addresses.into_iter().map(|entry| entry.address).collect::<Vec<_>>(), Some(from.to_owned()))
         }
         _ => (Vec::new(), None),
     };
-    let addresses: Vec<IpAddr> = texts.iter().filter_map(|text| text.parse().ok()).collect();
+    let addresses: Vec<IpAddr> = raw_addresses.iter().filter_map(|text| text.parse().ok()).collect();
     if addresses.is_empty() {
-        return Err(Failure::local(format!("{what} {from} has no IP address yet")));
+        return Err(Failure::local(format!("{kind_name} {from} has no IP address yet")));
     }
-    Ok((addresses, home.filter(|node| !node.is_empty())))
+    Ok((addresses, source_node.filter(|node| !node.is_empty())))
 }
 
 /// Resolves the destination to its IP addresses and port number.
-async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), Failure> {
+async fn resolve_destination(session: &Session, to: &Destination) -> Result<(Vec<IpAddr>, u16), Failure> {
     let number = to.port.parse::<u16>().ok().filter(|port| *port != 0);
     if let Ok(address) = to.host.parse() {
         let port =
@@ -159,11 +159,11 @@ async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), F
         return Ok((vec![address], port));
     }
     let (namespace, name) = to.host.split_once('/').unwrap_or((session.namespace.as_str(), &to.host));
-    let object = session.object(&Key::new(Kind::Service, namespace, name)).await?;
+    let object = session.get_object(&Key::new(Kind::Service, namespace, name)).await?;
     let spec = object.as_service().and_then(|service| service.spec.clone()).unwrap_or_default();
-    let named = spec.ports.iter().find(|port| port.name == to.port).and_then(|port| u16::try_from(port.port).ok());
+    let named_port = spec.ports.iter().find(|port| port.name == to.port).and_then(|port| u16::try_from(port.port).ok());
     let port = number
-        .or(named)
+        .or(named_port)
         .ok_or_else(|| Failure::local(format!("service {namespace}/{name} has no port named {:?}", to.port)))?;
     let addresses: Vec<IpAddr> = spec.cluster_ips.iter().filter_map(|text| text.parse().ok()).collect();
     if addresses.is_empty() {
@@ -175,26 +175,27 @@ async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), F
 }
 
 /// Returns the first source and destination that are in the same IP family.
-fn pair(sources: &[IpAddr], destinations: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
-    let ways = sources.iter().flat_map(|source| destinations.iter().map(move |destination| (*source, *destination)));
-    ways.into_iter().find(|(source, destination)| source.is_ipv4() == destination.is_ipv4())
+fn first_same_family_pair(sources: &[IpAddr], destinations: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
+    let pairs = sources.iter().flat_map(|source| destinations.iter().map(move |destination| (*source, *destination)));
+    pairs.into_iter().find(|(source, destination)| source.is_ipv4() == destination.is_ipv4())
 }
 
 /// Returns whether the desired rules and the kernel's rules give the same outcomes with the same traffic shares.
-fn agree(trace: &TraceAnswer) -> bool {
-    let none = Traced::default();
-    let (intent, kernel) = (trace.intent.as_ref().unwrap_or(&none), trace.kernel.as_ref().unwrap_or(&none));
+fn kernel_matches_desired(trace: &TraceAnswer) -> bool {
+    let empty = Traced::default();
+    let (intent, kernel) = (trace.intent.as_ref().unwrap_or(&empty), trace.kernel.as_ref().unwrap_or(&empty));
     intent.ends.len() == kernel.ends.len()
-        && intent.ends.iter().zip(&kernel.ends).all(|(one, other)| {
-            (&one.verdict, &one.destination, one.masqueraded) == (&other.verdict, &other.destination, other.masqueraded)
-                && (one.share - other.share).abs() < SHARE
+        && intent.ends.iter().zip(&kernel.ends).all(|(desired, actual)| {
+            (&desired.verdict, &desired.destination, desired.masqueraded)
+                == (&actual.verdict, &actual.destination, actual.masqueraded)
+                && (desired.share - actual.share).abs() < SHARE_TOLERANCE
         })
 }
 
-fn text(told: &Told) -> String {
-    let Told { node, query, answer, trace, made_by } = told;
-    let host = |text: &str| if text.contains(':') { format!("[{text}]") } else { text.to_owned() };
-    let to = format!("{}:{}", host(&query.destination), query.port);
+fn render_text(report: &TraceReport) -> String {
+    let TraceReport { node, query, answer, trace, revisions } = report;
+    let format_host = |text: &str| if text.contains(':') { format!("[{text}]") } else { text.to_owned() };
+    let to = format!("{}:{}", format_host(&query.destination), query.port);
     let mut text = format!(
         "{} {} -> {to} on node {node} ({}, applied revision {})\n",
         query.protocol.to_ascii_lowercase(),
@@ -202,10 +203,11 @@ fn text(told: &Told) -> String {
         answer.mode,
         answer.revision
     );
-    match (trace.service.as_str(), made_by) {
+    match (trace.service.as_str(), revisions) {
         ("", _) => text.push_str("No Service has this address.\n"),
-        (service, Some((own, endpoints))) => text
-            .push_str(&format!("Service {service} is at revision {own}; its endpoints are at revision {endpoints}.\n")),
+        (service, Some((service_revision, endpoints))) => text.push_str(&format!(
+            "Service {service} is at revision {service_revision}; its endpoints are at revision {endpoints}.\n"
+        )),
         (service, None) => text.push_str(&format!(
             "Service {service} matched, but it or its endpoints could not be read from the servers.\n"
         )),
@@ -213,19 +215,19 @@ fn text(told: &Told) -> String {
     if !answer.error.is_empty() {
         text.push_str(&format!("The kernel rejected the latest rules: {}\n", answer.error));
     }
-    let none = Traced::default();
-    let kernel = trace.kernel.as_ref().unwrap_or(&none);
-    if agree(trace) {
+    let empty = Traced::default();
+    let kernel = trace.kernel.as_ref().unwrap_or(&empty);
+    if kernel_matches_desired(trace) {
         text.push_str(&format!(
             "\nPath through the kernel rules, which matches the desired state at revision {}:\n",
             trace.revision
         ));
-        way(kernel, &to, &mut text);
+        render_path(kernel, &to, &mut text);
     } else {
         text.push_str(&format!("\nDesired path at revision {}:\n", trace.revision));
-        way(trace.intent.as_ref().unwrap_or(&none), &to, &mut text);
+        render_path(trace.intent.as_ref().unwrap_or(&empty), &to, &mut text);
         text.push_str("\nActual path through the kernel rules:\n");
-        way(kernel, &to, &mut text);
+        render_path(kernel, &to, &mut text);
         text.push_str(&format!(
             "\nThe kernel rules differ from the desired state. Next: fairlead dataplane diff --node {node}\n"
         ));
@@ -233,35 +235,35 @@ fn text(told: &Told) -> String {
     text
 }
 
-fn way(traced: &Traced, to: &str, text: &mut String) {
+fn render_path(traced: &Traced, to: &str, text: &mut String) {
     for step in &traced.steps {
-        text.push_str(&format!("  {:>5}  {} / {}\n", percent(step.share), step.hook, step.chain));
+        text.push_str(&format!("  {:>5}  {} / {}\n", format_percent(step.share), step.hook, step.chain));
         text.push_str(&format!("           {}\n           => {}\n", step.rule, step.effect));
     }
     if traced.more > 0 {
         text.push_str(&format!("         ({} more steps)\n", traced.more));
     }
     for end in &traced.ends {
-        let place = match end.verdict.as_str() {
+        let outcome = match end.verdict.as_str() {
             "reaches" if end.destination == to => format!("continues to {to}: no Fairlead rule rewrites it"),
             "reaches" => format!("reaches {}", end.destination),
             "rejected" => "is rejected".to_owned(),
             "dropped" => "is dropped".to_owned(),
             _ => "unknown: decided by a rule that Fairlead does not manage".to_owned(),
         };
-        let mask = if end.masqueraded { ", with the node's address as its source" } else { "" };
-        text.push_str(&format!("  {:>5}  {place}{mask}\n", percent(end.share)));
+        let masquerade_suffix = if end.masqueraded { ", with the node's address as its source" } else { "" };
+        text.push_str(&format!("  {:>5}  {outcome}{masquerade_suffix}\n", format_percent(end.share)));
     }
 }
 
-fn percent(share: f64) -> String {
+fn format_percent(share: f64) -> String {
     let percent = share * 100.0;
     if (percent - percent.round()).abs() < 0.05 { format!("{percent:.0}%") } else { format!("{percent:.1}%") }
 }
 
-fn to_json(told: &Told) -> Value {
-    let Told { node, query, answer, trace, made_by } = told;
-    let way = |traced: &Option<Traced>| {
+fn to_json(report: &TraceReport) -> Value {
+    let TraceReport { node, query, answer, trace, revisions } = report;
+    let path_to_json = |traced: &Option<Traced>| {
         let traced = traced.clone().unwrap_or_default();
         let steps = traced.steps.iter().map(|step| {
             json!({"hook": step.hook, "chain": step.chain, "rule": step.rule, "effect": step.effect, "share": step.share})
@@ -278,12 +280,12 @@ fn to_json(told: &Told) -> Value {
         "error": answer.error,
         "packet": {"source": query.source, "destination": query.destination, "port": query.port, "protocol": query.protocol},
         "service": trace.service,
-        "serviceRevision": made_by.map(|(own, _)| own),
-        "endpointsRevision": made_by.map(|(_, endpoints)| endpoints),
+        "serviceRevision": revisions.map(|(service_revision, _)| service_revision),
+        "endpointsRevision": revisions.map(|(_, endpoints)| endpoints),
         "intentRevision": trace.revision,
-        "agree": agree(trace),
-        "intent": way(&trace.intent),
-        "kernel": way(&trace.kernel),
+        "agree": kernel_matches_desired(trace),
+        "intent": path_to_json(&trace.intent),
+        "kernel": path_to_json(&trace.kernel),
     })
 }
 
@@ -302,20 +304,21 @@ mod tests {
             ("default/web:http/tcp", "default/web", "http", "TCP"),
             ("web:80", "web", "80", "TCP"),
         ] {
-            let to = To { host: host.into(), port: port.into(), protocol };
-            assert_eq!(To::parse(text), Ok(to), "{text}");
+            let to = Destination { host: host.into(), port: port.into(), protocol };
+            assert_eq!(Destination::parse(text), Ok(to), "{text}");
         }
         for text in ["10.96.0.10", "fd00::1:80", "default/web", "web:80/icmp", ":80", "web:", ""] {
-            assert!(To::parse(text).unwrap_err().text().contains("DST:PORT"), "{text}");
+            assert!(Destination::parse(text).unwrap_err().text().contains("DST:PORT"), "{text}");
         }
     }
 
     #[test]
     fn pairs_addresses_of_same_family() {
         let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
-        let (source, destination) = pair(&ips(&["fd00::1", "10.0.0.1"]), &ips(&["10.96.0.1"])).unwrap();
+        let (source, destination) =
+            first_same_family_pair(&ips(&["fd00::1", "10.0.0.1"]), &ips(&["10.96.0.1"])).unwrap();
         assert_eq!((source.to_string(), destination.to_string()), ("10.0.0.1".into(), "10.96.0.1".into()));
-        assert_eq!(pair(&ips(&["10.0.0.1"]), &ips(&["fd00::1"])), None);
+        assert_eq!(first_same_family_pair(&ips(&["10.0.0.1"]), &ips(&["fd00::1"])), None);
     }
 
     fn traced(verdict: &str, destination: &str, share: f64) -> Traced {
@@ -345,29 +348,29 @@ mod tests {
             intent: Some(traced("reaches", "10.244.1.2:8080", 1.0)),
             kernel: Some(traced("reaches", "10.244.1.2:8080", 1.0)),
         };
-        let mut told = Told { node: "n1".into(), query, answer, trace, made_by: Some((12, 57)) };
-        let said = text(&told);
+        let mut report = TraceReport { node: "n1".into(), query, answer, trace, revisions: Some((12, 57)) };
+        let output = render_text(&report);
         assert_eq!(
-            said,
+            output,
             "tcp 10.244.0.1 -> 10.96.0.10:80 on node n1 (nftables, applied revision 60)\nService default/web \
                  is at revision 12; its endpoints are at revision 57.\n\nPath through the kernel rules, which \
                  matches the desired state at revision 60:\n   100%  nat prerouting / services\n           RULE\n           \
                  => found\n   100%  reaches 10.244.1.2:8080\n"
         );
-        assert_eq!(to_json(&told)["agree"], true);
-        told.trace.kernel = Some(traced("reaches", "10.96.0.10:80", 1.0));
-        let said = text(&told);
+        assert_eq!(to_json(&report)["agree"], true);
+        report.trace.kernel = Some(traced("reaches", "10.96.0.10:80", 1.0));
+        let output = render_text(&report);
         for part in [
             "Desired path at revision 60:",
             "Actual path through the kernel rules:",
             "continues to 10.96.0.10:80: no Fairlead rule",
             "Next: fairlead dataplane diff --node n1",
         ] {
-            assert!(said.contains(part), "{part}: {said}");
+            assert!(output.contains(part), "{part}: {output}");
         }
-        assert_eq!(to_json(&told)["agree"], false);
-        told.trace.kernel = Some(traced("reaches", "10.244.1.2:8080", 0.5));
-        assert!(!agree(&told.trace), "different shares are a mismatch");
-        assert_eq!((percent(1.0 / 3.0).as_str(), percent(0.5).as_str()), ("33.3%", "50%"));
+        assert_eq!(to_json(&report)["agree"], false);
+        report.trace.kernel = Some(traced("reaches", "10.244.1.2:8080", 0.5));
+        assert!(!kernel_matches_desired(&report.trace), "different shares are a mismatch");
+        assert_eq!((format_percent(1.0 / 3.0).as_str(), format_percent(0.5).as_str()), ("33.3%", "50%"));
     }
 }

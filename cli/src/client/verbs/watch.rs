@@ -9,9 +9,9 @@ use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{self, Filter};
 use crate::client::kinds::Resource;
-use crate::client::output::{self, Format, Shown, print};
+use crate::client::output::{self, DisplayObject, Format, print};
 use crate::client::targets::Targets;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{EventType, Kind, Object, WatchRequest, WatchResponse};
 use serde_json::json;
@@ -34,7 +34,7 @@ pub struct Watch<'a> {
     session: &'a Session,
     request: WatchRequest,
     stream: Option<Streaming<WatchResponse>>,
-    initial: bool,
+    in_initial_list: bool,
 }
 
 impl<'a> Watch<'a> {
@@ -47,7 +47,7 @@ impl<'a> Watch<'a> {
             ..WatchRequest::default()
         };
         (request.label_selector, request.field_selector) = (filter.labels.clone(), filter.fields.clone());
-        Self { session, request, stream: None, initial: true }
+        Self { session, request, stream: None, in_initial_list: true }
     }
 
     /// Returns the next event.
@@ -64,23 +64,23 @@ impl<'a> Watch<'a> {
             match stream.message().await {
                 Ok(Some(message)) => {
                     let kind = message.r#type();
-                    if !self.initial || message.initial_events_end {
+                    if !self.in_initial_list || message.initial_events_end {
                         // The initial list is not in revision order, so the watch can resume only after it has ended.
                         self.request.from_revision = message.revision;
-                        self.initial = false;
+                        self.in_initial_list = false;
                     }
                     return Ok(Event { kind, object: message.object, initial_end: message.initial_events_end });
                 }
-                Ok(None) => self.cut(),
+                Ok(None) => self.switch_server(),
                 Err(status) => {
                     let failure = Failure::from_status(&status);
                     if failure.is_expired() || status.code() == tonic::Code::InvalidArgument {
                         return Err(failure);
                     }
-                    self.cut();
+                    self.switch_server();
                 }
             }
-            if self.initial {
+            if self.in_initial_list {
                 return Err(Failure::Connection(
                     "The watch was interrupted during the initial list; try again".to_owned(),
                 ));
@@ -89,9 +89,9 @@ impl<'a> Watch<'a> {
         }
     }
 
-    fn cut(&mut self) {
+    fn switch_server(&mut self) {
         self.stream = None;
-        self.session.servers.turn();
+        self.session.servers.switch_to_next_server();
     }
 }
 
@@ -99,62 +99,69 @@ impl<'a> Watch<'a> {
 ///
 /// # Errors
 /// Fails if more than one resource type or name is given, or if the watch fails.
-pub async fn run(with: (&Global, &Session), targets: &Targets, args: &GetArgs, format: &Format) -> Result<(), Failure> {
-    let (global, session) = with;
-    let single = Failure::local("you may only specify a single resource type");
-    let Some(resource) = targets.only().filter(|_| targets.named.len() < 2) else { return Err(single) };
-    let name = targets.named.first().map_or("", |(_, name)| name.as_str());
-    let following = follow(session, (resource, name), args, format);
-    match global.request_timeout.filter(|limit| !limit.is_zero()) {
-        // An explicit --request-timeout limits the whole watch. Reaching it is not an error.
-        Some(limit) => tokio::time::timeout(limit, following).await.unwrap_or(Ok(())),
-        None => following.await,
-    }
-}
-
-async fn follow(
-    session: &Session,
-    what: (&'static Resource, &str),
+pub async fn run(
+    context: (&GlobalOptions, &Session),
+    targets: &Targets,
     args: &GetArgs,
     format: &Format,
 ) -> Result<(), Failure> {
-    let (resource, name) = what;
+    let (global, session) = context;
+    let too_many_targets = Failure::local("you may only specify a single resource type");
+    let Some(resource) = targets.single_resource().filter(|_| targets.named.len() < 2) else {
+        return Err(too_many_targets);
+    };
+    let name = targets.named.first().map_or("", |(_, name)| name.as_str());
+    let printing = print_changes(session, (resource, name), args, format);
+    match global.request_timeout.filter(|limit| !limit.is_zero()) {
+        // An explicit --request-timeout limits the whole watch. Reaching it is not an error.
+        Some(limit) => tokio::time::timeout(limit, printing).await.unwrap_or(Ok(())),
+        None => printing.await,
+    }
+}
+
+async fn print_changes(
+    session: &Session,
+    target: (&'static Resource, &str),
+    args: &GetArgs,
+    format: &Format,
+) -> Result<(), Failure> {
+    let (resource, name) = target;
     if resource.kind == Kind::Event {
         return Err(Failure::local("events cannot be watched with `get`; use `fairlead events -w`"));
     }
     let mut filter = args.filter(session);
     if !name.is_empty() {
-        session.named(resource, name).await?;
+        session.get_by_name(resource, name).await?;
     }
     let mut watch = Watch::new(session, resource, &filter, name);
-    let mut others = rendered(session, resource, (&mut filter, name));
+    let mut source_watch = watch_source_objects(session, resource, &mut filter, name);
     let wide = matches!(format, Format::Table { wide: true });
-    let mut printer = Printer { session, table: Table::new(resource, args, wide), args, format, begun: false };
-    let mut initial = Vec::new();
-    let mut listing = 1 + usize::from(others.is_some());
+    let mut printer = Printer { session, table: Table::new(resource, args, wide), args, format, started: false };
+    let mut initial_objects = Vec::new();
+    let mut pending_lists = 1 + usize::from(source_watch.is_some());
     loop {
-        let event = match &mut others {
-            Some(others) => tokio::select! {
+        let event = match &mut source_watch {
+            Some(source_watch) => tokio::select! {
                 event = watch.next() => event?,
-                event = others.next() => event?,
+                event = source_watch.next() => event?,
             },
             None => watch.next().await?,
         };
-        let shown = match &event.object {
-            Some(object) => fetch::render(resource, object, &filter)?,
+        let objects = match &event.object {
+            Some(object) => fetch::to_display_objects(resource, object, &filter)?,
             None => Vec::new(),
         };
-        if listing == 0 {
-            printer.show(&shown, event.kind).await?;
+        if pending_lists == 0 {
+            printer.print_objects(&objects, event.kind).await?;
             continue;
         }
-        initial.extend(shown);
-        listing -= usize::from(event.initial_end);
-        if listing == 0 {
+        initial_objects.extend(objects);
+        pending_lists -= usize::from(event.initial_end);
+        if pending_lists == 0 {
             if !args.watch_only {
-                printer.show(&initial, EventType::Added).await?;
+                printer.print_objects(&initial_objects, EventType::Added).await?;
             }
-            initial.clear();
+            initial_objects.clear();
         }
     }
 }
@@ -162,15 +169,20 @@ async fn follow(
 /// Starts a second watch on the objects from which `resource` is derived, if any: Endpoints for EndpointSlices.
 ///
 /// That watch has no selectors. `filter` is applied to the rendered objects instead, and is narrowed to `name` here.
-fn rendered<'a>(session: &'a Session, resource: &Resource, (filter, name): (&mut Filter, &str)) -> Option<Watch<'a>> {
-    let from = resource.rendered_from()?;
-    let all = Filter { namespace: filter.namespace.clone(), ..Filter::default() };
+fn watch_source_objects<'a>(
+    session: &'a Session,
+    resource: &Resource,
+    filter: &mut Filter,
+    name: &str,
+) -> Option<Watch<'a>> {
+    let source = resource.rendered_from()?;
+    let unfiltered = Filter { namespace: filter.namespace.clone(), ..Filter::default() };
     let mut record = "";
     if !name.is_empty() {
         record = manifest::record_of_slice(name)?;
         filter.fields = format!("metadata.name={name}");
     }
-    Some(Watch::new(session, from, &all, record))
+    Some(Watch::new(session, source, &unfiltered, record))
 }
 
 struct Printer<'a> {
@@ -178,41 +190,41 @@ struct Printer<'a> {
     table: Table<'a>,
     args: &'a GetArgs,
     format: &'a Format,
-    begun: bool,
+    started: bool,
 }
 
 impl Printer<'_> {
-    async fn show(&mut self, objects: &[Shown], kind: EventType) -> Result<(), Failure> {
+    async fn print_objects(&mut self, objects: &[DisplayObject], kind: EventType) -> Result<(), Failure> {
         if objects.is_empty() {
             return Ok(());
         }
         let Format::Table { wide } = *self.format else {
             for object in objects {
-                let separator = if matches!(self.format, Format::Yaml) && self.begun { "---\n" } else { "" };
+                let separator = if matches!(self.format, Format::Yaml) && self.started { "---\n" } else { "" };
                 let event = || json!({"type": event_name(kind), "object": object.value});
                 let text = match self.format {
                     Format::Json if self.args.output_watch_events => format!("{}\n", event()),
-                    Format::Yaml if self.args.output_watch_events => output::yaml(&event())?,
+                    Format::Yaml if self.args.output_watch_events => output::to_yaml_string(&event())?,
                     Format::Columns(columns) => columns
-                        .render(std::slice::from_ref(object), !self.begun && !self.args.no_headers)
+                        .render(std::slice::from_ref(object), !self.started && !self.args.no_headers)
                         .map_err(Failure::Local)?,
                     other => other.render(std::slice::from_ref(object), true)?,
                 };
-                self.begun = true;
+                self.started = true;
                 print(&format!("{separator}{text}"))?;
             }
             return Ok(());
         };
-        let beside = self.session.beside(objects, wide).await?;
-        let mut rows = if self.begun { Vec::new() } else { self.table.header() };
-        let titles = rows.len();
-        rows.extend(objects.iter().map(|object| self.table.row(object, &beside)));
+        let related = self.session.fetch_table_context(objects, wide).await?;
+        let mut rows = if self.started { Vec::new() } else { self.table.header() };
+        let header_count = rows.len();
+        rows.extend(objects.iter().map(|object| self.table.row(object, &related)));
         if self.args.output_watch_events {
             for (index, row) in rows.iter_mut().enumerate() {
-                row.insert(0, if index < titles { "EVENT".to_owned() } else { event_name(kind).to_owned() });
+                row.insert(0, if index < header_count { "EVENT".to_owned() } else { event_name(kind).to_owned() });
             }
         }
-        self.begun = true;
+        self.started = true;
         print(&self.table.aligner.render(&rows))
     }
 }
@@ -232,10 +244,10 @@ fn event_name(kind: EventType) -> &'static str {
 ///
 /// # Errors
 /// Returns any error from the predicate or the watch.
-pub async fn until(
+pub async fn wait_until(
     watch: &mut Watch<'_>,
     deadline: Instant,
-    mut test: impl FnMut(Option<&Object>) -> Result<bool, Failure>,
+    mut predicate: impl FnMut(Option<&Object>) -> Result<bool, Failure>,
 ) -> Result<bool, Failure> {
     let mut current: Option<Object> = None;
     let mut listing = true;
@@ -250,7 +262,7 @@ pub async fn until(
             EventType::Bookmark | EventType::Unspecified => {}
         }
         listing &= !event.initial_end;
-        if !listing && test(current.as_ref())? {
+        if !listing && predicate(current.as_ref())? {
             return Ok(true);
         }
     }

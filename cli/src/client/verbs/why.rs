@@ -2,12 +2,12 @@
 
 use crate::client::Session;
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::findings::{TextOrJson, any_wrong};
 use crate::client::kinds::Resource;
 use crate::client::output::print;
-use crate::client::why::{Facts, Why, why};
-use crate::options::Global;
+use crate::client::why::{Diagnosis, ServiceFacts, diagnose_service};
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, Object};
@@ -27,28 +27,31 @@ pub struct WhyArgs {
 ///
 /// # Errors
 /// Fails if no server responds. Returns [`Failure::Silent`] if the diagnosis finds a problem.
-pub async fn run(global: &Global, args: &WhyArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> {
     let session = global.session()?;
     let path = args.service.trim_start_matches("service/").trim_start_matches("svc/");
     let (namespace, name) = path.split_once('/').unwrap_or((session.namespace.as_str(), path));
-    let facts = gather(&session, (namespace, name)).await?;
-    let found = why(&facts);
-    print(&args.output.choose(|| text(&facts, &found), || to_json(&facts, &found))?)?;
-    if any_wrong(found.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
+    let facts = collect_facts(&session, namespace, name).await?;
+    let diagnosis = diagnose_service(&facts);
+    print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
+    if any_wrong(diagnosis.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
 }
 
-async fn gather(session: &Session, (namespace, name): (&str, &str)) -> Result<Facts, Failure> {
-    let mut facts = Facts { namespace: namespace.to_owned(), name: name.to_owned(), ..Facts::default() };
-    let service = found(session.object(&Key::new(Kind::Service, namespace, name)).await)?;
+async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result<ServiceFacts, Failure> {
+    let mut facts = ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() };
+    let service = none_if_not_found(session.get_object(&Key::new(Kind::Service, namespace, name)).await)?;
     facts.service = service.as_ref().and_then(Object::as_service).cloned();
     if facts.service.is_none() {
-        let all = session.stored(Resource::of(Kind::Service), &everything("")).await?;
-        facts.others = all.iter().map(|one| format!("{}/{}", one.metadata().namespace, one.metadata().name)).collect();
+        let services = session.list_stored(Resource::of(Kind::Service), &unfiltered("")).await?;
+        facts.other_services = services
+            .iter()
+            .map(|object| format!("{}/{}", object.metadata().namespace, object.metadata().name))
+            .collect();
         return Ok(facts);
     }
-    let pods = session.stored(Resource::of(Kind::Pod), &everything(namespace)).await?;
+    let pods = session.list_stored(Resource::of(Kind::Pod), &unfiltered(namespace)).await?;
     facts.pods = pods.iter().filter_map(Object::as_pod).cloned().collect();
-    let endpoints = found(session.object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
+    let endpoints = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
     facts.endpoints = endpoints.as_ref().and_then(Object::as_endpoints).cloned();
     let status = session.servers.status().await?;
     (facts.nodes, facts.domain) = (status.nodes, status.cluster_domain);
@@ -62,35 +65,35 @@ async fn gather(session: &Session, (namespace, name): (&str, &str)) -> Result<Fa
     Ok(facts)
 }
 
-fn everything(namespace: &str) -> Filter {
-    Filter { namespace: namespace.to_owned(), chunk: CHUNK, ..Filter::default() }
+fn unfiltered(namespace: &str) -> Filter {
+    Filter { namespace: namespace.to_owned(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() }
 }
 
-fn found(object: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
-    match object {
+fn none_if_not_found(result: Result<Object, Failure>) -> Result<Option<Object>, Failure> {
+    match result {
         Err(failure) if failure.is_not_found() => Ok(None),
-        found => found.map(Some),
+        other => other.map(Some),
     }
 }
 
-fn text(facts: &Facts, found: &Why) -> String {
+fn render_text(facts: &ServiceFacts, diagnosis: &Diagnosis) -> String {
     let spec = facts.service.as_ref().and_then(|service| service.spec.clone()).unwrap_or_default();
     let addresses = spec.cluster_ips.join(", ");
     let kind = if spec.r#type.is_empty() { String::new() } else { format!(" ({} {addresses})", spec.r#type) };
     let mut text = format!("{}/{}{}\n", facts.namespace, facts.name, kind.replace(" )", ")"));
-    for finding in &found.findings {
+    for finding in &diagnosis.findings {
         text.push_str(&finding.render(false));
     }
-    text.push_str(&format!("Next: {}\n", found.next));
+    text.push_str(&format!("Next: {}\n", diagnosis.next_command));
     text
 }
 
-fn to_json(facts: &Facts, found: &Why) -> Value {
+fn to_json(facts: &ServiceFacts, diagnosis: &Diagnosis) -> Value {
     json!({
         "namespace": facts.namespace,
         "service": facts.name,
-        "works": !any_wrong(found.findings.iter()),
-        "findings": found.findings.iter().map(|finding| finding.to_json()).collect::<Vec<_>>(),
-        "next": found.next,
+        "works": !any_wrong(diagnosis.findings.iter()),
+        "findings": diagnosis.findings.iter().map(|finding| finding.to_json()).collect::<Vec<_>>(),
+        "next": diagnosis.next_command,
     })
 }

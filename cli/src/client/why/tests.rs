@@ -22,11 +22,11 @@ fn pod(name: &str, app: &str, ready: Value) -> Pod {
     manifest::decode(&value).unwrap().object.as_pod().unwrap().clone()
 }
 
-fn is_ready() -> Value {
+fn ready_condition() -> Value {
     json!({"type": "Ready", "status": "True"})
 }
 
-fn refused() -> Value {
+fn probe_failed_condition() -> Value {
     json!({"type": "Ready", "status": "False", "reason": "ReadinessProbeFailed", "message": "GET http://10.244.0.1:8080/: \nconnection refused"})
 }
 
@@ -43,56 +43,56 @@ fn endpoint(address: &str, ready: bool) -> Endpoint {
 }
 
 /// Returns an endpoint from a manually managed EndpointSlice, with a port called `name`.
-fn of_slice(name: &str) -> Endpoint {
-    let mut it = Endpoint { slice: "old-host".into(), pod_name: String::new(), ..endpoint("192.0.2.7", true) };
-    it.ports[0].name = name.into();
-    it
+fn slice_endpoint(name: &str) -> Endpoint {
+    let mut result = Endpoint { slice: "old-host".into(), pod_name: String::new(), ..endpoint("192.0.2.7", true) };
+    result.ports[0].name = name.into();
+    result
 }
 
 fn node(name: &str, acknowledged: u64) -> NodeProgress {
     NodeProgress { name: name.into(), live: true, acknowledged, mode: "nftables".into(), ..NodeProgress::default() }
 }
 
-fn plain() -> Value {
+fn cluster_ip_spec() -> Value {
     json!({"type": "ClusterIP", "clusterIP": "10.96.0.10", "clusterIPs": ["10.96.0.10"], "selector": {"app": "web"},
         "ports": [{"port": 80, "protocol": "TCP", "targetPort": 8080}]})
 }
 
 /// Returns the facts of a healthy Service.
-fn works() -> Facts {
-    Facts {
+fn healthy_facts() -> ServiceFacts {
+    ServiceFacts {
         namespace: "default".into(),
         name: "web".into(),
-        service: Some(service(plain())),
-        pods: vec![pod("a", "web", is_ready())],
+        service: Some(service(cluster_ip_spec())),
+        pods: vec![pod("a", "web", ready_condition())],
         endpoints: Some(Endpoints { endpoints: vec![endpoint("10.244.0.1", true)], ..Endpoints::default() }),
         nodes: vec![node("n1", 60), node("n2", 60)],
         domain: "cluster.test".into(),
-        ..Facts::default()
+        ..ServiceFacts::default()
     }
 }
 
 /// Returns the text and details of the first failure (empty if there is none), and the next command.
-fn first(facts: &Facts) -> (String, String, String) {
-    let why = why(facts);
-    let wrong = why.findings.iter().find(|finding| finding.level == Level::Wrong);
+fn first_failure(facts: &ServiceFacts) -> (String, String, String) {
+    let diagnosis = diagnose_service(facts);
+    let failure = diagnosis.findings.iter().find(|finding| finding.level == Level::Wrong);
     (
-        wrong.map(|finding| finding.text.clone()).unwrap_or_default(),
-        wrong.map(|finding| finding.details.join("\n")).unwrap_or_default(),
-        why.next,
+        failure.map(|finding| finding.text.clone()).unwrap_or_default(),
+        failure.map(|finding| finding.details.join("\n")).unwrap_or_default(),
+        diagnosis.next_command,
     )
 }
 
-fn with(change: impl FnOnce(&mut Facts)) -> Facts {
-    let mut facts = works();
+fn facts_with(change: impl FnOnce(&mut ServiceFacts)) -> ServiceFacts {
+    let mut facts = healthy_facts();
     change(&mut facts);
     facts
 }
 
-fn with_spec(changed: Value) -> Facts {
-    with(|facts| {
-        let mut spec = plain();
-        for (key, value) in changed.as_object().unwrap() {
+fn facts_with_spec(overrides: Value) -> ServiceFacts {
+    facts_with(|facts| {
+        let mut spec = cluster_ip_spec();
+        for (key, value) in overrides.as_object().unwrap() {
             spec[key] = value.clone();
         }
         facts.service = Some(service(spec));
@@ -101,48 +101,51 @@ fn with_spec(changed: Value) -> Facts {
 
 #[test]
 fn reports_first_failure_and_next_command() {
-    let named = || with_spec(json!({"ports": [{"port": 80, "protocol": "TCP", "targetPort": "http"}]}));
-    let dual = || {
-        with_spec(
+    let named_port = || facts_with_spec(json!({"ports": [{"port": 80, "protocol": "TCP", "targetPort": "http"}]}));
+    let dual_stack = || {
+        facts_with_spec(
             json!({"clusterIPs": ["10.96.0.10", "fd00:96::a"], "ipFamilies": ["IPv4", "IPv6"], "ipFamilyPolicy": "PreferDualStack"}),
         )
     };
-    let unready = |facts: &mut Facts| facts.endpoints.as_mut().unwrap().endpoints[0] = endpoint("10.244.0.1", false);
-    let rows: Vec<(Facts, &str, &str, &str)> = vec![
-        (works(), "", "", "fairlead trace n1 default/web:80/tcp --node n1"),
+    let mark_unready =
+        |facts: &mut ServiceFacts| facts.endpoints.as_mut().unwrap().endpoints[0] = endpoint("10.244.0.1", false);
+    let rows: Vec<(ServiceFacts, &str, &str, &str)> = vec![
+        (healthy_facts(), "", "", "fairlead trace n1 default/web:80/tcp --node n1"),
         (
-            with(|facts| {
+            facts_with(|facts| {
                 facts.service = None;
-                facts.others = vec!["team/web".into(), "default/webb".into(), "default/db".into()];
+                facts.other_services = vec!["team/web".into(), "default/webb".into(), "default/db".into()];
             }),
             "Service web not found in namespace default",
             "similar Services: team/web, default/webb",
             "fairlead why web -n team",
         ),
         (
-            with(|facts| facts.service = None),
+            facts_with(|facts| facts.service = None),
             "Service web not found in namespace default",
             "",
             "fairlead get services -n default",
         ),
         (
-            with(|facts| facts.pods = vec![pod("a", "webb", is_ready()), pod("b", "db", is_ready())]),
+            facts_with(|facts| {
+                facts.pods = vec![pod("a", "webb", ready_condition()), pod("b", "db", ready_condition())]
+            }),
             "selector app=web matches none of the 2 pod(s) in namespace default",
             "closest match: pod a has app=webb instead of app=web",
             "fairlead get pods -n default --show-labels",
         ),
-        (with(|facts| facts.pods.clear()), "matches none of the 0 pod(s)", "", "fairlead get pods -A -l app=web"),
+        (facts_with(|facts| facts.pods.clear()), "matches none of the 0 pod(s)", "", "fairlead get pods -A -l app=web"),
         (
-            with(|facts| {
-                facts.pods = vec![pod("a", "web", refused())];
-                unready(facts);
+            facts_with(|facts| {
+                facts.pods = vec![pod("a", "web", probe_failed_condition())];
+                mark_unready(facts);
             }),
             "selector app=web matches 1 pod(s), but none is ready",
             "pod a: ReadinessProbeFailed: GET http://10.244.0.1:8080/: connection refused",
             "fairlead describe pod a -n default",
         ),
         (
-            with(|facts| {
+            facts_with(|facts| {
                 let endpoint = &mut facts.endpoints.as_mut().unwrap().endpoints[0];
                 (endpoint.ready, endpoint.lost) = (false, true);
             }),
@@ -151,7 +154,7 @@ fn reports_first_failure_and_next_command() {
             "fairlead describe node n1",
         ),
         (
-            with(|facts| {
+            facts_with(|facts| {
                 let endpoint = &mut facts.endpoints.as_mut().unwrap().endpoints[0];
                 (endpoint.ready, endpoint.terminating) = (false, true);
             }),
@@ -160,28 +163,28 @@ fn reports_first_failure_and_next_command() {
             "fairlead describe node n1",
         ),
         (
-            with(|facts| facts.endpoints.as_mut().unwrap().endpoints[0].weight = Some(0)),
+            facts_with(|facts| facts.endpoints.as_mut().unwrap().endpoints[0].weight = Some(0)),
             "all ready endpoints have weight 0",
             "",
             "fairlead annotate pods -n default -l app=web fairlead.io/weight-",
         ),
         (
-            named(),
+            named_port(),
             "Service port 80 targets the named port \"http\" (TCP), which is missing from 1 of 1 selected \
                  pods; their named ports: web (TCP)",
             "",
             "fairlead describe pod a -n default",
         ),
         (
-            dual(),
+            dual_stack(),
             "no ready endpoint has an IPv6 address, so connections to fd00:96::a are refused",
             "",
             "fairlead get endpoints web -n default -o yaml",
         ),
-        (with_spec(json!({"selector": {}})), "", "", "fairlead trace n1 default/web:80/tcp --node n1"),
+        (facts_with_spec(json!({"selector": {}})), "", "", "fairlead trace n1 default/web:80/tcp --node n1"),
         (
             {
-                let mut facts = with_spec(json!({"selector": {}}));
+                let mut facts = facts_with_spec(json!({"selector": {}}));
                 facts.endpoints = None;
                 facts
             },
@@ -191,8 +194,8 @@ fn reports_first_failure_and_next_command() {
         ),
         (
             {
-                let mut facts = with_spec(json!({"selector": {}}));
-                facts.endpoints.as_mut().unwrap().endpoints = vec![of_slice("pg")];
+                let mut facts = facts_with_spec(json!({"selector": {}}));
+                facts.endpoints.as_mut().unwrap().endpoints = vec![slice_endpoint("pg")];
                 facts
             },
             "Service port 80 needs an endpoint port named \"\" (TCP); the endpoints' ports: \"pg\" (TCP)",
@@ -200,70 +203,75 @@ fn reports_first_failure_and_next_command() {
             "fairlead get endpointslices -n default -o yaml",
         ),
         (
-            with(|facts| {
+            facts_with(|facts| {
                 facts.pods.clear();
-                facts.endpoints.as_mut().unwrap().endpoints = vec![of_slice("")];
+                facts.endpoints.as_mut().unwrap().endpoints = vec![slice_endpoint("")];
             }),
             "",
             "",
             "fairlead trace n1 default/web:80/tcp --node n1",
         ),
         (
-            with(|facts| facts.nodes[1].acknowledged = 40),
+            facts_with(|facts| facts.nodes[1].acknowledged = 40),
             "1 of 2 nodes may not be serving the Service correctly",
             "node n2 is at revision 40, but the Service last changed at revision 50",
             "fairlead check",
         ),
         (
-            with(|facts| facts.nodes[1].error = "Operation not permitted".into()),
+            facts_with(|facts| facts.nodes[1].error = "Operation not permitted".into()),
             "1 of 2 nodes",
             "node n2: Operation not permitted",
             "fairlead check",
         ),
         (
-            with(|facts| facts.nodes[0].live = false),
+            facts_with(|facts| facts.nodes[0].live = false),
             "1 of 2 nodes",
             "node n1 has stopped sending heartbeats and may still be using the rules of revision 60",
             "fairlead check",
         ),
         (
-            with(|facts| {
+            facts_with(|facts| {
                 facts.drift.insert("n1".into(), 3);
             }),
             "1 of 2 nodes",
             "node n1: another program changed the kernel rules (3 difference(s))",
             "fairlead check",
         ),
-        (with(|facts| facts.nodes.clear()), "no node has an agent", "", "fairlead check"),
+        (facts_with(|facts| facts.nodes.clear()), "no node has an agent", "", "fairlead check"),
     ];
     for (facts, text, details, next) in rows {
-        let (found, told, then) = first(&facts);
-        assert!(found.contains(text) && found.is_empty() == text.is_empty(), "{found:?} for {text:?}");
-        assert_eq!(told, details, "{found}");
-        assert_eq!(then, next, "{found}");
+        let (actual_text, actual_details, actual_next) = first_failure(&facts);
+        assert!(
+            actual_text.contains(text) && actual_text.is_empty() == text.is_empty(),
+            "{actual_text:?} for {text:?}"
+        );
+        assert_eq!(actual_details, details, "{actual_text}");
+        assert_eq!(actual_next, next, "{actual_text}");
     }
 }
 
 #[test]
 fn notes_are_not_failures() {
-    let texts =
-        |facts: &Facts| why(facts).findings.into_iter().map(|finding| finding.text).collect::<Vec<_>>().join("\n");
-    let local =
-        with_spec(json!({"type": "NodePort", "internalTrafficPolicy": "Local", "externalTrafficPolicy": "Local"}));
-    let said = texts(&local);
-    assert!(said.contains("ClusterIP traffic is dropped on nodes without a ready endpoint (n2)"), "{said}");
-    assert!(said.contains("external traffic is dropped on nodes without a ready endpoint (n2)"), "{said}");
-    assert_eq!(first(&local).0, "");
-    let said = texts(&works());
-    assert!(said.contains("DNS: web.default.svc.cluster.test resolves to 10.96.0.10"), "{said}");
-    let half = with(|facts| facts.pods.push(pod("b", "web", refused())));
-    assert!(texts(&half).contains("1 of 2 selected pods are ready"), "{}", texts(&half));
-    let alias = with_spec(
+    let texts = |facts: &ServiceFacts| {
+        diagnose_service(facts).findings.into_iter().map(|finding| finding.text).collect::<Vec<_>>().join("\n")
+    };
+    let local = facts_with_spec(
+        json!({"type": "NodePort", "internalTrafficPolicy": "Local", "externalTrafficPolicy": "Local"}),
+    );
+    let output = texts(&local);
+    assert!(output.contains("ClusterIP traffic is dropped on nodes without a ready endpoint (n2)"), "{output}");
+    assert!(output.contains("external traffic is dropped on nodes without a ready endpoint (n2)"), "{output}");
+    assert_eq!(first_failure(&local).0, "");
+    let output = texts(&healthy_facts());
+    assert!(output.contains("DNS: web.default.svc.cluster.test resolves to 10.96.0.10"), "{output}");
+    let half_ready = facts_with(|facts| facts.pods.push(pod("b", "web", probe_failed_condition())));
+    assert!(texts(&half_ready).contains("1 of 2 selected pods are ready"), "{}", texts(&half_ready));
+    let alias = facts_with_spec(
         json!({"type": "ExternalName", "externalName": "db.example.com", "clusterIP": "", "clusterIPs": [], "ports": []}),
     );
     assert!(texts(&alias).contains("is a DNS alias for db.example.com"), "{}", texts(&alias));
-    assert_eq!(why(&alias).next, "fairlead describe service web -n default");
-    let headless = with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
+    assert_eq!(diagnose_service(&alias).next_command, "fairlead describe service web -n default");
+    let headless = facts_with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
     assert!(
         texts(&headless).contains("DNS: web.default.svc.cluster.test resolves to 10.244.0.1"),
         "{}",
@@ -273,7 +281,7 @@ fn notes_are_not_failures() {
 
 #[test]
 fn failing_host_condition_applies_only_to_affected_services() {
-    let reporting = |state: HostConditionState, services: Vec<String>| {
+    let facts_with_condition = |state: HostConditionState, services: Vec<String>| {
         let condition = HostCondition {
             r#type: "ServiceRouteAvailable".into(),
             state: state.into(),
@@ -282,35 +290,40 @@ fn failing_host_condition_applies_only_to_affected_services() {
             fix: "ip route add 10.96.0.0/12 dev eth0".into(),
             services,
         };
-        with(|facts| facts.nodes[1].host_conditions = vec![condition])
+        facts_with(|facts| facts.nodes[1].host_conditions = vec![condition])
     };
-    let others = |count: usize| (0..count).map(|index| format!("team/s{index}")).collect::<Vec<_>>();
-    for services in [Vec::new(), vec!["default/web".into()], others(100)] {
-        let (text, _, next) = first(&reporting(HostConditionState::Failing, services));
+    let other_services = |count: usize| (0..count).map(|index| format!("team/s{index}")).collect::<Vec<_>>();
+    for services in [Vec::new(), vec!["default/web".into()], other_services(100)] {
+        let (text, _, next) = first_failure(&facts_with_condition(HostConditionState::Failing, services));
         assert_eq!(text, "ServiceRouteAvailable fails on node n2 (NoRoute): no route to 10.96.0.0/12");
         assert_eq!(next, "ip route add 10.96.0.0/12 dev eth0");
     }
-    assert_eq!(first(&reporting(HostConditionState::Failing, others(99))).0, "");
-    assert_eq!(first(&reporting(HostConditionState::Warning, Vec::new())).0, "");
-    let unknown = why(&reporting(HostConditionState::Unknown, Vec::new())).findings;
-    assert!(unknown.iter().any(|one| one.level == Level::Warn && one.text.ends_with("on n1, n2")), "{unknown:?}");
+    assert_eq!(first_failure(&facts_with_condition(HostConditionState::Failing, other_services(99))).0, "");
+    assert_eq!(first_failure(&facts_with_condition(HostConditionState::Warning, Vec::new())).0, "");
+    let unknown = diagnose_service(&facts_with_condition(HostConditionState::Unknown, Vec::new())).findings;
+    assert!(
+        unknown.iter().any(|finding| finding.level == Level::Warn && finding.text.ends_with("on n1, n2")),
+        "{unknown:?}"
+    );
 }
 
 #[test]
 fn truncates_long_pod_lists() {
-    let many = with(|facts| {
-        facts.pods = (0..9).map(|n| pod(&format!("p{n}"), "web", refused())).collect();
+    let many = facts_with(|facts| {
+        facts.pods = (0..9).map(|n| pod(&format!("p{n}"), "web", probe_failed_condition())).collect();
         facts.endpoints = None;
     });
-    let (_, details, next) = first(&many);
-    assert_eq!(details.lines().count(), NAMED + 1, "{details}");
+    let (_, details, next) = first_failure(&many);
+    assert_eq!(details.lines().count(), MAX_LISTED + 1, "{details}");
     assert!(details.ends_with("and 4 more"), "{details}");
     assert_eq!(next, "fairlead describe pod p0 -n default");
 }
 
 #[test]
 fn computes_edit_distance() {
-    for (one, other, count) in [("", "", 0), ("web", "web", 0), ("web", "webb", 1), ("web", "wbe", 2), ("abc", "", 3)] {
-        assert_eq!(edits(one, other), count, "{one} {other}");
+    for (left, right, distance) in
+        [("", "", 0), ("web", "web", 0), ("web", "webb", 1), ("web", "wbe", 2), ("abc", "", 3)]
+    {
+        assert_eq!(edit_distance(left, right), distance, "{left} {right}");
     }
 }

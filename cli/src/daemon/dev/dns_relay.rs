@@ -38,9 +38,9 @@ async fn relay_udp(socket: Arc<UdpSocket>, server: SocketAddr) {
         let socket = socket.clone();
         tokio::spawn(timeout(TIMEOUT, async move {
             let _permit = permit;
-            let any: IpAddr =
+            let wildcard: IpAddr =
                 if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-            let upstream = UdpSocket::bind((any, 0)).await?;
+            let upstream = UdpSocket::bind((wildcard, 0)).await?;
             upstream.connect(server).await?;
             upstream.send(&message).await?;
             message.clear();

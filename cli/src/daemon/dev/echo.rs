@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Starts the server on a free port in this process's network namespace, and returns its address.
-pub fn serve_here(ip: IpAddr) -> anyhow::Result<SocketAddr> {
+pub fn start_on_host(ip: IpAddr) -> anyhow::Result<SocketAddr> {
     let listener = TcpListener::bind((ip, 0)).context("failed to start the echo pod")?;
     let address = listener.local_addr()?;
     std::thread::Builder::new().name("echo".into()).spawn(move || serve(&listener))?;
@@ -15,7 +15,7 @@ pub fn serve_here(ip: IpAddr) -> anyhow::Result<SocketAddr> {
 }
 
 /// Starts the server on a dedicated thread that enters the network namespace `netns`.
-pub fn serve_in(netns: &Path, address: SocketAddr) -> anyhow::Result<()> {
+pub fn start_in_namespace(netns: &Path, address: SocketAddr) -> anyhow::Result<()> {
     let namespace = std::fs::File::open(netns).with_context(|| format!("failed to open {}", netns.display()))?;
     let (bound, result) = std::sync::mpsc::channel();
     std::thread::Builder::new().name("echo".into()).spawn(move || {
@@ -38,15 +38,15 @@ pub fn serve_in(netns: &Path, address: SocketAddr) -> anyhow::Result<()> {
 fn serve(listener: &TcpListener) {
     for stream in listener.incoming().flatten() {
         // Connections are served one at a time with a short timeout, which is enough for a demo.
-        let _ = answer(stream);
+        let _ = respond(stream);
     }
 }
 
-fn answer(mut stream: TcpStream) -> std::io::Result<()> {
+fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     stream.set_read_timeout(Some(Duration::from_millis(500)))?;
     let mut request = [0; 4096];
-    let read = stream.read(&mut request)?;
-    let line = String::from_utf8_lossy(&request[..read]).lines().next().unwrap_or_default().to_owned();
+    let length = stream.read(&mut request)?;
+    let line = String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned();
     let body = format!("echo: {line} from {}\n", stream.peer_addr()?);
     write!(
         stream,

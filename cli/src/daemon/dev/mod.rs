@@ -8,9 +8,9 @@ mod echo;
 mod exec;
 mod netns;
 
-use crate::daemon::signals;
+use crate::daemon::cancel_on_signal;
 use crate::dev_discovery;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use crate::options::service_cidr::service_cidr;
 use crate::telemetry::Settings;
 use crate::{client, telemetry};
@@ -96,7 +96,7 @@ enum DevCommand {
 }
 
 /// The data plane of this instance: its mode, network namespace and addresses.
-struct Plane {
+struct DevDataplane {
     mode: Mode,
     /// The dedicated network namespace, if any. It must be removed explicitly.
     netns: Option<netns::Namespace>,
@@ -107,7 +107,7 @@ struct Plane {
 }
 
 /// Runs `dev exec`, or the development cluster until a signal stops it.
-pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
+pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<()> {
     if let Some(DevCommand::Exec(command)) = &args.command {
         anyhow::ensure!(
             (global.config.is_none() || global.config_from_env) && global.namespace.is_none(),
@@ -115,7 +115,7 @@ pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
         );
         return exec::run(command);
     }
-    let begun = Instant::now();
+    let start_time = Instant::now();
     let telemetry = telemetry::start(&Settings {
         filter: "warn,openraft=error",
         format: global.log_format.unwrap_or_default(),
@@ -126,97 +126,100 @@ pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
     let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
     std::fs::create_dir_all(&data_dir)
         .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;
-    let cancel = signals()?;
+    let cancel = cancel_on_signal()?;
     let (started, ready) = oneshot::channel();
-    let server = tokio::spawn(fairlead_server::run(server_config(&args, &data_dir)?, cancel.clone(), Some(started)));
+    let mut options = fairlead_server::RunOptions::default();
+    options.find_overlaps = (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps);
+    let config = server_config(&args, &data_dir)?;
+    let server = tokio::spawn(fairlead_server::run_with(config, options, cancel.clone(), Some(started)));
     if ready.await.is_err() {
         return server.await?.context("server");
     }
-    let plane = plane(&args).await?;
-    let result = run(&args, &data_dir, &plane, (begun, &cancel)).await;
+    let dataplane = set_up_dataplane(&args).await?;
+    let result = run(&args, &data_dir, &dataplane, (start_time, &cancel)).await;
     cancel.cancel();
-    let ended = server.await?;
-    if let Some(netns) = plane.netns {
+    let exit_result = server.await?;
+    if let Some(netns) = dataplane.netns {
         netns.remove().await;
     }
-    telemetry.end().await;
+    telemetry.shutdown().await;
     result?;
-    ended.context("server")
+    exit_result.context("server")
 }
 
 async fn run(
     args: &DevArgs,
     data_dir: &Path,
-    plane: &Plane,
-    life: (Instant, &CancellationToken),
+    dataplane: &DevDataplane,
+    lifecycle: (Instant, &CancellationToken),
 ) -> anyhow::Result<()> {
-    let (begun, cancel) = life;
-    let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, plane), cancel.clone()));
+    let (start_time, cancel) = lifecycle;
+    let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, dataplane), cancel.clone()));
     let config = data_dir.join("client.yaml");
     client::write_client_config(&config, &[args.listen_grpc.to_string()])?;
     client::write_kubeconfig(&data_dir.join(KUBECONFIG), args.listen_https)?;
-    let netns = plane.netns.as_ref().map(netns::Namespace::path);
+    let netns = dataplane.netns.as_ref().map(netns::Namespace::path);
     if let Some(netns) = &netns {
         dns_relay::start(netns, args.listen_dns)?;
     }
     let announced = dev_discovery::announce(&dev_discovery::Instance { server: args.listen_grpc, netns });
     let vip = tokio::select! {
         () = cancel.cancelled() => return Ok(()),
-        seeded = seed(args, plane) => seeded?,
+        seeded = create_echo_service(args, dataplane) => seeded?,
     };
     println!(
         "ready in {:.2} s: data in {}, data plane {}",
-        begun.elapsed().as_secs_f64(),
+        start_time.elapsed().as_secs_f64(),
         data_dir.display(),
-        describe(plane)
+        describe_dataplane(dataplane)
     );
-    banner(args, plane, &config, vip.as_deref());
+    print_banner(args, dataplane, &config, vip.as_deref());
     match announced {
-        Ok(()) if plane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
+        Ok(()) if dataplane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
         Ok(()) => println!("{DISCOVERY_HINT}"),
         Err(error) => println!("Commands reach this instance only with --config. Is another one running? ({error})"),
     }
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
-        ended = agent => {
+        exit_result = agent => {
             cancel.cancel();
-            ended?.context("agent")
+            exit_result?.context("agent")
         }
     }
 }
 
-fn banner(args: &DevArgs, plane: &Plane, config: &Path, vip: Option<&str>) {
+fn print_banner(args: &DevArgs, dataplane: &DevDataplane, config: &Path, vip: Option<&str>) {
     println!("  fairlead --config {} get svc", config.display());
     println!("  kubectl --kubeconfig {} get svc", config.with_file_name(KUBECONFIG).display());
     let Some(vip) = vip else { return };
     println!("  dig +short -p {} @{} echo.default.svc.cluster.local", args.listen_dns.port(), args.listen_dns.ip());
-    match &plane.netns {
+    match &dataplane.netns {
         Some(netns) => println!("  ip netns exec {} curl -s http://{vip}/", netns.name()),
-        None if plane.mode == Mode::DryRun => {
+        None if dataplane.mode == Mode::DryRun => {
             println!("  fairlead --config {} dataplane list -o rules", config.display())
         }
         None => println!("  curl -s http://{vip}/"),
     }
 }
 
-fn describe(plane: &Plane) -> String {
-    match (&plane.netns, plane.mode) {
+fn describe_dataplane(dataplane: &DevDataplane) -> String {
+    match (&dataplane.netns, dataplane.mode) {
         (Some(netns), mode) => format!("{mode} in network namespace {}", netns.name()),
         (None, Mode::DryRun) => "rendered only (dry-run)".to_owned(),
         (None, mode) => format!("{mode} on this host"),
     }
 }
 
-async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
-    let root = nix::unistd::geteuid().is_root();
+async fn set_up_dataplane(args: &DevArgs) -> anyhow::Result<DevDataplane> {
+    let is_root = nix::unistd::geteuid().is_root();
     let mode: Mode = args.mode.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    if mode == Mode::DryRun || (mode == Mode::Auto && !root) || args.netns == Netns::Host {
+    if mode == Mode::DryRun || (mode == Mode::Auto && !is_root) || args.netns == Netns::Host {
         let mode = fairlead_agent::resolve_mode(mode, None).await?;
-        let echo = if args.empty { SocketAddr::new(loopback, 0) } else { echo::serve_here(loopback)? };
-        return Ok(Plane { mode, netns: None, node_ips: vec![loopback], echo: vec![echo] });
+        let echo = if args.empty { SocketAddr::new(loopback, 0) } else { echo::start_on_host(loopback)? };
+        return Ok(DevDataplane { mode, netns: None, node_ips: vec![loopback], echo: vec![echo] });
     }
-    anyhow::ensure!(root, "creating a network namespace needs root; run as root or use --mode dry-run");
+    anyhow::ensure!(is_root, "creating a network namespace needs root; run as root or use --mode dry-run");
     let namespace =
         netns::Namespace::create(&format!("fairlead-dev-{}", std::process::id()), args.service_cidr).await?;
     let mode = match fairlead_agent::resolve_mode(mode, Some(namespace.path())).await {
@@ -227,16 +230,16 @@ async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
         }
     };
     // One address per Service IP family, in the same order, because an endpoint must match its Service's family.
-    let of_each = |v4: Ipv4Addr, v6: Ipv6Addr| -> Vec<IpAddr> {
+    let per_family = |v4: Ipv4Addr, v6: Ipv6Addr| -> Vec<IpAddr> {
         args.service_cidr.iter().map(|cidr| if cidr.addr().is_ipv4() { v4.into() } else { v6.into() }).collect()
     };
-    let node_ips = of_each(netns::NODE_IP, netns::NODE_IPV6);
-    let pod_ips = of_each(netns::POD_IP, netns::POD_IPV6);
+    let node_ips = per_family(netns::NODE_IP, netns::NODE_IPV6);
+    let pod_ips = per_family(netns::POD_IP, netns::POD_IPV6);
     let echo: Vec<SocketAddr> = pod_ips.into_iter().map(|ip| SocketAddr::new(ip, 8080)).collect();
     for address in echo.iter().filter(|_| !args.empty) {
-        echo::serve_in(&namespace.path(), *address)?;
+        echo::start_in_namespace(&namespace.path(), *address)?;
     }
-    Ok(Plane { mode, netns: Some(namespace), node_ips, echo })
+    Ok(DevDataplane { mode, netns: Some(namespace), node_ips, echo })
 }
 
 fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_server::Config> {
@@ -260,51 +263,53 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
         node_ports: (30_000, 32_767),
         cluster_domain: CLUSTER_DOMAIN.into(),
         dns_stale: StalePolicy::ServeStale,
-        render_metrics: telemetry::metrics(&[fairlead_server::metrics::METRICS, fairlead_agent::metrics::METRICS])?,
+        render_metrics: telemetry::install_metrics(&[
+            fairlead_server::metrics::METRICS,
+            fairlead_agent::metrics::METRICS,
+        ])?,
         limits: Limits::default(),
         backups: None,
         tls: None,
         join: None,
         opened: None,
-        find_overlaps: (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps),
     })
 }
 
-fn agent_config(args: &DevArgs, data_dir: &Path, plane: &Plane) -> fairlead_agent::Config {
+fn agent_config(args: &DevArgs, data_dir: &Path, dataplane: &DevDataplane) -> fairlead_agent::Config {
     fairlead_agent::Config {
         node_name: NAME.into(),
         servers: vec![args.listen_grpc.to_string()],
-        mode: plane.mode,
+        mode: dataplane.mode,
         state_dir: data_dir.join("agent"),
-        node_ip: plane.node_ips.first().copied(),
-        other_node_ip: plane.node_ips.get(1).copied(),
+        node_ip: dataplane.node_ips.first().copied(),
+        other_node_ip: dataplane.node_ips.get(1).copied(),
         renew_seconds: 1,
         grace_seconds: 5,
-        netns: plane.netns.as_ref().map(netns::Namespace::path),
+        netns: dataplane.netns.as_ref().map(netns::Namespace::path),
         ..fairlead_agent::Config::default()
     }
 }
 
 /// Applies the echo Pod and Service, unless `--empty` is set, and waits until the node is programmed. Returns the
 /// Service's ClusterIP.
-async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
+async fn create_echo_service(args: &DevArgs, dataplane: &DevDataplane) -> anyhow::Result<Option<String>> {
     let endpoint = format!("http://{}", args.listen_grpc);
     let mut objects = ObjectsClient::connect(endpoint.clone()).await?;
     let mut cluster = ClusterClient::connect(endpoint).await?;
     let mut vip = None;
     let mut revision = 0;
     if !args.empty {
-        for manifest in seeds(plane) {
+        for manifest in echo_manifests(dataplane) {
             let input = Input { form: Some(input::Form::ManifestJson(manifest.to_string())) };
             let request = ApplyRequest { input: Some(input), options: Some(WriteOptions::default()) };
-            let mut answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            let mut response = retry(|| objects.clone().apply_once(request.clone())).await;
             // An earlier run may have left the pod with another port, which is immutable.
-            if manifest["kind"] == "Pod" && answer.is_err() && delete_echo_pod(&mut objects).await.is_ok() {
-                answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            if manifest["kind"] == "Pod" && response.is_err() && delete_echo_pod(&mut objects).await.is_ok() {
+                response = retry(|| objects.clone().apply_once(request.clone())).await;
             }
-            let answer = answer?;
-            revision = answer.revision;
-            if let Some(service) = answer.object.as_ref().and_then(|object| object.as_service()) {
+            let response = response?;
+            revision = response.revision;
+            if let Some(service) = response.object.as_ref().and_then(|object| object.as_service()) {
                 vip = service.spec.as_ref().map(|spec| spec.cluster_ip.clone());
             }
         }
@@ -312,9 +317,9 @@ async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
     let deadline = Instant::now() + Duration::from_secs(10);
     while Instant::now() < deadline {
         let request = WaitProgrammedRequest { revision, timeout_ms: 10_000 };
-        let answer = cluster.wait_programmed(request).await?.into_inner();
+        let response = cluster.wait_programmed(request).await?.into_inner();
         let endpoint_ready = args.empty || endpoint_is_ready(&mut objects).await?;
-        if answer.programmed && answer.nodes > 0 && endpoint_ready {
+        if response.programmed && response.nodes > 0 && endpoint_ready {
             return Ok(vip);
         }
         revision = 0;
@@ -354,7 +359,7 @@ async fn retry<T, F: Future<Output = Result<T, tonic::Status>>>(attempt: impl Fn
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
         match attempt().await {
-            Ok(done) => return Ok(done),
+            Ok(value) => return Ok(value),
             Err(status) if status.code() == tonic::Code::InvalidArgument || Instant::now() > deadline => {
                 return Err(status.into());
             }
@@ -363,9 +368,9 @@ async fn retry<T, F: Future<Output = Result<T, tonic::Status>>>(attempt: impl Fn
     }
 }
 
-fn seeds(plane: &Plane) -> [serde_json::Value; 2] {
-    let port = plane.echo.first().map_or(0, SocketAddr::port);
-    let ips: Vec<String> = plane.echo.iter().map(|one| one.ip().to_string()).collect();
+fn echo_manifests(dataplane: &DevDataplane) -> [serde_json::Value; 2] {
+    let port = dataplane.echo.first().map_or(0, SocketAddr::port);
+    let ips: Vec<String> = dataplane.echo.iter().map(|address| address.ip().to_string()).collect();
     let families = if ips.len() > 1 { "PreferDualStack" } else { "SingleStack" };
     [
         serde_json::json!({

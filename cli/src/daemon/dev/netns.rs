@@ -32,8 +32,8 @@ impl Namespace {
     pub async fn create(name: &str, service_cidrs: Cidrs) -> anyhow::Result<Self> {
         let namespace = Self { name: name.to_owned() };
         let path = namespace.path();
-        let made = tokio::task::spawn_blocking(move || make(&path)).await?;
-        made.with_context(|| format!("failed to create the network namespace {name}"))?;
+        let created = tokio::task::spawn_blocking(move || create_namespace_file(&path)).await?;
+        created.with_context(|| format!("failed to create the network namespace {name}"))?;
         if let Err(error) = enter_and_configure(namespace.path(), service_cidrs).await {
             namespace.remove().await;
             return Err(error);
@@ -63,17 +63,17 @@ impl Namespace {
 ///
 /// rtnetlink's helper is not used because it forks. The child's exit would run the destructors of this process's
 /// libraries, and RocksDB's destructors crash there.
-fn make(path: &Path) -> anyhow::Result<()> {
+fn create_namespace_file(path: &Path) -> anyhow::Result<()> {
     let directory = path.parent().context("the namespace path has no parent directory")?;
     std::fs::create_dir_all(directory)?;
-    share(directory)?;
+    make_shared_mount(directory)?;
     std::fs::File::options().write(true).create_new(true).open(path)?;
-    let here = path.to_owned();
-    let entered = std::thread::Builder::new().name("netns".into()).spawn(move || {
+    let target = path.to_owned();
+    let thread = std::thread::Builder::new().name("netns".into()).spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET)?;
-        mount(Some("/proc/thread-self/ns/net"), &here, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+        mount(Some("/proc/thread-self/ns/net"), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>)
     })?;
-    let mounted = entered.join().unwrap_or(Err(nix::Error::EINVAL));
+    let mounted = thread.join().unwrap_or(Err(nix::Error::EINVAL));
     if mounted.is_err() {
         let _ = std::fs::remove_file(path);
     }
@@ -81,24 +81,25 @@ fn make(path: &Path) -> anyhow::Result<()> {
 }
 
 /// Makes `directory` a shared mount, as `ip netns` does, so that mounts in it propagate to every mount namespace.
-fn share(directory: &Path) -> nix::Result<()> {
-    let shared = || mount(None::<&str>, directory, None::<&str>, MsFlags::MS_SHARED | MsFlags::MS_REC, None::<&str>);
-    shared().or_else(|_| {
+fn make_shared_mount(directory: &Path) -> nix::Result<()> {
+    let mark_shared =
+        || mount(None::<&str>, directory, None::<&str>, MsFlags::MS_SHARED | MsFlags::MS_REC, None::<&str>);
+    mark_shared().or_else(|_| {
         mount(Some(directory), directory, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?;
-        shared()
+        mark_shared()
     })
 }
 
 /// Configures the namespace from a dedicated thread, so that the other threads stay in their namespace.
 async fn enter_and_configure(path: PathBuf, service_cidrs: Cidrs) -> anyhow::Result<()> {
-    let (done, result) = tokio::sync::oneshot::channel();
+    let (result_tx, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("netns".into()).spawn(move || {
         let configured = (|| {
             let file = std::fs::File::open(&path)?;
             setns(&file, CloneFlags::CLONE_NEWNET)?;
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(configure(service_cidrs))
         })();
-        let _ = done.send(configured);
+        let _ = result_tx.send(configured);
     })?;
     result.await?
 }

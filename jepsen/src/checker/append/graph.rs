@@ -13,11 +13,11 @@ pub(super) struct Graph {
 }
 
 /// Marks a node that has no index or component yet.
-const NEW: u32 = u32::MAX;
+const UNVISITED: u32 = u32::MAX;
 
 impl Graph {
     /// Maximum number of node visits when searching a component for a short cycle. At least one search always runs.
-    const EFFORT: usize = 100_000;
+    const CYCLE_SEARCH_BUDGET: usize = 100_000;
 
     /// Creates a graph with one node per operation and no edges.
     pub(super) fn new(operations: usize) -> Self {
@@ -42,14 +42,14 @@ impl Graph {
         for (component, node) in components.iter().zip(0..) {
             members.entry(*component).or_default().push(node);
         }
-        let loops = |node: u32| self.edges[node as usize].contains(&node);
-        let is_cyclic = |nodes: &&Vec<u32>| nodes.len() > 1 || nodes.iter().any(|node| loops(*node));
+        let has_self_loop = |node: u32| self.edges[node as usize].contains(&node);
+        let is_cyclic = |nodes: &&Vec<u32>| nodes.len() > 1 || nodes.iter().any(|node| has_self_loop(*node));
         members.values().filter(is_cyclic).filter_map(|nodes| self.short_cycle(&components, nodes)).collect()
     }
 
     fn short_cycle(&self, components: &[u32], nodes: &[u32]) -> Option<Vec<usize>> {
         let operations = nodes.iter().copied().filter(|node| (*node as usize) < self.operations);
-        let tries = (Self::EFFORT / nodes.len().max(1)).clamp(1, 32);
+        let tries = (Self::CYCLE_SEARCH_BUDGET / nodes.len().max(1)).clamp(1, 32);
         operations.take(tries).filter_map(|node| self.cycle_through(components, node)).min_by_key(Vec::len)
     }
 
@@ -96,13 +96,13 @@ impl Graph {
     /// Returns the strongly connected component of each node.
     fn components(&self) -> Vec<u32> {
         let count = self.edges.len();
-        let (mut index, mut low) = (vec![NEW; count], vec![NEW; count]);
-        let mut component = vec![NEW; count];
+        let (mut index, mut low) = (vec![UNVISITED; count], vec![UNVISITED; count]);
+        let mut component = vec![UNVISITED; count];
         let mut stack: Vec<usize> = Vec::new();
         let mut path: Vec<(usize, usize)> = Vec::new();
         let mut next = 0;
         for root in 0..count {
-            if index[root] != NEW {
+            if index[root] != UNVISITED {
                 continue;
             }
             path.push((root, 0));
@@ -113,11 +113,11 @@ impl Graph {
                     next += 1;
                     stack.push(node);
                 }
-                let rest = self.edges[node].get(*edge).map(|to| *to as usize);
+                let successor = self.edges[node].get(*edge).map(|to| *to as usize);
                 *edge += 1;
-                match rest {
-                    Some(to) if index[to] == NEW => path.push((to, 0)),
-                    Some(to) if component[to] == NEW => low[node] = low[node].min(index[to]),
+                match successor {
+                    Some(to) if index[to] == UNVISITED => path.push((to, 0)),
+                    Some(to) if component[to] == UNVISITED => low[node] = low[node].min(index[to]),
                     Some(_) => {}
                     None => {
                         path.pop();

@@ -65,15 +65,15 @@ pub fn mutate(history: &[Operation], mutation: Mutation, seed: u64) -> Option<Ve
     let facts = Facts::new(history);
     let mut random = Random::new(seed);
     let (first, second) = (random.index(history.len()), random.index(history.len()));
-    let rotated = |by: usize| history.iter().enumerate().cycle().skip(by).take(history.len());
-    for (place, op) in rotated(first) {
+    let rotated = |offset: usize| history.iter().enumerate().cycle().skip(offset).take(history.len());
+    for (index, op) in rotated(first) {
         if !op.is_done() {
             continue;
         }
         for (_, other) in rotated(second) {
-            if let Some(changed) = change(&facts, mutation, op, other) {
+            if let Some(changed) = apply_mutation(&facts, mutation, op, other) {
                 let mut mutated = history.to_vec();
-                *mutated.get_mut(place)? = changed;
+                *mutated.get_mut(index)? = changed;
                 return Some(mutated);
             }
         }
@@ -81,7 +81,7 @@ pub fn mutate(history: &[Operation], mutation: Mutation, seed: u64) -> Option<Ve
     None
 }
 
-fn change(facts: &Facts, mutation: Mutation, op: &Operation, other: &Operation) -> Option<Operation> {
+fn apply_mutation(facts: &Facts, mutation: Mutation, op: &Operation, other: &Operation) -> Option<Operation> {
     match mutation {
         Mutation::StaleRead => stale_read(facts, op, other),
         Mutation::ReadWentBack => read_went_back(facts, op, other),
@@ -89,27 +89,29 @@ fn change(facts: &Facts, mutation: Mutation, op: &Operation, other: &Operation) 
         Mutation::DoubleApply => double_apply(facts, op, other),
         Mutation::SwappedOrder => swapped_order(facts, op, other),
         // A value greater than any that an operation tried to write.
-        Mutation::Phantom => show(op, None, facts.last_value + 1, op.revision()?),
+        Mutation::Phantom => with_visible_value(op, None, facts.last_value + 1, op.revision()?),
         Mutation::TornSnapshot => torn_snapshot(facts, op, other),
         Mutation::ReadOfRefused => {
             if !matches!(other.answer, Answer::Refused(_)) {
                 return None;
             }
-            show(op, Some(&other.call), written(&other.call)?, op.revision()?)
+            with_visible_value(op, Some(&other.call), written_value(&other.call)?, op.revision()?)
         }
         Mutation::RevisionReused => revision_reused(op, other),
         Mutation::CasOnOldRevision => cas_on_old_revision(facts, op, other),
         Mutation::ReadBeforeWrite => {
-            let revision = acked(other)?;
+            let revision = acked_revision(other)?;
             if op.returned >= other.called {
                 return None;
             }
-            show(op, Some(&other.call), written(&other.call)?, revision)
+            with_visible_value(op, Some(&other.call), written_value(&other.call)?, revision)
         }
         Mutation::LostAdd => lost_add(facts, op, other),
         Mutation::Resurrected => match (&op.answer, &other.call) {
-            (Answer::Set { .. }, Call::Remove(value)) if acked(other).is_some() && other.returned < op.called => {
-                show(op, None, *value, op.revision()?)
+            (Answer::Set { .. }, Call::Remove(value))
+                if acked_revision(other).is_some() && other.returned < op.called =>
+            {
+                with_visible_value(op, None, *value, op.revision()?)
             }
             _ => None,
         },
@@ -148,19 +150,19 @@ impl Facts {
             let writes: &mut BTreeMap<u64, Value> = registers.entry(key.clone()).or_default();
             writes.insert(revision, value);
         }
-        let last_value = history.iter().filter_map(|op| written(&op.call)).max().unwrap_or_default();
+        let last_value = history.iter().filter_map(|op| written_value(&op.call)).max().unwrap_or_default();
         Self { registers, appends, removes, last_value }
     }
 
     /// Returns the value and revision of a register's last write before `revision`.
-    fn before(&self, key: &Key, revision: u64) -> Option<(Value, u64)> {
-        let (of, value) = self.registers.get(key)?.range(..revision).next_back()?;
-        Some((*value, *of))
+    fn value_before(&self, key: &Key, revision: u64) -> Option<(Value, u64)> {
+        let (write_revision, value) = self.registers.get(key)?.range(..revision).next_back()?;
+        Some((*value, *write_revision))
     }
 }
 
 /// Returns the value that a call writes.
-fn written(call: &Call) -> Option<Value> {
+fn written_value(call: &Call) -> Option<Value> {
     match call {
         Call::Write(_, value) | Call::Cas { to: value, .. } | Call::Append(_, value) | Call::Add(value) => Some(*value),
         _ => None,
@@ -168,44 +170,46 @@ fn written(call: &Call) -> Option<Value> {
 }
 
 /// Returns the revision of an acknowledged write.
-fn acked(op: &Operation) -> Option<u64> {
+fn acked_revision(op: &Operation) -> Option<u64> {
     if op.is_write() { op.revision() } else { None }
 }
 
-fn register(call: &Call) -> Option<&Key> {
+fn register_key(call: &Call) -> Option<&Key> {
     match call {
         Call::Write(key, _) | Call::Cas { key, .. } | Call::Read(key) => Some(key),
         _ => None,
     }
 }
 
-fn with(op: &Operation, answer: Answer) -> Operation {
+fn with_answer(op: &Operation, answer: Answer) -> Operation {
     Operation { answer, ..op.clone() }
 }
 
 /// Returns a copy of the read `op` that also shows `value`, written at `write_revision`. If `writer` is given, the read
 /// must cover the object that it wrote to.
-fn show(op: &Operation, by: Option<&Call>, value: Value, of: u64) -> Option<Operation> {
-    let at_least = op.revision()?.max(of);
-    match (&op.call, &op.answer, by) {
-        (Call::Read(key), Answer::Value { .. }, by) if by.is_none_or(|by| register(by) == Some(key)) => {
-            Some(with(op, Answer::Value { value: Some((value, of)), revision: at_least }))
+fn with_visible_value(op: &Operation, writer: Option<&Call>, value: Value, write_revision: u64) -> Option<Operation> {
+    let read_revision = op.revision()?.max(write_revision);
+    match (&op.call, &op.answer, writer) {
+        (Call::Read(key), Answer::Value { .. }, writer)
+            if writer.is_none_or(|writer| register_key(writer) == Some(key)) =>
+        {
+            Some(with_answer(op, Answer::Value { value: Some((value, write_revision)), revision: read_revision }))
         }
-        (Call::ReadLists(keys), Answer::Lists { lists, .. }, by) => {
-            let key = match by {
+        (Call::ReadLists(keys), Answer::Lists { lists, .. }, writer) => {
+            let key = match writer {
                 None => keys.first()?,
                 Some(Call::Append(key, _)) if keys.contains(key) => key,
                 Some(_) => return None,
             };
             let mut lists = lists.clone();
             lists.entry(key.clone()).or_default().push(value);
-            Some(with(op, Answer::Lists { lists, revision: at_least }))
+            Some(with_answer(op, Answer::Lists { lists, revision: read_revision }))
         }
         (Call::ReadSet, Answer::Set { members, .. }, None | Some(Call::Add(_))) if !members.contains(&value) => {
             let mut members = members.clone();
             members.push(value);
             members.sort_unstable();
-            Some(with(op, Answer::Set { members, revision: at_least }))
+            Some(with_answer(op, Answer::Set { members, revision: read_revision }))
         }
         _ => None,
     }
@@ -213,62 +217,73 @@ fn show(op: &Operation, by: Option<&Call>, value: Value, of: u64) -> Option<Oper
 
 /// Makes a read older than a write that returned before the read was invoked.
 fn stale_read(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
-    let (Call::Read(key), of) = (&op.call, acked(write)?) else { return None };
-    if register(&write.call) != Some(key) || write.returned >= op.called {
+    let (Call::Read(key), write_revision) = (&op.call, acked_revision(write)?) else { return None };
+    if register_key(&write.call) != Some(key) || write.returned >= op.called {
         return None;
     }
-    Some(with(op, Answer::Value { value: facts.before(key, of), revision: of - 1 }))
+    Some(with_answer(
+        op,
+        Answer::Value { value: facts.value_before(key, write_revision), revision: write_revision - 1 },
+    ))
 }
 
 /// Makes a read older than the value of another read that returned before it was invoked.
 fn read_went_back(facts: &Facts, op: &Operation, read: &Operation) -> Option<Operation> {
     let (Call::Read(key), Call::Read(other)) = (&op.call, &read.call) else { return None };
-    let Answer::Value { value: Some((_, of)), .. } = read.answer else { return None };
+    let Answer::Value { value: Some((_, write_revision)), .. } = read.answer else { return None };
     if key != other || read.returned >= op.called {
         return None;
     }
-    Some(with(op, Answer::Value { value: facts.before(key, of), revision: of - 1 }))
+    Some(with_answer(
+        op,
+        Answer::Value { value: facts.value_before(key, write_revision), revision: write_revision - 1 },
+    ))
 }
 
 /// Hides a write from a read. The write returned before the read was invoked, and the read's revision covers it.
 fn lost_write(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
-    let (of, lost) = (acked(write)?, written(&write.call)?);
+    let (write_revision, lost) = (acked_revision(write)?, written_value(&write.call)?);
     if write.returned >= op.called {
         return None;
     }
     match (&op.call, &op.answer, &write.call) {
-        (Call::Read(key), Answer::Value { value, revision }, by) => {
-            let is_shown = register(by) == Some(key) && *value == Some((lost, of));
-            is_shown.then(|| with(op, Answer::Value { value: facts.before(key, of), revision: *revision }))
+        (Call::Read(key), Answer::Value { value, revision }, writer) => {
+            let is_shown = register_key(writer) == Some(key) && *value == Some((lost, write_revision));
+            is_shown.then(|| {
+                with_answer(op, Answer::Value { value: facts.value_before(key, write_revision), revision: *revision })
+            })
         }
-        (Call::ReadLists(_), Answer::Lists { .. }, Call::Append(key, _)) => without(op, key, lost),
+        (Call::ReadLists(_), Answer::Lists { .. }, Call::Append(key, _)) => without_value(op, key, lost),
         _ => None,
     }
 }
 
-fn without(op: &Operation, key: &Key, value: Value) -> Option<Operation> {
+fn without_value(op: &Operation, key: &Key, value: Value) -> Option<Operation> {
     let Answer::Lists { lists, revision } = &op.answer else { return None };
     if !lists.get(key)?.contains(&value) {
         return None;
     }
     let mut lists = lists.clone();
     lists.get_mut(key)?.retain(|other| *other != value);
-    Some(with(op, Answer::Lists { lists, revision: *revision }))
+    Some(with_answer(op, Answer::Lists { lists, revision: *revision }))
 }
 
 /// Makes a list show an append twice, or a register show a write again at a later revision than was acknowledged.
 fn double_apply(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
-    let (of, value) = (acked(write)?, written(&write.call)?);
+    let (write_revision, value) = (acked_revision(write)?, written_value(&write.call)?);
     match (&op.answer, &write.call) {
         (Answer::Lists { lists, revision }, Call::Append(key, _)) if lists.get(key)?.contains(&value) => {
-            show(op, Some(&write.call), value, *revision)
+            with_visible_value(op, Some(&write.call), value, *revision)
         }
-        (Answer::Value { value: Some((shown, again)), revision }, by) => {
-            let key = register(&op.call)?;
-            if register(by) != Some(key) || *shown == value || facts.before(key, *again)?.1 < of {
+        (Answer::Value { value: Some((shown, shown_revision)), revision }, writer) => {
+            let key = register_key(&op.call)?;
+            if register_key(writer) != Some(key)
+                || *shown == value
+                || facts.value_before(key, *shown_revision)?.1 < write_revision
+            {
                 return None;
             }
-            Some(with(op, Answer::Value { value: Some((value, *again)), revision: *revision }))
+            Some(with_answer(op, Answer::Value { value: Some((value, *shown_revision)), revision: *revision }))
         }
         _ => None,
     }
@@ -277,51 +292,53 @@ fn double_apply(facts: &Facts, op: &Operation, write: &Operation) -> Option<Oper
 /// Swaps two adjacent values in a list. Both appends were acknowledged, so their revisions prove the order.
 fn swapped_order(facts: &Facts, op: &Operation, append: &Operation) -> Option<Operation> {
     let (Answer::Lists { lists, revision }, Call::Append(key, value), Some(_)) =
-        (&op.answer, &append.call, acked(append))
+        (&op.answer, &append.call, acked_revision(append))
     else {
         return None;
     };
-    let at = lists.get(key)?.iter().position(|other| other == value)?;
-    let before = at.checked_sub(1)?;
+    let position = lists.get(key)?.iter().position(|other| other == value)?;
+    let before = position.checked_sub(1)?;
     facts.appends.get(lists.get(key)?.get(before)?)?;
     let mut lists = lists.clone();
-    lists.get_mut(key)?.swap(before, at);
-    Some(with(op, Answer::Lists { lists, revision: *revision }))
+    lists.get_mut(key)?.swap(before, position);
+    Some(with_answer(op, Answer::Lists { lists, revision: *revision }))
 }
 
 /// Drops the last append of one list, while another list in the same read shows an append with a later revision.
 fn torn_snapshot(facts: &Facts, op: &Operation, append: &Operation) -> Option<Operation> {
-    let (Answer::Lists { lists, .. }, Call::Append(key, value), Some(of)) = (&op.answer, &append.call, acked(append))
+    let (Answer::Lists { lists, .. }, Call::Append(key, value), Some(write_revision)) =
+        (&op.answer, &append.call, acked_revision(append))
     else {
         return None;
     };
-    let is_later = |value: &Value| facts.appends.get(value).is_some_and(|later| *later > of);
+    let is_later = |value: &Value| facts.appends.get(value).is_some_and(|later| *later > write_revision);
     let is_torn = lists.iter().any(|(other, list)| other != key && list.iter().any(is_later));
     if !is_torn || lists.get(key)?.last() != Some(value) {
         return None;
     }
-    without(op, key, *value)
+    without_value(op, key, *value)
 }
 
 fn revision_reused(op: &Operation, other: &Operation) -> Option<Operation> {
-    let (own, revision) = (acked(op)?, acked(other)?);
-    (own != revision).then(|| with(op, Answer::Done { revision }))
+    let (op_revision, revision) = (acked_revision(op)?, acked_revision(other)?);
+    (op_revision != revision).then(|| with_answer(op, Answer::Done { revision }))
 }
 
 /// Bases a successful CAS on a value that is known to have been overwritten before the CAS took effect.
 fn cas_on_old_revision(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
     let Call::Cas { key, revision, to, .. } = &op.call else { return None };
-    if register(&write.call) != Some(key) || acked(write)? != *revision {
+    if register_key(&write.call) != Some(key) || acked_revision(write)? != *revision {
         return None;
     }
-    let (from, revision) = facts.before(key, *revision)?;
+    let (from, revision) = facts.value_before(key, *revision)?;
     Some(Operation { call: Call::Cas { key: key.clone(), from, revision, to: *to }, ..op.clone() })
 }
 
 /// Hides a member from a read. Its add returned before the read was invoked, and no remove was invoked before the read
 /// returned.
 fn lost_add(facts: &Facts, op: &Operation, add: &Operation) -> Option<Operation> {
-    let (Answer::Set { members, revision }, Call::Add(value), Some(_)) = (&op.answer, &add.call, acked(add)) else {
+    let (Answer::Set { members, revision }, Call::Add(value), Some(_)) = (&op.answer, &add.call, acked_revision(add))
+    else {
         return None;
     };
     let is_removed = facts.removes.get(value).is_some_and(|called| *called <= op.returned);
@@ -329,5 +346,5 @@ fn lost_add(facts: &Facts, op: &Operation, add: &Operation) -> Option<Operation>
         return None;
     }
     let members = members.iter().copied().filter(|member| member != value).collect();
-    Some(with(op, Answer::Set { members, revision: *revision }))
+    Some(with_answer(op, Answer::Set { members, revision: *revision }))
 }

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
 
-use super::{Random, Shape, each, generate, scaled, wgl};
+use super::{HistoryConfig, Random, for_each_seed, generate, scaled, wgl};
 use crate::history::{Answer, Call, Operation, Verdict};
 
 /// stateright's sequential specification of a register.
@@ -38,25 +38,25 @@ impl SequentialSpec for Register {
 fn stateright_passes(history: &[Operation]) -> bool {
     let mut tester = LinearizabilityTester::new(Register(None));
     let mut events = Vec::new();
-    for (place, op) in history.iter().enumerate() {
+    for (index, op) in history.iter().enumerate() {
         let ret = match &op.answer {
             Answer::Done { .. } => Some(Ret::Done),
             Answer::Value { value, .. } => Some(Ret::Value(value.map(|(value, _)| value))),
-            Answer::Refused(why) if why == "conflict" => Some(Ret::Conflict),
+            Answer::Refused(reason) if reason == "conflict" => Some(Ret::Conflict),
             Answer::Unknown(_) if op.is_write() => None,
             _ => continue,
         };
-        events.push((op.called, false, place, None));
+        events.push((op.called, false, index, None));
         if ret.is_some() {
-            events.push((op.returned, true, place, ret));
+            events.push((op.returned, true, index, ret));
         }
     }
-    events.sort_by_key(|(time, is_return, place, _)| (*time, *is_return, *place));
-    for (_, _, place, ret) in events {
+    events.sort_by_key(|(time, is_return, index, _)| (*time, *is_return, *index));
+    for (_, _, index, ret) in events {
         match ret {
             // Use one thread ID per operation: real time alone gives the same ordering.
-            None => drop(tester.on_invoke(place, history[place].call.clone()).unwrap()),
-            Some(ret) => drop(tester.on_return(place, ret).unwrap()),
+            None => drop(tester.on_invoke(index, history[index].call.clone()).unwrap()),
+            Some(ret) => drop(tester.on_return(index, ret).unwrap()),
         }
     }
     tester.is_consistent()
@@ -64,16 +64,16 @@ fn stateright_passes(history: &[Operation]) -> bool {
 
 /// Generates at most 8 operations with random times and responses. Most such histories are invalid in ways that the
 /// generator of valid histories never produces.
-fn nonsense(random: &mut Random) -> Vec<Operation> {
+fn random_history(random: &mut Random) -> Vec<Operation> {
     let count = 2 + random.index(7);
     let mut values = vec![99];
     let mut history: Vec<Operation> = Vec::new();
     let width = 2 + random.index(12);
-    for place in 0..count {
+    for index in 0..count {
         let called = random.index(24) as u64;
         let returned = called + random.index(width) as u64;
         let value = values[random.index(values.len())];
-        let to = place as u64 + 1;
+        let to = index as u64 + 1;
         let key = || "r".to_owned();
         let call = match random.index(3) {
             0 => Call::Read(key()),
@@ -92,7 +92,7 @@ fn nonsense(random: &mut Random) -> Vec<Operation> {
             _ => Answer::Done { revision: 0 },
         };
         let returned = if matches!(answer, Answer::Unknown(_)) { u64::MAX } else { returned };
-        history.push(Operation { process: place as u32, node: 1, called, returned, call, answer });
+        history.push(Operation { process: index as u32, node: 1, called, returned, call, answer });
     }
     // So far reads only return values of earlier operations. Let half of them choose among all values.
     for op in &mut history {
@@ -105,41 +105,43 @@ fn nonsense(random: &mut Random) -> Vec<Operation> {
     history
 }
 
-fn tiny(seed: u64) -> Vec<Operation> {
+fn tiny_history(seed: u64) -> Vec<Operation> {
     let mut random = Random::new(seed);
     if seed.is_multiple_of(2) {
-        return nonsense(&mut random);
+        return random_history(&mut random);
     }
-    let shape = Shape {
+    let config = HistoryConfig {
         operations: 8,
         processes: 2 + random.index(4) as u32,
         keys: 1,
         weights: [1, 0, 0],
         unknown: 150,
-        ..Shape::default()
+        ..HistoryConfig::default()
     };
-    let mut history = generate(seed, &shape);
+    let mut history = generate(seed, &config);
     for _ in 0..random.index(3) {
-        let (one, two) = (random.index(8), random.index(8));
-        let answer = history[two].answer.clone();
-        match (&mut history[one].answer, answer, random.index(2)) {
+        let (target, source) = (random.index(8), random.index(8));
+        let answer = history[source].answer.clone();
+        match (&mut history[target].answer, answer, random.index(2)) {
             (Answer::Value { value, .. }, Answer::Value { value: other, .. }, _) => *value = other,
-            (Answer::Done { .. }, _, 0) => history[one].answer = Answer::Refused("no leader".to_owned()),
-            (Answer::Refused(why), _, 1) if why == "conflict" => history[one].answer = Answer::Done { revision: 0 },
+            (Answer::Done { .. }, _, 0) => history[target].answer = Answer::Refused("no leader".to_owned()),
+            (Answer::Refused(reason), _, 1) if reason == "conflict" => {
+                history[target].answer = Answer::Done { revision: 0 }
+            }
             _ => {}
         }
     }
     history
 }
 
-fn agree(count: u64) {
+fn agree_with_stateright(count: u64) {
     let verdicts = Mutex::new([0_u64; 2]);
-    each(count, |seed| {
-        let history = tiny(seed);
+    for_each_seed(count, |seed| {
+        let history = tiny_history(seed);
         if !history.iter().any(Operation::is_done) {
             return;
         }
-        let verdict = wgl::registers(&history);
+        let verdict = wgl::check_registers(&history);
         assert!(!matches!(verdict, Verdict::Unknown(_)));
         let passes = verdict == Verdict::Valid;
         assert_eq!(passes, stateright_passes(&history), "seed {seed}: {verdict:?} of {history:#?}");
@@ -152,29 +154,29 @@ fn agree(count: u64) {
 
 #[test]
 fn wgl_agrees_with_stateright() {
-    agree(scaled(4_000, 1_000_000));
+    agree_with_stateright(scaled(4_000, 1_000_000));
 }
 
 /// Searches without pruning: tries every operation that may come next, memoizing visited states.
-fn brute_passes(history: &[Operation]) -> bool {
-    let judged = |op: &&Operation| match &op.answer {
-        Answer::Refused(why) => why == "conflict",
+fn brute_force_passes(history: &[Operation]) -> bool {
+    let is_relevant = |op: &&Operation| match &op.answer {
+        Answer::Refused(reason) => reason == "conflict",
         Answer::Unknown(_) => op.is_write(),
         _ => true,
     };
-    let ops: Vec<&Operation> = history.iter().filter(judged).collect();
+    let ops: Vec<&Operation> = history.iter().filter(is_relevant).collect();
     let mut seen = BTreeSet::new();
-    let mut open = vec![(0_u32, None)];
-    while let Some((placed, state)) = open.pop() {
+    let mut stack = vec![(0_u32, None)];
+    while let Some((placed, state)) = stack.pop() {
         if !seen.insert((placed, state)) {
             continue;
         }
-        let rest = || ops.iter().enumerate().filter(|(at, _)| placed & (1 << at) == 0);
-        if rest().all(|(_, op)| !op.is_write() && !op.is_done() || matches!(op.answer, Answer::Unknown(_))) {
+        let remaining = || ops.iter().enumerate().filter(|(index, _)| placed & (1 << index) == 0);
+        if remaining().all(|(_, op)| !op.is_write() && !op.is_done() || matches!(op.answer, Answer::Unknown(_))) {
             return true;
         }
-        let limit = rest().map(|(_, op)| op.returned).min().unwrap();
-        for (at, op) in rest().filter(|(_, op)| op.called <= limit) {
+        let limit = remaining().map(|(_, op)| op.returned).min().unwrap();
+        for (index, op) in remaining().filter(|(_, op)| op.called <= limit) {
             let mut register = Register(state);
             let ret = register.invoke(&op.call);
             let fits = match &op.answer {
@@ -184,7 +186,7 @@ fn brute_passes(history: &[Operation]) -> bool {
                 _ => true,
             };
             if fits {
-                open.push((placed | 1 << at, register.0));
+                stack.push((placed | 1 << index, register.0));
             }
         }
     }
@@ -192,23 +194,23 @@ fn brute_passes(history: &[Operation]) -> bool {
 }
 
 /// Generates up to 16 highly concurrent operations with many conflicts, then alters a few responses and times.
-fn tangled(seed: u64) -> Vec<Operation> {
+fn contended_history(seed: u64) -> Vec<Operation> {
     let mut random = Random::new(seed);
-    let shape = Shape {
+    let config = HistoryConfig {
         operations: 6 + random.index(11),
         processes: 2 + random.index(7) as u32,
         keys: 1,
         weights: [1, 0, 0],
         unknown: [50, 200, 400][random.index(3)],
         refused: 0,
-        ..Shape::default()
+        ..HistoryConfig::default()
     };
-    let mut history = generate(seed, &shape);
-    let reads: Vec<u64> = (1..=shape.operations as u64).collect();
+    let mut history = generate(seed, &config);
+    let values: Vec<u64> = (1..=config.operations as u64).collect();
     for _ in 0..random.index(8) {
-        let at = random.index(history.len());
-        let value = reads[random.index(reads.len())];
-        let op = &mut history[at];
+        let index = random.index(history.len());
+        let value = values[random.index(values.len())];
+        let op = &mut history[index];
         match (random.index(6), &mut op.call, &mut op.answer) {
             (0 | 1, _, _) => op.called = op.called.saturating_sub(random.index(5000) as u64),
             (2, _, Answer::Unknown(_)) => {}
@@ -228,14 +230,14 @@ fn tangled(seed: u64) -> Vec<Operation> {
 
 fn agree_with_brute_force(count: u64) {
     let verdicts = Mutex::new([0_u64; 2]);
-    each(count, |seed| {
-        let history = tangled(seed);
+    for_each_seed(count, |seed| {
+        let history = contended_history(seed);
         if !history.iter().any(Operation::is_done) {
             return;
         }
-        let verdict = wgl::registers(&history);
+        let verdict = wgl::check_registers(&history);
         let passes = verdict == Verdict::Valid;
-        assert_eq!(passes, brute_passes(&history), "seed {seed}: {verdict:?} of {history:#?}");
+        assert_eq!(passes, brute_force_passes(&history), "seed {seed}: {verdict:?} of {history:#?}");
         verdicts.lock().unwrap()[usize::from(passes)] += 1;
     });
     let [broken, valid] = verdicts.into_inner().unwrap();

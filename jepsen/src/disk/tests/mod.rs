@@ -1,11 +1,11 @@
 //! Tests of mounted, memory-backed disks. They need root and `/dev/fuse`. Subprocesses, such as the disk process, are
 //! started by running this test binary with the name of an entry-point test and a list of paths.
 
+mod directories;
 mod faults;
-mod laws;
 mod life;
 mod model;
-mod names;
+mod properties;
 
 use super::{Disk, is_mounted, serve};
 use std::fs::{self, File, OpenOptions};
@@ -15,56 +15,61 @@ use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
 /// A memory-backed directory.
-const MEMORY: &str = "/dev/shm";
+const TMPFS_DIR: &str = "/dev/shm";
 /// The environment variable that passes paths to a subprocess.
-const PATHS: &str = "FAIRLEAD_JEPSEN_TEST";
+const PATHS_ENV: &str = "FAIRLEAD_JEPSEN_TEST";
 
 /// A disk and its temporary directory. The field order ensures that the disk is dropped first.
-pub(crate) struct Mounted {
+pub(crate) struct MountedDisk {
     pub(crate) disk: Disk,
     pub(crate) dir: TempDir,
 }
 
 /// Returns a command that runs one entry-point test of this binary with `paths`.
-fn own(test: &str, paths: &[&Path]) -> Command {
+fn subprocess(test: &str, paths: &[&Path]) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", &format!("disk::tests::{test}"), "--nocapture", "--test-threads=1"]);
-    command.env(PATHS, serde_json::to_string(paths).unwrap());
+    command.env(PATHS_ENV, serde_json::to_string(paths).unwrap());
     command
 }
 
 /// Returns the paths passed by the parent, or `None` if this is not a subprocess.
-fn paths() -> Option<Vec<PathBuf>> {
-    Some(serde_json::from_str(&std::env::var(PATHS).ok()?).unwrap())
+fn subprocess_paths() -> Option<Vec<PathBuf>> {
+    Some(serde_json::from_str(&std::env::var(PATHS_ENV).ok()?).unwrap())
 }
 
 /// Entry point of the disk process. Does nothing when run as an ordinary test.
 #[test]
 fn subprocess_serves_disk() {
-    if let Some(paths) = paths() {
+    if let Some(paths) = subprocess_paths() {
         serve(&paths[0], &paths[1], &paths[2]).unwrap();
     }
 }
 
 fn mount(dir: &Path) -> Disk {
     assert!(nix::unistd::geteuid().is_root(), "mounting needs root; run `sudo make test`");
-    let (at, backing, socket) = (dir.join("at"), dir.join("backing"), dir.join("socket"));
-    Disk::mount_by(own("subprocess_serves_disk", &[&at, &backing, &socket]), &at, &socket).unwrap()
+    let (mount_point, backing, socket) = (dir.join("at"), dir.join("backing"), dir.join("socket"));
+    Disk::mount_with_command(
+        subprocess("subprocess_serves_disk", &[&mount_point, &backing, &socket]),
+        &mount_point,
+        &socket,
+    )
+    .unwrap()
 }
 
-impl Mounted {
+impl MountedDisk {
     pub(crate) fn new() -> Self {
-        let dir = tempfile::tempdir_in(MEMORY).unwrap();
+        let dir = tempfile::tempdir_in(TMPFS_DIR).unwrap();
         Self { disk: mount(dir.path()), dir }
     }
 
     /// Returns the path of `name` on the disk.
-    pub(crate) fn on(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join("at").join(name)
     }
 
-    fn tell(&self, words: &str) {
-        assert_eq!(self.disk.command(words).unwrap(), "ok");
+    fn send(&self, command: &str) {
+        assert_eq!(self.disk.command(command).unwrap(), "ok");
     }
 
     fn stat(&self, name: &str) -> u64 {
@@ -73,36 +78,36 @@ impl Mounted {
     }
 
     fn sync_dir(&self, name: &str) {
-        File::open(self.on(name)).unwrap().sync_all().unwrap();
+        File::open(self.path(name)).unwrap().sync_all().unwrap();
     }
 
     /// Returns the sorted names in a directory of the disk.
-    fn names(&self, name: &str) -> Vec<String> {
-        names(&self.on(name))
+    fn entries(&self, name: &str) -> Vec<String> {
+        list_dir(&self.path(name))
     }
 
     /// Creates a file and syncs both its content and its directory entry.
-    fn durable(&self, name: &str, content: &[u8]) -> File {
-        let file = new(&self.on(name));
+    fn create_durable(&self, name: &str, content: &[u8]) -> File {
+        let file = create_file(&self.path(name));
         file.write_all_at(content, 0).unwrap();
         file.sync_all().unwrap();
-        File::open(self.on(name).parent().unwrap()).unwrap().sync_all().unwrap();
+        File::open(self.path(name).parent().unwrap()).unwrap().sync_all().unwrap();
         file
     }
 }
 
-fn names(dir: &Path) -> Vec<String> {
+fn list_dir(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> =
         fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();
     names
 }
 
-fn new(path: &Path) -> File {
+fn create_file(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).create_new(true).open(path).unwrap()
 }
 
-fn open(path: &Path) -> File {
+fn open_file(path: &Path) -> File {
     OpenOptions::new().read(true).write(true).open(path).unwrap()
 }
 

@@ -8,102 +8,103 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 /// A sequence of random file operations under `root`, with its open files.
-struct Program {
+struct RandomWorkload {
     root: PathBuf,
-    open: Vec<Option<File>>,
+    handles: Vec<Option<File>>,
     random: Random,
 }
 
-impl Program {
+impl RandomWorkload {
     fn new(root: &Path, seed: u64) -> Self {
-        Self { root: root.to_owned(), open: (0..4).map(|_| None).collect(), random: Random::new(seed) }
+        Self { root: root.to_owned(), handles: (0..4).map(|_| None).collect(), random: Random::new(seed) }
     }
 
-    fn path(&mut self) -> PathBuf {
+    fn random_path(&mut self) -> PathBuf {
         let dir = self.random.choose(&["", "", "d", "e", "d/d"]).unwrap();
         let name = self.random.choose(&["a", "b", "c", "a", "b", "c", "d", "e"]).unwrap();
         self.root.join(dir).join(name)
     }
 
     /// Returns a path that usually names a directory.
-    fn dir(&mut self) -> PathBuf {
+    fn random_dir(&mut self) -> PathBuf {
         let path = self.random.choose(&["d", "e", "d/d", "e/d"]).unwrap();
-        if self.random.chance(70) { self.root.join(path) } else { self.path() }
+        if self.random.chance(70) { self.root.join(path) } else { self.random_path() }
     }
 
-    fn bytes(&mut self) -> Vec<u8> {
+    fn random_bytes(&mut self) -> Vec<u8> {
         let length = self.random.index(5_000);
         vec![u8::try_from(self.random.below(256)).unwrap(); length]
     }
 
     /// Runs one random operation and describes its result.
     fn step(&mut self) -> String {
-        let what = self.random.below(22);
-        let outcome = if what < 11 { self.by_name(what) } else { self.by_handle(what) };
+        let op = self.random.below(22);
+        let outcome = if op < 11 { self.run_path_op(op) } else { self.run_handle_op(op) };
         match outcome {
-            Ok(outcome) => format!("{what}: {outcome}"),
-            Err(error) => format!("{what}: {:?}", error.raw_os_error()),
+            Ok(outcome) => format!("{op}: {outcome}"),
+            Err(error) => format!("{op}: {:?}", error.raw_os_error()),
         }
     }
 
-    fn by_name(&mut self, what: u64) -> io::Result<String> {
-        let (one, two, dir) = (self.path(), self.path(), self.dir());
-        let done = match what {
-            0 => fs::write(&one, self.bytes()),
-            1 => fs::rename(&one, &two),
-            2 => Ok(renameat2(AT_FDCWD, &one, AT_FDCWD, &two, RenameFlags::RENAME_NOREPLACE)?),
-            3 => fs::hard_link(&one, &two),
-            4 => fs::remove_file(&one),
+    fn run_path_op(&mut self, op: u64) -> io::Result<String> {
+        let (source, target, dir) = (self.random_path(), self.random_path(), self.random_dir());
+        let result = match op {
+            0 => fs::write(&source, self.random_bytes()),
+            1 => fs::rename(&source, &target),
+            2 => Ok(renameat2(AT_FDCWD, &source, AT_FDCWD, &target, RenameFlags::RENAME_NOREPLACE)?),
+            3 => fs::hard_link(&source, &target),
+            4 => fs::remove_file(&source),
             5 => fs::create_dir(&dir),
             6 => fs::remove_dir(&dir),
-            7 => fs::copy(&one, &two).map(drop),
-            8 => fs::set_permissions(&one, Permissions::from_mode(0o600 + u32::try_from(what).unwrap())),
+            7 => fs::copy(&source, &target).map(drop),
+            8 => fs::set_permissions(&source, Permissions::from_mode(0o600 + u32::try_from(op).unwrap())),
             9 => {
-                let mut found: Vec<String> = Vec::new();
+                let mut listing: Vec<String> = Vec::new();
                 for entry in fs::read_dir(&dir)? {
                     let entry = entry?;
-                    found.push(format!("{:?} {}", entry.file_name(), entry.file_type()?.is_dir()));
+                    listing.push(format!("{:?} {}", entry.file_name(), entry.file_type()?.is_dir()));
                 }
-                found.sort();
-                return Ok(format!("{found:?}"));
+                listing.sort();
+                return Ok(format!("{listing:?}"));
             }
             _ => {
-                let metadata = fs::metadata(&one)?;
+                let metadata = fs::metadata(&source)?;
                 // Skip directories, whose size is specific to tmpfs.
                 let file = metadata.is_file().then(|| (metadata.len(), metadata.nlink()));
                 return Ok(format!("{file:?} {:o}", metadata.mode()));
             }
         };
-        done.map(|()| "done".to_owned())
+        result.map(|()| "done".to_owned())
     }
 
-    fn by_handle(&mut self, what: u64) -> io::Result<String> {
-        let (path, place, at) = (self.path(), self.random.index(self.open.len()), self.random.below(12_000));
-        let dir = self.dir();
-        match what {
+    fn run_handle_op(&mut self, op: u64) -> io::Result<String> {
+        let (path, slot, offset) =
+            (self.random_path(), self.random.index(self.handles.len()), self.random.below(12_000));
+        let dir = self.random_dir();
+        match op {
             11..13 => {
-                let mut how = OpenOptions::new();
-                how.read(true).append(what == 12).write(true).create(self.random.chance(50));
-                self.open[place] = Some(how.open(path)?);
+                let mut options = OpenOptions::new();
+                options.read(true).append(op == 12).write(true).create(self.random.chance(50));
+                self.handles[slot] = Some(options.open(path)?);
                 return Ok("open".to_owned());
             }
-            13 if self.random.chance(30) => self.open[place] = None,
+            13 if self.random.chance(30) => self.handles[slot] = None,
             14 => File::open(dir)?.sync_all()?,
             _ => {}
         }
-        let bytes = self.bytes();
-        let Some(file) = &mut self.open[place] else { return Ok("closed".to_owned()) };
-        match what {
-            15 => file.write_all_at(&bytes, at)?,
+        let bytes = self.random_bytes();
+        let Some(file) = &mut self.handles[slot] else { return Ok("closed".to_owned()) };
+        match op {
+            15 => file.write_all_at(&bytes, offset)?,
             16 => file.write_all(&bytes)?,
-            17 => file.set_len(at)?,
+            17 => file.set_len(offset)?,
             18 => file.sync_data()?,
             19 => {
-                let mut found = vec![0; 6_000];
-                let length = file.read_at(&mut found, at)?;
-                return Ok(format!("{:?}", runs(&found[..length])));
+                let mut data = vec![0; 6_000];
+                let length = file.read_at(&mut data, offset)?;
+                return Ok(format!("{:?}", run_lengths(&data[..length])));
             }
-            20 => return Ok(format!("{:?}", runs(&fs::read(path)?))),
+            20 => return Ok(format!("{:?}", run_lengths(&fs::read(path)?))),
             _ => {
                 let metadata = file.metadata()?;
                 return Ok(format!("{} {}", metadata.len(), metadata.nlink()));
@@ -114,51 +115,51 @@ impl Program {
 }
 
 /// Returns a run-length encoding of `bytes`, for compact comparison.
-fn runs(bytes: &[u8]) -> Vec<(u8, usize)> {
-    bytes.chunk_by(|one, two| one == two).map(|run| (run[0], run.len())).collect()
+fn run_lengths(bytes: &[u8]) -> Vec<(u8, usize)> {
+    bytes.chunk_by(|left, right| left == right).map(|run| (run[0], run.len())).collect()
 }
 
 /// Describes all files and directories under `dir`, recursively.
 fn tree(dir: &Path) -> Vec<String> {
-    let mut found = Vec::new();
-    for name in names(dir) {
+    let mut lines = Vec::new();
+    for name in list_dir(dir) {
         let path = dir.join(&name);
         if path.is_dir() {
-            found.extend(tree(&path).into_iter().map(|below| format!("{name}/{below}")));
-            found.push(format!("{name}/"));
+            lines.extend(tree(&path).into_iter().map(|child| format!("{name}/{child}")));
+            lines.push(format!("{name}/"));
         } else {
-            found.push(format!("{name}: {:?}", runs(&fs::read(&path).unwrap())));
+            lines.push(format!("{name}: {:?}", run_lengths(&fs::read(&path).unwrap())));
         }
     }
-    found
+    lines
 }
 
 #[test]
 fn random_operations_match_real_file_system() {
-    let mut seen = std::collections::BTreeMap::new();
+    let mut outcome_counts = std::collections::BTreeMap::new();
     for seed in 0..20 {
-        let (mounted, real) = (Mounted::new(), tempfile::tempdir_in(MEMORY).unwrap());
-        let mut programs = [Program::new(&mounted.on(""), seed), Program::new(real.path(), seed)];
+        let (mounted, real) = (MountedDisk::new(), tempfile::tempdir_in(TMPFS_DIR).unwrap());
+        let mut workloads = [RandomWorkload::new(&mounted.path(""), seed), RandomWorkload::new(real.path(), seed)];
         for step in 0..1_000 {
-            let [ours, theirs] = programs.each_mut().map(Program::step);
-            assert_eq!(ours, theirs, "seed {seed}, step {step}");
-            *seen.entry(theirs.chars().take(12).collect::<String>()).or_insert(0) += 1;
+            let [actual, expected] = workloads.each_mut().map(RandomWorkload::step);
+            assert_eq!(actual, expected, "seed {seed}, step {step}");
+            *outcome_counts.entry(expected.chars().take(12).collect::<String>()).or_insert(0) += 1;
         }
-        assert_eq!(tree(&mounted.on("")), tree(real.path()), "seed {seed}");
+        assert_eq!(tree(&mounted.path("")), tree(real.path()), "seed {seed}");
         // After syncing every file and directory, power loss must change nothing.
-        sync(&mounted.on(""));
-        let before = tree(&mounted.on(""));
-        mounted.tell("lose");
-        assert_eq!(tree(&mounted.on("")), before, "seed {seed}");
+        sync_tree(&mounted.path(""));
+        let before = tree(&mounted.path(""));
+        mounted.send("lose");
+        assert_eq!(tree(&mounted.path("")), before, "seed {seed}");
     }
-    let done = |what: u64| seen.get(&format!("{what}: done")).copied().unwrap_or(0);
-    assert!((0..8).all(|what| done(what) > 20), "too few operations succeeded: {seen:?}");
+    let done = |op: u64| outcome_counts.get(&format!("{op}: done")).copied().unwrap_or(0);
+    assert!((0..8).all(|op| done(op) > 20), "too few operations succeeded: {outcome_counts:?}");
 }
 
-fn sync(dir: &Path) {
-    for name in names(dir) {
+fn sync_tree(dir: &Path) {
+    for name in list_dir(dir) {
         let path = dir.join(name);
-        if path.is_dir() { sync(&path) } else { File::open(&path).unwrap().sync_all().unwrap() }
+        if path.is_dir() { sync_tree(&path) } else { File::open(&path).unwrap().sync_all().unwrap() }
     }
     File::open(dir).unwrap().sync_all().unwrap();
 }

@@ -1,7 +1,7 @@
 //! The replicated state of the allocation model (addresses, Services and the deduplication table), and how an entry
 //! changes it. Pure.
 
-use super::Allocate;
+use super::AllocationModel;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A client's operation on a Service.
@@ -55,22 +55,22 @@ pub enum Mistake {
 }
 
 /// Identifies a session by the client's index and epoch.
-pub type Session = (u8, u8);
+pub type SessionId = (u8, u8);
 
 /// A write request with its request ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Request {
-    pub(super) session: Session,
+    pub(super) session: SessionId,
     pub(super) sequence: u8,
     pub(super) since: u8,
     pub(super) op: Op,
     /// Ghost state: the index of the client's operation that this request is for.
-    pub(super) work: u8,
+    pub(super) op_index: u8,
 }
 
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Answer {
+pub enum Outcome {
     /// The request took effect.
     Done,
     /// The request was accepted but changed nothing.
@@ -84,9 +84,9 @@ pub enum Answer {
 /// A session's entry in the deduplication table: revision and outcome by sequence number, and the highest evicted
 /// sequence number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Kept {
-    pub(super) writes: BTreeMap<u8, (u8, Answer)>,
-    pub(super) forgotten: u8,
+pub struct SessionOutcomes {
+    pub(super) writes: BTreeMap<u8, (u8, Outcome)>,
+    pub(super) evicted_sequence: u8,
 }
 
 /// The replicated state.
@@ -95,9 +95,9 @@ pub struct Machine {
     pub(super) revision: u8,
     /// Address and value, by Service name.
     pub(super) services: BTreeMap<u8, (u8, u8)>,
-    pub(super) taken: BTreeSet<u8>,
+    pub(super) allocated: BTreeSet<u8>,
     /// The deduplication table, with the most recently used session last.
-    pub(super) sessions: Vec<(Session, Kept)>,
+    pub(super) sessions: Vec<(SessionId, SessionOutcomes)>,
     /// The eviction floor: the highest revision among the outcomes of evicted sessions.
     pub(super) floor: u8,
     /// Ghost state: how often each operation took effect, by client and operation index.
@@ -117,66 +117,66 @@ impl Machine {
         Self {
             revision: 1,
             services: BTreeMap::new(),
-            taken: BTreeSet::new(),
+            allocated: BTreeSet::new(),
             sessions: Vec::new(),
             floor: 0,
             effects: BTreeMap::new(),
         }
     }
 
-    pub(super) fn kept(&self, session: Session) -> Option<&Kept> {
-        self.sessions.iter().find(|(name, _)| *name == session).map(|(_, kept)| kept)
+    pub(super) fn session_outcomes(&self, session: SessionId) -> Option<&SessionOutcomes> {
+        self.sessions.iter().find(|(name, _)| *name == session).map(|(_, outcomes)| outcomes)
     }
 
     /// Returns the first free address, searching from a request-dependent offset, as the server's address pool does.
-    pub(super) fn free(&self, (seed, size): (u8, u8)) -> Option<u8> {
-        (0..size).map(|step| (seed + step) % size).find(|address| !self.taken.contains(address))
+    pub(super) fn next_free_address(&self, seed: u8, size: u8) -> Option<u8> {
+        (0..size).map(|step| (seed + step) % size).find(|address| !self.allocated.contains(address))
     }
 
     pub(super) fn put(&mut self, name: u8, value: u8) -> bool {
-        let Some((_, present)) = self.services.get_mut(&name) else { return false };
-        self.revision += u8::from(*present != value);
-        *present = value;
+        let Some((_, current)) = self.services.get_mut(&name) else { return false };
+        self.revision += u8::from(*current != value);
+        *current = value;
         true
     }
 
-    pub(super) fn held(&self) -> BTreeSet<u8> {
+    pub(super) fn addresses_in_use(&self) -> BTreeSet<u8> {
         self.services.values().map(|(address, _)| *address).collect()
     }
 
     pub(super) fn delete(&mut self, name: u8) -> bool {
         let freed = self.services.remove(&name);
         if let Some((address, _)) = freed {
-            self.taken.remove(&address);
+            self.allocated.remove(&address);
             self.revision += 1;
         }
         freed.is_some()
     }
 
     /// Evicts the least recently used session and raises the floor.
-    pub(super) fn forget_oldest(&mut self) {
+    pub(super) fn evict_oldest_session(&mut self) {
         if !self.sessions.is_empty() {
-            let (_, kept) = self.sessions.remove(0);
-            self.floor = kept.writes.into_values().fold(self.floor, |floor, (revision, _)| floor.max(revision));
+            let (_, outcomes) = self.sessions.remove(0);
+            self.floor = outcomes.writes.into_values().fold(self.floor, |floor, (revision, _)| floor.max(revision));
         }
     }
 }
 
-impl Allocate {
-    pub(super) fn is(&self, mistake: Mistake) -> bool {
+impl AllocationModel {
+    pub(super) fn has_mistake(&self, mistake: Mistake) -> bool {
         self.mistake == Some(mistake)
     }
 
     /// Returns the response to a request that must not be executed, because it was or may have been executed before.
-    pub(super) fn recall(&self, machine: &Machine, request: &Request) -> Option<Answer> {
-        match machine.kept(request.session) {
-            Some(kept) => match kept.writes.get(&request.sequence) {
-                Some((_, answer)) => Some(*answer),
-                None if self.is(Mistake::ForgottenNotChecked) => None,
-                None => (request.sequence <= kept.forgotten).then_some(Answer::Unknown),
+    pub(super) fn cached_outcome(&self, machine: &Machine, request: &Request) -> Option<Outcome> {
+        match machine.session_outcomes(request.session) {
+            Some(outcomes) => match outcomes.writes.get(&request.sequence) {
+                Some((_, outcome)) => Some(*outcome),
+                None if self.has_mistake(Mistake::ForgottenNotChecked) => None,
+                None => (request.sequence <= outcomes.evicted_sequence).then_some(Outcome::Unknown),
             },
-            None if self.is(Mistake::FloorNotChecked) => None,
-            None => self.maybe_forgotten(machine, request).then_some(Answer::Unknown),
+            None if self.has_mistake(Mistake::FloorNotChecked) => None,
+            None => self.may_be_evicted(machine, request).then_some(Outcome::Unknown),
         }
     }
 
@@ -185,7 +185,7 @@ impl Allocate {
     /// A session that started at the newest revision cannot have changed anything: if its request was executed, it was
     /// a no-op, and it is again. Without this exception, evicted no-op writes would raise the floor to the newest
     /// revision and lock out all clients.
-    pub(super) fn maybe_forgotten(&self, machine: &Machine, request: &Request) -> bool {
+    pub(super) fn may_be_evicted(&self, machine: &Machine, request: &Request) -> bool {
         if request.since == 0 {
             return request.sequence > 1 && machine.floor > 0;
         }
@@ -197,68 +197,70 @@ impl Allocate {
     }
 
     /// Records an outcome, and evicts the oldest outcomes and sessions beyond the limits.
-    pub(super) fn remember(&self, machine: &mut Machine, (request, answer): (&Request, Answer)) {
+    pub(super) fn record_outcome(&self, machine: &mut Machine, request: &Request, outcome: Outcome) {
         let found = machine.sessions.iter().position(|(name, _)| *name == request.session);
-        let (name, mut kept) =
-            found.map_or_else(|| (request.session, Kept::default()), |place| machine.sessions.remove(place));
-        kept.writes.insert(request.sequence, (machine.revision, answer));
-        while kept.writes.len() > self.writes {
-            if let Some((oldest, _)) = kept.writes.pop_first() {
-                kept.forgotten = kept.forgotten.max(oldest);
+        let (name, mut outcomes) =
+            found.map_or_else(|| (request.session, SessionOutcomes::default()), |index| machine.sessions.remove(index));
+        outcomes.writes.insert(request.sequence, (machine.revision, outcome));
+        while outcomes.writes.len() > self.writes {
+            if let Some((oldest, _)) = outcomes.writes.pop_first() {
+                outcomes.evicted_sequence = outcomes.evicted_sequence.max(oldest);
             }
         }
-        machine.sessions.push((name, kept));
+        machine.sessions.push((name, outcomes));
         while machine.sessions.len() > self.sessions {
-            machine.forget_oldest();
+            machine.evict_oldest_session();
         }
     }
 
     /// Applies an entry. A rejected request leaves no trace.
-    pub(super) fn execute(&self, machine: &mut Machine, entry: &Entry) -> Answer {
+    pub(super) fn execute(&self, machine: &mut Machine, entry: &Entry) -> Outcome {
         let request = &entry.request;
-        if let Some(answer) = self.recall(machine, request) {
-            return answer;
+        if let Some(outcome) = self.cached_outcome(machine, request) {
+            return outcome;
         }
         let before = machine.revision;
-        let done = match request.op {
-            Op::Create(name) => self.create(machine, (name, entry)),
+        let accepted = match request.op {
+            Op::Create(name) => self.create(machine, name, entry),
             Op::Put(name, value) => machine.put(name, value),
             Op::Delete(name) => machine.delete(name),
         };
-        if !done {
-            return Answer::Rejected;
+        if !accepted {
+            return Outcome::Rejected;
         }
-        let answer = if machine.revision > before { Answer::Done } else { Answer::Unchanged };
-        if answer == Answer::Done {
-            *machine.effects.entry((request.session.0, request.work)).or_default() += 1;
+        let outcome = if machine.revision > before { Outcome::Done } else { Outcome::Unchanged };
+        if outcome == Outcome::Done {
+            *machine.effects.entry((request.session.0, request.op_index)).or_default() += 1;
         }
-        self.remember(machine, (request, answer));
-        answer
+        self.record_outcome(machine, request, outcome);
+        outcome
     }
 
-    pub(super) fn create(&self, machine: &mut Machine, (name, entry): (u8, &Entry)) -> bool {
-        let Some(address) = entry.address.or_else(|| machine.free((entry.request.session.0, self.addresses))) else {
+    pub(super) fn create(&self, machine: &mut Machine, name: u8, entry: &Entry) -> bool {
+        let Some(address) =
+            entry.address.or_else(|| machine.next_free_address(entry.request.session.0, self.addresses))
+        else {
             return false;
         };
-        let is_there = machine.services.contains_key(&name);
-        if !is_there || self.is(Mistake::RejectedKeepsAddress) {
-            machine.taken.insert(address);
+        let exists = machine.services.contains_key(&name);
+        if !exists || self.has_mistake(Mistake::RejectedKeepsAddress) {
+            machine.allocated.insert(address);
         }
-        if !is_there {
+        if !exists {
             machine.services.insert(name, (address, 0));
             machine.revision += 1;
         }
-        !is_there
+        !exists
     }
 
     /// Returns the state after saving and loading a snapshot. The address pool is rebuilt from the Services.
     pub(super) fn reloaded(&self, machine: &Machine) -> Machine {
         let mut loaded = machine.clone();
-        loaded.taken = machine.held();
+        loaded.allocated = machine.addresses_in_use();
         match self.mistake {
             Some(Mistake::TableNotInSnapshot) => loaded.sessions.clear(),
             Some(Mistake::FloorNotInSnapshot) => loaded.floor = 0,
-            Some(Mistake::AllocatorNotInSnapshot) => loaded.taken.clear(),
+            Some(Mistake::AllocatorNotInSnapshot) => loaded.allocated.clear(),
             _ => {}
         }
         loaded

@@ -11,25 +11,25 @@ use std::fmt;
 
 use serde_json::{Map, Value};
 
-use super::super::schema_cursor::Place;
+use super::super::schema_cursor::SchemaCursor;
 use super::conflicts::Conflicts;
-use super::managers::{Entry, Managers, Operation};
-use super::merge::{compare, is_same, merge, omit_empty, remove};
-use super::set::{Set, Step};
-use super::shape::{drop_null_keys, faults, owned, with_named};
-use super::{MAX_DEPTH, is_shallow};
+use super::managers::{ManagedFields, ManagedFieldsEntry, Operation};
+use super::merge::{compare, merge, omit_empty, remove, semantically_equal};
+use super::set::{FieldSet, PathElement};
+use super::shape::{drop_null_keys, owned_fields, validation_errors, with_declared_parents};
+use super::{MAX_DEPTH, is_within_max_depth};
 
 /// The annotation in which client-side `kubectl apply` stores the last applied configuration.
-const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Maximum total size of an object's annotations (apimachinery `TotalAnnotationSizeLimitB`).
-const ANNOTATIONS_MAX: usize = 256 * 1024;
+const MAX_ANNOTATIONS_BYTES: usize = 256 * 1024;
 /// The default manager name of `kubectl apply --server-side`.
-const KUBECTL: &str = "kubectl";
+const KUBECTL_MANAGER: &str = "kubectl";
 /// The manager that is assigned the existing fields when an object without managers is first applied to.
-const BEFORE: &str = "before-first-apply";
+const BEFORE_FIRST_APPLY_MANAGER: &str = "before-first-apply";
 /// Metadata fields that are never owned, in addition to `apiVersion`, `kind` and `metadata` itself (apimachinery
 /// `stripmeta.go`).
-const UNOWNED: [&str; 9] = [
+const UNOWNED_METADATA_FIELDS: [&str; 9] = [
     "name",
     "namespace",
     "creationTimestamp",
@@ -43,7 +43,7 @@ const UNOWNED: [&str; 9] = [
 
 /// The field manager, time and options of a write request.
 #[derive(Clone, Copy, Debug)]
-pub struct By<'a> {
+pub struct WriteContext<'a> {
     /// The field manager's name. An empty name is recorded as `unknown`.
     pub manager: &'a str,
     /// The subresource being written, or empty for the main resource.
@@ -57,13 +57,13 @@ pub struct By<'a> {
     pub force: bool,
 }
 
-impl By<'_> {
+impl WriteContext<'_> {
     fn manager(&self) -> &str {
         if self.manager.is_empty() { "unknown" } else { self.manager }
     }
 
     /// Returns the top-level fields that this request cannot change.
-    fn reset(&self) -> &'static [&'static str] {
+    fn reset_fields(&self) -> &'static [&'static str] {
         match self.subresource {
             "" => &["status"],
             "status" => &["spec"],
@@ -71,8 +71,8 @@ impl By<'_> {
         }
     }
 
-    fn entry(&self, operation: Operation, version: &str, fields: Set) -> Entry {
-        Entry {
+    fn new_entry(&self, operation: Operation, version: &str, fields: FieldSet) -> ManagedFieldsEntry {
+        ManagedFieldsEntry {
             manager: self.manager().to_owned(),
             operation,
             api_version: version.to_owned(),
@@ -85,7 +85,7 @@ impl By<'_> {
 
 /// An error returned by [`apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum ApplyError {
     /// The configuration would change fields that other managers own. Maps to 409 Conflict.
     Conflicts(Conflicts),
     /// The request is malformed. Maps to 400 BadRequest.
@@ -95,7 +95,7 @@ pub enum Refused {
     Untyped(String),
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for ApplyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Conflicts(conflicts) => conflicts.fmt(f),
@@ -104,7 +104,7 @@ impl fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for ApplyError {}
 
 /// Merges an applied configuration into the live object, or creates the object if `live` is `None`.
 ///
@@ -117,82 +117,103 @@ impl std::error::Error for Refused {}
 /// # Errors
 /// Returns an error if the configuration conflicts with another manager and `force` is not set, does not match the
 /// schema, contains `managedFields`, or is nested deeper than [`MAX_DEPTH`].
-pub fn apply(live: Option<&Value>, config: &Value, place: Place<'_>, by: &By<'_>) -> Result<Value, Refused> {
+pub fn apply(
+    live: Option<&Value>,
+    config: &Value,
+    cursor: SchemaCursor<'_>,
+    context: &WriteContext<'_>,
+) -> Result<Value, ApplyError> {
     let version = config.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
-    let config = checked(live, config, place)?;
-    let body = live.map_or_else(|| Value::Object(Map::new()), unmanaged);
-    let mut managers = live.and_then(|live| Managers::of(live).ok()).unwrap_or_default();
+    let config = validate_config(live, config, cursor)?;
+    let live_body = live.map_or_else(|| Value::Object(Map::new()), without_managed_fields);
+    let mut managers = live.and_then(|live| ManagedFields::from_object(live).ok()).unwrap_or_default();
     if managers.is_empty() && live.is_some() {
-        let before = By { manager: BEFORE, ..*by };
-        let written = compare(&nothing(), &body, place).without_top(by.reset()).written().difference(&unowned());
+        let initial_context = WriteContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..*context };
+        let written = compare(&empty_object(), &live_body, cursor)
+            .without_top_level(context.reset_fields())
+            .added_or_modified()
+            .difference(&unowned_fields());
         if !written.is_empty() {
-            managers.0.push(before.entry(Operation::Update, version, written));
+            managers.0.push(initial_context.new_entry(Operation::Update, version, written));
         }
     }
-    let stays = |(name, _): &(&String, &Value)| !by.reset().contains(&name.as_str());
-    let wanted = config.iter().filter(stays).map(|(name, field)| (name.clone(), field.clone())).collect();
-    let wanted = Value::Object(wanted);
-    let mut was = body.clone();
-    omit_empty(&mut was, Some(place));
-    let act = Act { body: &body, was: &was, config: &wanted, place, by, version };
-    let (mut object, managers) = match act.merged(managers.clone(), by.force) {
-        Err(conflicts) if by.manager() == KUBECTL => {
-            let Some(ours) = last_applied_fields(&body, version, place) else {
-                return Err(Refused::Conflicts(conflicts));
-            };
-            let left: Vec<_> = conflicts.0.into_iter().filter(|one| !ours.has(&one.path.0)).collect();
-            if !left.is_empty() {
-                return Err(Refused::Conflicts(Conflicts(left)));
-            }
-            act.merged(managers, true).map_err(Refused::Conflicts)?
-        }
-        other => other.map_err(Refused::Conflicts)?,
+    let is_writable = |(name, _): &(&String, &Value)| !context.reset_fields().contains(&name.as_str());
+    let writable_config =
+        config.iter().filter(is_writable).map(|(name, field)| (name.clone(), field.clone())).collect();
+    let writable_config = Value::Object(writable_config);
+    let mut normalized_live = live_body.clone();
+    omit_empty(&mut normalized_live, Some(cursor));
+    let request = ApplyRequest {
+        live_body: &live_body,
+        normalized_live: &normalized_live,
+        config: &writable_config,
+        cursor,
+        context,
+        version,
     };
-    if by.manager() == KUBECTL {
-        renew_last_applied(&mut object, &config);
+    let (mut object, managers) = match request.merge_config(managers.clone(), context.force) {
+        Err(conflicts) if context.manager() == KUBECTL_MANAGER => {
+            let Some(client_side_fields) = last_applied_fields(&live_body, version, cursor) else {
+                return Err(ApplyError::Conflicts(conflicts));
+            };
+            let remaining: Vec<_> =
+                conflicts.0.into_iter().filter(|conflict| !client_side_fields.contains(&conflict.path.0)).collect();
+            if !remaining.is_empty() {
+                return Err(ApplyError::Conflicts(Conflicts(remaining)));
+            }
+            request.merge_config(managers, true).map_err(ApplyError::Conflicts)?
+        }
+        other => other.map_err(ApplyError::Conflicts)?,
+    };
+    if context.manager() == KUBECTL_MANAGER {
+        update_last_applied(&mut object, &config);
     }
-    Ok(act.finished(live, object, managers))
+    Ok(request.finish(live, object, managers))
 }
 
 /// Validates a configuration against the schema and returns its top-level fields.
 ///
 /// Removes an empty `managedFields`, and nulls in server-set metadata and in list keys.
-fn checked(live: Option<&Value>, config: &Value, place: Place<'_>) -> Result<Map<String, Value>, Refused> {
-    if !is_shallow(config) || live.is_some_and(|live| !is_shallow(live)) {
-        return Err(Refused::BadRequest(format!("exceeded max depth {MAX_DEPTH}")));
+fn validate_config(
+    live: Option<&Value>,
+    config: &Value,
+    cursor: SchemaCursor<'_>,
+) -> Result<Map<String, Value>, ApplyError> {
+    if !is_within_max_depth(config) || live.is_some_and(|live| !is_within_max_depth(live)) {
+        return Err(ApplyError::BadRequest(format!("exceeded max depth {MAX_DEPTH}")));
     }
     let Value::Object(fields) = config else {
-        return Err(Refused::BadRequest("the applied configuration must be an object".to_owned()));
+        return Err(ApplyError::BadRequest("the applied configuration must be an object".to_owned()));
     };
     if fields.get("apiVersion").and_then(Value::as_str).unwrap_or_default().is_empty() {
-        return Err(Refused::BadRequest("the applied configuration must set apiVersion".to_owned()));
+        return Err(ApplyError::BadRequest("the applied configuration must set apiVersion".to_owned()));
     }
     let mut fields = fields.clone();
     // The server always sets metadata, so a null is treated as absent.
     fields.retain(|name, field| !(name == "metadata" && field.is_null()));
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         if metadata.get("managedFields").and_then(Value::as_array).is_some_and(|entries| !entries.is_empty()) {
-            return Err(Refused::BadRequest("metadata.managedFields must be nil".to_owned()));
+            return Err(ApplyError::BadRequest("metadata.managedFields must be nil".to_owned()));
         }
         metadata.remove("managedFields");
-        metadata.retain(|name, field| !(field.is_null() && UNOWNED.contains(&name.as_str())));
+        metadata.retain(|name, field| !(field.is_null() && UNOWNED_METADATA_FIELDS.contains(&name.as_str())));
     }
     let mut config = Value::Object(fields);
-    drop_null_keys(&mut config, Some(place));
-    let faults = faults(&config, place);
-    let faults = match faults.as_slice() {
+    drop_null_keys(&mut config, Some(cursor));
+    let errors = validation_errors(&config, cursor);
+    let errors = match errors.as_slice() {
         [] => match config {
             Value::Object(fields) => return Ok(fields),
             _ => String::new(),
         },
-        [one] => one.clone(),
-        many => format!("errors:\n  {}", many.join("\n  ")),
+        [error] => error.clone(),
+        all_errors => format!("errors:\n  {}", all_errors.join("\n  ")),
     };
-    Err(Refused::Untyped(format!("failed to create typed patch object ({}): {faults}", name_of(&config))))
+    Err(ApplyError::Untyped(format!("failed to create typed patch object ({}): {errors}", describe_object(&config))))
 }
 
 /// Formats an object as `namespace/name; group/version, Kind=kind`, as apimachinery's errors do.
-fn name_of(object: &Value) -> String {
+fn describe_object(object: &Value) -> String {
     let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let metadata = |name: &str| text(object.get("metadata").and_then(|metadata| metadata.get(name)));
     let version = text(object.get("apiVersion"));
@@ -201,7 +222,7 @@ fn name_of(object: &Value) -> String {
 }
 
 /// Returns a copy of `object` without `metadata.managedFields`.
-fn unmanaged(object: &Value) -> Value {
+fn without_managed_fields(object: &Value) -> Value {
     let Value::Object(fields) = object else { return Value::Object(Map::new()) };
     let mut fields = fields.clone();
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
@@ -211,67 +232,74 @@ fn unmanaged(object: &Value) -> Value {
 }
 
 /// Returns the baseline for a newly created object: the empty structs that Kubernetes' Go types always have.
-fn nothing() -> Value {
+fn empty_object() -> Value {
     let empty = || Value::Object(Map::new());
     Value::Object(["metadata", "spec", "status"].map(|name| (name.to_owned(), empty())).into_iter().collect())
 }
 
 /// Returns the set of fields that are never owned.
-fn unowned() -> Set {
-    let mut set = Set::default();
+fn unowned_fields() -> FieldSet {
+    let mut set = FieldSet::default();
     for name in ["apiVersion", "kind", "metadata"] {
-        set.insert(&[Step::field(name)]);
+        set.insert(&[PathElement::field(name)]);
     }
-    for name in UNOWNED {
-        set.insert(&[Step::field("metadata"), Step::field(name)]);
+    for name in UNOWNED_METADATA_FIELDS {
+        set.insert(&[PathElement::field("metadata"), PathElement::field(name)]);
     }
     set
 }
 
 /// The inputs of one apply request.
-struct Act<'a> {
+struct ApplyRequest<'a> {
     /// The live object without `managedFields`.
-    body: &'a Value,
+    live_body: &'a Value,
     /// The same object with null fields and empty lists omitted, as the server stores it.
-    was: &'a Value,
+    normalized_live: &'a Value,
     config: &'a Value,
-    place: Place<'a>,
-    by: &'a By<'a>,
+    cursor: SchemaCursor<'a>,
+    context: &'a WriteContext<'a>,
     version: &'a str,
 }
 
-impl Act<'_> {
-    fn id(&self) -> (&str, Operation, &str, &str) {
-        (self.by.manager(), Operation::Apply, "", self.by.subresource)
+impl ApplyRequest<'_> {
+    fn manager_id(&self) -> (&str, Operation, &str, &str) {
+        (self.context.manager(), Operation::Apply, "", self.context.subresource)
     }
 
     /// Returns the merged object and its updated managers.
-    fn merged(&self, mut managers: Managers, force: bool) -> Result<(Value, Managers), Conflicts> {
-        let last = managers.take(self.id());
-        let own = owned(self.config, self.place);
-        let mut object = merge(self.body, self.config, Some(self.place));
-        if let Some(last) = &last {
-            let others = managers.0.iter().fold(own.clone(), |all, entry| all.union(&entry.fields));
-            object = self.pruned(&object, &others, &last.fields.clone().without_top(self.by.reset()));
+    fn merge_config(&self, mut managers: ManagedFields, force: bool) -> Result<(Value, ManagedFields), Conflicts> {
+        let previous = managers.remove_entry(self.manager_id());
+        let applied_fields = owned_fields(self.config, self.cursor);
+        let mut object = merge(self.live_body, self.config, Some(self.cursor));
+        if let Some(previous) = &previous {
+            let still_owned = managers.0.iter().fold(applied_fields.clone(), |union, entry| union.union(&entry.fields));
+            object = self.prune(
+                &object,
+                &still_owned,
+                &previous.fields.clone().without_top_level(self.context.reset_fields()),
+            );
         }
-        let changes = compare(self.body, &object, self.place).without_top(self.by.reset());
-        let written = changes.written();
+        let changes = compare(self.live_body, &object, self.cursor).without_top_level(self.context.reset_fields());
+        let written = changes.added_or_modified();
         if !force {
-            let mut owners: Vec<&Entry> = managers.0.iter().collect();
-            owners.sort_by_key(|entry| entry.id());
-            let with = |entry: &Entry| Conflicts::with(entry, &entry.fields.intersection(&written));
-            let conflicts: Vec<_> = owners.into_iter().flat_map(with).collect();
+            let mut owners: Vec<&ManagedFieldsEntry> = managers.0.iter().collect();
+            owners.sort_by_key(|entry| entry.manager_id());
+            let conflicts_with =
+                |entry: &ManagedFieldsEntry| Conflicts::for_entry(entry, &entry.fields.intersection(&written));
+            let conflicts: Vec<_> = owners.into_iter().flat_map(conflicts_with).collect();
             if !conflicts.is_empty() {
                 return Err(Conflicts(conflicts));
             }
         }
-        managers.lose(&written.union(&changes.removed));
-        let mut entry = self.by.entry(Operation::Apply, self.version, own.difference(&unowned()));
-        omit_empty(&mut object, Some(self.place));
-        if is_same(self.was, &object) {
+        managers.remove_fields(&written.union(&changes.removed));
+        let mut entry =
+            self.context.new_entry(Operation::Apply, self.version, applied_fields.difference(&unowned_fields()));
+        omit_empty(&mut object, Some(self.cursor));
+        if semantically_equal(self.normalized_live, &object) {
             // The object is unchanged, so keep the previous timestamp unless the manager's fields changed too.
-            let same = last.filter(|last| last.fields == entry.fields && last.api_version == entry.api_version);
-            entry.time = same.map_or(entry.time, |last| last.time);
+            let unchanged = previous
+                .filter(|previous| previous.fields == entry.fields && previous.api_version == entry.api_version);
+            entry.time = unchanged.map_or(entry.time, |previous| previous.time);
         }
         if !entry.fields.is_empty() {
             managers.0.push(entry);
@@ -283,31 +311,35 @@ impl Act<'_> {
     ///
     /// `still_owned` holds the fields of all other managers and of the new configuration. The children of a removed
     /// item or struct are removed with it, unless they are still owned.
-    fn pruned(&self, object: &Value, others: &Set, last: &Set) -> Value {
-        let named = |set: &Set| with_named(set, Some(self.place));
-        let all = |object: &Value| named(&owned(object, self.place));
-        let (last, had) = (named(last), all(object));
-        let kept = all(&remove(object, &last, Some(self.place))).union(&named(others));
-        let kept = all(&remove(object, &had.difference(&kept), Some(self.place)));
-        let gone = had.difference(&kept).intersection(&last).difference(&unowned());
-        match remove(object, &gone, Some(self.place)) {
-            _ if gone.is_empty() => object.clone(),
+    fn prune(&self, object: &Value, still_owned: &FieldSet, previous: &FieldSet) -> Value {
+        let with_parents = |set: &FieldSet| with_declared_parents(set, Some(self.cursor));
+        let fields_in = |object: &Value| with_parents(&owned_fields(object, self.cursor));
+        let (previous, present) = (with_parents(previous), fields_in(object));
+        let kept = fields_in(&remove(object, &previous, Some(self.cursor))).union(&with_parents(still_owned));
+        let kept = fields_in(&remove(object, &present.difference(&kept), Some(self.cursor)));
+        let to_remove = present.difference(&kept).intersection(&previous).difference(&unowned_fields());
+        match remove(object, &to_remove, Some(self.cursor)) {
+            _ if to_remove.is_empty() => object.clone(),
             Value::Null => Value::Object(Map::new()),
-            left => left,
+            remaining => remaining,
         }
     }
 
     /// Attaches the managers to the merged object. Returns the live object unmodified if nothing changed.
-    fn finished(&self, live: Option<&Value>, object: Value, managers: Managers) -> Value {
-        let object = if live.is_some() && is_same(self.was, &object) { self.body.clone() } else { object };
-        let object = managed(object, managers);
-        live.filter(|live| is_same(live, &object)).cloned().unwrap_or(object)
+    fn finish(&self, live: Option<&Value>, object: Value, managers: ManagedFields) -> Value {
+        let object = if live.is_some() && semantically_equal(self.normalized_live, &object) {
+            self.live_body.clone()
+        } else {
+            object
+        };
+        let object = with_managed_fields(object, managers);
+        live.filter(|live| semantically_equal(live, &object)).cloned().unwrap_or(object)
     }
 }
 
 /// Appends `managedFields` to the object's metadata. Does nothing if there are no managers or the metadata is not an
 /// object.
-fn managed(mut object: Value, managers: Managers) -> Value {
+fn with_managed_fields(mut object: Value, managers: ManagedFields) -> Value {
     if let Value::Object(fields) = &mut object
         && !managers.is_empty()
         && let Value::Object(metadata) = fields.entry("metadata").or_insert_with(|| Value::Object(Map::new()))
@@ -322,37 +354,39 @@ fn managed(mut object: Value, managers: Managers) -> Value {
 /// Returns `None` if it is missing, is not valid JSON or is nested deeper than [`MAX_DEPTH`].
 #[must_use]
 pub fn last_applied(metadata: &Value) -> Option<Value> {
-    let text = metadata.get("annotations")?.get(LAST_APPLIED)?.as_str()?;
-    serde_json::from_str(text).ok().filter(is_shallow)
+    let text = metadata.get("annotations")?.get(LAST_APPLIED_ANNOTATION)?.as_str()?;
+    serde_json::from_str(text).ok().filter(is_within_max_depth)
 }
 
 /// Returns the fields that client-side `kubectl apply` owns: those in the last-applied annotation whose values are
 /// unchanged in the live object.
 ///
 /// Returns `None` if the annotation is missing or does not match `version` and the schema.
-fn last_applied_fields(body: &Value, version: &str, place: Place<'_>) -> Option<Set> {
-    let config = last_applied(body.get("metadata")?)?;
+fn last_applied_fields(live_body: &Value, version: &str, cursor: SchemaCursor<'_>) -> Option<FieldSet> {
+    let config = last_applied(live_body.get("metadata")?)?;
     let same_version = config.get("apiVersion").and_then(Value::as_str) == Some(version);
-    if !same_version || !faults(&config, place).is_empty() {
+    if !same_version || !validation_errors(&config, cursor).is_empty() {
         return None;
     }
-    let changes = compare(&config, body, place);
-    Some(owned(&config, place).difference(&changes.written()).difference(&changes.removed))
+    let changes = compare(&config, live_body, cursor);
+    Some(owned_fields(&config, cursor).difference(&changes.added_or_modified()).difference(&changes.removed))
 }
 
 /// Updates the last-applied annotation, if the object has one, so that users can switch back to client-side apply
 /// (apimachinery `lastappliedupdater.go`).
 ///
 /// Removes the annotation if the annotations would exceed their size limit.
-fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
+fn update_last_applied(object: &mut Value, config: &Map<String, Value>) {
     let annotations = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("annotations"));
     let Some(Value::Object(annotations)) = annotations else { return };
-    if annotations.get(LAST_APPLIED).and_then(Value::as_str).unwrap_or_default().is_empty() {
+    if annotations.get(LAST_APPLIED_ANNOTATION).and_then(Value::as_str).unwrap_or_default().is_empty() {
         return;
     }
     let mut config = Value::Object(config.clone());
-    if let Some(Value::Object(mine)) = config.get_mut("metadata").and_then(|metadata| metadata.get_mut("annotations")) {
-        mine.remove(LAST_APPLIED);
+    if let Some(Value::Object(config_annotations)) =
+        config.get_mut("metadata").and_then(|metadata| metadata.get_mut("annotations"))
+    {
+        config_annotations.remove(LAST_APPLIED_ANNOTATION);
     }
     config.sort_all_objects();
     let mut text = config.to_string();
@@ -360,10 +394,10 @@ fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
     for (char, escape) in [('<', "003c"), ('>', "003e"), ('&', "0026"), ('\u{2028}', "2028"), ('\u{2029}', "2029")] {
         text = text.replace(char, &format!("\\u{escape}"));
     }
-    annotations.insert(LAST_APPLIED.to_owned(), Value::String(format!("{text}\n")));
+    annotations.insert(LAST_APPLIED_ANNOTATION.to_owned(), Value::String(format!("{text}\n")));
     let size = |(name, value): (&String, &Value)| name.len() + value.as_str().map_or(0, str::len);
-    if annotations.iter().map(size).sum::<usize>() > ANNOTATIONS_MAX {
-        annotations.remove(LAST_APPLIED);
+    if annotations.iter().map(size).sum::<usize>() > MAX_ANNOTATIONS_BYTES {
+        annotations.remove(LAST_APPLIED_ANNOTATION);
     }
 }
 
@@ -374,44 +408,44 @@ fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
 /// Setting `managedFields` to `[]` or `[{}]` clears it. If it is missing or invalid, the live object's is used. A live
 /// object without managers stays without them. An object nested deeper than [`MAX_DEPTH`] keeps its managers unchanged.
 #[must_use]
-pub fn update(live: Option<&Value>, new: &Value, place: Place<'_>, by: &By<'_>) -> Value {
+pub fn update(live: Option<&Value>, new: &Value, cursor: SchemaCursor<'_>, context: &WriteContext<'_>) -> Value {
     if !new.is_object() {
         return new.clone();
     }
-    let object = unmanaged(new);
-    let before = || live.and_then(|live| Managers::of(live).ok()).unwrap_or_default();
-    if !is_shallow(new) || live.is_some_and(|live| !is_shallow(live)) {
-        return managed(object, before());
+    let object = without_managed_fields(new);
+    let live_managers = || live.and_then(|live| ManagedFields::from_object(live).ok()).unwrap_or_default();
+    if !is_within_max_depth(new) || live.is_some_and(|live| !is_within_max_depth(live)) {
+        return with_managed_fields(object, live_managers());
     }
-    let mut managers = match Managers::of(new) {
-        _ if !by.subresource.is_empty() => before(),
-        _ if is_reset(new) => Managers::default(),
-        Ok(given) if !given.is_empty() => given,
-        _ => before(),
+    let mut managers = match ManagedFields::from_object(new) {
+        _ if !context.subresource.is_empty() => live_managers(),
+        _ if clears_managed_fields(new) => ManagedFields::default(),
+        Ok(requested) if !requested.is_empty() => requested,
+        _ => live_managers(),
     };
     if managers.is_empty() && live.is_some() {
         return object;
     }
-    let body = live.map_or_else(nothing, unmanaged);
-    let changes = compare(&body, &object, place).without_top(by.reset());
-    let written = changes.written();
-    managers.lose(&written.union(&changes.removed));
-    let own = written.difference(&unowned());
+    let live_body = live.map_or_else(empty_object, without_managed_fields);
+    let changes = compare(&live_body, &object, cursor).without_top_level(context.reset_fields());
+    let written = changes.added_or_modified();
+    managers.remove_fields(&written.union(&changes.removed));
+    let changed_fields = written.difference(&unowned_fields());
     let version = new.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
     // An entry without an `apiVersion` would fail to parse later.
-    if !own.is_empty() && !version.is_empty() {
-        let mut entry = by.entry(Operation::Update, version, own);
-        if let Some(last) = managers.take(entry.id()) {
-            entry.fields = entry.fields.union(&last.fields);
+    if !changed_fields.is_empty() && !version.is_empty() {
+        let mut entry = context.new_entry(Operation::Update, version, changed_fields);
+        if let Some(previous) = managers.remove_entry(entry.manager_id()) {
+            entry.fields = entry.fields.union(&previous.fields);
         }
         managers.0.push(entry);
     }
     managers.cap_updates();
-    managed(object, managers)
+    with_managed_fields(object, managers)
 }
 
 /// Returns `true` if the client set `managedFields` to `[]` or `[{}]` in order to clear it.
-fn is_reset(object: &Value) -> bool {
+fn clears_managed_fields(object: &Value) -> bool {
     let entries = object.get("metadata").and_then(|metadata| metadata.get("managedFields")).and_then(Value::as_array);
     match entries.map(Vec::as_slice) {
         Some([]) => true,

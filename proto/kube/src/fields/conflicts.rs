@@ -7,8 +7,8 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use super::managers::{Entry, Operation};
-use super::set::{Path, Set};
+use super::managers::{ManagedFieldsEntry, Operation};
+use super::set::{FieldPath, FieldSet};
 
 /// A field that another manager owns and the configuration would change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,11 +24,11 @@ pub struct Conflict {
     /// The subresource that the owner wrote to, or empty for the main resource.
     pub subresource: String,
     /// The path of the conflicting field.
-    pub path: Path,
+    pub path: FieldPath,
 }
 
 impl Conflict {
-    fn owner(&self) -> String {
+    fn describe_owner(&self) -> String {
         let mut text = format!("{:?}", self.manager);
         if !self.subresource.is_empty() {
             text.push_str(&format!(" with subresource {:?}", self.subresource));
@@ -48,16 +48,16 @@ impl Conflicts {
     /// Returns the conflicts in the form of a `Status` object's `details.causes`.
     #[must_use]
     pub fn causes(&self) -> Value {
-        let cause = |one: &Conflict| {
-            let (message, field) = (format!("conflict with {}", one.owner()), one.path.to_string());
+        let cause = |conflict: &Conflict| {
+            let (message, field) = (format!("conflict with {}", conflict.describe_owner()), conflict.path.to_string());
             json!({ "reason": "FieldManagerConflict", "message": message, "field": field })
         };
         Value::Array(self.0.iter().map(cause).collect())
     }
 
     /// Returns one conflict with the manager of `entry` for each path in `fields`.
-    pub(super) fn with(entry: &Entry, fields: &Set) -> Vec<Conflict> {
-        let one = |path| Conflict {
+    pub(super) fn for_entry(entry: &ManagedFieldsEntry, fields: &FieldSet) -> Vec<Conflict> {
+        let to_conflict = |path| Conflict {
             manager: entry.manager.clone(),
             operation: entry.operation,
             api_version: entry.api_version.clone(),
@@ -65,24 +65,32 @@ impl Conflicts {
             subresource: entry.subresource.clone(),
             path,
         };
-        fields.paths().into_iter().map(one).collect()
+        fields.paths().into_iter().map(to_conflict).collect()
     }
 }
 
 impl fmt::Display for Conflicts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let [one] = self.0.as_slice() {
-            return write!(f, "Apply failed with 1 conflict: conflict with {}: {}", one.owner(), one.path);
+        if let [conflict] = self.0.as_slice() {
+            return write!(
+                f,
+                "Apply failed with 1 conflict: conflict with {}: {}",
+                conflict.describe_owner(),
+                conflict.path
+            );
         }
         let mut owners: BTreeMap<_, Vec<&Conflict>> = BTreeMap::new();
-        for one in &self.0 {
-            let version = if one.operation == Operation::Update { one.api_version.as_str() } else { "" };
-            owners.entry((&one.manager, one.operation, version, &one.subresource)).or_default().push(one);
+        for conflict in &self.0 {
+            let version = if conflict.operation == Operation::Update { conflict.api_version.as_str() } else { "" };
+            owners
+                .entry((&conflict.manager, conflict.operation, version, &conflict.subresource))
+                .or_default()
+                .push(conflict);
         }
         let mut lines = Vec::new();
-        for (_, all) in owners {
-            lines.extend(all.first().map(|one| format!("conflicts with {}:", one.owner())));
-            lines.extend(all.iter().map(|one| format!("- {}", one.path)));
+        for (_, conflicts) in owners {
+            lines.extend(conflicts.first().map(|conflict| format!("conflicts with {}:", conflict.describe_owner())));
+            lines.extend(conflicts.iter().map(|conflict| format!("- {}", conflict.path)));
         }
         write!(f, "Apply failed with {} conflicts: {}", self.0.len(), lines.join("\n"))
     }

@@ -14,17 +14,17 @@ use fairlead_proto::model::Invalid;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-use super::set::Set;
+use super::set::FieldSet;
 
 /// Maximum length of a manager name in bytes (apimachinery `FieldManagerMaxLength`).
-pub const MANAGER_MAX: usize = 128;
+pub const MAX_MANAGER_NAME_BYTES: usize = 128;
 
 /// Maximum number of update entries per object (apimachinery `DefaultMaxUpdateManagers`). Older entries are merged into
 /// one.
-pub const UPDATES_MAX: usize = 10;
+pub const MAX_UPDATE_ENTRIES: usize = 10;
 
 /// The manager name of the entry into which old updates are merged.
-const ANCIENT: &str = "ancient-changes";
+const ANCIENT_CHANGES_MANAGER: &str = "ancient-changes";
 
 /// The operation through which a manager acquired its fields. The variant order is the sort order of `managedFields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +48,7 @@ impl Operation {
 
 /// One entry of `managedFields`: a manager and the fields that it owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Entry {
+pub struct ManagedFieldsEntry {
     /// The manager's name.
     pub manager: String,
     /// The operation through which the manager acquired the fields.
@@ -58,19 +58,19 @@ pub struct Entry {
     /// The time of the manager's last change, in RFC 3339 format with whole seconds.
     pub time: Option<String>,
     /// The owned fields.
-    pub fields: Set,
+    pub fields: FieldSet,
     /// The subresource that was written, or empty for the main resource.
     pub subresource: String,
 }
 
-impl Entry {
+impl ManagedFieldsEntry {
     /// Returns the manager's identity: name, operation, API version (for updates only) and subresource.
-    pub(super) fn id(&self) -> (&str, Operation, &str, &str) {
+    pub(super) fn manager_id(&self) -> (&str, Operation, &str, &str) {
         let version = if self.operation == Operation::Update { self.api_version.as_str() } else { "" };
         (&self.manager, self.operation, version, &self.subresource)
     }
 
-    fn seconds(&self) -> i64 {
+    fn unix_seconds(&self) -> i64 {
         let time = self.time.as_deref().and_then(|time| time.parse::<Timestamp>().ok());
         time.map_or(0, Timestamp::as_second)
     }
@@ -98,8 +98,8 @@ impl Entry {
         if fields_type != "FieldsV1" {
             return Err(format!("invalid fieldsType {fields_type:?} in managed fields entry"));
         }
-        if manager.len() > MANAGER_MAX {
-            return Err(format!("manager in a managed fields entry must be at most {MANAGER_MAX} bytes"));
+        if manager.len() > MAX_MANAGER_NAME_BYTES {
+            return Err(format!("manager in a managed fields entry must be at most {MAX_MANAGER_NAME_BYTES} bytes"));
         }
         let time = match text("time")?.as_str() {
             "" => None,
@@ -110,7 +110,7 @@ impl Entry {
             }
         };
         let fields = entry.get("fieldsV1").filter(|fields| !fields.is_null());
-        let fields = fields.map_or_else(|| Ok(Set::default()), Set::from_json)?;
+        let fields = fields.map_or_else(|| Ok(FieldSet::default()), FieldSet::from_json)?;
         Ok(Self { manager, operation, api_version, time, fields, subresource: text("subresource")? })
     }
 
@@ -118,16 +118,16 @@ impl Entry {
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut entry = Map::new();
-        let mut put = |name: &str, text: &str| {
+        let mut insert_nonempty = |name: &str, text: &str| {
             if !text.is_empty() {
                 entry.insert(name.to_owned(), json!(text));
             }
         };
-        put("manager", &self.manager);
-        put("operation", self.operation.as_str());
-        put("apiVersion", &self.api_version);
-        put("time", self.time.as_deref().unwrap_or_default());
-        put("fieldsType", "FieldsV1");
+        insert_nonempty("manager", &self.manager);
+        insert_nonempty("operation", self.operation.as_str());
+        insert_nonempty("apiVersion", &self.api_version);
+        insert_nonempty("time", self.time.as_deref().unwrap_or_default());
+        insert_nonempty("fieldsType", "FieldsV1");
         entry.insert("fieldsV1".to_owned(), self.fields.to_json());
         if !self.subresource.is_empty() {
             entry.insert("subresource".to_owned(), json!(self.subresource));
@@ -138,26 +138,26 @@ impl Entry {
 
 /// The entries of an object's `metadata.managedFields`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Managers(pub Vec<Entry>);
+pub struct ManagedFields(pub Vec<ManagedFieldsEntry>);
 
-impl Managers {
+impl ManagedFields {
     /// Parses an object's `metadata.managedFields`. A missing list is empty, and the later of two entries for the same
     /// manager wins.
     ///
     /// # Errors
     /// Returns an error if the value is not a list or any entry is invalid.
-    pub fn of(object: &Value) -> Result<Self, String> {
+    pub fn from_object(object: &Value) -> Result<Self, String> {
         let entries = match object.get("metadata").and_then(|metadata| metadata.get("managedFields")) {
             None | Some(Value::Null) => return Ok(Self::default()),
             Some(Value::Array(entries)) => entries,
             Some(_) => return Err("metadata.managedFields must be a list".to_owned()),
         };
-        let entries = entries.iter().map(Entry::from_json).collect::<Result<Vec<_>, _>>()?;
-        let keyed = |entry: Entry| {
-            let (manager, operation, version, subresource) = entry.id();
+        let entries = entries.iter().map(ManagedFieldsEntry::from_json).collect::<Result<Vec<_>, _>>()?;
+        let keyed = |entry: ManagedFieldsEntry| {
+            let (manager, operation, version, subresource) = entry.manager_id();
             ((manager.to_owned(), operation, version.to_owned(), subresource.to_owned()), entry)
         };
-        let latest: BTreeMap<_, Entry> = entries.into_iter().map(keyed).collect();
+        let latest: BTreeMap<_, ManagedFieldsEntry> = entries.into_iter().map(keyed).collect();
         let mut managers = Self(latest.into_values().collect());
         managers.sort();
         Ok(managers)
@@ -173,7 +173,7 @@ impl Managers {
     fn sort(&mut self) {
         self.0.sort_by_cached_key(|entry| {
             let names = (entry.manager.clone(), entry.api_version.clone(), entry.subresource.clone());
-            (entry.operation, entry.seconds(), names)
+            (entry.operation, entry.unix_seconds(), names)
         });
     }
 
@@ -181,17 +181,17 @@ impl Managers {
     #[must_use]
     pub fn to_json(mut self) -> Value {
         self.sort();
-        Value::Array(self.0.iter().map(Entry::to_json).collect())
+        Value::Array(self.0.iter().map(ManagedFieldsEntry::to_json).collect())
     }
 
     /// Removes and returns the entry of the given manager.
-    pub(super) fn take(&mut self, id: (&str, Operation, &str, &str)) -> Option<Entry> {
-        let at = self.0.iter().position(|entry| entry.id() == id)?;
-        Some(self.0.remove(at))
+    pub(super) fn remove_entry(&mut self, id: (&str, Operation, &str, &str)) -> Option<ManagedFieldsEntry> {
+        let index = self.0.iter().position(|entry| entry.manager_id() == id)?;
+        Some(self.0.remove(index))
     }
 
     /// Removes `fields` from every entry, and drops entries that become empty.
-    pub(super) fn lose(&mut self, fields: &Set) {
+    pub(super) fn remove_fields(&mut self, fields: &FieldSet) {
         for entry in &mut self.0 {
             entry.fields = entry.fields.difference(fields);
         }
@@ -201,21 +201,24 @@ impl Managers {
     /// Merges the oldest update entries of each API version until at most [`MAX_UPDATE_ENTRIES`] remain (apimachinery
     /// `capmanagers.go`). Every version keeps at least one entry, even if that exceeds the limit.
     pub(super) fn cap_updates(&mut self) {
-        let (mut updates, applies): (Vec<Entry>, Vec<Entry>) =
+        let (mut updates, applies): (Vec<ManagedFieldsEntry>, Vec<ManagedFieldsEntry>) =
             std::mem::take(&mut self.0).into_iter().partition(|entry| entry.operation == Operation::Update);
         self.0 = applies;
-        updates.sort_by_cached_key(|entry| (entry.seconds(), entry.manager.clone(), entry.subresource.clone()));
-        let mut over = updates.len().saturating_sub(UPDATES_MAX);
-        let mut oldest: BTreeMap<String, Entry> = BTreeMap::new();
+        updates.sort_by_cached_key(|entry| (entry.unix_seconds(), entry.manager.clone(), entry.subresource.clone()));
+        let mut excess = updates.len().saturating_sub(MAX_UPDATE_ENTRIES);
+        let mut oldest: BTreeMap<String, ManagedFieldsEntry> = BTreeMap::new();
         for entry in updates {
             match oldest.get_mut(&entry.api_version) {
                 None => drop(oldest.insert(entry.api_version.clone(), entry)),
-                Some(first) if over > 0 || (entry.manager == ANCIENT && first.manager == ANCIENT) => {
+                Some(first)
+                    if excess > 0
+                        || (entry.manager == ANCIENT_CHANGES_MANAGER && first.manager == ANCIENT_CHANGES_MANAGER) =>
+                {
                     first.fields = first.fields.union(&entry.fields);
                     first.time = entry.time;
-                    ANCIENT.clone_into(&mut first.manager);
+                    ANCIENT_CHANGES_MANAGER.clone_into(&mut first.manager);
                     first.subresource.clear();
-                    over = over.saturating_sub(1);
+                    excess = excess.saturating_sub(1);
                 }
                 Some(_) => self.0.push(entry),
             }
@@ -229,14 +232,14 @@ impl Managers {
 ///
 /// # Errors
 /// Returns an error for `fieldManager` if the name is too long or contains an unprintable character.
-pub fn check_manager(name: &str) -> Result<(), Invalid> {
-    if name.len() > MANAGER_MAX {
-        return Err(Invalid::too_long("fieldManager", MANAGER_MAX));
+pub fn validate_manager_name(name: &str) -> Result<(), Invalid> {
+    if name.len() > MAX_MANAGER_NAME_BYTES {
+        return Err(Invalid::too_long("fieldManager", MAX_MANAGER_NAME_BYTES));
     }
     match name.char_indices().find(|(_, char)| !is_printable(*char)) {
-        Some((at, char)) => {
-            let why = format!("invalid character U+{:04X} (at position {at})", u32::from(char));
-            Err(Invalid::invalid("fieldManager", name, &why))
+        Some((index, char)) => {
+            let reason = format!("invalid character U+{:04X} (at position {index})", u32::from(char));
+            Err(Invalid::invalid("fieldManager", name, &reason))
         }
         None => Ok(()),
     }
@@ -249,13 +252,13 @@ fn is_printable(char: char) -> bool {
 /// Returns the manager name for a request: `field_manager` if set, otherwise the `User-Agent` up to its first slash
 /// (apiserver `managerOrUserAgent`).
 #[must_use]
-pub fn manager_of(field_manager: &str, user_agent: &str) -> String {
+pub fn resolve_manager_name(field_manager: &str, user_agent: &str) -> String {
     if !field_manager.is_empty() {
         return field_manager.to_owned();
     }
     let mut name = String::new();
     for char in user_agent.split('/').next().unwrap_or_default().chars().filter(|char| is_printable(*char)) {
-        if name.len() + char.len_utf8() > MANAGER_MAX {
+        if name.len() + char.len_utf8() > MAX_MANAGER_NAME_BYTES {
             break;
         }
         name.push(char);

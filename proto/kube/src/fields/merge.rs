@@ -9,17 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 
-use super::super::schema_cursor::Place;
-use super::set::{Number, Set, Step};
-use super::shape::{Shape, is_always_there, is_void, shape, steps};
+use super::super::schema_cursor::SchemaCursor;
+use super::set::{FieldSet, Number, PathElement};
+use super::shape::{Shape, is_absent_or_empty, is_always_present, item_elements, shape_at};
 
 /// Returns `true` if two values are semantically equal: 80 equals 80.0, and field order is ignored.
-pub(super) fn is_same(a: &Value, b: &Value) -> bool {
+pub(super) fn semantically_equal(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => Number::from_json(a) == Number::from_json(b),
-        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_same(a, b)),
+        (Value::Array(a), Value::Array(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| semantically_equal(a, b))
+        }
         (Value::Object(a), Value::Object(b)) => {
-            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| is_same(a, b)))
+            a.len() == b.len() && a.iter().all(|(name, a)| b.get(name).is_some_and(|b| semantically_equal(a, b)))
         }
         _ => a == b,
     }
@@ -27,107 +29,116 @@ pub(super) fn is_same(a: &Value, b: &Value) -> bool {
 
 /// The differences between two objects (structured-merge-diff's `Comparison`). The three sets are disjoint.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Changes {
+pub(super) struct Comparison {
     /// Fields present only in the old object.
-    pub(super) removed: Set,
+    pub(super) removed: FieldSet,
     /// Fields present in both objects, with different values.
-    pub(super) modified: Set,
+    pub(super) modified: FieldSet,
     /// Fields present only in the new object.
-    pub(super) added: Set,
+    pub(super) added: FieldSet,
 }
 
 #[derive(Clone, Copy)]
-enum Mark {
+enum ChangeKind {
     Removed,
     Modified,
     Added,
 }
 
-impl Changes {
-    fn mark(&mut self, step: &Step, mark: Option<Mark>) {
-        let set = match mark {
+impl Comparison {
+    fn record(&mut self, element: &PathElement, change: Option<ChangeKind>) {
+        let set = match change {
             None => return,
-            Some(Mark::Removed) => &mut self.removed,
-            Some(Mark::Modified) => &mut self.modified,
-            Some(Mark::Added) => &mut self.added,
+            Some(ChangeKind::Removed) => &mut self.removed,
+            Some(ChangeKind::Modified) => &mut self.modified,
+            Some(ChangeKind::Added) => &mut self.added,
         };
-        set.members.insert(step.clone());
+        set.members.insert(element.clone());
     }
 
     /// Records the change of the field at `element` and the changes to its children.
-    fn graft(&mut self, step: &Step, (mark, child): (Option<Mark>, Self)) {
-        self.mark(step, mark);
-        self.removed.graft(step.clone(), child.removed);
-        self.modified.graft(step.clone(), child.modified);
-        self.added.graft(step.clone(), child.added);
+    fn record_child(&mut self, element: &PathElement, (change, child): (Option<ChangeKind>, Self)) {
+        self.record(element, change);
+        self.removed.insert_child(element.clone(), child.removed);
+        self.modified.insert_child(element.clone(), child.modified);
+        self.added.insert_child(element.clone(), child.added);
     }
 
     /// Returns the fields that were added or modified.
-    pub(super) fn written(&self) -> Set {
+    pub(super) fn added_or_modified(&self) -> FieldSet {
         self.modified.union(&self.added)
     }
 
     /// Drops the changes in and below the given top-level fields.
-    pub(super) fn without_top(self, names: &[&str]) -> Self {
+    pub(super) fn without_top_level(self, names: &[&str]) -> Self {
         Self {
-            removed: self.removed.without_top(names),
-            modified: self.modified.without_top(names),
-            added: self.added.without_top(names),
+            removed: self.removed.without_top_level(names),
+            modified: self.modified.without_top_level(names),
+            added: self.added.without_top_level(names),
         }
     }
 }
 
 /// Returns the differences between two objects.
-pub(super) fn compare(old: &Value, new: &Value, place: Place<'_>) -> Changes {
-    differ(Some(old), Some(new), Some(place)).1
+pub(super) fn compare(old: &Value, new: &Value, cursor: SchemaCursor<'_>) -> Comparison {
+    compare_values(Some(old), Some(new), Some(cursor)).1
 }
 
 /// Compares two values. Returns the change of the value itself and the changes to its children.
-fn differ(old: Option<&Value>, new: Option<&Value>, place: Option<Place<'_>>) -> (Option<Mark>, Changes) {
-    let shape = shape(place);
+fn compare_values(
+    old: Option<&Value>,
+    new: Option<&Value>,
+    cursor: Option<SchemaCursor<'_>>,
+) -> (Option<ChangeKind>, Comparison) {
+    let shape = shape_at(cursor);
     // Treat null objects and empty associative lists as absent, as the server's types do.
-    let kept = |value: &&Value| match shape {
+    let is_present = |value: &&Value| match shape {
         Shape::Object => !value.is_null(),
-        Shape::Items(..) => !is_void(Some(value)),
-        Shape::Whole => true,
+        Shape::AssociativeList(..) => !is_absent_or_empty(Some(value)),
+        Shape::Atomic => true,
     };
-    let (old, new) = (old.filter(kept), new.filter(kept));
-    let is_there = is_always_there(place);
-    let itself = match (old, new) {
-        (None, Some(_)) if !is_there => Some(Mark::Added),
-        (Some(_), None) if !is_there => Some(Mark::Removed),
+    let (old, new) = (old.filter(is_present), new.filter(is_present));
+    let always_present = is_always_present(cursor);
+    let own_change = match (old, new) {
+        (None, Some(_)) if !always_present => Some(ChangeKind::Added),
+        (Some(_), None) if !always_present => Some(ChangeKind::Removed),
         _ => None,
     };
-    let whole = || {
+    let compare_atomic = || {
         let changed = match (old, new) {
-            (Some(old), Some(new)) => !is_same(old, new),
+            (Some(old), Some(new)) => !semantically_equal(old, new),
             // A struct that is always present counts as empty when it is missing.
-            (Some(one), None) | (None, Some(one)) => is_there && !is_void(Some(one)),
+            (Some(present), None) | (None, Some(present)) => always_present && !is_absent_or_empty(Some(present)),
             (None, None) => false,
         };
-        (if changed { Some(Mark::Modified) } else { itself }, Changes::default())
+        (if changed { Some(ChangeKind::Modified) } else { own_change }, Comparison::default())
     };
-    if is_void(old) && is_void(new) {
-        return whole();
+    if is_absent_or_empty(old) && is_absent_or_empty(new) {
+        return compare_atomic();
     }
     match shape {
-        Shape::Object => match (fields_of(old), fields_of(new)) {
-            (Some(olds), Some(news)) => (itself, differ_fields(olds, news, place)),
-            _ => whole(),
+        Shape::Object => match (as_fields(old), as_fields(new)) {
+            (Some(old_children), Some(new_children)) => {
+                (own_change, compare_fields(old_children, new_children, cursor))
+            }
+            _ => compare_atomic(),
         },
-        Shape::Items(item, keys) => {
-            let paired = |value| items_of(value).and_then(|items| Some((steps(items, item, &keys)?, items)));
-            match (paired(old), paired(new)) {
-                (Some(olds), Some(news)) => (itself, differ_items(olds, news, item)),
-                _ => whole(),
+        Shape::AssociativeList(item_cursor, keys) => {
+            let with_elements =
+                |value| as_items(value).and_then(|items| Some((item_elements(items, item_cursor, &keys)?, items)));
+            match (with_elements(old), with_elements(new)) {
+                (Some(old_children), Some(new_children)) => {
+                    (own_change, compare_items(old_children, new_children, item_cursor))
+                }
+                _ => compare_atomic(),
             }
         }
-        Shape::Whole => whole(),
+        Shape::Atomic => compare_atomic(),
     }
 }
 
 /// Returns the fields of an object, `Some(None)` for a missing or null value, and `None` for any other type.
-fn fields_of(value: Option<&Value>) -> Option<Option<&Map<String, Value>>> {
+fn as_fields(value: Option<&Value>) -> Option<Option<&Map<String, Value>>> {
     match value {
         None | Some(Value::Null) => Some(None),
         Some(Value::Object(fields)) => Some(Some(fields)),
@@ -136,7 +147,7 @@ fn fields_of(value: Option<&Value>) -> Option<Option<&Map<String, Value>>> {
 }
 
 /// Returns the items of a list, an empty slice for a missing or null value, and `None` for any other type.
-fn items_of(value: Option<&Value>) -> Option<&[Value]> {
+fn as_items(value: Option<&Value>) -> Option<&[Value]> {
     match value {
         None | Some(Value::Null) => Some(&[]),
         Some(Value::Array(items)) => Some(items),
@@ -144,50 +155,65 @@ fn items_of(value: Option<&Value>) -> Option<&[Value]> {
     }
 }
 
-fn differ_fields(
-    olds: Option<&Map<String, Value>>,
-    news: Option<&Map<String, Value>>,
-    place: Option<Place<'_>>,
-) -> Changes {
-    let mut changes = Changes::default();
-    let names: BTreeSet<&String> = olds.into_iter().chain(news).flat_map(Map::keys).collect();
+fn compare_fields(
+    old_fields: Option<&Map<String, Value>>,
+    new_fields: Option<&Map<String, Value>>,
+    cursor: Option<SchemaCursor<'_>>,
+) -> Comparison {
+    let mut changes = Comparison::default();
+    let names: BTreeSet<&String> = old_fields.into_iter().chain(new_fields).flat_map(Map::keys).collect();
     for name in names {
-        let (old, new) = (olds.and_then(|olds| olds.get(name)), news.and_then(|news| news.get(name)));
-        changes.graft(&Step::field(name), differ(old, new, place.and_then(|place| place.field(name))));
+        let (old, new) = (
+            old_fields.and_then(|old_fields| old_fields.get(name)),
+            new_fields.and_then(|new_fields| new_fields.get(name)),
+        );
+        changes.record_child(
+            &PathElement::field(name),
+            compare_values(old, new, cursor.and_then(|cursor| cursor.field(name))),
+        );
     }
     changes
 }
 
-fn differ_items(olds: (Vec<Step>, &[Value]), news: (Vec<Step>, &[Value]), item: Place<'_>) -> Changes {
-    let mut changes = Changes::default();
-    let mut pairs: BTreeMap<Step, (Vec<&Value>, Vec<&Value>)> = BTreeMap::new();
-    for (step, value) in olds.0.into_iter().zip(olds.1) {
-        pairs.entry(step).or_default().0.push(value);
+fn compare_items(
+    old_items: (Vec<PathElement>, &[Value]),
+    new_items: (Vec<PathElement>, &[Value]),
+    item_cursor: SchemaCursor<'_>,
+) -> Comparison {
+    let mut changes = Comparison::default();
+    let mut pairs: BTreeMap<PathElement, (Vec<&Value>, Vec<&Value>)> = BTreeMap::new();
+    for (element, value) in old_items.0.into_iter().zip(old_items.1) {
+        pairs.entry(element).or_default().0.push(value);
     }
-    for (step, value) in news.0.into_iter().zip(news.1) {
-        pairs.entry(step).or_default().1.push(value);
+    for (element, value) in new_items.0.into_iter().zip(new_items.1) {
+        pairs.entry(element).or_default().1.push(value);
     }
-    for (step, (olds, news)) in &pairs {
-        if let ([] | [_], [] | [_]) = (olds.as_slice(), news.as_slice()) {
-            changes.graft(step, differ(olds.first().copied(), news.first().copied(), Some(item)));
+    for (element, (old_items, new_items)) in &pairs {
+        if let ([] | [_], [] | [_]) = (old_items.as_slice(), new_items.as_slice()) {
+            changes.record_child(
+                element,
+                compare_values(old_items.first().copied(), new_items.first().copied(), Some(item_cursor)),
+            );
             continue;
         }
         // Items with duplicate keys are compared atomically.
-        if olds.len() == news.len() && olds.iter().zip(news).all(|(old, new)| is_same(old, new)) {
+        if old_items.len() == new_items.len()
+            && old_items.iter().zip(new_items).all(|(old, new)| semantically_equal(old, new))
+        {
             continue;
         }
-        if let [old] = olds.as_slice() {
-            changes.removed.graft(step.clone(), differ(Some(old), None, Some(item)).1.removed);
+        if let [old] = old_items.as_slice() {
+            changes.removed.insert_child(element.clone(), compare_values(Some(old), None, Some(item_cursor)).1.removed);
         }
-        let mark = match (olds.is_empty(), news.is_empty()) {
-            (true, _) => Mark::Added,
-            (_, true) => Mark::Removed,
-            _ => Mark::Modified,
+        let change = match (old_items.is_empty(), new_items.is_empty()) {
+            (true, _) => ChangeKind::Added,
+            (_, true) => ChangeKind::Removed,
+            _ => ChangeKind::Modified,
         };
-        changes.mark(step, Some(mark));
+        changes.record(element, Some(change));
         // If a single item replaces the duplicates, its children count as added.
-        if let [new] = news.as_slice() {
-            changes.added.graft(step.clone(), differ(None, Some(new), Some(item)).1.added);
+        if let [new] = new_items.as_slice() {
+            changes.added.insert_child(element.clone(), compare_values(None, Some(new), Some(item_cursor)).1.added);
         }
     }
     changes
@@ -196,23 +222,26 @@ fn differ_items(olds: (Vec<Step>, &[Value]), news: (Vec<Step>, &[Value]), item: 
 /// Merges a configuration into a live value. The configuration wins where both set a field, and nothing is removed.
 ///
 /// A null for an atomic value is kept, so that the change can be detected before [`omit_empty`] drops it.
-pub(super) fn merge(live: &Value, config: &Value, place: Option<Place<'_>>) -> Value {
-    if is_void(Some(config)) && !is_void(Some(live)) && !matches!(shape(place), Shape::Whole) {
+pub(super) fn merge(live: &Value, config: &Value, cursor: Option<SchemaCursor<'_>>) -> Value {
+    if is_absent_or_empty(Some(config)) && !is_absent_or_empty(Some(live)) && !matches!(shape_at(cursor), Shape::Atomic)
+    {
         return live.clone();
     }
-    match (shape(place), live, config) {
+    match (shape_at(cursor), live, config) {
         (Shape::Object, Value::Object(live), Value::Object(config)) => {
-            let mut all = live.clone();
+            let mut fields = live.clone();
             for (name, field) in config {
-                let inner = place.and_then(|place| place.field(name));
-                let merged = live.get(name).map_or_else(|| field.clone(), |old| merge(old, field, inner));
-                all.insert(name.clone(), merged);
+                let field_cursor = cursor.and_then(|cursor| cursor.field(name));
+                let merged = live.get(name).map_or_else(|| field.clone(), |old| merge(old, field, field_cursor));
+                fields.insert(name.clone(), merged);
             }
-            Value::Object(all)
+            Value::Object(fields)
         }
-        (Shape::Items(item, keys), Value::Array(live), Value::Array(config)) => {
-            match (steps(live, item, &keys), steps(config, item, &keys)) {
-                (Some(olds), Some(news)) => Value::Array(merge_items((&olds, live), (&news, config), item)),
+        (Shape::AssociativeList(item_cursor, keys), Value::Array(live), Value::Array(config)) => {
+            match (item_elements(live, item_cursor, &keys), item_elements(config, item_cursor, &keys)) {
+                (Some(live_elements), Some(config_elements)) => {
+                    Value::Array(merge_items((&live_elements, live), (&config_elements, config), item_cursor))
+                }
                 _ => Value::Array(config.clone()),
             }
         }
@@ -224,61 +253,70 @@ pub(super) fn merge(live: &Value, config: &Value, place: Option<Place<'_>>) -> V
 ///
 /// Items in both lists follow the configuration's order. An item found only in the live list stays ahead of the shared
 /// item that it preceded.
-fn merge_items(live: (&[Step], &[Value]), config: (&[Step], &[Value]), item: Place<'_>) -> Vec<Value> {
-    let wanted: BTreeSet<&Step> = config.0.iter().collect();
-    let mut places: BTreeMap<&Step, Vec<(usize, &Value)>> = BTreeMap::new();
-    for (at, (step, value)) in live.0.iter().zip(live.1).enumerate() {
-        places.entry(step).or_default().push((at, value));
+fn merge_items(
+    live: (&[PathElement], &[Value]),
+    config: (&[PathElement], &[Value]),
+    item_cursor: SchemaCursor<'_>,
+) -> Vec<Value> {
+    let configured: BTreeSet<&PathElement> = config.0.iter().collect();
+    let mut live_by_element: BTreeMap<&PathElement, Vec<(usize, &Value)>> = BTreeMap::new();
+    for (index, (element, value)) in live.0.iter().zip(live.1).enumerate() {
+        live_by_element.entry(element).or_default().push((index, value));
     }
-    let first = |step: &Step| places.get(step).and_then(|all| all.first()).map(|(at, _)| *at);
+    let first_live_index = |element: &PathElement| {
+        live_by_element.get(element).and_then(|occurrences| occurrences.first()).map(|(index, _)| *index)
+    };
     // For each configuration item, the live index of the next shared item.
-    let mut ahead = Vec::with_capacity(config.0.len());
-    for step in config.0.iter().rev() {
-        ahead.push(first(step).or_else(|| ahead.last().copied().flatten()));
+    let mut next_shared = Vec::with_capacity(config.0.len());
+    for element in config.0.iter().rev() {
+        next_shared.push(first_live_index(element).or_else(|| next_shared.last().copied().flatten()));
     }
-    let mut out = Vec::new();
-    let mut left = live.0.iter().zip(live.1).enumerate().peekable();
-    for ((step, value), ahead) in config.0.iter().zip(config.1).zip(ahead.into_iter().rev()) {
-        let now = left.peek().map_or(live.0.len(), |(at, _)| *at);
-        let until = ahead.filter(|ahead| *ahead >= now).unwrap_or(live.0.len());
-        while let Some((_, (old, kept))) = left.next_if(|(at, _)| *at < until) {
-            if !wanted.contains(old) {
-                out.push(kept.clone());
+    let mut merged = Vec::new();
+    let mut remaining_live = live.0.iter().zip(live.1).enumerate().peekable();
+    for ((element, value), next_shared) in config.0.iter().zip(config.1).zip(next_shared.into_iter().rev()) {
+        let position = remaining_live.peek().map_or(live.0.len(), |(index, _)| *index);
+        let until = next_shared.filter(|next_shared| *next_shared >= position).unwrap_or(live.0.len());
+        while let Some((_, (old, live_item))) = remaining_live.next_if(|(index, _)| *index < until) {
+            if !configured.contains(old) {
+                merged.push(live_item.clone());
             }
         }
-        let mine = first(step);
-        left.next_if(|(at, _)| Some(*at) == mine);
+        let live_index = first_live_index(element);
+        remaining_live.next_if(|(index, _)| Some(*index) == live_index);
         // An item that is duplicated in the live list is replaced, not merged.
-        out.push(match places.get(step).map(Vec::as_slice) {
-            Some([(_, old)]) => merge(old, value, Some(item)),
+        merged.push(match live_by_element.get(element).map(Vec::as_slice) {
+            Some([(_, old)]) => merge(old, value, Some(item_cursor)),
             _ => value.clone(),
         });
     }
-    out.extend(left.filter(|(_, (old, _))| !wanted.contains(old)).map(|(_, (_, kept))| kept.clone()));
-    out
+    merged.extend(
+        remaining_live.filter(|(_, (old, _))| !configured.contains(old)).map(|(_, (_, live_item))| live_item.clone()),
+    );
+    merged
 }
 
 /// Returns `value` without the fields in `to_remove`.
 ///
 /// An object or list that ends up empty becomes null, and so does an atomic value that loses a part.
-pub(super) fn remove(value: &Value, gone: &Set, place: Option<Place<'_>>) -> Value {
-    match (shape(place), value) {
+pub(super) fn remove(value: &Value, to_remove: &FieldSet, cursor: Option<SchemaCursor<'_>>) -> Value {
+    match (shape_at(cursor), value) {
         (Shape::Object, Value::Object(fields)) => {
             let mut kept = Map::new();
             for (name, field) in fields {
-                let step = Step::field(name);
-                if !gone.members.contains(&step) {
-                    let inner = place.and_then(|place| place.field(name));
-                    kept.insert(name.clone(), remove_below(field, gone.children.get(&step), inner));
+                let element = PathElement::field(name);
+                if !to_remove.members.contains(&element) {
+                    let field_cursor = cursor.and_then(|cursor| cursor.field(name));
+                    kept.insert(name.clone(), remove_from_child(field, to_remove.children.get(&element), field_cursor));
                 }
             }
             if kept.is_empty() { Value::Null } else { Value::Object(kept) }
         }
-        (Shape::Items(item, keys), Value::Array(items)) => {
-            let Some(steps) = steps(items, item, &keys) else { return value.clone() };
-            let stays = steps.iter().zip(items).filter(|(step, _)| !gone.members.contains(*step));
-            let kept: Vec<Value> =
-                stays.map(|(step, value)| remove_below(value, gone.children.get(step), Some(item))).collect();
+        (Shape::AssociativeList(item_cursor, keys), Value::Array(items)) => {
+            let Some(elements) = item_elements(items, item_cursor, &keys) else { return value.clone() };
+            let retained = elements.iter().zip(items).filter(|(element, _)| !to_remove.members.contains(*element));
+            let kept: Vec<Value> = retained
+                .map(|(element, value)| remove_from_child(value, to_remove.children.get(element), Some(item_cursor)))
+                .collect();
             if kept.is_empty() { Value::Null } else { Value::Array(kept) }
         }
         (_, Value::Object(_) | Value::Array(_)) => Value::Null,
@@ -286,25 +324,26 @@ pub(super) fn remove(value: &Value, gone: &Set, place: Option<Place<'_>>) -> Val
     }
 }
 
-fn remove_below(value: &Value, gone: Option<&Set>, place: Option<Place<'_>>) -> Value {
-    gone.map_or_else(|| value.clone(), |gone| remove(value, gone, place))
+fn remove_from_child(value: &Value, to_remove: Option<&FieldSet>, cursor: Option<SchemaCursor<'_>>) -> Value {
+    to_remove.map_or_else(|| value.clone(), |to_remove| remove(value, to_remove, cursor))
 }
 
 /// Drops null fields and empty associative lists, as the server's types do. Does not descend into atomic values.
-pub(super) fn omit_empty(value: &mut Value, place: Option<Place<'_>>) {
-    match (shape(place), value) {
+pub(super) fn omit_empty(value: &mut Value, cursor: Option<SchemaCursor<'_>>) {
+    match (shape_at(cursor), value) {
         (Shape::Object, Value::Object(fields)) => {
-            let inner = |name: &str| place.and_then(|place| place.field(name));
-            let is_bare = |name: &str, field: &Value| {
-                field.as_array().is_some_and(Vec::is_empty) && matches!(shape(inner(name)), Shape::Items(..))
+            let field_cursor = |name: &str| cursor.and_then(|cursor| cursor.field(name));
+            let is_empty_list = |name: &str, field: &Value| {
+                field.as_array().is_some_and(Vec::is_empty)
+                    && matches!(shape_at(field_cursor(name)), Shape::AssociativeList(..))
             };
-            fields.retain(|name, field| !field.is_null() && !is_bare(name, field));
+            fields.retain(|name, field| !field.is_null() && !is_empty_list(name, field));
             for (name, field) in fields {
-                omit_empty(field, inner(name));
+                omit_empty(field, field_cursor(name));
             }
         }
-        (Shape::Items(item, _), Value::Array(items)) => {
-            items.iter_mut().for_each(|value| omit_empty(value, Some(item)))
+        (Shape::AssociativeList(item_cursor, _), Value::Array(items)) => {
+            items.iter_mut().for_each(|value| omit_empty(value, Some(item_cursor)))
         }
         _ => {}
     }

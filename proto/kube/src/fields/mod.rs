@@ -14,11 +14,14 @@ mod merge;
 mod set;
 mod shape;
 
-pub use apply::{By, Refused, apply, last_applied, update};
+pub use apply::{ApplyError, WriteContext, apply, last_applied, update};
 pub use conflicts::{Conflict, Conflicts};
-pub use managers::{Entry, MANAGER_MAX, Managers, Operation, UPDATES_MAX, check_manager, manager_of};
-pub use set::{Number, Path, Scalar, Set, Step};
-pub use shape::owned;
+pub use managers::{
+    MAX_MANAGER_NAME_BYTES, MAX_UPDATE_ENTRIES, ManagedFields, ManagedFieldsEntry, Operation, resolve_manager_name,
+    validate_manager_name,
+};
+pub use set::{FieldPath, FieldSet, Number, PathElement, Scalar};
+pub use shape::owned_fields;
 
 use serde_json::Value;
 
@@ -26,15 +29,15 @@ use serde_json::Value;
 pub const MAX_DEPTH: usize = 100;
 
 /// Returns `true` if `value` is nested at most [`MAX_DEPTH`] levels deep.
-fn is_shallow(value: &Value) -> bool {
-    fn within(value: &Value, left: usize) -> bool {
+fn is_within_max_depth(value: &Value) -> bool {
+    fn fits_depth(value: &Value, remaining: usize) -> bool {
         match value {
-            Value::Array(items) => left > 0 && items.iter().all(|item| within(item, left - 1)),
-            Value::Object(fields) => left > 0 && fields.values().all(|field| within(field, left - 1)),
+            Value::Array(items) => remaining > 0 && items.iter().all(|item| fits_depth(item, remaining - 1)),
+            Value::Object(fields) => remaining > 0 && fields.values().all(|field| fits_depth(field, remaining - 1)),
             _ => true,
         }
     }
-    within(value, MAX_DEPTH)
+    fits_depth(value, MAX_DEPTH)
 }
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ impl Scalar {
     pub fn from_json(value: &Value) -> Option<Self> {
         match value {
             Value::Null => Some(Self::Null),
-            Value::Bool(is) => Some(Self::Bool(*is)),
+            Value::Bool(flag) => Some(Self::Bool(*flag)),
             Value::Number(number) => Some(Self::Number(Number::from_json(number))),
             Value::String(text) => Some(Self::String(text.clone())),
             Value::Array(_) | Value::Object(_) => None,
@@ -112,7 +112,7 @@ impl Scalar {
     pub fn to_json(&self) -> Value {
         match self {
             Self::Null => Value::Null,
-            Self::Bool(is) => Value::Bool(*is),
+            Self::Bool(flag) => Value::Bool(*flag),
             Self::Number(number) => number.to_json(),
             Self::String(text) => Value::String(text.clone()),
         }
@@ -130,7 +130,7 @@ impl fmt::Display for Scalar {
 
 /// One element of a [`FieldPath`], ordered like structured-merge-diff's type of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub enum PathElement {
     /// A field of an object.
     Field(String),
     /// The list item whose key fields have these values. The keys are sorted by name.
@@ -141,7 +141,7 @@ pub enum Step {
     Index(i64),
 }
 
-impl Step {
+impl PathElement {
     /// Returns the element that selects the field `name`.
     #[must_use]
     pub fn field(name: &str) -> Self {
@@ -160,21 +160,21 @@ impl Step {
         let Some((kind, rest)) = text.split_once(':').filter(|(kind, _)| kind.len() == 1) else {
             return Err(format!("fieldsV1 key must have a colon after its first character: {text:?}"));
         };
-        let bad = || format!("invalid fieldsV1 key: {text:?}");
+        let invalid = || format!("invalid fieldsV1 key: {text:?}");
         match kind {
             "f" => Ok(Some(Self::field(rest))),
             "v" => {
-                let value: Value = serde_json::from_str(rest).map_err(|_| bad())?;
-                Scalar::from_json(&value).map(|scalar| Some(Self::Value(scalar))).ok_or_else(bad)
+                let value: Value = serde_json::from_str(rest).map_err(|_| invalid())?;
+                Scalar::from_json(&value).map(|scalar| Some(Self::Value(scalar))).ok_or_else(invalid)
             }
             "k" => {
-                let keys: Map<String, Value> = serde_json::from_str(rest).map_err(|_| bad())?;
+                let keys: Map<String, Value> = serde_json::from_str(rest).map_err(|_| invalid())?;
                 let scalar = |(name, value): (&String, &Value)| Some((name.clone(), Scalar::from_json(value)?));
-                let mut keys = keys.iter().map(scalar).collect::<Option<Vec<_>>>().ok_or_else(bad)?;
+                let mut keys = keys.iter().map(scalar).collect::<Option<Vec<_>>>().ok_or_else(invalid)?;
                 keys.sort();
                 Ok(Some(Self::Key(keys)))
             }
-            "i" => rest.parse().map(|index| Some(Self::Index(index))).map_err(|_| bad()),
+            "i" => rest.parse().map(|index| Some(Self::Index(index))).map_err(|_| invalid()),
             _ => Ok(None),
         }
     }
@@ -194,7 +194,7 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
+impl fmt::Display for PathElement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Field(name) => write!(f, ".{name}"),
@@ -210,22 +210,22 @@ impl fmt::Display for Step {
 
 /// The path to a field, displayed as in Kubernetes' errors: `.spec.ports[port=80,protocol="TCP"].targetPort`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Path(pub Vec<Step>);
+pub struct FieldPath(pub Vec<PathElement>);
 
-impl fmt::Display for Path {
+impl fmt::Display for FieldPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|step| write!(f, "{step}"))
+        self.0.iter().try_for_each(|element| write!(f, "{element}"))
     }
 }
 
 /// A set of field paths, stored as a trie. Containing a field does not imply containing its parents or children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Set {
-    pub(super) members: BTreeSet<Step>,
-    pub(super) children: BTreeMap<Step, Set>,
+pub struct FieldSet {
+    pub(super) members: BTreeSet<PathElement>,
+    pub(super) children: BTreeMap<PathElement, FieldSet>,
 }
 
-impl Set {
+impl FieldSet {
     /// Returns `true` if the set contains no fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -233,7 +233,7 @@ impl Set {
     }
 
     /// Inserts a field, but not its parents. An empty path is ignored, because the object's root cannot be owned.
-    pub fn insert(&mut self, path: &[Step]) {
+    pub fn insert(&mut self, path: &[PathElement]) {
         match path {
             [] => {}
             [last] => drop(self.members.insert(last.clone())),
@@ -243,91 +243,96 @@ impl Set {
 
     /// Returns `true` if the set contains the field at `path`.
     #[must_use]
-    pub fn has(&self, path: &[Step]) -> bool {
+    pub fn contains(&self, path: &[PathElement]) -> bool {
         match path {
             [] => false,
             [last] => self.members.contains(last),
-            [first, rest @ ..] => self.children.get(first).is_some_and(|child| child.has(rest)),
+            [first, rest @ ..] => self.children.get(first).is_some_and(|child| child.contains(rest)),
         }
     }
 
     /// Inserts `child` as the subtree under `element`, unless it is empty.
-    pub(super) fn graft(&mut self, step: Step, child: Self) {
+    pub(super) fn insert_child(&mut self, element: PathElement, child: Self) {
         if !child.is_empty() {
-            self.children.insert(step, child);
+            self.children.insert(element, child);
         }
     }
 
     /// Returns the fields that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
-        let mut all = self.clone();
-        all.members.extend(other.members.iter().cloned());
-        for (step, child) in &other.children {
-            let mine = all.children.remove(step);
-            all.children.insert(step.clone(), mine.map_or_else(|| child.clone(), |mine| mine.union(child)));
+        let mut union = self.clone();
+        union.members.extend(other.members.iter().cloned());
+        for (element, child) in &other.children {
+            let own_child = union.children.remove(element);
+            union
+                .children
+                .insert(element.clone(), own_child.map_or_else(|| child.clone(), |own_child| own_child.union(child)));
         }
-        all
+        union
     }
 
     /// Returns the fields that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
-        let mut both =
+        let mut intersection =
             Self { members: self.members.intersection(&other.members).cloned().collect(), ..Self::default() };
-        for (step, child) in &self.children {
-            if let Some(theirs) = other.children.get(step) {
-                both.graft(step.clone(), child.intersection(theirs));
+        for (element, child) in &self.children {
+            if let Some(other_child) = other.children.get(element) {
+                intersection.insert_child(element.clone(), child.intersection(other_child));
             }
         }
-        both
+        intersection
     }
 
     /// Returns the fields that are in `self` but not in `other`. Subtracting a field does not subtract its children.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        let mut left = Self { members: self.members.difference(&other.members).cloned().collect(), ..Self::default() };
-        for (step, child) in &self.children {
-            let rest = other.children.get(step).map_or_else(|| child.clone(), |theirs| child.difference(theirs));
-            left.graft(step.clone(), rest);
+        let mut difference =
+            Self { members: self.members.difference(&other.members).cloned().collect(), ..Self::default() };
+        for (element, child) in &self.children {
+            let remaining =
+                other.children.get(element).map_or_else(|| child.clone(), |other_child| child.difference(other_child));
+            difference.insert_child(element.clone(), remaining);
         }
-        left
+        difference
     }
 
     /// Removes the given top-level fields and all their descendants.
-    pub(super) fn without_top(mut self, names: &[&str]) -> Self {
-        let named = |step: &Step| matches!(step, Step::Field(name) if names.contains(&name.as_str()));
-        self.members.retain(|step| !named(step));
-        self.children.retain(|step, _| !named(step));
+    pub(super) fn without_top_level(mut self, names: &[&str]) -> Self {
+        let is_excluded =
+            |element: &PathElement| matches!(element, PathElement::Field(name) if names.contains(&name.as_str()));
+        self.members.retain(|element| !is_excluded(element));
+        self.children.retain(|element, _| !is_excluded(element));
         self
     }
 
     /// Returns the fields that have no descendants in this set.
     #[must_use]
     pub fn leaves(&self) -> Self {
-        let is_leaf = |step: &&Step| !self.children.contains_key(step);
+        let is_leaf = |element: &&PathElement| !self.children.contains_key(element);
         Self {
             members: self.members.iter().filter(is_leaf).cloned().collect(),
-            children: self.children.iter().map(|(step, child)| (step.clone(), child.leaves())).collect(),
+            children: self.children.iter().map(|(element, child)| (element.clone(), child.leaves())).collect(),
         }
     }
 
     /// Returns all paths in the set. The members of each level come first, in order, followed by their descendants.
     #[must_use]
-    pub fn paths(&self) -> Vec<Path> {
+    pub fn paths(&self) -> Vec<FieldPath> {
         let mut out = Vec::new();
-        self.collect(&mut Vec::new(), &mut out);
+        self.collect_paths(&mut Vec::new(), &mut out);
         out
     }
 
-    fn collect(&self, way: &mut Vec<Step>, out: &mut Vec<Path>) {
-        for step in &self.members {
-            out.push(Path(way.iter().cloned().chain([step.clone()]).collect()));
+    fn collect_paths(&self, prefix: &mut Vec<PathElement>, out: &mut Vec<FieldPath>) {
+        for element in &self.members {
+            out.push(FieldPath(prefix.iter().cloned().chain([element.clone()]).collect()));
         }
-        for (step, child) in &self.children {
-            way.push(step.clone());
-            child.collect(way, out);
-            way.pop();
+        for (element, child) in &self.children {
+            prefix.push(element.clone());
+            child.collect_paths(prefix, out);
+            prefix.pop();
         }
     }
 
@@ -336,26 +341,28 @@ impl Set {
     /// # Errors
     /// Returns an error if the value is malformed or nested deeper than [`MAX_DEPTH`].
     pub fn from_json(fields: &Value) -> Result<Self, String> {
-        Ok(Self::read(fields, MAX_DEPTH)?.0)
+        Ok(Self::parse_subtree(fields, MAX_DEPTH)?.0)
     }
 
     /// Parses a subtree. Also returns whether the subtree's root is itself a member.
-    fn read(fields: &Value, left: usize) -> Result<(Self, bool), String> {
+    fn parse_subtree(fields: &Value, remaining_depth: usize) -> Result<(Self, bool), String> {
         let Value::Object(fields) = fields else { return Err("fieldsV1 must contain only objects".to_owned()) };
-        let Some(left) = left.checked_sub(1) else { return Err("fieldsV1 is nested too deeply".to_owned()) };
+        let Some(remaining_depth) = remaining_depth.checked_sub(1) else {
+            return Err("fieldsV1 is nested too deeply".to_owned());
+        };
         let mut set = Self::default();
         let mut is_member = false;
-        for (key, below) in fields {
+        for (key, subtree) in fields {
             if key == "." {
                 is_member = true;
                 continue;
             }
-            let Some(step) = Step::parse(key)? else { continue };
-            let (child, is_child) = Self::read(below, left)?;
-            if is_child {
-                set.members.insert(step.clone());
+            let Some(element) = PathElement::parse(key)? else { continue };
+            let (child, child_is_member) = Self::parse_subtree(subtree, remaining_depth)?;
+            if child_is_member {
+                set.members.insert(element.clone());
             }
-            set.graft(step, child);
+            set.insert_child(element, child);
         }
         is_member |= set.is_empty();
         Ok((set, is_member))
@@ -364,18 +371,18 @@ impl Set {
     /// Serializes the set as `FieldsV1`.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        Value::Object(self.write(false))
+        Value::Object(self.render_subtree(false))
     }
 
-    fn write(&self, is_member: bool) -> Map<String, Value> {
+    fn render_subtree(&self, is_member: bool) -> Map<String, Value> {
         let mut out = Map::new();
         if is_member && !self.is_empty() {
             out.insert(".".to_owned(), Value::Object(Map::new()));
         }
-        let steps: BTreeSet<&Step> = self.members.iter().chain(self.children.keys()).collect();
-        for step in steps {
-            let below = self.children.get(step).map(|child| child.write(self.members.contains(step)));
-            out.insert(step.render(), Value::Object(below.unwrap_or_default()));
+        let elements: BTreeSet<&PathElement> = self.members.iter().chain(self.children.keys()).collect();
+        for element in elements {
+            let subtree = self.children.get(element).map(|child| child.render_subtree(self.members.contains(element)));
+            out.insert(element.render(), Value::Object(subtree.unwrap_or_default()));
         }
         out
     }

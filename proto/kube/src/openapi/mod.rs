@@ -27,7 +27,7 @@ use crate::kinds::{Kind, group_versions};
 use crate::schema_cursor::Definitions;
 
 /// The `Accept` value with which clients such as kubectl 1.26 and older request [`v2_protobuf`] (kube-openapi).
-pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
+pub const V2_PROTOBUF_ACCEPT: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 /// The `Content-Type` of the protobuf response. It has no `@`, because Go's MIME parser rejects that character and
 /// kubectl 1.20 would then reject the response.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
@@ -35,13 +35,13 @@ pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0
 /// Returns all definitions by name, in OpenAPI v3 form with the Kubernetes extensions.
 #[must_use]
 pub fn definitions() -> &'static Definitions {
-    static MADE: OnceLock<Definitions> = OnceLock::new();
-    MADE.get_or_init(definitions::all)
+    static CACHE: OnceLock<Definitions> = OnceLock::new();
+    CACHE.get_or_init(definitions::build_all)
 }
 
 /// Returns the name of a kind's definition.
 #[must_use]
-pub fn definition_of(kind: &Kind) -> &'static str {
+pub fn definition_name(kind: &Kind) -> &'static str {
     kind.definition
 }
 
@@ -85,15 +85,15 @@ pub fn v2() -> Value {
 /// Returns the [`v2()`] document as cached JSON text.
 #[must_use]
 pub fn v2_text() -> &'static str {
-    static MADE: OnceLock<String> = OnceLock::new();
-    MADE.get_or_init(|| v2().to_string())
+    static CACHE: OnceLock<String> = OnceLock::new();
+    CACHE.get_or_init(|| v2().to_string())
 }
 
 /// Returns the [`v2()`] document as a cached gnostic `openapi.v2.Document`, served as [`V2_PROTOBUF`].
 #[must_use]
 pub fn v2_protobuf() -> &'static [u8] {
-    static MADE: OnceLock<Vec<u8>> = OnceLock::new();
-    MADE.get_or_init(|| gnostic::encode(&v2()))
+    static CACHE: OnceLock<Vec<u8>> = OnceLock::new();
+    CACHE.get_or_init(|| gnostic::encode(&v2()))
 }
 
 /// Hashes a document for use in `ETag` and `?hash=`. The same content has the same hash on every server.
@@ -103,10 +103,10 @@ pub fn hash(content: &[u8]) -> String {
 }
 
 fn v3_texts() -> &'static BTreeMap<String, String> {
-    static MADE: OnceLock<BTreeMap<String, String>> = OnceLock::new();
-    MADE.get_or_init(|| {
-        let one = |(group, version)| (v3_key(group, version), v3::document(group, version).to_string());
-        group_versions().into_iter().map(one).collect()
+    static CACHE: OnceLock<BTreeMap<String, String>> = OnceLock::new();
+    CACHE.get_or_init(|| {
+        let render = |(group, version)| (v3_key(group, version), v3::document(group, version).to_string());
+        group_versions().into_iter().map(render).collect()
     })
 }
 

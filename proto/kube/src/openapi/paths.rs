@@ -5,7 +5,7 @@
 //! The parameters follow Kubernetes' API concepts ("resource URIs", "dry run", "field validation"). kubectl detects
 //! server features by looking for `dryRun`, `fieldValidation` and the patch content types on a kind's PATCH operation.
 
-use super::definitions::{META, list_definition};
+use super::definitions::{META_V1_PREFIX, list_definition_name};
 use crate::kinds::{Kind, kinds};
 
 /// A query parameter: name, type (`string`, `integer` or `boolean`) and description.
@@ -19,7 +19,7 @@ pub(super) enum Body {
     /// An object with the named definition.
     Object(String),
     /// An optional `DeleteOptions`.
-    Options,
+    DeleteOptions,
     /// A patch.
     Patch,
 }
@@ -40,9 +40,9 @@ pub(super) struct Operation {
     /// The request body.
     pub(super) body: Body,
     /// The HTTP status codes of successful responses.
-    pub(super) codes: &'static [&'static str],
+    pub(super) success_codes: &'static [&'static str],
     /// The definition name of the response body.
-    pub(super) answer: String,
+    pub(super) response_definition: String,
 }
 
 /// An API path and its operations.
@@ -57,7 +57,7 @@ pub(super) struct Path {
 }
 
 /// The supported patch content types (RFC 6902, RFC 7386 and Kubernetes' own).
-pub(super) const PATCHES: &[&str] = &[
+pub(super) const PATCH_CONTENT_TYPES: &[&str] = &[
     "application/apply-patch+yaml",
     "application/json-patch+json",
     "application/merge-patch+json",
@@ -71,81 +71,103 @@ const FIELD_VALIDATION: Parameter =
     ("fieldValidation", "string", "How to handle unknown and duplicate fields: Ignore, Warn or Strict.");
 const FORCE: Parameter =
     ("force", "boolean", "Take ownership of fields that other managers own. Only valid for apply patches.");
-const GRACE: Parameter =
+const GRACE_PERIOD_SECONDS: Parameter =
     ("gracePeriodSeconds", "integer", "Seconds to wait before deleting the object. 0 deletes it immediately.");
-const ORPHAN: Parameter =
+const ORPHAN_DEPENDENTS: Parameter =
     ("orphanDependents", "boolean", "Deprecated: use propagationPolicy. If true, dependent objects are not deleted.");
-const PROPAGATION: Parameter =
+const PROPAGATION_POLICY: Parameter =
     ("propagationPolicy", "string", "How dependent objects are deleted: Orphan, Background or Foreground.");
-const LABELS: Parameter =
+const LABEL_SELECTOR: Parameter =
     ("labelSelector", "string", "Restricts the request to objects that match this label selector.");
-const FIELDS: Parameter =
+const FIELD_SELECTOR: Parameter =
     ("fieldSelector", "string", "Restricts the request to objects that match this field selector.");
 const LIMIT: Parameter =
     ("limit", "integer", "Maximum number of objects per response. Use continue to fetch the rest.");
 const CONTINUE: Parameter =
     ("continue", "string", "Continue token from a previous list response, used to fetch the next page.");
-const VERSION: Parameter = ("resourceVersion", "string", "Resource version to read at, or to start watching from.");
-const VERSION_MATCH: Parameter =
+const RESOURCE_VERSION: Parameter =
+    ("resourceVersion", "string", "Resource version to read at, or to start watching from.");
+const RESOURCE_VERSION_MATCH: Parameter =
     ("resourceVersionMatch", "string", "How resourceVersion is matched: NotOlderThan or Exact.");
 const TIMEOUT: Parameter =
     ("timeoutSeconds", "integer", "Timeout of the list or watch in seconds, regardless of activity.");
-const INITIAL: Parameter =
+const SEND_INITIAL_EVENTS: Parameter =
     ("sendInitialEvents", "boolean", "If true, a watch starts with an event for each existing object.");
-const BOOKMARKS: Parameter = ("allowWatchBookmarks", "boolean", "If true, a watch may send BOOKMARK events.");
+const ALLOW_WATCH_BOOKMARKS: Parameter =
+    ("allowWatchBookmarks", "boolean", "If true, a watch may send BOOKMARK events.");
 const WATCH: Parameter = ("watch", "boolean", "If true, stream change events instead of returning a list.");
 
 /// Returns all paths, sorted by template.
 pub(super) fn all() -> Vec<Path> {
-    let mut all: Vec<_> = kinds().iter().flat_map(of).filter(|path| !path.operations.is_empty()).collect();
-    all.sort_by(|a, b| a.template.cmp(&b.template));
-    all
+    let mut paths: Vec<_> =
+        kinds().iter().flat_map(paths_for_kind).filter(|path| !path.operations.is_empty()).collect();
+    paths.sort_by(|a, b| a.template.cmp(&b.template));
+    paths
 }
 
-fn of(kind: &'static Kind) -> Vec<Path> {
+fn paths_for_kind(kind: &'static Kind) -> Vec<Path> {
     let root = if kind.group.is_empty() { "/api".to_owned() } else { format!("/apis/{}", kind.group) };
     let root = format!("{root}/{}", kind.version);
     let plural = kind.plural;
-    let objects =
+    let collection =
         if kind.namespaced { format!("{root}/namespaces/{{namespace}}/{plural}") } else { format!("{root}/{plural}") };
-    let object = format!("{objects}/{{name}}");
-    let at = |template: String, asked: Vec<Option<Operation>>| Path {
+    let object = format!("{collection}/{{name}}");
+    let new_path = |template: String, operations: Vec<Option<Operation>>| Path {
         template,
         kind,
-        operations: asked.into_iter().flatten().collect(),
+        operations: operations.into_iter().flatten().collect(),
     };
     let mut paths = Vec::new();
     if kind.namespaced {
-        paths.push(at(format!("{root}/{plural}"), vec![list(kind, Scope::AllNamespaces)]));
+        paths.push(new_path(format!("{root}/{plural}"), vec![list(kind, Scope::AllNamespaces)]));
     }
-    paths.push(at(objects, vec![list(kind, Scope::Own), create(kind), delete_all(kind)]));
-    let whole = Target { kind, part: "", verbs: kind.verbs };
-    paths.push(at(object.clone(), vec![whole.get(), whole.put(), whole.delete(), whole.patch()]));
-    for part in kind.subresources {
-        let target = Target { kind, part: part.name, verbs: part.verbs };
-        paths.push(at(format!("{object}/{}", part.name), vec![target.get(), target.put(), target.patch()]));
+    paths.push(new_path(collection, vec![list(kind, Scope::Collection), create(kind), delete_collection(kind)]));
+    let main_resource = Target { kind, subresource: "", verbs: kind.verbs };
+    paths.push(new_path(
+        object.clone(),
+        vec![main_resource.get(), main_resource.put(), main_resource.delete(), main_resource.patch()],
+    ));
+    for subresource in kind.subresources {
+        let target = Target { kind, subresource: subresource.name, verbs: subresource.verbs };
+        paths
+            .push(new_path(format!("{object}/{}", subresource.name), vec![target.get(), target.put(), target.patch()]));
     }
     paths
 }
 
 enum Scope {
     /// The kind's own collection: one namespace, or the cluster for a cluster-scoped kind.
-    Own,
+    Collection,
     AllNamespaces,
 }
 
 fn list(kind: &Kind, scope: Scope) -> Option<Operation> {
-    let over = matches!(scope, Scope::AllNamespaces);
-    let id = if over { id_of(("list", ""), kind, "ForAllNamespaces") } else { id("list", kind, "") };
+    let all_namespaces = matches!(scope, Scope::AllNamespaces);
+    let id = if all_namespaces {
+        scoped_operation_id("list", "", kind, "ForAllNamespaces")
+    } else {
+        operation_id("list", kind, "")
+    };
     kind.can("list").then(|| Operation {
         method: "get",
         action: "list",
         id,
         summary: format!("Lists or watches {}.", kind.plural),
-        query: vec![BOOKMARKS, CONTINUE, FIELDS, LABELS, LIMIT, VERSION, VERSION_MATCH, INITIAL, TIMEOUT, WATCH],
+        query: vec![
+            ALLOW_WATCH_BOOKMARKS,
+            CONTINUE,
+            FIELD_SELECTOR,
+            LABEL_SELECTOR,
+            LIMIT,
+            RESOURCE_VERSION,
+            RESOURCE_VERSION_MATCH,
+            SEND_INITIAL_EVENTS,
+            TIMEOUT,
+            WATCH,
+        ],
         body: Body::None,
-        codes: &["200"],
-        answer: list_definition(kind),
+        success_codes: &["200"],
+        response_definition: list_definition_name(kind),
     })
 }
 
@@ -153,108 +175,113 @@ fn create(kind: &Kind) -> Option<Operation> {
     kind.can("create").then(|| Operation {
         method: "post",
         action: "post",
-        id: id("create", kind, ""),
+        id: operation_id("create", kind, ""),
         summary: format!("Creates one {}.", kind.singular),
         query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION],
         body: Body::Object(kind.definition.to_owned()),
-        codes: &["200", "201", "202"],
-        answer: kind.definition.to_owned(),
+        success_codes: &["200", "201", "202"],
+        response_definition: kind.definition.to_owned(),
     })
 }
 
-fn delete_all(kind: &Kind) -> Option<Operation> {
+fn delete_collection(kind: &Kind) -> Option<Operation> {
     kind.can("deletecollection").then(|| Operation {
         method: "delete",
         action: "deletecollection",
-        id: id_of(("delete", if kind.namespaced { "CollectionNamespaced" } else { "Collection" }), kind, ""),
+        id: scoped_operation_id(
+            "delete",
+            if kind.namespaced { "CollectionNamespaced" } else { "Collection" },
+            kind,
+            "",
+        ),
         summary: format!("Deletes the {} that match the selectors.", kind.plural),
         query: vec![
             CONTINUE,
             DRY_RUN,
-            FIELDS,
-            GRACE,
-            LABELS,
+            FIELD_SELECTOR,
+            GRACE_PERIOD_SECONDS,
+            LABEL_SELECTOR,
             LIMIT,
-            ORPHAN,
-            PROPAGATION,
-            VERSION,
-            VERSION_MATCH,
-            INITIAL,
+            ORPHAN_DEPENDENTS,
+            PROPAGATION_POLICY,
+            RESOURCE_VERSION,
+            RESOURCE_VERSION_MATCH,
+            SEND_INITIAL_EVENTS,
             TIMEOUT,
         ],
-        body: Body::Options,
-        codes: &["200"],
-        answer: format!("{META}Status"),
+        body: Body::DeleteOptions,
+        success_codes: &["200"],
+        response_definition: format!("{META_V1_PREFIX}Status"),
     })
 }
 
 /// The target of an operation: a single object or one of its subresources.
 struct Target {
     kind: &'static Kind,
-    part: &'static str,
+    subresource: &'static str,
     verbs: &'static [&'static str],
 }
 
 impl Target {
-    fn can(&self, verb: &str) -> bool {
+    fn supports(&self, verb: &str) -> bool {
         self.verbs.contains(&verb)
     }
 
     /// Describes the target, as in "one service" or "the status of one service".
-    fn named(&self) -> String {
-        let one = format!("one {}", self.kind.singular);
-        if self.part.is_empty() { one } else { format!("the {} of {one}", self.part) }
+    fn describe(&self) -> String {
+        let object = format!("one {}", self.kind.singular);
+        if self.subresource.is_empty() { object } else { format!("the {} of {object}", self.subresource) }
     }
 
     fn get(&self) -> Option<Operation> {
-        self.can("get").then(|| Operation {
+        self.supports("get").then(|| Operation {
             method: "get",
             action: "get",
-            id: id("read", self.kind, self.part),
-            summary: format!("Reads {}.", self.named()),
+            id: operation_id("read", self.kind, self.subresource),
+            summary: format!("Reads {}.", self.describe()),
             query: Vec::new(),
             body: Body::None,
-            codes: &["200"],
-            answer: self.kind.definition.to_owned(),
+            success_codes: &["200"],
+            response_definition: self.kind.definition.to_owned(),
         })
     }
 
     fn put(&self) -> Option<Operation> {
-        self.can("update").then(|| Operation {
+        self.supports("update").then(|| Operation {
             method: "put",
             action: "put",
-            id: id("replace", self.kind, self.part),
-            summary: format!("Replaces {}.", self.named()),
+            id: operation_id("replace", self.kind, self.subresource),
+            summary: format!("Replaces {}.", self.describe()),
             query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION],
             body: Body::Object(self.kind.definition.to_owned()),
-            codes: &["200", "201"],
-            answer: self.kind.definition.to_owned(),
+            success_codes: &["200", "201"],
+            response_definition: self.kind.definition.to_owned(),
         })
     }
 
     fn patch(&self) -> Option<Operation> {
-        self.can("patch").then(|| Operation {
+        self.supports("patch").then(|| Operation {
             method: "patch",
             action: "patch",
-            id: id("patch", self.kind, self.part),
-            summary: format!("Patches {}, or applies a configuration to it.", self.named()),
+            id: operation_id("patch", self.kind, self.subresource),
+            summary: format!("Patches {}, or applies a configuration to it.", self.describe()),
             query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE],
             body: Body::Patch,
-            codes: &["200", "201"],
-            answer: self.kind.definition.to_owned(),
+            success_codes: &["200", "201"],
+            response_definition: self.kind.definition.to_owned(),
         })
     }
 
     fn delete(&self) -> Option<Operation> {
-        self.can("delete").then(|| Operation {
+        self.supports("delete").then(|| Operation {
             method: "delete",
             action: "delete",
-            id: id("delete", self.kind, self.part),
-            summary: format!("Deletes {}.", self.named()),
-            query: vec![DRY_RUN, GRACE, ORPHAN, PROPAGATION],
-            body: Body::Options,
-            codes: &["200", "202"],
-            answer: format!("{META}Status"),
+            id: operation_id("delete", self.kind, self.subresource),
+            summary: format!("Deletes {}.", self.describe()),
+            query: vec![DRY_RUN, GRACE_PERIOD_SECONDS, ORPHAN_DEPENDENTS, PROPAGATION_POLICY],
+            body: Body::DeleteOptions,
+            success_codes: &["200", "202"],
+            response_definition: format!("{META_V1_PREFIX}Status"),
         })
     }
 }
@@ -269,18 +296,18 @@ fn short_group(kind: &Kind) -> &'static str {
 }
 
 /// Builds an operation ID such as `listCoreV1NamespacedService` or `patchCoreV1NamespacedServiceStatus`.
-fn id(verb: &str, kind: &Kind, part: &str) -> String {
-    id_of((verb, if kind.namespaced { "Namespaced" } else { "" }), kind, part)
+fn operation_id(verb: &str, kind: &Kind, subresource: &str) -> String {
+    scoped_operation_id(verb, if kind.namespaced { "Namespaced" } else { "" }, kind, subresource)
 }
 
 /// Builds an operation ID with an explicit scope and suffix, such as `listCoreV1ServiceForAllNamespaces` or
 /// `deleteCoreV1CollectionNamespacedService`.
-fn id_of((verb, scope): (&str, &str), kind: &Kind, part: &str) -> String {
-    let group = capital(short_group(kind));
-    format!("{verb}{group}{}{scope}{}{}", capital(kind.version), kind.kind, capital(part))
+fn scoped_operation_id(verb: &str, scope: &str, kind: &Kind, suffix: &str) -> String {
+    let group = capitalize(short_group(kind));
+    format!("{verb}{group}{}{scope}{}{}", capitalize(kind.version), kind.kind, capitalize(suffix))
 }
 
-fn capital(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().map(|first| first.to_ascii_uppercase()).into_iter().chain(letters).collect()
 }

@@ -5,52 +5,53 @@ mod protobuf;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::definitions::{SCHEMAS, list_definition, referred};
+use super::definitions::{SCHEMA_REF_PREFIX, list_definition_name, referenced_name};
 use super::*;
 use crate::kinds::kinds;
-use crate::schema_cursor::{List, Place};
+use crate::schema_cursor::{ListType, SchemaCursor};
 
-fn keys() -> Vec<String> {
+fn v3_keys() -> Vec<String> {
     group_versions().into_iter().map(|(group, version)| v3_key(group, version)).collect()
 }
 
-fn references(schema: &Value, to: &mut BTreeSet<String>) {
+fn collect_references(schema: &Value, found: &mut BTreeSet<String>) {
     match schema {
-        Value::Object(words) => {
-            if let Some(path) = words.get("$ref") {
-                to.insert(path.as_str().unwrap().to_owned());
+        Value::Object(keywords) => {
+            if let Some(path) = keywords.get("$ref") {
+                found.insert(path.as_str().unwrap().to_owned());
             }
-            words.values().for_each(|value| references(value, to));
+            keywords.values().for_each(|value| collect_references(value, found));
         }
-        Value::Array(all) => all.iter().for_each(|value| references(value, to)),
+        Value::Array(items) => items.iter().for_each(|value| collect_references(value, found)),
         _ => {}
     }
 }
 
 /// Returns the `$ref` values that a document uses, and those that its definitions can satisfy.
-fn referred_and_had(document: &Value, (prefix, had): (&str, &Value)) -> (BTreeSet<String>, BTreeSet<String>) {
-    let mut referred = BTreeSet::new();
-    references(document, &mut referred);
-    (referred, had.as_object().unwrap().keys().map(|name| format!("{prefix}{name}")).collect())
+fn referenced_and_defined(document: &Value, prefix: &str, defined: &Value) -> (BTreeSet<String>, BTreeSet<String>) {
+    let mut referenced = BTreeSet::new();
+    collect_references(document, &mut referenced);
+    (referenced, defined.as_object().unwrap().keys().map(|name| format!("{prefix}{name}")).collect())
 }
 
 #[test]
 fn documents_contain_exactly_the_referenced_definitions() {
-    for key in keys() {
+    for key in v3_keys() {
         let document = v3(&key).unwrap();
-        let (referred, had) = referred_and_had(&document, (SCHEMAS, &document["components"]["schemas"]));
-        assert_eq!(referred, had, "{key}");
+        let (referenced, defined) =
+            referenced_and_defined(&document, SCHEMA_REF_PREFIX, &document["components"]["schemas"]);
+        assert_eq!(referenced, defined, "{key}");
     }
     let document = v2();
-    let (referred, had) = referred_and_had(&document, ("#/definitions/", &document["definitions"]));
-    assert_eq!(referred, had);
+    let (referenced, defined) = referenced_and_defined(&document, "#/definitions/", &document["definitions"]);
+    assert_eq!(referenced, defined);
 }
 
 #[test]
 fn every_definition_appears_in_a_v3_document() {
-    let documents: Vec<_> = keys().iter().map(|key| v3(key).unwrap()).collect();
+    let documents: Vec<_> = v3_keys().iter().map(|key| v3(key).unwrap()).collect();
     for name in definitions().keys() {
-        assert!(documents.iter().any(|one| one["components"]["schemas"].get(name).is_some()), "{name}");
+        assert!(documents.iter().any(|document| document["components"]["schemas"].get(name).is_some()), "{name}");
     }
 }
 
@@ -58,12 +59,13 @@ fn every_definition_appears_in_a_v3_document() {
 fn every_field_has_a_description_and_a_type() {
     for (name, schema) in definitions() {
         assert!(!schema["description"].as_str().unwrap_or_default().is_empty(), "{name}");
-        for (field, said) in schema["properties"].as_object().into_iter().flatten() {
-            assert!(!said["description"].as_str().unwrap_or_default().is_empty(), "{name}.{field}");
-            let (own, meant) = (said.get("type").is_some(), referred(said).is_some());
-            assert!(own != meant, "{name}.{field}");
-            if said["type"] == "array" {
-                assert!(said["items"].is_object(), "{name}.{field}");
+        for (field, field_schema) in schema["properties"].as_object().into_iter().flatten() {
+            assert!(!field_schema["description"].as_str().unwrap_or_default().is_empty(), "{name}.{field}");
+            let (has_type, has_reference) =
+                (field_schema.get("type").is_some(), referenced_name(field_schema).is_some());
+            assert!(has_type != has_reference, "{name}.{field}");
+            if field_schema["type"] == "array" {
+                assert!(field_schema["items"].is_object(), "{name}.{field}");
             }
         }
         for field in schema["required"].as_array().into_iter().flatten() {
@@ -75,16 +77,20 @@ fn every_field_has_a_description_and_a_type() {
 #[test]
 fn kinds_and_lists_declare_group_version_kind() {
     for kind in kinds() {
-        let named = |kind_name: &str| json!([{ "group": kind.group, "kind": kind_name, "version": kind.version }]);
-        let own = &definitions()[definition_of(kind)];
-        assert_eq!(own["x-kubernetes-group-version-kind"], named(kind.kind));
-        let list = definitions().get(&list_definition(kind));
+        let expected_gvk =
+            |kind_name: &str| json!([{ "group": kind.group, "kind": kind_name, "version": kind.version }]);
+        let schema = &definitions()[definition_name(kind)];
+        assert_eq!(schema["x-kubernetes-group-version-kind"], expected_gvk(kind.kind));
+        let list = definitions().get(&list_definition_name(kind));
         assert_eq!(list.is_some(), kind.can("list"), "{}", kind.kind);
         if let Some(list) = list {
-            assert_eq!(list["x-kubernetes-group-version-kind"], named(&format!("{}List", kind.kind)));
-            let items = Place::of(definitions(), &list_definition(kind)).unwrap().field("items").unwrap();
-            let spec = items.item().unwrap().field("metadata").unwrap().field("ownerReferences").unwrap();
-            assert_eq!(spec.list(), List::Map(vec!["uid"]));
+            assert_eq!(list["x-kubernetes-group-version-kind"], expected_gvk(&format!("{}List", kind.kind)));
+            let items = SchemaCursor::for_definition(definitions(), &list_definition_name(kind))
+                .unwrap()
+                .field("items")
+                .unwrap();
+            let owner_references = items.item().unwrap().field("metadata").unwrap().field("ownerReferences").unwrap();
+            assert_eq!(owner_references.list_type(), ListType::Map(vec!["uid"]));
         }
     }
 }
@@ -108,23 +114,26 @@ fn required_fields_match_kubernetes() {
         ("networking.v1.IPAddress", &[]),
         ("authorization.v1.SelfSubjectAccessReview", &["spec"]),
     ] {
-        let said = definitions()[&format!("io.k8s.api.{definition}")].get("required");
-        assert_eq!(said, (!expected.is_empty()).then(|| json!(expected)).as_ref(), "{definition}");
+        let required = definitions()[&format!("io.k8s.api.{definition}")].get("required");
+        assert_eq!(required, (!expected.is_empty()).then(|| json!(expected)).as_ref(), "{definition}");
     }
 }
 
 #[test]
 fn special_types_match_kubernetes_schemas() {
     let v2 = v2();
-    let mut said: BTreeMap<&str, (Value, Value)> = BTreeMap::new();
+    let mut actual: BTreeMap<&str, (Value, Value)> = BTreeMap::new();
     for name in ["util.intstr.IntOrString", "api.resource.Quantity", "apis.meta.v1.Time", "apis.meta.v1.FieldsV1"] {
-        let full = format!("io.k8s.apimachinery.pkg.{name}");
-        let bare = |schema: &Value| {
+        let full_name = format!("io.k8s.apimachinery.pkg.{name}");
+        let without_description = |schema: &Value| {
             let mut schema = schema.clone();
             schema.as_object_mut().unwrap().remove("description");
             schema
         };
-        said.insert(name, (bare(&definitions()[&full]), bare(&v2["definitions"][&full])));
+        actual.insert(
+            name,
+            (without_description(&definitions()[&full_name]), without_description(&v2["definitions"][&full_name])),
+        );
     }
     let int_or_string = json!({ "format": "int-or-string", "oneOf": [{ "type": "integer" }, { "type": "string" }] });
     let time = json!({ "type": "string", "format": "date-time" });
@@ -137,46 +146,47 @@ fn special_types_match_kubernetes_schemas() {
         ("apis.meta.v1.Time", (time.clone(), time)),
         ("apis.meta.v1.FieldsV1", (json!({ "type": "object" }), json!({ "type": "object" }))),
     ]);
-    assert_eq!(said, expected);
+    assert_eq!(actual, expected);
 }
 
 /// Normalizes a schema so that its v2 and v3 forms compare equal.
-fn comparable(schema: &Value) -> Value {
-    let mut own = Map::new();
-    for (word, value) in schema.as_object().unwrap() {
-        match word.as_str() {
+fn normalize_schema(schema: &Value) -> Value {
+    let mut normalized = Map::new();
+    for (keyword, value) in schema.as_object().unwrap() {
+        match keyword.as_str() {
             "$ref" | "allOf" => {
-                own.insert("refers".to_owned(), json!(referred(schema)));
+                normalized.insert("refers".to_owned(), json!(referenced_name(schema)));
             }
             "oneOf" => {
-                own.insert("type".to_owned(), json!("string"));
+                normalized.insert("type".to_owned(), json!("string"));
             }
             "properties" => {
                 let fields = value.as_object().unwrap().iter();
-                let fields: Map<_, _> = fields.map(|(name, said)| (name.clone(), comparable(said))).collect();
-                own.insert(word.clone(), Value::Object(fields));
+                let fields: Map<_, _> =
+                    fields.map(|(name, field_schema)| (name.clone(), normalize_schema(field_schema))).collect();
+                normalized.insert(keyword.clone(), Value::Object(fields));
             }
             "items" | "additionalProperties" => {
-                own.insert(word.clone(), comparable(value));
+                normalized.insert(keyword.clone(), normalize_schema(value));
             }
             _ => {
-                own.insert(word.clone(), value.clone());
+                normalized.insert(keyword.clone(), value.clone());
             }
         }
     }
-    Value::Object(own)
+    Value::Object(normalized)
 }
 
 #[test]
 fn v2_and_v3_definitions_agree() {
     let document = v2();
-    let said = document["definitions"].as_object().unwrap();
-    assert!(said.keys().eq(definitions().keys()));
-    for (name, schema) in said {
-        assert_eq!(comparable(schema), comparable(&definitions()[name]), "{name}");
+    let v2_definitions = document["definitions"].as_object().unwrap();
+    assert!(v2_definitions.keys().eq(definitions().keys()));
+    for (name, schema) in v2_definitions {
+        assert_eq!(normalize_schema(schema), normalize_schema(&definitions()[name]), "{name}");
     }
-    for word in ["allOf", "oneOf", "/components/"] {
-        assert!(!v2_text().contains(word), "{word} must not appear in the v2 document");
+    for keyword in ["allOf", "oneOf", "/components/"] {
+        assert!(!v2_text().contains(keyword), "{keyword} must not appear in the v2 document");
     }
 }
 
@@ -185,7 +195,7 @@ fn index_urls_contain_content_hashes() {
     let index = v3_index();
     let entries = index["paths"].as_object().unwrap();
     let names: BTreeSet<_> = entries.keys().cloned().collect();
-    assert_eq!(names, keys().into_iter().collect());
+    assert_eq!(names, v3_keys().into_iter().collect());
     for (key, entry) in entries {
         let text = v3_text(key).unwrap();
         assert_eq!(entry["serverRelativeURL"], format!("/openapi/v3/{key}?hash={}", hash(text.as_bytes())));
@@ -206,70 +216,72 @@ fn hash_is_sha256_of_content() {
 
 /// Returns a document's operations, keyed by path and method.
 fn operations(document: &Value) -> BTreeMap<(String, String), Value> {
-    let mut all = BTreeMap::new();
+    let mut by_route = BTreeMap::new();
     for (path, item) in document["paths"].as_object().unwrap() {
-        for (method, said) in item.as_object().unwrap().iter().filter(|(word, _)| *word != "parameters") {
-            all.insert((path.clone(), method.clone()), said.clone());
+        for (method, operation) in item.as_object().unwrap().iter().filter(|(key, _)| *key != "parameters") {
+            by_route.insert((path.clone(), method.clone()), operation.clone());
         }
     }
-    all
+    by_route
 }
 
 /// Returns the `(path, method, action)` of every operation that a kind's verbs allow.
-fn allowed(kind: &Kind) -> BTreeSet<(String, String, String)> {
+fn expected_operations(kind: &Kind) -> BTreeSet<(String, String, String)> {
     let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
-    let space = if kind.namespaced { "/namespaces/{namespace}" } else { "" };
-    let objects = format!("{root}{space}/{}", kind.plural);
-    let mut all = BTreeSet::new();
-    let mut add = |path: String, method: &str, action: &str| all.insert((path, method.to_owned(), action.to_owned()));
+    let namespace_segment = if kind.namespaced { "/namespaces/{namespace}" } else { "" };
+    let collection = format!("{root}{namespace_segment}/{}", kind.plural);
+    let mut expected = BTreeSet::new();
+    let mut add =
+        |path: String, method: &str, action: &str| expected.insert((path, method.to_owned(), action.to_owned()));
     for verb in kind.verbs {
         match *verb {
             "list" => {
-                add(objects.clone(), "get", "list");
+                add(collection.clone(), "get", "list");
                 add(format!("{root}/{}", kind.plural), "get", "list");
             }
-            "create" => _ = add(objects.clone(), "post", "post"),
-            "deletecollection" => _ = add(objects.clone(), "delete", "deletecollection"),
-            "get" | "patch" | "delete" => _ = add(format!("{objects}/{{name}}"), verb, verb),
-            "update" => _ = add(format!("{objects}/{{name}}"), "put", "put"),
+            "create" => _ = add(collection.clone(), "post", "post"),
+            "deletecollection" => _ = add(collection.clone(), "delete", "deletecollection"),
+            "get" | "patch" | "delete" => _ = add(format!("{collection}/{{name}}"), verb, verb),
+            "update" => _ = add(format!("{collection}/{{name}}"), "put", "put"),
             _ => assert_eq!(*verb, "watch"),
         }
     }
-    for part in kind.subresources {
-        for verb in part.verbs {
+    for subresource in kind.subresources {
+        for verb in subresource.verbs {
             let method = if *verb == "update" { "put" } else { verb };
-            add(format!("{objects}/{{name}}/{}", part.name), method, method);
+            add(format!("{collection}/{{name}}/{}", subresource.name), method, method);
         }
     }
-    all
+    expected
 }
 
 #[test]
 fn operations_match_verbs_of_each_kind() {
-    let mut of_v3 = BTreeMap::new();
-    for key in keys() {
-        of_v3.extend(operations(&v3(&key).unwrap()));
+    let mut v3_operations = BTreeMap::new();
+    for key in v3_keys() {
+        v3_operations.extend(operations(&v3(&key).unwrap()));
     }
-    for said in [of_v3, operations(&v2())] {
+    for documented in [v3_operations, operations(&v2())] {
         let mut seen = BTreeSet::new();
         for kind in kinds() {
-            for (path, method, action) in allowed(kind) {
-                let one = said.get(&(path.clone(), method.clone())).unwrap_or_else(|| panic!("{method} {path}"));
-                assert_eq!(one["x-kubernetes-action"], action);
-                let named = json!({ "group": kind.group, "kind": kind.kind, "version": kind.version });
-                assert_eq!(one["x-kubernetes-group-version-kind"], named);
+            for (path, method, action) in expected_operations(kind) {
+                let operation =
+                    documented.get(&(path.clone(), method.clone())).unwrap_or_else(|| panic!("{method} {path}"));
+                assert_eq!(operation["x-kubernetes-action"], action);
+                let expected_gvk = json!({ "group": kind.group, "kind": kind.kind, "version": kind.version });
+                assert_eq!(operation["x-kubernetes-group-version-kind"], expected_gvk);
                 seen.insert((path, method));
             }
         }
-        assert!(said.keys().eq(&seen));
+        assert!(documented.keys().eq(&seen));
     }
 }
 
 #[test]
 fn operation_ids_are_unique() {
-    let all = operations(&v2());
-    let ids: BTreeSet<_> = all.values().map(|one| one["operationId"].as_str().unwrap()).collect();
-    assert_eq!(ids.len(), all.len());
+    let by_route = operations(&v2());
+    let ids: BTreeSet<_> = by_route.values().map(|operation| operation["operationId"].as_str().unwrap()).collect();
+    assert_eq!(ids.len(), by_route.len());
     for id in [
         "listCoreV1NamespacedService",
         "listCoreV1ServiceForAllNamespaces",
@@ -283,15 +295,18 @@ fn operation_ids_are_unique() {
 }
 
 fn query_names(operation: &Value) -> BTreeSet<&str> {
-    let all = operation["parameters"].as_array().unwrap().iter();
-    all.filter(|one| one["in"] == "query").map(|one| one["name"].as_str().unwrap()).collect()
+    let parameters = operation["parameters"].as_array().unwrap().iter();
+    parameters
+        .filter(|parameter| parameter["in"] == "query")
+        .map(|parameter| parameter["name"].as_str().unwrap())
+        .collect()
 }
 
 #[test]
 fn patch_operations_advertise_features_for_kubectl() {
-    let (mut of_v3, of_v2) = (BTreeMap::new(), operations(&v2()));
-    for key in keys() {
-        of_v3.extend(operations(&v3(&key).unwrap()));
+    let (mut v3_operations, v2_operations) = (BTreeMap::new(), operations(&v2()));
+    for key in v3_keys() {
+        v3_operations.extend(operations(&v3(&key).unwrap()));
     }
     let types = [
         "application/apply-patch+yaml",
@@ -300,12 +315,12 @@ fn patch_operations_advertise_features_for_kubectl() {
         "application/strategic-merge-patch+json",
     ];
     let mut patches = 0;
-    for (place, one) in of_v3.iter().filter(|((_, method), _)| method == "patch") {
+    for (route, operation) in v3_operations.iter().filter(|((_, method), _)| method == "patch") {
         let expected = BTreeSet::from(["dryRun", "fieldManager", "fieldValidation", "force"]);
-        assert_eq!(query_names(one), expected);
-        assert_eq!(query_names(&of_v2[place]), expected);
-        assert!(one["requestBody"]["content"].as_object().unwrap().keys().eq(types));
-        assert_eq!(of_v2[place]["consumes"], json!(types));
+        assert_eq!(query_names(operation), expected);
+        assert_eq!(query_names(&v2_operations[route]), expected);
+        assert!(operation["requestBody"]["content"].as_object().unwrap().keys().eq(types));
+        assert_eq!(v2_operations[route]["consumes"], json!(types));
         patches += 1;
     }
     assert_eq!(patches, 7 + 4, "expected one PATCH per patchable kind and per status subresource");
@@ -313,12 +328,14 @@ fn patch_operations_advertise_features_for_kubectl() {
 
 #[test]
 fn path_placeholders_are_declared_as_parameters() {
-    for document in keys().iter().map(|key| v3(key).unwrap()).chain([v2()]) {
+    for document in v3_keys().iter().map(|key| v3(key).unwrap()).chain([v2()]) {
         for (path, item) in document["paths"].as_object().unwrap() {
             let parameters = item["parameters"].as_array().into_iter().flatten();
-            let named: BTreeSet<_> = parameters.map(|one| format!("{{{}}}", one["name"].as_str().unwrap())).collect();
-            let varies: BTreeSet<_> = path.split('/').filter(|part| part.starts_with('{')).map(str::to_owned).collect();
-            assert_eq!(named, varies, "{path}");
+            let declared: BTreeSet<_> =
+                parameters.map(|parameter| format!("{{{}}}", parameter["name"].as_str().unwrap())).collect();
+            let placeholders: BTreeSet<_> =
+                path.split('/').filter(|segment| segment.starts_with('{')).map(str::to_owned).collect();
+            assert_eq!(declared, placeholders, "{path}");
         }
     }
 }

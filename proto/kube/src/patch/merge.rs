@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 /// Returns a copy of `live` with the patch applied.
 pub(super) fn apply(live: &Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
-    let mut fields = super::fields_of(live);
+    let mut fields = super::clone_fields(live);
     merge(&mut fields, patch);
     Value::Object(fields)
 }
@@ -27,7 +27,7 @@ fn merge(live: &mut Map<String, Value>, patch: &Map<String, Value>) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{document, small};
+    use super::super::tests::{arbitrary_json, document};
     use super::*;
     use proptest::prelude::*;
     use serde_json::json;
@@ -43,8 +43,8 @@ mod tests {
             (json!({"m": {"a": 1}}), json!({"m": 1}), json!({"m": 1})),
             (json!({}), json!({"a": {"b": {"c": null}}}), json!({"a": {"b": {}}})),
         ];
-        for (live, patch, patched) in cases {
-            assert_eq!(apply(&live, &patch), patched, "{patch} on {live}");
+        for (live, patch, expected) in cases {
+            assert_eq!(apply(&live, &patch), expected, "{patch} on {live}");
         }
     }
 
@@ -70,19 +70,20 @@ mod tests {
 
     #[test]
     fn deletes_all_fields_of_large_map() {
-        let many = |value: &Value| Value::Object((0..50_000).map(|at| (format!("f{at}"), value.clone())).collect());
-        assert_eq!(apply(&many(&json!(1)), &many(&Value::Null)), json!({}));
+        let large_map =
+            |value: &Value| Value::Object((0..50_000).map(|index| (format!("f{index}"), value.clone())).collect());
+        assert_eq!(apply(&large_map(&json!(1)), &large_map(&Value::Null)), json!({}));
     }
 
     proptest! {
         #[test]
-        fn is_idempotent(live in document(), patch in small()) {
+        fn is_idempotent(live in document(), patch in arbitrary_json()) {
             let once = apply(&live, &patch);
             prop_assert_eq!(apply(&once, &patch), once);
         }
 
         #[test]
-        fn preserves_unmentioned_fields(live in document(), patch in small()) {
+        fn preserves_unmentioned_fields(live in document(), patch in arbitrary_json()) {
             let patched = apply(&live, &patch);
             if let (Some(live), Some(patch)) = (live.as_object(), patch.as_object()) {
                 for (name, value) in live.iter().filter(|(name, _)| !patch.contains_key(*name)) {
@@ -92,7 +93,7 @@ mod tests {
         }
 
         #[test]
-        fn stores_no_nulls_outside_lists(patch in small()) {
+        fn stores_no_nulls_outside_lists(patch in arbitrary_json()) {
             fn has_null(value: &Value) -> bool {
                 value.as_object().is_some_and(|fields| fields.values().any(|value| value.is_null() || has_null(value)))
             }

@@ -6,8 +6,9 @@
 //! - An object or patch nested deeper than [`MAX_DEPTH`] is rejected, as is a JSON patch that would produce one. This
 //!   bounds all recursion.
 
-mod applied;
+mod client_side_apply;
 mod duplicate_keys;
+pub(super) mod go_format;
 mod json;
 mod key;
 mod list;
@@ -15,9 +16,8 @@ mod merge;
 mod strategic;
 #[cfg(test)]
 mod tests;
-pub(super) mod text;
 
-use super::schema_cursor::{List, Place};
+use super::schema_cursor::{ListType, SchemaCursor};
 use serde_json::{Map, Value};
 use std::fmt;
 
@@ -30,17 +30,17 @@ pub const MAX_DEPTH: usize = 100;
 pub const MAX_OPERATIONS: usize = 10_000;
 
 /// Maximum bytes of JSON that the `copy` operations of one JSON patch may add (Kubernetes' `JSONPatchMaxCopyBytes`).
-pub const MAX_COPIED: u64 = 3 << 20;
+pub const MAX_COPIED_BYTES: u64 = 3 << 20;
 
 /// Maximum number of list items, fields and values that one JSON patch may visit or shift.
 pub const MAX_STEPS: u64 = 16 << 20;
 
 /// Kubernetes' generic 422 message (`NewGenericServerResponse` in api/errors), which omits the cause.
-const REJECTED: &str = "the server rejected our request due to an error in our request";
+const GENERIC_REJECTION_MESSAGE: &str = "the server rejected our request due to an error in our request";
 
 /// The format of a patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Type {
+pub enum PatchType {
     /// RFC 6902: a list of operations.
     Json,
     /// RFC 7396: the changed fields; lists are replaced.
@@ -49,23 +49,23 @@ pub enum Type {
     Strategic,
 }
 
-impl Type {
+impl PatchType {
     /// Returns the patch type for a `Content-Type` header, ignoring parameters and case (RFC 9110, 8.3.1).
     #[must_use]
-    pub fn of_content_type(value: &str) -> Option<Self> {
+    pub fn from_content_type(value: &str) -> Option<Self> {
         let name = value.split(';').next().unwrap_or_default().trim();
         let known = [
             ("application/json-patch+json", Self::Json),
             ("application/merge-patch+json", Self::Merge),
             ("application/strategic-merge-patch+json", Self::Strategic),
         ];
-        known.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known)).map(|(_, kind)| kind)
+        known.into_iter().find(|(known, _)| name.eq_ignore_ascii_case(known)).map(|(_, patch_type)| patch_type)
     }
 }
 
 /// An error returned by [`apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct PatchError {
     /// The HTTP status: 400 (malformed patch), 413 (too many operations) or 422 (cannot be applied to the object).
     pub code: u16,
     /// The message of the `Status`.
@@ -74,7 +74,7 @@ pub struct Refused {
     pub cause: Option<String>,
 }
 
-impl Refused {
+impl PatchError {
     fn malformed(message: impl Into<String>) -> Self {
         Self { code: 400, message: message.into(), cause: None }
     }
@@ -84,17 +84,17 @@ impl Refused {
     }
 
     /// Creates a 422 error for a patch that cannot be applied to the object.
-    pub fn unfit(message: impl Into<String>) -> Self {
+    pub fn unprocessable(message: impl Into<String>) -> Self {
         Self { code: 422, message: message.into(), cause: None }
     }
 
     /// Creates a 422 error with Kubernetes' generic message and a specific cause.
-    fn rejected(cause: impl Into<String>) -> Self {
-        Self { code: 422, message: REJECTED.to_owned(), cause: Some(cause.into()) }
+    fn generic_rejection(cause: impl Into<String>) -> Self {
+        Self { code: 422, message: GENERIC_REJECTION_MESSAGE.to_owned(), cause: Some(cause.into()) }
     }
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for PatchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.cause {
             Some(cause) => write!(f, "{}: {cause}", self.message),
@@ -103,7 +103,7 @@ impl fmt::Display for Refused {
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for PatchError {}
 
 /// Returns a copy of `live` with the patch applied.
 ///
@@ -111,47 +111,56 @@ impl std::error::Error for Refused {}
 ///
 /// # Errors
 /// Returns a [`PatchError`] if the patch is malformed, cannot be applied to the object or exceeds a limit.
-pub fn apply(kind: Type, live: &Value, patch: &Value, place: Option<Place<'_>>) -> Result<Value, Refused> {
-    if deeper_than(patch, MAX_DEPTH) {
-        return Err(Refused::malformed(format!("the patch nests more than {MAX_DEPTH} levels deep")));
+pub fn apply(
+    patch_type: PatchType,
+    live: &Value,
+    patch: &Value,
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<Value, PatchError> {
+    if exceeds_depth(patch, MAX_DEPTH) {
+        return Err(PatchError::malformed(format!("the patch nests more than {MAX_DEPTH} levels deep")));
     }
-    if deeper_than(live, MAX_DEPTH) {
-        return Err(Refused::rejected(format!("the object nests more than {MAX_DEPTH} levels deep")));
+    if exceeds_depth(live, MAX_DEPTH) {
+        return Err(PatchError::generic_rejection(format!("the object nests more than {MAX_DEPTH} levels deep")));
     }
-    let patched = match (kind, patch) {
-        (Type::Json, Value::Array(operations)) => json::apply(live, operations)?,
-        (Type::Merge, Value::Object(_)) => merge::apply(live, patch),
-        (Type::Strategic, Value::Object(fields)) => strategic::apply(live, fields, place)?,
-        _ => return Err(wrong_root(kind, patch)),
+    let patched = match (patch_type, patch) {
+        (PatchType::Json, Value::Array(operations)) => json::apply(live, operations)?,
+        (PatchType::Merge, Value::Object(_)) => merge::apply(live, patch),
+        (PatchType::Strategic, Value::Object(fields)) => strategic::apply(live, fields, cursor)?,
+        _ => return Err(root_type_error(patch_type, patch)),
     };
     match patched {
         Value::Object(_) => Ok(patched),
-        other => Err(Refused::rejected(format!(
+        other => Err(PatchError::generic_rejection(format!(
             "the patch makes the object a JSON {}; it must remain an object",
-            text::kind(&other)
+            go_format::json_type_name(&other)
         ))),
     }
 }
 
 /// Returns the error for a patch with the wrong top-level JSON type, worded like Go's decoder to match Kubernetes.
-fn wrong_root(kind: Type, patch: &Value) -> Refused {
-    let got = text::kind(patch);
-    Refused::malformed(match kind {
-        Type::Json => {
-            format!("error decoding patch: json: cannot unmarshal {got} into Go value of type []handlers.jsonPatchOp")
-        }
-        Type::Merge => {
+fn root_type_error(patch_type: PatchType, patch: &Value) -> PatchError {
+    let actual_type = go_format::json_type_name(patch);
+    PatchError::malformed(match patch_type {
+        PatchType::Json => {
             format!(
-                "error decoding patch: json: cannot unmarshal {got} into Go value of type map[string]interface {{}}"
+                "error decoding patch: json: cannot unmarshal {actual_type} into Go value of type []handlers.jsonPatchOp"
             )
         }
-        Type::Strategic => format!("json: cannot unmarshal {got} into Go value of type map[string]interface {{}}"),
+        PatchType::Merge => {
+            format!(
+                "error decoding patch: json: cannot unmarshal {actual_type} into Go value of type map[string]interface {{}}"
+            )
+        }
+        PatchType::Strategic => {
+            format!("json: cannot unmarshal {actual_type} into Go value of type map[string]interface {{}}")
+        }
     })
 }
 
 /// Returns `true` if `value` is nested more than `depth` levels deep. Never recurses beyond that depth.
-fn deeper_than(value: &Value, depth: usize) -> bool {
-    let deeper = |inner: &Value| depth.checked_sub(1).is_none_or(|rest| deeper_than(inner, rest));
+fn exceeds_depth(value: &Value, depth: usize) -> bool {
+    let deeper = |inner: &Value| depth.checked_sub(1).is_none_or(|remaining| exceeds_depth(inner, remaining));
     match value {
         Value::Array(items) => depth == 0 || items.iter().any(deeper),
         Value::Object(fields) => depth == 0 || fields.values().any(deeper),
@@ -160,6 +169,6 @@ fn deeper_than(value: &Value, depth: usize) -> bool {
 }
 
 /// Clones the fields of an object. Returns an empty map for any other value.
-fn fields_of(value: &Value) -> Map<String, Value> {
+fn clone_fields(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
 }

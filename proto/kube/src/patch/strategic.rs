@@ -13,22 +13,22 @@
 //! idempotent.
 
 use super::key::Key;
-use super::list::{self, Order};
-use super::{Place, Refused, applied, text};
+use super::list::{self, ElementOrder};
+use super::{PatchError, SchemaCursor, client_side_apply, go_format};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
-const PATCH: &str = "$patch";
-const RETAIN: &str = "$retainKeys";
-const ORDER: &str = "$setElementOrder";
-const DELETE: &str = "$deleteFromPrimitiveList";
+const PATCH_DIRECTIVE: &str = "$patch";
+const RETAIN_KEYS_DIRECTIVE: &str = "$retainKeys";
+const SET_ORDER_PREFIX: &str = "$setElementOrder";
+const DELETE_FROM_LIST_PREFIX: &str = "$deleteFromPrimitiveList";
 
-const BAD_RETAIN: &str = "invalid patch format of retainKeys";
-const BAD_ORDER: &str = "invalid patch format of setElementOrder list";
-const BAD_DELETE: &str = "invalid patch format of primitive list";
+const INVALID_RETAIN_KEYS: &str = "invalid patch format of retainKeys";
+const INVALID_SET_ORDER: &str = "invalid patch format of setElementOrder list";
+const INVALID_DELETE_FROM_LIST: &str = "invalid patch format of primitive list";
 
 /// The role of a key in a patch map: a directive or an ordinary field.
-enum Field<'p> {
+enum PatchKey<'p> {
     Patch,
     Retain,
     Order(&'p str),
@@ -36,15 +36,16 @@ enum Field<'p> {
     Plain,
 }
 
-impl<'p> Field<'p> {
-    fn of(name: &'p str) -> Result<Self, Refused> {
-        let list = |rest: &'p str, bad: &str| rest.strip_prefix('/').ok_or_else(|| Refused::malformed(bad));
+impl<'p> PatchKey<'p> {
+    fn parse(name: &'p str) -> Result<Self, PatchError> {
+        let list_name =
+            |rest: &'p str, message: &str| rest.strip_prefix('/').ok_or_else(|| PatchError::malformed(message));
         match name {
-            PATCH => Ok(Self::Patch),
-            RETAIN => Ok(Self::Retain),
-            _ => match (name.strip_prefix(ORDER), name.strip_prefix(DELETE)) {
-                (Some(rest), _) => list(rest, BAD_ORDER).map(Self::Order),
-                (_, Some(rest)) => list(rest, BAD_DELETE).map(Self::Delete),
+            PATCH_DIRECTIVE => Ok(Self::Patch),
+            RETAIN_KEYS_DIRECTIVE => Ok(Self::Retain),
+            _ => match (name.strip_prefix(SET_ORDER_PREFIX), name.strip_prefix(DELETE_FROM_LIST_PREFIX)) {
+                (Some(rest), _) => list_name(rest, INVALID_SET_ORDER).map(Self::Order),
+                (_, Some(rest)) => list_name(rest, INVALID_DELETE_FROM_LIST).map(Self::Delete),
                 _ => Ok(Self::Plain),
             },
         }
@@ -58,17 +59,21 @@ impl<'p> Field<'p> {
 /// - Directives inside new values are executed. Kubernetes drops or even stores them.
 /// - A scalar that the patch both adds to and deletes from a list is deleted. In Kubernetes the outcome is
 ///   nondeterministic.
-pub(super) fn apply(live: &Value, patch: &Map<String, Value>, place: Option<Place<'_>>) -> Result<Value, Refused> {
-    let mut fields = super::fields_of(live);
-    let Some(ports) = applied::ports(live, patch) else {
-        merge(&mut fields, patch, place)?;
+pub(super) fn apply(
+    live: &Value,
+    patch: &Map<String, Value>,
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<Value, PatchError> {
+    let mut fields = super::clone_fields(live);
+    let Some(ports) = client_side_apply::intended_ports(live, patch) else {
+        merge(&mut fields, patch, cursor)?;
         return Ok(Value::Object(fields));
     };
     let mut patch = patch.clone();
     if let Some(spec) = patch.get_mut("spec").and_then(Value::as_object_mut) {
         spec.retain(|name, _| name != "ports" && name != "$setElementOrder/ports");
     }
-    merge(&mut fields, &patch, place)?;
+    merge(&mut fields, &patch, cursor)?;
     if let Some(spec) = fields.get_mut("spec").and_then(Value::as_object_mut) {
         spec.insert("ports".into(), ports);
     }
@@ -79,13 +84,13 @@ pub(super) fn apply(live: &Value, patch: &Map<String, Value>, place: Option<Plac
 pub(super) fn merge(
     live: &mut Map<String, Value>,
     patch: &Map<String, Value>,
-    place: Option<Place<'_>>,
-) -> Result<(), Refused> {
-    match patch.get(PATCH).map(|directive| (directive, directive.as_str())) {
-        None => merge_fields(live, patch, place),
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<(), PatchError> {
+    match patch.get(PATCH_DIRECTIVE).map(|directive| (directive, directive.as_str())) {
+        None => merge_fields(live, patch, cursor),
         Some((_, Some("replace"))) => {
             live.clear();
-            merge_fields(live, patch, place)
+            merge_fields(live, patch, cursor)
         }
         Some((_, Some("delete"))) => {
             live.clear();
@@ -99,26 +104,26 @@ pub(super) fn merge(
 fn merge_fields(
     live: &mut Map<String, Value>,
     patch: &Map<String, Value>,
-    place: Option<Place<'_>>,
-) -> Result<(), Refused> {
-    if let Some(names) = patch.get(RETAIN) {
-        retain(live, patch, names)?;
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<(), PatchError> {
+    if let Some(names) = patch.get(RETAIN_KEYS_DIRECTIVE) {
+        retain_keys(live, patch, names)?;
     }
-    let mut gone = BTreeSet::new();
-    let ordered = merge_ordered(live, patch, place)?;
+    let mut to_remove = BTreeSet::new();
+    let ordered = merge_ordered(live, patch, cursor)?;
     for (name, value) in patch {
-        let plain = matches!(Field::of(name)?, Field::Plain) && !ordered.contains(name.as_str());
-        if plain && !merge_field(live, (name, value), place)? {
-            gone.insert(name.as_str());
+        let is_plain = matches!(PatchKey::parse(name)?, PatchKey::Plain) && !ordered.contains(name.as_str());
+        if is_plain && !merge_field(live, name, value, cursor)? {
+            to_remove.insert(name.as_str());
         }
     }
     // Delete in one pass, so that the cost does not grow with the number of deletions.
-    if !gone.is_empty() {
-        live.retain(|name, _| !gone.contains(name.as_str()));
+    if !to_remove.is_empty() {
+        live.retain(|name, _| !to_remove.contains(name.as_str()));
     }
     for (name, value) in patch {
-        if let Field::Delete(name) = Field::of(name)? {
-            take_scalars(live, name, value)?;
+        if let PatchKey::Delete(name) = PatchKey::parse(name)? {
+            delete_scalars(live, name, value)?;
         }
     }
     Ok(())
@@ -128,76 +133,81 @@ fn merge_fields(
 fn merge_ordered<'p>(
     live: &mut Map<String, Value>,
     patch: &'p Map<String, Value>,
-    place: Option<Place<'_>>,
-) -> Result<BTreeSet<&'p str>, Refused> {
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<BTreeSet<&'p str>, PatchError> {
     let mut merged = BTreeSet::new();
     for (field, order) in patch {
-        let Field::Order(name) = Field::of(field)? else { continue };
-        let Value::Array(order) = order else { return Err(Refused::malformed(BAD_ORDER)) };
-        let place = place.and_then(|place| place.field(name));
-        let order = Order { keys: list::keys(order, place)?, written: order };
-        let own = patch.get(name).map(list_of).transpose()?;
-        if let Some(own) = own {
-            order.check(own, place)?;
+        let PatchKey::Order(name) = PatchKey::parse(field)? else { continue };
+        let Value::Array(order) = order else { return Err(PatchError::malformed(INVALID_SET_ORDER)) };
+        let cursor = cursor.and_then(|cursor| cursor.field(name));
+        let order = ElementOrder { keys: list::item_keys(order, cursor)?, raw: order };
+        let patch_items = patch.get(name).map(expect_list).transpose()?;
+        if let Some(patch_items) = patch_items {
+            order.check(patch_items, cursor)?;
         }
         let is_live = live.get(name).is_some_and(|live| !live.is_null());
-        match (is_live, own) {
+        match (is_live, patch_items) {
             (false, None) => continue,
-            (false, Some(own)) => drop(live.insert(name.to_owned(), Value::Array(adopt_items(own, place)?))),
+            (false, Some(patch_items)) => {
+                drop(live.insert(name.to_owned(), Value::Array(materialize_items(patch_items, cursor)?)))
+            }
             (true, _) => {}
         }
         let Some(items) = live.get_mut(name) else { continue };
-        let Value::Array(items) = items else { return Err(no_list(items)) };
-        let before = list::known_keys(items, place);
-        match own {
-            Some(own) if is_live && merges(place) => list::merge(items, own, place, &order.keys)?,
-            Some(own) if is_live => *items = adopt_items(own, place)?,
+        let Value::Array(items) = items else { return Err(not_a_list_error(items)) };
+        let live_order = list::present_keys(items, cursor);
+        match patch_items {
+            Some(patch_items) if is_live && has_merge_strategy(cursor) => {
+                list::merge(items, patch_items, cursor, &order.keys)?
+            }
+            Some(patch_items) if is_live => *items = materialize_items(patch_items, cursor)?,
             _ => {}
         }
-        list::arrange(items, place, &order.keys, &before)?;
+        list::apply_order(items, cursor, &order.keys, &live_order)?;
         merged.insert(name);
     }
     Ok(merged)
 }
 
 /// Returns `true` if the list at `cursor` has the `merge` patch strategy.
-fn merges(place: Option<Place<'_>>) -> bool {
-    place.is_some_and(|place| place.has_strategy("merge"))
+fn has_merge_strategy(cursor: Option<SchemaCursor<'_>>) -> bool {
+    cursor.is_some_and(|cursor| cursor.has_strategy("merge"))
 }
 
-fn list_of(value: &Value) -> Result<&[Value], Refused> {
-    value.as_array().map(Vec::as_slice).ok_or_else(|| no_list(value))
+fn expect_list(value: &Value) -> Result<&[Value], PatchError> {
+    value.as_array().map(Vec::as_slice).ok_or_else(|| not_a_list_error(value))
 }
 
-fn no_list(value: &Value) -> Refused {
-    Refused::unfit(format!("expected a []interface {{}}, but received a {}", text::go_type(value)))
+fn not_a_list_error(value: &Value) -> PatchError {
+    PatchError::unprocessable(format!("expected a []interface {{}}, but received a {}", go_format::go_type(value)))
 }
 
 /// Returns Kubernetes' error for an unknown `$patch` value.
-pub(super) fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> Refused {
-    let map = text::of(&Value::Object(patch.clone()));
-    Refused::unfit(format!("unknown patch type: {} in map: {map}", text::of(directive)))
+pub(super) fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> PatchError {
+    let map = go_format::format_value(&Value::Object(patch.clone()));
+    PatchError::unprocessable(format!("unknown patch type: {} in map: {map}", go_format::format_value(directive)))
 }
 
 /// Merges one field. Returns `false` if the caller should remove the field.
 fn merge_field(
     live: &mut Map<String, Value>,
-    (name, value): (&String, &Value),
-    place: Option<Place<'_>>,
-) -> Result<bool, Refused> {
-    let place = place.and_then(|place| place.field(name));
-    let replaced = place.is_some_and(|place| place.has_strategy("replace"));
+    name: &String,
+    value: &Value,
+    cursor: Option<SchemaCursor<'_>>,
+) -> Result<bool, PatchError> {
+    let cursor = cursor.and_then(|cursor| cursor.field(name));
+    let replaced = cursor.is_some_and(|cursor| cursor.has_strategy("replace"));
     match (live.get_mut(name), value) {
         (_, Value::Null) => return Ok(false),
         (Some(Value::Object(live)), Value::Object(patch)) if !replaced => {
-            return merge(live, patch, place).map(|()| true);
+            return merge(live, patch, cursor).map(|()| true);
         }
-        (Some(Value::Array(live)), Value::Array(patch)) if merges(place) => {
-            return list::merge(live, patch, place, &[]).map(|()| true);
+        (Some(Value::Array(live)), Value::Array(patch)) if has_merge_strategy(cursor) => {
+            return list::merge(live, patch, cursor, &[]).map(|()| true);
         }
         _ => {}
     }
-    Ok(match adopt(value, place)? {
+    Ok(match materialize(value, cursor)? {
         Some(value) => {
             live.insert(name.clone(), value);
             true
@@ -207,13 +217,13 @@ fn merge_field(
 }
 
 /// Removes the fields that `$retainKeys` does not list. Fails if the patch sets an unlisted field.
-fn retain(live: &mut Map<String, Value>, patch: &Map<String, Value>, names: &Value) -> Result<(), Refused> {
+fn retain_keys(live: &mut Map<String, Value>, patch: &Map<String, Value>, names: &Value) -> Result<(), PatchError> {
     let names = names.as_array().and_then(|names| names.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>());
-    let names = names.ok_or_else(|| Refused::malformed(BAD_RETAIN))?;
+    let names = names.ok_or_else(|| PatchError::malformed(INVALID_RETAIN_KEYS))?;
     for (name, value) in patch {
-        let sets = matches!(Field::of(name)?, Field::Plain) && !value.is_null();
-        if sets && !names.contains(name.as_str()) {
-            return Err(Refused::malformed(BAD_RETAIN));
+        let sets_field = matches!(PatchKey::parse(name)?, PatchKey::Plain) && !value.is_null();
+        if sets_field && !names.contains(name.as_str()) {
+            return Err(PatchError::malformed(INVALID_RETAIN_KEYS));
         }
     }
     live.retain(|name, _| names.contains(name.as_str()));
@@ -221,40 +231,44 @@ fn retain(live: &mut Map<String, Value>, patch: &Map<String, Value>, names: &Val
 }
 
 /// Removes scalars from a list, regardless of its patch strategy. Does nothing if the list does not exist.
-fn take_scalars(live: &mut Map<String, Value>, name: &str, scalars: &Value) -> Result<(), Refused> {
-    let scalars = scalars.as_array().and_then(|all| all.iter().map(Key::of).collect::<Option<BTreeSet<_>>>());
-    let scalars = scalars.ok_or_else(|| Refused::malformed(BAD_DELETE))?;
+fn delete_scalars(live: &mut Map<String, Value>, name: &str, scalars: &Value) -> Result<(), PatchError> {
+    let scalars =
+        scalars.as_array().and_then(|values| values.iter().map(Key::from_value).collect::<Option<BTreeSet<_>>>());
+    let scalars = scalars.ok_or_else(|| PatchError::malformed(INVALID_DELETE_FROM_LIST))?;
     if let Some(Value::Array(items)) = live.get_mut(name) {
-        items.retain(|item| Key::of(item).is_none_or(|key| !scalars.contains(&key)));
+        items.retain(|item| Key::from_value(item).is_none_or(|key| !scalars.contains(&key)));
     }
     Ok(())
 }
 
 /// Converts a patch value that has no live counterpart into the value to store, by merging maps into empty ones.
 /// Returns `None` if nothing should be stored.
-pub(super) fn adopt(value: &Value, place: Option<Place<'_>>) -> Result<Option<Value>, Refused> {
+pub(super) fn materialize(value: &Value, cursor: Option<SchemaCursor<'_>>) -> Result<Option<Value>, PatchError> {
     match value {
         Value::Null => Ok(None),
-        Value::Object(fields) if fields.get(PATCH).is_some_and(|directive| directive == "delete") => Ok(None),
+        Value::Object(fields) if fields.get(PATCH_DIRECTIVE).is_some_and(|directive| directive == "delete") => Ok(None),
         Value::Object(fields) => {
-            let mut adopted = Map::new();
-            merge(&mut adopted, fields, place)?;
-            Ok(Some(Value::Object(adopted)))
+            let mut materialized = Map::new();
+            merge(&mut materialized, fields, cursor)?;
+            Ok(Some(Value::Object(materialized)))
         }
-        Value::Array(items) => Ok(Some(Value::Array(adopt_items(items, place)?))),
+        Value::Array(items) => Ok(Some(Value::Array(materialize_items(items, cursor)?))),
         scalar => Ok(Some(scalar.clone())),
     }
 }
 
 /// Converts patch items into the items to store. Drops directive items and keeps null items.
-pub(super) fn adopt_items(items: &[Value], list: Option<Place<'_>>) -> Result<Vec<Value>, Refused> {
-    let place = list.and_then(Place::item);
-    let own = items.iter().filter(|item| item.get(PATCH).is_none());
-    own.map(|item| Ok(adopt(item, place)?.unwrap_or(Value::Null))).collect()
+pub(super) fn materialize_items(
+    items: &[Value],
+    list_cursor: Option<SchemaCursor<'_>>,
+) -> Result<Vec<Value>, PatchError> {
+    let cursor = list_cursor.and_then(SchemaCursor::item);
+    let patch_items = items.iter().filter(|item| item.get(PATCH_DIRECTIVE).is_none());
+    patch_items.map(|item| Ok(materialize(item, cursor)?.unwrap_or(Value::Null))).collect()
 }
 
 /// The role of an item in a patch list.
-pub(super) enum Item<'p> {
+pub(super) enum PatchItem<'p> {
     Plain(&'p Map<String, Value>),
     /// Deletes the live items with the same merge key.
     Delete(&'p Map<String, Value>),
@@ -262,17 +276,19 @@ pub(super) enum Item<'p> {
     Replace,
 }
 
-impl<'p> Item<'p> {
+impl<'p> PatchItem<'p> {
     /// Classifies an item by its `$patch` directive.
     ///
     /// # Errors
     /// Returns an error for any directive other than `delete` or `replace`. `merge` is valid only in schemas.
-    pub(super) fn of(item: &'p Map<String, Value>) -> Result<Self, Refused> {
-        match item.get(PATCH).map(|directive| (directive, directive.as_str())) {
+    pub(super) fn parse(item: &'p Map<String, Value>) -> Result<Self, PatchError> {
+        match item.get(PATCH_DIRECTIVE).map(|directive| (directive, directive.as_str())) {
             None => Ok(Self::Plain(item)),
             Some((_, Some("delete"))) => Ok(Self::Delete(item)),
             Some((_, Some("replace"))) => Ok(Self::Replace),
-            Some((_, Some("merge"))) => Err(Refused::unfit("merging lists cannot yet be specified in the patch")),
+            Some((_, Some("merge"))) => {
+                Err(PatchError::unprocessable("merging lists cannot yet be specified in the patch"))
+            }
             Some((other, _)) => Err(unknown_directive(other, item)),
         }
     }

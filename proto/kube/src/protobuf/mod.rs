@@ -14,16 +14,16 @@ mod schema;
 mod wire;
 
 use data_encoding::BASE64;
-use schema::{Field, Message, SCHEMA, Shape, Type};
+use schema::{Cardinality, Field, FieldType, Message, SCHEMA};
 use serde_json::{Map, Value};
-use wire::{Read, Wire};
+use wire::{WireReader, WireValue};
 
 /// The prefix of every Kubernetes protobuf body.
 const MAGIC: &[u8] = b"k8s\0";
 /// Maximum size of a body, the same as in kube-apiserver.
-const BODY: usize = 3 * 1024 * 1024;
+const MAX_BODY_BYTES: usize = 3 * 1024 * 1024;
 /// Maximum number of values in a body. A value can take only two bytes on the wire but far more memory as JSON.
-const VALUES: usize = 500_000;
+const MAX_VALUES: usize = 500_000;
 
 /// Returns the `(apiVersion, kind)` pairs that [`decode`] supports. `DeleteOptions` is accepted in any group version.
 pub fn kinds() -> impl Iterator<Item = (&'static str, &'static str)> {
@@ -35,11 +35,11 @@ pub fn kinds() -> impl Iterator<Item = (&'static str, &'static str)> {
 /// # Errors
 /// Returns an error if the body is malformed, has an unknown kind or exceeds a limit.
 pub fn decode(body: &[u8]) -> Result<Value, String> {
-    if body.len() > BODY {
-        return Err(format!("more than {BODY} bytes"));
+    if body.len() > MAX_BODY_BYTES {
+        return Err(format!("more than {MAX_BODY_BYTES} bytes"));
     }
     let rest = body.strip_prefix(MAGIC).ok_or("missing Kubernetes protobuf magic prefix")?;
-    let Envelope { api_version, kind, raw } = Envelope::read(rest)?;
+    let Envelope { api_version, kind, raw } = Envelope::parse(rest)?;
     if kind.is_empty() {
         return Err("Object 'Kind' is missing".to_owned());
     }
@@ -47,12 +47,12 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
         return Err("Object 'apiVersion' is missing".to_owned());
     }
     let message = SCHEMA
-        .kind(api_version, kind)
+        .message_for_kind(api_version, kind)
         .ok_or_else(|| format!("no kind {kind:?} is registered for version {api_version:?}"))?;
     let mut object = Map::new();
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
-    Decoder { values: VALUES }.message(message, raw, &mut object)?;
+    Decoder { remaining_values: MAX_VALUES }.decode_message(message, raw, &mut object)?;
     Ok(Value::Object(object))
 }
 
@@ -65,16 +65,16 @@ struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    fn read(bytes: &'a [u8]) -> Result<Self, String> {
+    fn parse(bytes: &'a [u8]) -> Result<Self, String> {
         let mut envelope = Self::default();
-        let mut wire = Wire::new(bytes);
-        while let Some((number, read)) = wire.next()? {
-            match (number, read) {
-                (1, Read::Bytes(bytes)) => envelope.read_type(bytes)?,
-                (2, Read::Bytes(bytes)) => envelope.raw = bytes,
-                (3, Read::Bytes(b"")) | (4, Read::Bytes(b"" | b"application/vnd.kubernetes.protobuf")) => {}
-                (3, Read::Bytes(_)) => return Err("content encodings are not supported".to_owned()),
-                (4, Read::Bytes(_)) => return Err("the envelope's content type is not protobuf".to_owned()),
+        let mut reader = WireReader::new(bytes);
+        while let Some((number, wire_value)) = reader.next_field()? {
+            match (number, wire_value) {
+                (1, WireValue::Bytes(bytes)) => envelope.parse_type_meta(bytes)?,
+                (2, WireValue::Bytes(bytes)) => envelope.raw = bytes,
+                (3, WireValue::Bytes(b"")) | (4, WireValue::Bytes(b"" | b"application/vnd.kubernetes.protobuf")) => {}
+                (3, WireValue::Bytes(_)) => return Err("content encodings are not supported".to_owned()),
+                (4, WireValue::Bytes(_)) => return Err("the envelope's content type is not protobuf".to_owned()),
                 (1..=4, _) => return Err(format!("envelope field {number} has the wrong wire type")),
                 _ => {}
             }
@@ -82,12 +82,12 @@ impl<'a> Envelope<'a> {
         Ok(envelope)
     }
 
-    fn read_type(&mut self, bytes: &'a [u8]) -> Result<(), String> {
-        let mut wire = Wire::new(bytes);
-        while let Some((number, read)) = wire.next()? {
-            match (number, read) {
-                (1, Read::Bytes(bytes)) => self.api_version = text(bytes)?,
-                (2, Read::Bytes(bytes)) => self.kind = text(bytes)?,
+    fn parse_type_meta(&mut self, bytes: &'a [u8]) -> Result<(), String> {
+        let mut reader = WireReader::new(bytes);
+        while let Some((number, wire_value)) = reader.next_field()? {
+            match (number, wire_value) {
+                (1, WireValue::Bytes(bytes)) => self.api_version = parse_utf8(bytes)?,
+                (2, WireValue::Bytes(bytes)) => self.kind = parse_utf8(bytes)?,
                 (1 | 2, _) => return Err("the envelope's apiVersion or kind has the wrong wire type".to_owned()),
                 _ => {}
             }
@@ -96,7 +96,7 @@ impl<'a> Envelope<'a> {
     }
 }
 
-fn text(bytes: &[u8]) -> Result<&str, String> {
+fn parse_utf8(bytes: &[u8]) -> Result<&str, String> {
     std::str::from_utf8(bytes).map_err(|_| "a string is not UTF-8".to_owned())
 }
 
@@ -105,120 +105,125 @@ type Object = Map<String, Value>;
 
 struct Decoder {
     /// How many more values may be decoded before [`MAX_VALUES`] is exceeded.
-    values: usize,
+    remaining_values: usize,
 }
 
 impl Decoder {
     /// Decodes a message's fields into `target`. Repeated occurrences of a field are merged, as protobuf requires.
-    fn message(&mut self, message: &Message, bytes: &[u8], into: &mut Object) -> Result<(), String> {
-        let mut wire = Wire::new(bytes);
-        while let Some((number, read)) = wire.next()? {
+    fn decode_message(&mut self, message: &Message, bytes: &[u8], target: &mut Object) -> Result<(), String> {
+        let mut reader = WireReader::new(bytes);
+        while let Some((number, wire_value)) = reader.next_field()? {
             let Some(field) = message.field(number) else { continue };
-            self.field(field, read, into).map_err(|why| {
+            self.decode_field(field, wire_value, target).map_err(|error| {
                 // Report only the innermost field.
-                if why.starts_with(PLACED) { why } else { format!("{PLACED}{}.{}: {why}", message.name, field.name) }
+                if error.starts_with(LOCATION_PREFIX) {
+                    error
+                } else {
+                    format!("{LOCATION_PREFIX}{}.{}: {error}", message.name, field.name)
+                }
             })?;
         }
         Ok(())
     }
 
-    fn field(&mut self, field: &Field, read: Read<'_>, into: &mut Object) -> Result<(), String> {
-        match (field.shape, field.of) {
-            (Shape::One, Type::Message(index)) if SCHEMA.at(index)?.form.is_none() => {
-                let message = SCHEMA.at(index)?;
-                let Read::Bytes(bytes) = read else { return Err(WRONG.to_owned()) };
+    fn decode_field(&mut self, field: &Field, wire_value: WireValue<'_>, target: &mut Object) -> Result<(), String> {
+        match (field.cardinality, field.value_type) {
+            (Cardinality::Singular, FieldType::Message(index)) if SCHEMA.message_at(index)?.json_form.is_none() => {
+                let message = SCHEMA.message_at(index)?;
+                let WireValue::Bytes(bytes) = wire_value else { return Err(WRONG_WIRE_TYPE.to_owned()) };
                 if field.name.is_empty() {
-                    return self.message(message, bytes, into);
+                    return self.decode_message(message, bytes, target);
                 }
-                self.count()?;
-                let held = into.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
-                let Value::Object(held) = held else { return Err(WRONG.to_owned()) };
-                self.message(message, bytes, held)
+                self.count_value()?;
+                let existing = target.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
+                let Value::Object(existing) = existing else { return Err(WRONG_WIRE_TYPE.to_owned()) };
+                self.decode_message(message, bytes, existing)
             }
-            (Shape::One, of) => {
-                let value = self.value(of, read)?;
+            (Cardinality::Singular, value_type) => {
+                let value = self.decode_value(value_type, wire_value)?;
                 if value.is_null() || (!field.keeps_zero && is_zero(&value)) {
-                    into.remove(field.name);
+                    target.remove(field.name);
                 } else {
-                    into.insert(field.name.to_owned(), value);
+                    target.insert(field.name.to_owned(), value);
                 }
                 Ok(())
             }
-            (Shape::List, of) => {
-                let held = into.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
-                let Value::Array(held) = held else { return Err(WRONG.to_owned()) };
-                match (of, read) {
+            (Cardinality::Repeated, value_type) => {
+                let existing = target.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
+                let Value::Array(existing) = existing else { return Err(WRONG_WIRE_TYPE.to_owned()) };
+                match (value_type, wire_value) {
                     // Repeated numeric fields may use the packed encoding.
-                    (Type::Int32 | Type::Int64 | Type::Bool, Read::Bytes(bytes)) => {
-                        let mut wire = Wire::new(bytes);
-                        while !wire.is_empty() {
-                            let number = wire.varint()?;
-                            held.push(self.value(of, Read::Number(number))?);
+                    (FieldType::Int32 | FieldType::Int64 | FieldType::Bool, WireValue::Bytes(bytes)) => {
+                        let mut reader = WireReader::new(bytes);
+                        while !reader.is_empty() {
+                            let number = reader.read_varint()?;
+                            existing.push(self.decode_value(value_type, WireValue::Varint(number))?);
                         }
                     }
-                    (of, read) => held.push(self.value(of, read)?),
+                    (value_type, wire_value) => existing.push(self.decode_value(value_type, wire_value)?),
                 }
                 Ok(())
             }
-            (Shape::ByName, of) => {
-                let Read::Bytes(bytes) = read else { return Err(WRONG.to_owned()) };
-                let (key, value) = self.entry(of, bytes)?;
-                let held = into.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
-                let Value::Object(held) = held else { return Err(WRONG.to_owned()) };
-                held.insert(key, value);
+            (Cardinality::Map, value_type) => {
+                let WireValue::Bytes(bytes) = wire_value else { return Err(WRONG_WIRE_TYPE.to_owned()) };
+                let (key, value) = self.decode_map_entry(value_type, bytes)?;
+                let existing = target.entry(field.name).or_insert_with(|| Value::Object(Map::new()));
+                let Value::Object(existing) = existing else { return Err(WRONG_WIRE_TYPE.to_owned()) };
+                existing.insert(key, value);
                 Ok(())
             }
         }
     }
 
     /// Decodes a map entry, which is a message with the key in field 1 and the value in field 2.
-    fn entry(&mut self, of: Type, bytes: &[u8]) -> Result<(String, Value), String> {
-        let (mut key, mut value) = ("", Read::Bytes(&[]));
-        let mut wire = Wire::new(bytes);
-        while let Some((number, read)) = wire.next()? {
-            match (number, read) {
-                (1, Read::Bytes(bytes)) => key = text(bytes)?,
-                (1, _) => return Err(WRONG.to_owned()),
-                (2, read) => value = read,
+    fn decode_map_entry(&mut self, value_type: FieldType, bytes: &[u8]) -> Result<(String, Value), String> {
+        let (mut key, mut value) = ("", WireValue::Bytes(&[]));
+        let mut reader = WireReader::new(bytes);
+        while let Some((number, wire_value)) = reader.next_field()? {
+            match (number, wire_value) {
+                (1, WireValue::Bytes(bytes)) => key = parse_utf8(bytes)?,
+                (1, _) => return Err(WRONG_WIRE_TYPE.to_owned()),
+                (2, wire_value) => value = wire_value,
                 _ => {}
             }
         }
-        Ok((key.to_owned(), self.value(of, value)?))
+        Ok((key.to_owned(), self.decode_value(value_type, value)?))
     }
 
     /// Decodes a single value. Returns null for a value that JSON omits, such as an empty timestamp.
-    fn value(&mut self, of: Type, read: Read<'_>) -> Result<Value, String> {
-        self.count()?;
-        match (of, read) {
-            (Type::String, Read::Bytes(bytes)) => Ok(text(bytes)?.into()),
-            (Type::Bytes, Read::Bytes(bytes)) => Ok(BASE64.encode(bytes).into()),
+    fn decode_value(&mut self, value_type: FieldType, wire_value: WireValue<'_>) -> Result<Value, String> {
+        self.count_value()?;
+        match (value_type, wire_value) {
+            (FieldType::String, WireValue::Bytes(bytes)) => Ok(parse_utf8(bytes)?.into()),
+            (FieldType::Bytes, WireValue::Bytes(bytes)) => Ok(BASE64.encode(bytes).into()),
             // Protobuf truncates a number that is too large for its type.
-            (Type::Int32, Read::Number(number)) => Ok((number as i32).into()),
-            (Type::Int64, Read::Number(number)) => Ok((number as i64).into()),
-            (Type::Bool, Read::Number(number)) => Ok((number != 0).into()),
-            (Type::Message(index), Read::Bytes(bytes)) => {
-                let message = SCHEMA.at(index)?;
+            (FieldType::Int32, WireValue::Varint(number)) => Ok((number as i32).into()),
+            (FieldType::Int64, WireValue::Varint(number)) => Ok((number as i64).into()),
+            (FieldType::Bool, WireValue::Varint(number)) => Ok((number != 0).into()),
+            (FieldType::Message(index), WireValue::Bytes(bytes)) => {
+                let message = SCHEMA.message_at(index)?;
                 let mut object = Map::new();
-                self.message(message, bytes, &mut object)?;
-                match message.form {
-                    Some(form) => form.json(&object),
+                self.decode_message(message, bytes, &mut object)?;
+                match message.json_form {
+                    Some(form) => form.to_json(&object),
                     None => Ok(Value::Object(object)),
                 }
             }
-            _ => Err(WRONG.to_owned()),
+            _ => Err(WRONG_WIRE_TYPE.to_owned()),
         }
     }
 
     /// Counts one decoded value against [`MAX_VALUES`].
-    fn count(&mut self) -> Result<(), String> {
-        self.values = self.values.checked_sub(1).ok_or_else(|| format!("more than {VALUES} values"))?;
+    fn count_value(&mut self) -> Result<(), String> {
+        self.remaining_values =
+            self.remaining_values.checked_sub(1).ok_or_else(|| format!("more than {MAX_VALUES} values"))?;
         Ok(())
     }
 }
 
-const WRONG: &str = "wrong wire type";
+const WRONG_WIRE_TYPE: &str = "wrong wire type";
 /// Prefix of an error message that already names its field.
-const PLACED: &str = "in ";
+const LOCATION_PREFIX: &str = "in ";
 
 /// Returns `true` for the values that Go's `omitempty` omits.
 fn is_zero(value: &Value) -> bool {

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// All message definitions, parsed on first use.
-pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::read(include_str!("messages.txt")));
+pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::parse(include_str!("messages.txt")));
 
 /// The type of a field's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Type {
+pub(super) enum FieldType {
     String,
     Bytes,
     Int32,
@@ -22,11 +22,11 @@ pub(super) enum Type {
 
 /// Whether a field is singular, repeated or a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
-    One,
-    List,
+pub(super) enum Cardinality {
+    Singular,
+    Repeated,
     /// A map with string keys.
-    ByName,
+    Map,
 }
 
 /// A field of a message.
@@ -35,8 +35,8 @@ pub(super) struct Field {
     number: u32,
     /// The JSON name. If empty, the nested message's fields are inlined into the parent.
     pub(super) name: &'static str,
-    pub(super) shape: Shape,
-    pub(super) of: Type,
+    pub(super) cardinality: Cardinality,
+    pub(super) value_type: FieldType,
     /// Whether a zero value is kept in JSON, because the field is required or zero differs from absent.
     pub(super) keeps_zero: bool,
 }
@@ -47,7 +47,7 @@ pub(super) struct Message {
     group_version: &'static str,
     pub(super) name: &'static str,
     /// The custom JSON form, or `None` if the message becomes a plain object.
-    pub(super) form: Option<Form>,
+    pub(super) json_form: Option<JsonForm>,
     fields: Vec<Field>,
 }
 
@@ -72,14 +72,14 @@ const META: &str = "meta.k8s.io/v1";
 #[derive(Debug)]
 pub(super) struct Schema {
     messages: Vec<Message>,
-    places: BTreeMap<(&'static str, &'static str), usize>,
+    indexes: BTreeMap<(&'static str, &'static str), usize>,
 }
 
 impl Schema {
-    fn read(text: &'static str) -> Self {
-        let mut schema = Self { messages: Vec::new(), places: BTreeMap::new() };
+    fn parse(text: &'static str) -> Self {
+        let mut schema = Self { messages: Vec::new(), indexes: BTreeMap::new() };
         let mut group_version = "";
-        let mut words = Vec::new();
+        let mut tokens = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
             if let Some(next) = line.strip_prefix('@') {
                 group_version = next.trim();
@@ -89,17 +89,17 @@ impl Schema {
             if !line.starts_with(' ')
                 && let Some(name) = parts.next()
             {
-                let place = schema.messages.len();
-                schema.places.insert((group_version, name), place);
-                let form = group_version.is_empty().then(|| Form::named(name)).flatten();
-                schema.messages.push(Message { group_version, name, form, fields: Vec::new() });
+                let index = schema.messages.len();
+                schema.indexes.insert((group_version, name), index);
+                let json_form = group_version.is_empty().then(|| JsonForm::from_name(name)).flatten();
+                schema.messages.push(Message { group_version, name, json_form, fields: Vec::new() });
             }
-            words.extend(parts.map(|word| (schema.messages.len().saturating_sub(1), word)));
+            tokens.extend(parts.map(|token| (schema.messages.len().saturating_sub(1), token)));
         }
-        for (place, word) in words {
-            let group_version = schema.messages.get(place).map_or("", |message| message.group_version);
-            let field = schema.read_field(group_version, word);
-            if let (Some(message), Some(field)) = (schema.messages.get_mut(place), field) {
+        for (index, token) in tokens {
+            let group_version = schema.messages.get(index).map_or("", |message| message.group_version);
+            let field = schema.parse_field(group_version, token);
+            if let (Some(message), Some(field)) = (schema.messages.get_mut(index), field) {
                 message.fields.push(field);
             }
         }
@@ -107,40 +107,43 @@ impl Schema {
     }
 
     /// Parses a `NUMBER:JSON_NAME=TYPE` token. Returns `None` if it is malformed, which a test rules out.
-    fn read_field(&self, group_version: &str, word: &'static str) -> Option<Field> {
-        let (number, rest) = word.split_once(':')?;
-        let (name, of) = rest.split_once('=')?;
-        let (of, keeps_zero) = of.strip_suffix('!').map_or((of, false), |of| (of, true));
-        let (shape, of) = match of.split_at_checked(1)? {
-            ("[", of) => (Shape::List, of),
-            ("{", of) => (Shape::ByName, of),
-            _ => (Shape::One, of),
+    fn parse_field(&self, group_version: &str, token: &'static str) -> Option<Field> {
+        let (number, rest) = token.split_once(':')?;
+        let (name, value_type) = rest.split_once('=')?;
+        let (value_type, keeps_zero) =
+            value_type.strip_suffix('!').map_or((value_type, false), |value_type| (value_type, true));
+        let (cardinality, value_type) = match value_type.split_at_checked(1)? {
+            ("[", value_type) => (Cardinality::Repeated, value_type),
+            ("{", value_type) => (Cardinality::Map, value_type),
+            _ => (Cardinality::Singular, value_type),
         };
-        let of = match of {
-            "string" => Type::String,
-            "bytes" => Type::Bytes,
-            "int32" => Type::Int32,
-            "int64" => Type::Int64,
-            "bool" => Type::Bool,
-            of => {
-                let (group_version, of) = of.rsplit_once('.').unwrap_or((group_version, of));
-                Type::Message(*self.places.get(&(group_version, of)).or_else(|| self.places.get(&("", of)))?)
+        let value_type = match value_type {
+            "string" => FieldType::String,
+            "bytes" => FieldType::Bytes,
+            "int32" => FieldType::Int32,
+            "int64" => FieldType::Int64,
+            "bool" => FieldType::Bool,
+            value_type => {
+                let (group_version, value_type) = value_type.rsplit_once('.').unwrap_or((group_version, value_type));
+                FieldType::Message(
+                    *self.indexes.get(&(group_version, value_type)).or_else(|| self.indexes.get(&("", value_type)))?,
+                )
             }
         };
-        Some(Field { number: number.parse().ok()?, name, shape, of, keeps_zero })
+        Some(Field { number: number.parse().ok()?, name, cardinality, value_type, keeps_zero })
     }
 
     /// Returns the message at `index`.
-    pub(super) fn at(&self, place: usize) -> Result<&Message, String> {
-        self.messages.get(place).ok_or_else(|| "no such message".to_owned())
+    pub(super) fn message_at(&self, index: usize) -> Result<&Message, String> {
+        self.messages.get(index).ok_or_else(|| "no such message".to_owned())
     }
 
     /// Returns the message for a top-level kind.
-    pub(super) fn kind(&self, api_version: &str, kind: &str) -> Option<&Message> {
+    pub(super) fn message_for_kind(&self, api_version: &str, kind: &str) -> Option<&Message> {
         // Clients send `DeleteOptions` in the group version of the object being deleted.
         let api_version = if kind == DELETE_OPTIONS { META } else { api_version };
-        let found = self.messages.get(*self.places.get(&(api_version, kind))?)?;
-        found.is_kind().then_some(found)
+        let message = self.messages.get(*self.indexes.get(&(api_version, kind))?)?;
+        message.is_kind().then_some(message)
     }
 
     /// Returns the `(apiVersion, kind)` pair of every top-level kind.
@@ -151,7 +154,7 @@ impl Schema {
 
 /// The custom JSON form of a message that does not become a plain object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
+pub(super) enum JsonForm {
     /// `IntOrString`: a number or a string (apimachinery's util/intstr).
     IntOrString,
     /// `RawExtension` and `FieldsV1`: embedded JSON.
@@ -166,8 +169,8 @@ pub(super) enum Form {
     Time,
 }
 
-impl Form {
-    fn named(name: &str) -> Option<Self> {
+impl JsonForm {
+    fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "intstr" => Self::IntOrString,
             "json" => Self::Json,
@@ -180,7 +183,7 @@ impl Form {
     }
 
     /// Converts the decoded fields of a message to this form.
-    pub(super) fn json(self, fields: &Map<String, Value>) -> Result<Value, String> {
+    pub(super) fn to_json(self, fields: &Map<String, Value>) -> Result<Value, String> {
         let number = |name: &str| fields.get(name).and_then(Value::as_i64).unwrap_or_default();
         let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
         match self {
@@ -190,27 +193,28 @@ impl Form {
                 other => Err(format!("unknown IntOrString type {other}")),
             },
             Self::Json if text("raw").is_empty() => Ok(Value::Null),
-            Self::Json => serde_json::from_str(text("raw")).map_err(|why| format!("invalid embedded JSON: {why}")),
+            Self::Json => serde_json::from_str(text("raw")).map_err(|error| format!("invalid embedded JSON: {error}")),
             Self::Quantity if text("string").is_empty() => Ok("0".into()),
             Self::Quantity => Ok(text("string").into()),
             Self::Strings => Ok(fields.get("items").cloned().unwrap_or_else(|| Value::Array(Vec::new()))),
             Self::Time | Self::MicroTime if fields.is_empty() => Ok(Value::Null),
-            Self::Time => instant(number("seconds"), 0).map(|instant| format!("{instant:.0}").into()),
+            Self::Time => checked_timestamp(number("seconds"), 0).map(|timestamp| format!("{timestamp:.0}").into()),
             // Truncate to microseconds, as Kubernetes' JSON does.
             Self::MicroTime => {
-                instant(number("seconds"), number("nanos")).map(|instant| format!("{instant:.6}").into())
+                checked_timestamp(number("seconds"), number("nanos")).map(|timestamp| format!("{timestamp:.6}").into())
             }
         }
     }
 }
 
 /// Builds a timestamp, which must fall within RFC 3339's years 0 to 9999.
-fn instant(seconds: i64, nanoseconds: i64) -> Result<Timestamp, String> {
-    const FIRST: i64 = -62_167_219_200;
+fn checked_timestamp(seconds: i64, nanoseconds: i64) -> Result<Timestamp, String> {
+    const MIN_SECONDS: i64 = -62_167_219_200;
     let out_of_range = || "timestamp is out of range".to_owned();
-    let whole = Timestamp::from_second(seconds).map_err(|_| out_of_range())?;
-    let instant = whole.checked_add(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(|_| out_of_range())?;
-    if instant.as_second() < FIRST { Err(out_of_range()) } else { Ok(instant) }
+    let whole_seconds = Timestamp::from_second(seconds).map_err(|_| out_of_range())?;
+    let timestamp =
+        whole_seconds.checked_add(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(|_| out_of_range())?;
+    if timestamp.as_second() < MIN_SECONDS { Err(out_of_range()) } else { Ok(timestamp) }
 }
 
 #[cfg(test)]
@@ -220,11 +224,11 @@ mod tests {
     #[test]
     fn parses_every_field_definition() {
         let text = include_str!("messages.txt");
-        let words = |line: &'static str| line.split_ascii_whitespace().filter(|word| word.contains(':'));
-        let stated = text.lines().filter(|line| !line.starts_with(['#', '@'])).flat_map(words).count();
-        let read: usize = SCHEMA.messages.iter().map(|message| message.fields.len()).sum();
-        assert_eq!(read, stated);
-        assert!(read > 700, "{read}");
+        let tokens = |line: &'static str| line.split_ascii_whitespace().filter(|token| token.contains(':'));
+        let declared = text.lines().filter(|line| !line.starts_with(['#', '@'])).flat_map(tokens).count();
+        let parsed: usize = SCHEMA.messages.iter().map(|message| message.fields.len()).sum();
+        assert_eq!(parsed, declared);
+        assert!(parsed > 700, "{parsed}");
     }
 
     #[test]
@@ -240,32 +244,34 @@ mod tests {
             assert_eq!(names.len(), message.fields.len(), "{}", message.name);
             assert!(!message.fields.is_empty() || message.name.ends_with("Status"), "{}", message.name);
         }
-        assert_eq!(SCHEMA.places.len(), SCHEMA.messages.len());
+        assert_eq!(SCHEMA.indexes.len(), SCHEMA.messages.len());
     }
 
     #[test]
     fn no_message_is_recursive() {
-        fn depth(at: usize, above: &mut Vec<usize>) -> usize {
-            let message = &SCHEMA.messages[at];
-            assert!(!above.contains(&at), "{} is recursive", message.name);
-            above.push(at);
-            let within = message.fields.iter().filter_map(|field| match field.of {
-                Type::Message(of) => Some(depth(of, above)),
+        fn depth(index: usize, ancestors: &mut Vec<usize>) -> usize {
+            let message = &SCHEMA.messages[index];
+            assert!(!ancestors.contains(&index), "{} is recursive", message.name);
+            ancestors.push(index);
+            let child_depths = message.fields.iter().filter_map(|field| match field.value_type {
+                FieldType::Message(child) => Some(depth(child, ancestors)),
                 _ => None,
             });
-            let deepest = 1 + within.max().unwrap_or_default();
-            above.pop();
+            let deepest = 1 + child_depths.max().unwrap_or_default();
+            ancestors.pop();
             deepest
         }
-        let deepest = (0..SCHEMA.messages.len()).map(|at| depth(at, &mut Vec::new())).max();
+        let deepest = (0..SCHEMA.messages.len()).map(|index| depth(index, &mut Vec::new())).max();
         assert!(deepest.is_some_and(|deepest| deepest < 16), "{deepest:?}");
     }
 
     #[test]
     fn inlined_fields_are_singular_plain_messages() {
         for field in SCHEMA.messages.iter().flat_map(|message| &message.fields).filter(|field| field.name.is_empty()) {
-            assert_eq!(field.shape, Shape::One);
-            assert!(matches!(field.of, Type::Message(index) if SCHEMA.messages[index].form.is_none()));
+            assert_eq!(field.cardinality, Cardinality::Singular);
+            assert!(
+                matches!(field.value_type, FieldType::Message(index) if SCHEMA.messages[index].json_form.is_none())
+            );
         }
     }
 }

@@ -32,11 +32,11 @@ fn message(field: u64, fields: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn body(api_version: &str, kind: &str, fields: &[Vec<u8>]) -> Vec<u8> {
-    let of_type = message(1, &[text(1, api_version), text(2, kind)]);
-    [MAGIC.to_vec(), of_type, message(2, fields), text(3, ""), text(4, "")].concat()
+    let type_meta = message(1, &[text(1, api_version), text(2, kind)]);
+    [MAGIC.to_vec(), type_meta, message(2, fields), text(3, ""), text(4, "")].concat()
 }
 
-fn decoded(api_version: &str, kind: &str, fields: &[Vec<u8>]) -> Value {
+fn decode_fields(api_version: &str, kind: &str, fields: &[Vec<u8>]) -> Value {
     let mut object = decode(&body(api_version, kind, fields)).unwrap();
     let map = object.as_object_mut().unwrap();
     assert_eq!(map.shift_remove("apiVersion"), Some(api_version.into()));
@@ -44,12 +44,12 @@ fn decoded(api_version: &str, kind: &str, fields: &[Vec<u8>]) -> Value {
     object
 }
 
-fn refused(body: &[u8]) -> String {
+fn decode_error(body: &[u8]) -> String {
     decode(body).unwrap_err()
 }
 
 /// Pairs of a kubectl 1.37 command and the hex-encoded request body that it sent.
-const SENT: [(&str, &str); 8] = [
+const CAPTURED_BODIES: [(&str, &str); 8] = [
     (
         "create ns alpha",
         "6b3873000a0f0a02763112094e616d657370616365121d0a150a05616c70686112001a0022002a0032003800420012001a020a001a002200",
@@ -94,8 +94,8 @@ const SENT: [(&str, &str); 8] = [
     ),
 ];
 
-fn sent(command: &str) -> Vec<u8> {
-    let (_, hex) = SENT.iter().find(|(of, _)| *of == command).unwrap();
+fn captured_body(command: &str) -> Vec<u8> {
+    let (_, hex) = CAPTURED_BODIES.iter().find(|(captured_command, _)| *captured_command == command).unwrap();
     HEXLOWER.decode(hex.replace(' ', "").as_bytes()).unwrap()
 }
 
@@ -152,7 +152,7 @@ fn decodes_captured_kubectl_bodies() {
                    "status": {"userInfo": {}}}),
         ),
     ] {
-        assert_eq!(decode(&sent(command)), Ok(expected), "{command}");
+        assert_eq!(decode(&captured_body(command)), Ok(expected), "{command}");
     }
 }
 
@@ -160,31 +160,34 @@ fn decodes_captured_kubectl_bodies() {
 fn keeps_zero_values_only_where_significant() {
     let conditions = message(2, &[number(1, 0), number(3, 1)]);
     let endpoints = message(2, &[text(1, "10.0.0.1"), conditions, text(3, ""), text(6, "n1")]);
-    let slice = decoded("discovery.k8s.io/v1", "EndpointSlice", &[endpoints, text(4, "IPv4")]);
+    let slice = decode_fields("discovery.k8s.io/v1", "EndpointSlice", &[endpoints, text(4, "IPv4")]);
     let endpoint = json!({"addresses": ["10.0.0.1"], "conditions": {"ready": false, "terminating": true}, "hostname": "",
                           "nodeName": "n1"});
     assert_eq!(slice, json!({"endpoints": [endpoint], "addressType": "IPv4"}));
     let spec = message(2, &[number(13, 0), number(20, 0), number(12, 0), text(3, "")]);
-    assert_eq!(decoded("v1", "Service", &[spec]), json!({"spec": {"allocateLoadBalancerNodePorts": false}}));
+    assert_eq!(decode_fields("v1", "Service", &[spec]), json!({"spec": {"allocateLoadBalancerNodePorts": false}}));
 }
 
 #[test]
 fn omits_zero_target_port() {
-    let port = |target: Vec<u8>| decoded("v1", "Service", &[message(2, &[message(1, &[number(3, 80), target])])]);
+    let port = |target: Vec<u8>| decode_fields("v1", "Service", &[message(2, &[message(1, &[number(3, 80), target])])]);
     let expected = |target: Value| json!({"spec": {"ports": [target]}});
     for target in [message(4, &[number(1, 0), number(2, 0), text(3, "")]), message(4, &[])] {
         assert_eq!(port(target), expected(json!({"port": 80})));
     }
     assert_eq!(port(message(4, &[number(1, 1), text(3, "web")])), expected(json!({"port": 80, "targetPort": "web"})));
-    let wrong = message(2, &[message(1, &[message(4, &[number(1, 2)])])]);
-    assert_eq!(refused(&body("v1", "Service", &[wrong])), "in ServicePort.targetPort: unknown IntOrString type 2");
+    let invalid_spec = message(2, &[message(1, &[message(4, &[number(1, 2)])])]);
+    assert_eq!(
+        decode_error(&body("v1", "Service", &[invalid_spec])),
+        "in ServicePort.targetPort: unknown IntOrString type 2"
+    );
 }
 
 #[test]
 fn decodes_times_as_rfc_3339_and_omits_empty_ones() {
     let time = |seconds: i64, nanos: u64| vec![number(1, seconds as u64), number(2, nanos)];
     let meta = |fields: &[Vec<u8>]| message(1, fields);
-    let created = |fields: &[Vec<u8>]| decoded("v1", "Node", &[meta(&[message(8, fields)])]);
+    let created = |fields: &[Vec<u8>]| decode_fields("v1", "Node", &[meta(&[message(8, fields)])]);
     assert_eq!(created(&[]), json!({"metadata": {}}));
     for (seconds, expected) in [
         (0, "1970-01-01T00:00:00Z"),
@@ -197,9 +200,10 @@ fn decodes_times_as_rfc_3339_and_omits_empty_ones() {
     }
     for seconds in [i64::MIN, i64::MAX, -62_167_219_201, 253_402_300_800] {
         let node = body("v1", "Node", &[meta(&[message(8, &time(seconds, 0))])]);
-        assert_eq!(refused(&node), "in ObjectMeta.creationTimestamp: timestamp is out of range");
+        assert_eq!(decode_error(&node), "in ObjectMeta.creationTimestamp: timestamp is out of range");
     }
-    let renewed = |fields: &[Vec<u8>]| decoded("coordination.k8s.io/v1", "Lease", &[message(2, &[message(4, fields)])]);
+    let renewed =
+        |fields: &[Vec<u8>]| decode_fields("coordination.k8s.io/v1", "Lease", &[message(2, &[message(4, fields)])]);
     for (nanos, expected) in [(0, "000000"), (1_999, "000001"), (250_000_000, "250000"), (999_999_999, "999999")] {
         let expected = format!("2023-11-14T22:13:20.{expected}Z");
         assert_eq!(renewed(&time(1_700_000_000, nanos)), json!({"spec": {"renewTime": expected}}));
@@ -211,25 +215,26 @@ fn decodes_times_as_rfc_3339_and_omits_empty_ones() {
 fn decodes_quantities_maps_bytes_and_embedded_json() {
     let capacity = |name: &str, amount: &[Vec<u8>]| message(1, &[text(1, name), message(2, amount)]);
     let status = message(3, &[capacity("cpu", &[text(1, "250m")]), capacity("pods", &[])]);
-    assert_eq!(decoded("v1", "Node", &[status]), json!({"status": {"capacity": {"cpu": "250m", "pods": "0"}}}));
+    assert_eq!(decode_fields("v1", "Node", &[status]), json!({"status": {"capacity": {"cpu": "250m", "pods": "0"}}}));
 
     let entry = |key: &str, value: &str| message(2, &[text(1, key), text(2, value)]);
     let binary = message(3, &[text(1, "b"), bytes(2, &[0, 255])]);
-    let map = decoded("v1", "ConfigMap", &[entry("a", "1"), entry("a", "2"), entry("", ""), message(2, &[]), binary]);
+    let map =
+        decode_fields("v1", "ConfigMap", &[entry("a", "1"), entry("a", "2"), entry("", ""), message(2, &[]), binary]);
     assert_eq!(map, json!({"data": {"a": "2", "": ""}, "binaryData": {"b": "AP8="}}));
 
     let managed = |fields: &str| message(1, &[message(17, &[text(1, "kubectl"), message(7, &[text(1, fields)])])]);
     let expected = json!({"metadata": {"managedFields": [{"manager": "kubectl", "fieldsV1": {"f:spec": {}}}]}});
-    assert_eq!(decoded("v1", "Node", &[managed(r#"{"f:spec":{}}"#)]), expected);
+    assert_eq!(decode_fields("v1", "Node", &[managed(r#"{"f:spec":{}}"#)]), expected);
     assert!(
-        refused(&body("v1", "Node", &[managed("{")]))
+        decode_error(&body("v1", "Node", &[managed("{")]))
             .starts_with("in ManagedFieldsEntry.fieldsV1: invalid embedded JSON")
     );
-    assert!(refused(&body("v1", "Node", &[managed(&"[".repeat(5000))])).contains("recursion limit"));
+    assert!(decode_error(&body("v1", "Node", &[managed(&"[".repeat(5000))])).contains("recursion limit"));
 
     let extra = |key: &str, values: &[Vec<u8>]| message(4, &[text(1, key), message(2, values)]);
     let extras = message(1, &[extra("none", &[]), extra("scopes", &[text(1, "a"), text(1, "b")])]);
-    let user = decoded("authentication.k8s.io/v1", "SelfSubjectReview", &[message(2, &[extras])]);
+    let user = decode_fields("authentication.k8s.io/v1", "SelfSubjectReview", &[message(2, &[extras])]);
     assert_eq!(user, json!({"status": {"userInfo": {"extra": {"none": [], "scopes": ["a", "b"]}}}}));
 }
 
@@ -238,7 +243,7 @@ fn flattens_inlined_messages_into_parent() {
     let handler = message(1, &[message(2, &[text(1, "/ready"), message(2, &[number(2, 8080)])])]);
     let container = message(2, &[text(1, "web"), message(11, &[handler, number(3, 5)])]);
     let volume = message(1, &[text(1, "tmp"), message(2, &[message(2, &[])])]);
-    let pod = decoded("v1", "Pod", &[message(2, &[volume, container])]);
+    let pod = decode_fields("v1", "Pod", &[message(2, &[volume, container])]);
     let probe = json!({"httpGet": {"path": "/ready", "port": 8080}, "timeoutSeconds": 5});
     assert_eq!(
         pod,
@@ -250,16 +255,16 @@ fn flattens_inlined_messages_into_parent() {
 #[test]
 fn merges_repeated_occurrences_of_a_field() {
     let meta = |fields: &[Vec<u8>]| message(1, fields);
-    let twice = [meta(&[text(1, "a"), text(3, "x")]), meta(&[text(1, "b"), text(14, "f")]), meta(&[text(14, "g")])];
+    let repeated = [meta(&[text(1, "a"), text(3, "x")]), meta(&[text(1, "b"), text(14, "f")]), meta(&[text(14, "g")])];
     let expected = json!({"metadata": {"namespace": "x", "name": "b", "finalizers": ["f", "g"]}});
-    assert_eq!(decoded("v1", "Node", &twice), expected);
+    assert_eq!(decode_fields("v1", "Node", &repeated), expected);
     let emptied = [meta(&[text(1, "a")]), meta(&[text(1, "")])];
-    assert_eq!(decoded("v1", "Node", &emptied), json!({"metadata": {}}));
+    assert_eq!(decode_fields("v1", "Node", &emptied), json!({"metadata": {}}));
 }
 
 #[test]
 fn decodes_packed_and_unpacked_numbers() {
-    let groups = |field: Vec<u8>| decoded("v1", "Pod", &[message(2, &[message(14, &[field])])]);
+    let groups = |field: Vec<u8>| decode_fields("v1", "Pod", &[message(2, &[message(14, &[field])])]);
     let expected = json!({"spec": {"securityContext": {"supplementalGroups": [1, 300]}}});
     assert_eq!(groups([number(4, 1), number(4, 300)].concat()), expected);
     assert_eq!(groups(bytes(4, &[varint(1), varint(300)].concat())), expected);
@@ -267,12 +272,12 @@ fn decodes_packed_and_unpacked_numbers() {
 
 #[test]
 fn preserves_negative_and_large_numbers() {
-    let options = |field, value: i64| decoded("v1", "DeleteOptions", &[number(field, value as u64)]);
+    let options = |field, value: i64| decode_fields("v1", "DeleteOptions", &[number(field, value as u64)]);
     assert_eq!(options(1, i64::MIN), json!({"gracePeriodSeconds": i64::MIN}));
     assert_eq!(options(1, 0), json!({"gracePeriodSeconds": 0}));
     let exit = message(3, &[message(8, &[message(2, &[message(3, &[number(1, -1i64 as u64)])])])]);
     let expected = json!({"status": {"containerStatuses": [{"state": {"terminated": {"exitCode": -1}}}]}});
-    assert_eq!(decoded("v1", "Pod", &[exit]), expected);
+    assert_eq!(decode_fields("v1", "Pod", &[exit]), expected);
 }
 
 #[test]
@@ -280,15 +285,18 @@ fn accepts_delete_options_in_any_group_version() {
     for group_version in ["v1", "meta.k8s.io/v1", "discovery.k8s.io/v1"] {
         let options = [message(2, &[text(1, "u")]), text(4, "Foreground"), text(5, "All")];
         let expected = json!({"preconditions": {"uid": "u"}, "propagationPolicy": "Foreground", "dryRun": ["All"]});
-        assert_eq!(decoded(group_version, "DeleteOptions", &options), expected);
+        assert_eq!(decode_fields(group_version, "DeleteOptions", &options), expected);
     }
 }
 
 #[test]
 fn skips_unknown_fields() {
     let unknown = [number(999, 7), text(1000, "x"), [varint(1001 << 3 | 1), vec![0; 8]].concat()];
-    let more = [[varint(1002 << 3 | 5), vec![0; 4]].concat(), message(1, &[text(1, "n")])];
-    assert_eq!(decoded("v1", "Node", &[unknown.concat(), more.concat()]), json!({"metadata": {"name": "n"}}));
+    let more_fields = [[varint(1002 << 3 | 5), vec![0; 4]].concat(), message(1, &[text(1, "n")])];
+    assert_eq!(
+        decode_fields("v1", "Node", &[unknown.concat(), more_fields.concat()]),
+        json!({"metadata": {"name": "n"}})
+    );
 }
 
 #[test]
@@ -314,9 +322,9 @@ fn lists_supported_kinds() {
 #[test]
 fn rejects_invalid_envelopes_and_unknown_kinds() {
     let envelope = |fields: &[Vec<u8>]| [MAGIC.to_vec(), fields.concat()].concat();
-    let of_type = message(1, &[text(1, "v1"), text(2, "Node")]);
+    let type_meta = message(1, &[text(1, "v1"), text(2, "Node")]);
     let magic = "missing Kubernetes protobuf magic prefix";
-    for (bytes, why) in [
+    for (bytes, expected) in [
         (Vec::new(), magic),
         (b"{}".to_vec(), magic),
         (envelope(&[]), "Object 'Kind' is missing"),
@@ -325,13 +333,13 @@ fn rejects_invalid_envelopes_and_unknown_kinds() {
         (body("v2", "Node", &[]), r#"no kind "Node" is registered for version "v2""#),
         (body("v1", "NodeSpec", &[]), r#"no kind "NodeSpec" is registered for version "v1""#),
         (body("", "time", &[]), "Object 'apiVersion' is missing"),
-        (envelope(&[of_type.clone(), text(3, "gzip")]), "content encodings are not supported"),
-        (envelope(&[of_type.clone(), text(4, "application/json")]), "the envelope's content type is not protobuf"),
-        (envelope(&[of_type, number(2, 1)]), "envelope field 2 has the wrong wire type"),
+        (envelope(&[type_meta.clone(), text(3, "gzip")]), "content encodings are not supported"),
+        (envelope(&[type_meta.clone(), text(4, "application/json")]), "the envelope's content type is not protobuf"),
+        (envelope(&[type_meta, number(2, 1)]), "envelope field 2 has the wrong wire type"),
         (envelope(&[message(1, &[bytes(2, &[255])])]), "a string is not UTF-8"),
-        (vec![0; BODY + 1], "more than 3145728 bytes"),
+        (vec![0; MAX_BODY_BYTES + 1], "more than 3145728 bytes"),
     ] {
-        assert_eq!(refused(&bytes), why);
+        assert_eq!(decode_error(&bytes), expected);
     }
 }
 
@@ -348,17 +356,17 @@ fn rejects_malformed_wire_data() {
         (vec![8, 255, 255, 255, 255, 255, 255, 255, 255, 255, 2], "varint overflows 64 bits"),
         (vec![11], "illegal wire type 3"),
     ];
-    for (fields, why) in cases {
-        assert_eq!(refused(&body("v1", "Node", &[fields])), why);
+    for (fields, expected) in cases {
+        assert_eq!(decode_error(&body("v1", "Node", &[fields])), expected);
     }
-    assert_eq!(refused(&body("v1", "Node", &[vec![0]])), "illegal tag 0");
+    assert_eq!(decode_error(&body("v1", "Node", &[vec![0]])), "illegal tag 0");
 }
 
 #[test]
 fn rejects_too_many_values() {
     let containers = |count: usize| body("v1", "Pod", &[message(2, &[[18, 0].repeat(count)])]);
-    assert!(decode(&containers(VALUES - 1)).is_ok());
-    assert_eq!(refused(&containers(VALUES)), "in PodSpec.containers: more than 500000 values");
+    assert!(decode(&containers(MAX_VALUES - 1)).is_ok());
+    assert_eq!(decode_error(&containers(MAX_VALUES)), "in PodSpec.containers: more than 500000 values");
 }
 
 proptest! {
@@ -373,10 +381,10 @@ proptest! {
 
     #[test]
     fn mutated_bodies_never_panic(
-        sample in 0usize..SENT.len(),
+        sample in 0usize..CAPTURED_BODIES.len(),
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = sent(SENT[sample].0);
+        let mut bytes = captured_body(CAPTURED_BODIES[sample].0);
         for (position, byte) in changes {
             let index = position.index(bytes.len());
             bytes[index] = byte;
@@ -385,8 +393,8 @@ proptest! {
     }
 
     #[test]
-    fn truncated_body_never_decodes_partially(sample in 0usize..SENT.len(), cut in any::<prop::sample::Index>()) {
-        let bytes = sent(SENT[sample].0);
+    fn truncated_body_never_decodes_partially(sample in 0usize..CAPTURED_BODIES.len(), cut in any::<prop::sample::Index>()) {
+        let bytes = captured_body(CAPTURED_BODIES[sample].0);
         let whole = decode(&bytes).unwrap();
         let kept = cut.index(bytes.len());
         // Only two empty envelope fields follow the object, so cutting them loses nothing. A cut inside the object is
@@ -407,7 +415,7 @@ proptest! {
         let meta = message(1, &labels.iter().map(label).collect::<Vec<_>>());
         let port = |(port, node): &(i32, i32)| message(1, &[number(3, *port as u64), number(5, *node as u64)]);
         let spec = message(2, &ports.iter().map(port).collect::<Vec<_>>());
-        let service = decoded("v1", "Service", &[meta, spec]);
+        let service = decode_fields("v1", "Service", &[meta, spec]);
         let got = service["metadata"]["labels"].as_object().cloned().unwrap_or_default();
         prop_assert_eq!(Value::Object(got), json!(labels));
         let decoded_ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();

@@ -5,9 +5,9 @@
 
 /// The value of a field, as encoded on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Read<'a> {
+pub(super) enum WireValue<'a> {
     /// A varint.
-    Number(u64),
+    Varint(u64),
     /// A length-delimited value.
     Bytes(&'a [u8]),
     /// A 32-bit or 64-bit value. No supported message has such a field, so the content is discarded.
@@ -16,48 +16,48 @@ pub(super) enum Read<'a> {
 
 /// Reads the fields of one message in order.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Wire<'a> {
-    rest: &'a [u8],
+pub(super) struct WireReader<'a> {
+    remaining: &'a [u8],
 }
 
-const CUT: &str = "unexpected end of input";
+const TRUNCATED: &str = "unexpected end of input";
 
-impl<'a> Wire<'a> {
-    pub(super) fn new(rest: &'a [u8]) -> Self {
-        Self { rest }
+impl<'a> WireReader<'a> {
+    pub(super) fn new(remaining: &'a [u8]) -> Self {
+        Self { remaining }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.remaining.is_empty()
     }
 
     /// Reads the next field's number and value. Returns `None` at the end of the input.
-    pub(super) fn next(&mut self) -> Result<Option<(u32, Read<'a>)>, String> {
-        if self.rest.is_empty() {
+    pub(super) fn next_field(&mut self) -> Result<Option<(u32, WireValue<'a>)>, String> {
+        if self.remaining.is_empty() {
             return Ok(None);
         }
-        let tag = self.varint()?;
+        let tag = self.read_varint()?;
         let number = u32::try_from(tag >> 3).ok().filter(|number| *number != 0);
         let number = number.ok_or_else(|| format!("illegal tag {tag}"))?;
-        let read = match tag & 7 {
-            0 => Read::Number(self.varint()?),
-            1 => self.take(8).map(|_| Read::Fixed)?,
+        let value = match tag & 7 {
+            0 => WireValue::Varint(self.read_varint()?),
+            1 => self.read_bytes(8).map(|_| WireValue::Fixed)?,
             2 => {
-                let length = usize::try_from(self.varint()?).map_err(|_| CUT.to_owned())?;
-                Read::Bytes(self.take(length)?)
+                let length = usize::try_from(self.read_varint()?).map_err(|_| TRUNCATED.to_owned())?;
+                WireValue::Bytes(self.read_bytes(length)?)
             }
-            5 => self.take(4).map(|_| Read::Fixed)?,
+            5 => self.read_bytes(4).map(|_| WireValue::Fixed)?,
             other => return Err(format!("illegal wire type {other}")),
         };
-        Ok(Some((number, read)))
+        Ok(Some((number, value)))
     }
 
     /// Reads a varint: seven bits per byte, least significant first.
-    pub(super) fn varint(&mut self) -> Result<u64, String> {
+    pub(super) fn read_varint(&mut self) -> Result<u64, String> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.rest.split_first().ok_or(CUT)?;
-            self.rest = rest;
+            let (byte, remaining) = self.remaining.split_first().ok_or(TRUNCATED)?;
+            self.remaining = remaining;
             if shift == 63 && *byte > 1 {
                 break;
             }
@@ -69,9 +69,9 @@ impl<'a> Wire<'a> {
         Err("varint overflows 64 bits".to_owned())
     }
 
-    fn take(&mut self, length: usize) -> Result<&'a [u8], String> {
-        let (taken, rest) = self.rest.split_at_checked(length).ok_or(CUT)?;
-        self.rest = rest;
-        Ok(taken)
+    fn read_bytes(&mut self, length: usize) -> Result<&'a [u8], String> {
+        let (bytes, remaining) = self.remaining.split_at_checked(length).ok_or(TRUNCATED)?;
+        self.remaining = remaining;
+        Ok(bytes)
     }
 }

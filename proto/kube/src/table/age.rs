@@ -10,12 +10,12 @@ const YEAR: i64 = 365 * DAY;
 /// Formats the time from an RFC 3339 `instant` to `now` (seconds since the Unix epoch). Returns `<unknown>` if
 /// `instant` cannot be parsed, and `<invalid>` if it is more than a second in the future.
 #[must_use]
-pub fn age(instant: &str, now: i64) -> String {
-    seconds(instant).map_or_else(|| "<unknown>".to_owned(), |then| human_duration(now.saturating_sub(then)))
+pub fn format_age(instant: &str, now: i64) -> String {
+    parse_timestamp(instant).map_or_else(|| "<unknown>".to_owned(), |then| human_duration(now.saturating_sub(then)))
 }
 
 /// Parses an RFC 3339 timestamp into seconds since the Unix epoch.
-pub(super) fn seconds(instant: &str) -> Option<i64> {
+pub(super) fn parse_timestamp(instant: &str) -> Option<i64> {
     instant.parse().ok().map(Timestamp::as_second)
 }
 
@@ -23,7 +23,7 @@ pub(super) fn seconds(instant: &str) -> Option<i64> {
 /// `<invalid>`.
 #[must_use]
 pub fn human_duration(seconds: i64) -> String {
-    let two = |whole: i64, part: i64, units: [&str; 2]| match (whole, part, units) {
+    let two_units = |whole: i64, part: i64, units: [&str; 2]| match (whole, part, units) {
         (whole, 0, [unit, _]) => format!("{whole}{unit}"),
         (whole, part, [unit, smaller]) => format!("{whole}{unit}{part}{smaller}"),
     };
@@ -31,13 +31,13 @@ pub fn human_duration(seconds: i64) -> String {
         ..-1 => "<invalid>".to_owned(),
         -1 => "0s".to_owned(),
         _ if seconds < 2 * MINUTE => format!("{seconds}s"),
-        _ if seconds < 10 * MINUTE => two(seconds / MINUTE, seconds % MINUTE, ["m", "s"]),
+        _ if seconds < 10 * MINUTE => two_units(seconds / MINUTE, seconds % MINUTE, ["m", "s"]),
         _ if seconds < 3 * HOUR => format!("{}m", seconds / MINUTE),
-        _ if seconds < 8 * HOUR => two(seconds / HOUR, seconds % HOUR / MINUTE, ["h", "m"]),
+        _ if seconds < 8 * HOUR => two_units(seconds / HOUR, seconds % HOUR / MINUTE, ["h", "m"]),
         _ if seconds < 2 * DAY => format!("{}h", seconds / HOUR),
-        _ if seconds < 8 * DAY => two(seconds / DAY, seconds % DAY / HOUR, ["d", "h"]),
+        _ if seconds < 8 * DAY => two_units(seconds / DAY, seconds % DAY / HOUR, ["d", "h"]),
         _ if seconds < 2 * YEAR => format!("{}d", seconds / DAY),
-        _ if seconds < 8 * YEAR => two(seconds / YEAR, seconds % YEAR / DAY, ["y", "d"]),
+        _ if seconds < 8 * YEAR => two_units(seconds / YEAR, seconds % YEAR / DAY, ["y", "d"]),
         _ => format!("{}y", seconds / YEAR),
     }
 }
@@ -92,20 +92,20 @@ mod tests {
             (1_699_999_990, "<invalid>"),
             (i64::MIN, "<invalid>"),
         ] {
-            assert_eq!(age(instant, now), expected);
+            assert_eq!(format_age(instant, now), expected);
         }
-        assert_eq!(age("2023-11-14T23:13:20.5+01:00", 1_700_000_007), "7s");
+        assert_eq!(format_age("2023-11-14T23:13:20.5+01:00", 1_700_000_007), "7s");
         for unknown in ["", "yesterday", "2023-11-14"] {
-            assert_eq!(age(unknown, 0), "<unknown>", "{unknown}");
+            assert_eq!(format_age(unknown, 0), "<unknown>", "{unknown}");
         }
     }
 
     /// Parses the output of [`human_duration`] back into seconds.
-    fn read(text: &str) -> i64 {
+    fn parse_duration(text: &str) -> i64 {
         let mut total = 0;
         let mut digits = 0;
-        for letter in text.chars() {
-            let unit = match letter {
+        for ch in text.chars() {
+            let unit = match ch {
                 's' => 1,
                 'm' => MINUTE,
                 'h' => HOUR,
@@ -125,13 +125,13 @@ mod tests {
     proptest! {
         #[test]
         fn rounds_down_by_at_most_one_eighth(seconds in 0i64..20 * YEAR) {
-            let displayed = read(&human_duration(seconds));
+            let displayed = parse_duration(&human_duration(seconds));
             prop_assert!(displayed <= seconds && (seconds - displayed) * 8 <= seconds, "{}", human_duration(seconds));
         }
 
         #[test]
         fn formatting_is_monotonic(seconds in 0i64..20 * YEAR, extra in 0i64..DAY) {
-            prop_assert!(read(&human_duration(seconds)) <= read(&human_duration(seconds + extra)));
+            prop_assert!(parse_duration(&human_duration(seconds)) <= parse_duration(&human_duration(seconds + extra)));
         }
     }
 }

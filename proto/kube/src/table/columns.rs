@@ -1,7 +1,7 @@
 //! Table column definitions. Names, types and priorities match Kubernetes. Clients show priority 1 columns only with
 //! `-o wide`.
 
-use crate::table::Of;
+use crate::table::TableKind;
 use serde_json::{Value, json};
 
 /// Defines a column that is always shown.
@@ -36,8 +36,8 @@ const AGE: Column = narrow("Age", "Time since the object was created.");
 
 /// Returns a table's `columnDefinitions`, in the same order as a row's cells.
 #[must_use]
-pub fn columns(of: Of) -> Value {
-    column_list(of)
+pub fn column_definitions(kind: TableKind) -> Value {
+    column_list(kind)
         .iter()
         .map(|column| {
             let format = if column.name == NAME.name { "name" } else { "" };
@@ -54,20 +54,24 @@ pub fn columns(of: Of) -> Value {
 
 /// Returns the columns of a table, in the order of a row's cells.
 #[must_use]
-pub fn column_list(of: Of) -> &'static [Column] {
-    match of {
-        Of::Namespace => const { &[NAME, narrow("Status", "Phase of the namespace."), AGE] },
-        Of::Node => NODE,
-        Of::Pod => POD,
-        Of::Service => SERVICE,
-        Of::Endpoints => const { &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE] },
-        Of::Event => EVENT,
-        Of::EndpointSlice => SLICE,
-        Of::Lease => const { &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE] },
-        Of::ServiceCidr => const { &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE] },
+pub fn column_list(kind: TableKind) -> &'static [Column] {
+    match kind {
+        TableKind::Namespace => const { &[NAME, narrow("Status", "Phase of the namespace."), AGE] },
+        TableKind::Node => NODE,
+        TableKind::Pod => POD,
+        TableKind::Service => SERVICE,
+        TableKind::Endpoints => {
+            const { &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE] }
+        }
+        TableKind::Event => EVENT,
+        TableKind::EndpointSlice => ENDPOINT_SLICE,
+        TableKind::Lease => const { &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE] },
+        TableKind::ServiceCidr => {
+            const { &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE] }
+        }
         // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
         // has one.
-        Of::IpAddress => const { &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE] },
+        TableKind::IpAddress => const { &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE] },
     }
 }
 
@@ -119,7 +123,7 @@ const EVENT: &[Column] = &[
     wide("Name", NAME.description),
 ];
 
-const SLICE: &[Column] = &[
+const ENDPOINT_SLICE: &[Column] = &[
     NAME,
     narrow("AddressType", "Type of all addresses in the slice."),
     narrow("Ports", "Ports of each endpoint in the slice."),

@@ -12,17 +12,17 @@ mod network;
 mod node;
 mod pod;
 
-use crate::accept::Version;
+use crate::accept::MetaVersion;
 use fairlead_proto::v1::Kind;
 use serde_json::{Map, Value, json};
 
-pub use age::{age, human_duration};
-pub use columns::{Column, column_list, columns};
-pub use node::roles;
+pub use age::{format_age, human_duration};
+pub use columns::{Column, column_definitions, column_list};
+pub use node::format_roles;
 
 /// The kind of object that a table displays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Of {
+pub enum TableKind {
     /// Namespaces.
     Namespace,
     /// Nodes.
@@ -45,7 +45,7 @@ pub enum Of {
     IpAddress,
 }
 
-impl Of {
+impl TableKind {
     /// Returns the table that shows objects of a stored kind.
     #[must_use]
     pub fn stored(kind: Kind) -> Self {
@@ -63,7 +63,7 @@ impl Of {
 
 /// How much of its object each row includes in addition to the cells (the `includeObject` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Include {
+pub enum IncludeObject {
     /// No object.
     None,
     /// The object's metadata, as `PartialObjectMetadata`.
@@ -73,7 +73,7 @@ pub enum Include {
     Object,
 }
 
-impl Include {
+impl IncludeObject {
     /// Parses the `includeObject` parameter.
     ///
     /// # Errors
@@ -93,29 +93,29 @@ impl Include {
 
 /// Options for [`render_table`].
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Shape {
+pub struct TableOptions {
     /// The table's metadata: `resourceVersion`, plus `continue` and `remainingItemCount` for a list.
     pub metadata: Value,
     /// How much of its object each row includes.
-    pub include: Include,
+    pub include: IncludeObject,
     /// Omits the column definitions, as every watch event after the first does.
     pub without_columns: bool,
     /// The requested `meta.k8s.io` version.
-    pub version: Version,
+    pub version: MetaVersion,
     /// The time that ages are relative to, in seconds since the Unix epoch.
     pub now: i64,
 }
 
 /// Renders `objects` as a table.
 #[must_use]
-pub fn table<'a>(of: Of, objects: impl Iterator<Item = &'a Value>, shape: Shape) -> Value {
-    let how = (shape.include, shape.version, shape.now);
-    let rows = objects.map(|object| full_row(of, object, how)).collect();
+pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
+    let row_options = (options.include, options.version, options.now);
+    let rows = objects.map(|object| render_row(kind, object, row_options)).collect();
     json!({
         "kind": "Table",
-        "apiVersion": shape.version.api_version(),
-        "metadata": if shape.metadata.is_null() { json!({}) } else { shape.metadata },
-        "columnDefinitions": if shape.without_columns { Value::Null } else { columns(of) },
+        "apiVersion": options.version.api_version(),
+        "metadata": if options.metadata.is_null() { json!({}) } else { options.metadata },
+        "columnDefinitions": if options.without_columns { Value::Null } else { column_definitions(kind) },
         "rows": Value::Array(rows),
     })
 }
@@ -123,43 +123,47 @@ pub fn table<'a>(of: Of, objects: impl Iterator<Item = &'a Value>, shape: Shape)
 /// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
 /// epoch.
 #[must_use]
-pub fn full_row(of: Of, object: &Value, (include, version, now): (Include, Version, i64)) -> Value {
-    let mut full = Map::new();
-    full.insert("cells".to_owned(), row(of, object, now).into());
-    if of == Of::Pod
-        && let Some(conditions) = pod::conditions(object)
+pub fn render_row(
+    kind: TableKind,
+    object: &Value,
+    (include, version, now): (IncludeObject, MetaVersion, i64),
+) -> Value {
+    let mut fields = Map::new();
+    fields.insert("cells".to_owned(), row_cells(kind, object, now).into());
+    if kind == TableKind::Pod
+        && let Some(conditions) = pod::row_conditions(object)
     {
-        full.insert("conditions".to_owned(), conditions);
+        fields.insert("conditions".to_owned(), conditions);
     }
-    let shown = match include {
-        Include::None => Value::Null,
-        Include::Metadata => partial(object, version),
-        Include::Object => object.clone(),
+    let included = match include {
+        IncludeObject::None => Value::Null,
+        IncludeObject::Metadata => partial_metadata(object, version),
+        IncludeObject::Object => object.clone(),
     };
-    full.insert("object".to_owned(), shown);
-    Value::Object(full)
+    fields.insert("object".to_owned(), included);
+    Value::Object(fields)
 }
 
 /// Returns the cells of an object's row, one for each column.
 #[must_use]
-pub fn row(of: Of, object: &Value, now: i64) -> Vec<Value> {
-    match of {
-        Of::Namespace => node::namespace(object, now),
-        Of::Node => node::node(object, now),
-        Of::Pod => pod::pod(object, now),
-        Of::Service => network::service(object, now),
-        Of::Endpoints => network::endpoints(object, now),
-        Of::Event => event::event(object, now),
-        Of::EndpointSlice => network::endpoint_slice(object, now),
-        Of::Lease => node::lease(object, now),
-        Of::ServiceCidr => network::service_cidr(object, now),
-        Of::IpAddress => network::ip_address(object, now),
+pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
+    match kind {
+        TableKind::Namespace => node::namespace_cells(object, now),
+        TableKind::Node => node::node_cells(object, now),
+        TableKind::Pod => pod::pod_cells(object, now),
+        TableKind::Service => network::service_cells(object, now),
+        TableKind::Endpoints => network::endpoints_cells(object, now),
+        TableKind::Event => event::event_cells(object, now),
+        TableKind::EndpointSlice => network::endpoint_slice_cells(object, now),
+        TableKind::Lease => node::lease_cells(object, now),
+        TableKind::ServiceCidr => network::service_cidr_cells(object, now),
+        TableKind::IpAddress => network::ip_address_cells(object, now),
     }
 }
 
 /// Returns an object's metadata as `PartialObjectMetadata`.
 #[must_use]
-pub fn partial(object: &Value, version: Version) -> Value {
+pub fn partial_metadata(object: &Value, version: MetaVersion) -> Value {
     let metadata = object.get("metadata").cloned().unwrap_or_else(|| json!({}));
     json!({"kind": "PartialObjectMetadata", "apiVersion": version.api_version(), "metadata": metadata})
 }
@@ -167,48 +171,50 @@ pub fn partial(object: &Value, version: Version) -> Value {
 const NONE: &str = "<none>";
 
 /// Returns the value at `path`, or null if it is missing.
-fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
+fn value_at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
     const NULL: &Value = &Value::Null;
     path.iter().fold(object, |value, key| value.get(key).unwrap_or(NULL))
 }
 
 /// Returns the string at `path`, or an empty string if it is missing.
-fn text<'a>(object: &'a Value, path: &[&str]) -> &'a str {
-    at(object, path).as_str().unwrap_or_default()
+fn str_at<'a>(object: &'a Value, path: &[&str]) -> &'a str {
+    value_at(object, path).as_str().unwrap_or_default()
 }
 
 /// Returns the string at `path`, or `fallback` if it is missing or empty.
-fn text_or<'a>(object: &'a Value, path: &[&str], other: &'a str) -> &'a str {
-    Some(text(object, path)).filter(|text| !text.is_empty()).unwrap_or(other)
+fn str_at_or<'a>(object: &'a Value, path: &[&str], fallback: &'a str) -> &'a str {
+    Some(str_at(object, path)).filter(|text| !text.is_empty()).unwrap_or(fallback)
 }
 
-fn number(object: &Value, path: &[&str]) -> i64 {
-    at(object, path).as_i64().unwrap_or_default()
+fn int_at(object: &Value, path: &[&str]) -> i64 {
+    value_at(object, path).as_i64().unwrap_or_default()
 }
 
 /// Returns the array at `path`, or an empty slice if it is missing.
-fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
-    at(object, path).as_array().map_or(&[], Vec::as_slice)
+fn array_at<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
+    value_at(object, path).as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Returns the strings in the array at `path`.
-fn texts<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
-    list(object, path).iter().filter_map(Value::as_str).collect()
+fn strings_at<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
+    array_at(object, path).iter().filter_map(Value::as_str).collect()
 }
 
-fn name(object: &Value) -> Value {
-    text(object, &["metadata", "name"]).into()
+fn name_cell(object: &Value) -> Value {
+    str_at(object, &["metadata", "name"]).into()
 }
 
 /// Returns the cell that shows an object's age.
-fn created(object: &Value, now: i64) -> Value {
-    age(text(object, &["metadata", "creationTimestamp"]), now).into()
+fn age_cell(object: &Value, now: i64) -> Value {
+    format_age(str_at(object, &["metadata", "creationTimestamp"]), now).into()
 }
 
 /// Returns the status of the condition of this type, or an empty string if there is none.
-fn condition<'a>(object: &'a Value, of: &str) -> &'a str {
-    let found = list(object, &["status", "conditions"]).iter().find(|condition| text(condition, &["type"]) == of);
-    found.map_or("", |condition| text(condition, &["status"]))
+fn condition_status<'a>(object: &'a Value, condition_type: &str) -> &'a str {
+    let found = array_at(object, &["status", "conditions"])
+        .iter()
+        .find(|condition| str_at(condition, &["type"]) == condition_type);
+    found.map_or("", |condition| str_at(condition, &["status"]))
 }
 
 #[cfg(test)]

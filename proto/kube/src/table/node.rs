@@ -1,57 +1,57 @@
 //! Table rows for Nodes, Namespaces and Leases.
 
-use crate::table::{NONE, condition, created, list, name, text, text_or};
+use crate::table::{NONE, age_cell, array_at, condition_status, name_cell, str_at, str_at_or};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
 /// The prefix of label keys whose suffix is a role.
-const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
+const ROLE_LABEL_PREFIX: &str = "node-role.kubernetes.io/";
 /// The label whose value is a role.
-const ROLE: &str = "kubernetes.io/role";
+const ROLE_LABEL: &str = "kubernetes.io/role";
 const UNKNOWN: &str = "<unknown>";
 
-pub(super) fn namespace(object: &Value, now: i64) -> Vec<Value> {
-    vec![name(object), text(object, &["status", "phase"]).into(), created(object, now)]
+pub(super) fn namespace_cells(object: &Value, now: i64) -> Vec<Value> {
+    vec![name_cell(object), str_at(object, &["status", "phase"]).into(), age_cell(object, now)]
 }
 
-pub(super) fn lease(object: &Value, now: i64) -> Vec<Value> {
-    vec![name(object), text(object, &["spec", "holderIdentity"]).into(), created(object, now)]
+pub(super) fn lease_cells(object: &Value, now: i64) -> Vec<Value> {
+    vec![name_cell(object), str_at(object, &["spec", "holderIdentity"]).into(), age_cell(object, now)]
 }
 
-pub(super) fn node(object: &Value, now: i64) -> Vec<Value> {
-    let about = |field: &str, other| text_or(object, &["status", "nodeInfo", field], other).into();
+pub(super) fn node_cells(object: &Value, now: i64) -> Vec<Value> {
+    let node_info = |field: &str, fallback| str_at_or(object, &["status", "nodeInfo", field], fallback).into();
     vec![
-        name(object),
-        status(object).into(),
-        roles(object).into(),
-        created(object, now),
-        about("kubeletVersion", ""),
-        address(object, "InternalIP").into(),
-        address(object, "ExternalIP").into(),
-        about("osImage", UNKNOWN),
-        about("kernelVersion", UNKNOWN),
-        about("containerRuntimeVersion", UNKNOWN),
+        name_cell(object),
+        format_status(object).into(),
+        format_roles(object).into(),
+        age_cell(object, now),
+        node_info("kubeletVersion", ""),
+        first_address(object, "InternalIP").into(),
+        first_address(object, "ExternalIP").into(),
+        node_info("osImage", UNKNOWN),
+        node_info("kernelVersion", UNKNOWN),
+        node_info("containerRuntimeVersion", UNKNOWN),
     ]
 }
 
-fn status(object: &Value) -> String {
-    let ready = match condition(object, "Ready") {
+fn format_status(object: &Value) -> String {
+    let ready = match condition_status(object, "Ready") {
         "" => "Unknown",
         "True" => "Ready",
         // This includes a node whose heartbeats have stopped, whose condition is "Unknown".
         _ => "NotReady",
     };
-    let closed = object.pointer("/spec/unschedulable").and_then(Value::as_bool) == Some(true);
-    if closed { format!("{ready},SchedulingDisabled") } else { ready.to_owned() }
+    let unschedulable = object.pointer("/spec/unschedulable").and_then(Value::as_bool) == Some(true);
+    if unschedulable { format!("{ready},SchedulingDisabled") } else { ready.to_owned() }
 }
 
 /// Returns the sorted, comma-separated roles that a node's labels give it, or `<none>`.
 #[must_use]
-pub fn roles(object: &Value) -> String {
+pub fn format_roles(object: &Value) -> String {
     let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
-    let role = |(key, value): (&'_ String, &'_ Value)| match key.strip_prefix(ROLE_PREFIX) {
+    let role = |(key, value): (&'_ String, &'_ Value)| match key.strip_prefix(ROLE_LABEL_PREFIX) {
         Some(role) => Some(role.to_owned()),
-        None if key == ROLE => value.as_str().map(str::to_owned),
+        None if key == ROLE_LABEL => value.as_str().map(str::to_owned),
         None => None,
     };
     let roles: BTreeSet<String> =
@@ -59,7 +59,8 @@ pub fn roles(object: &Value) -> String {
     if roles.is_empty() { NONE.to_owned() } else { roles.into_iter().collect::<Vec<_>>().join(",") }
 }
 
-fn address<'a>(object: &'a Value, of: &str) -> &'a str {
-    let found = list(object, &["status", "addresses"]).iter().find(|address| text(address, &["type"]) == of);
-    found.map_or(NONE, |address| text(address, &["address"]))
+fn first_address<'a>(object: &'a Value, address_type: &str) -> &'a str {
+    let found =
+        array_at(object, &["status", "addresses"]).iter().find(|address| str_at(address, &["type"]) == address_type);
+    found.map_or(NONE, |address| str_at(address, &["address"]))
 }

@@ -4,23 +4,23 @@ use super::*;
 use proptest::prelude::*;
 
 const NOW: i64 = 1_700_000_000;
-const ALL: [Of; 10] = [
-    Of::Namespace,
-    Of::Node,
-    Of::Pod,
-    Of::Service,
-    Of::Endpoints,
-    Of::Event,
-    Of::EndpointSlice,
-    Of::Lease,
-    Of::ServiceCidr,
-    Of::IpAddress,
+const ALL_KINDS: [TableKind; 10] = [
+    TableKind::Namespace,
+    TableKind::Node,
+    TableKind::Pod,
+    TableKind::Service,
+    TableKind::Endpoints,
+    TableKind::Event,
+    TableKind::EndpointSlice,
+    TableKind::Lease,
+    TableKind::ServiceCidr,
+    TableKind::IpAddress,
 ];
 
 /// Returns an object that is five days and three hours old, with the fields of `overrides` merged in.
-fn object(more: Value) -> Value {
+fn object_with(overrides: Value) -> Value {
     let mut object = json!({"metadata": {"name": "x", "creationTimestamp": "2023-11-09T19:13:20Z"}});
-    for (key, value) in more.as_object().unwrap() {
+    for (key, value) in overrides.as_object().unwrap() {
         if key == "metadata" {
             object["metadata"].as_object_mut().unwrap().extend(value.as_object().unwrap().clone());
         } else {
@@ -31,44 +31,44 @@ fn object(more: Value) -> Value {
 }
 
 /// Returns an object's cells, except for Name and Age.
-fn cells(of: Of, more: Value) -> Vec<String> {
-    let row = row(of, &object(more), NOW);
-    let names = names(of);
+fn cells(kind: TableKind, overrides: Value) -> Vec<String> {
+    let row = row_cells(kind, &object_with(overrides), NOW);
+    let names = column_names(kind);
     let cells = names.iter().zip(&row).filter(|(name, _)| !["Name", "Age"].contains(&name.as_str()));
     cells.map(|(_, cell)| cell.as_str().unwrap().to_owned()).collect()
 }
 
-fn names(of: Of) -> Vec<String> {
-    let columns = columns(of);
+fn column_names(kind: TableKind) -> Vec<String> {
+    let columns = column_definitions(kind);
     columns.as_array().unwrap().iter().map(|column| column["name"].as_str().unwrap().to_owned()).collect()
 }
 
 #[test]
 fn columns_match_kubernetes_names_and_priorities() {
-    for (of, narrow, wide) in [
-        (Of::Namespace, "Name Status Age", ""),
+    for (kind, narrow, wide) in [
+        (TableKind::Namespace, "Name Status Age", ""),
         (
-            Of::Node,
+            TableKind::Node,
             "Name Status Roles Age Version",
             "Internal-IP External-IP OS-Image Kernel-Version Container-Runtime",
         ),
-        (Of::Pod, "Name Ready Status Restarts Age", "IP Node Nominated_Node Readiness_Gates"),
-        (Of::Service, "Name Type Cluster-IP External-IP Port(s) Age", "Selector"),
-        (Of::Endpoints, "Name Endpoints Age", ""),
-        (Of::Event, "Last_Seen Type Reason Object Message", "Subobject Source First_Seen Count Name"),
-        (Of::EndpointSlice, "Name AddressType Ports Endpoints Age", ""),
-        (Of::Lease, "Name Holder Age", ""),
-        (Of::ServiceCidr, "Name CIDRs Age", ""),
-        (Of::IpAddress, "Name ParentRef Age", ""),
+        (TableKind::Pod, "Name Ready Status Restarts Age", "IP Node Nominated_Node Readiness_Gates"),
+        (TableKind::Service, "Name Type Cluster-IP External-IP Port(s) Age", "Selector"),
+        (TableKind::Endpoints, "Name Endpoints Age", ""),
+        (TableKind::Event, "Last_Seen Type Reason Object Message", "Subobject Source First_Seen Count Name"),
+        (TableKind::EndpointSlice, "Name AddressType Ports Endpoints Age", ""),
+        (TableKind::Lease, "Name Holder Age", ""),
+        (TableKind::ServiceCidr, "Name CIDRs Age", ""),
+        (TableKind::IpAddress, "Name ParentRef Age", ""),
     ] {
-        let columns = columns(of);
-        let of_priority = |priority: i64| {
+        let columns = column_definitions(kind);
+        let names_with_priority = |priority: i64| {
             let columns = columns.as_array().unwrap().iter().filter(|column| column["priority"] == priority);
             columns.map(|column| column["name"].as_str().unwrap().replace(' ', "_")).collect::<Vec<_>>().join(" ")
         };
-        assert_eq!((of_priority(0).as_str(), of_priority(1).as_str()), (narrow, wide), "{of:?}");
+        assert_eq!((names_with_priority(0).as_str(), names_with_priority(1).as_str()), (narrow, wide), "{kind:?}");
         for column in columns.as_array().unwrap() {
-            assert_eq!(column["format"] == "name", column["name"] == "Name", "{of:?}");
+            assert_eq!(column["format"] == "name", column["name"] == "Name", "{kind:?}");
         }
         assert!(columns.as_array().unwrap().iter().all(|column| column["type"] == "string"));
     }
@@ -76,15 +76,15 @@ fn columns_match_kubernetes_names_and_priorities() {
 
 #[test]
 fn rows_include_name_and_age() {
-    for of in ALL.into_iter().filter(|of| *of != Of::Event) {
-        let row = row(of, &object(json!({})), NOW);
+    for kind in ALL_KINDS.into_iter().filter(|kind| *kind != TableKind::Event) {
+        let row = row_cells(kind, &object_with(json!({})), NOW);
         assert_eq!(row[0], "x");
-        let age = names(of).iter().position(|name| name == "Age").unwrap();
-        assert_eq!(row[age], "5d3h", "{of:?}");
+        let age = column_names(kind).iter().position(|name| name == "Age").unwrap();
+        assert_eq!(row[age], "5d3h", "{kind:?}");
     }
-    let event = row(Of::Event, &object(json!({"firstTimestamp": "x", "count": 0})), NOW);
+    let event = row_cells(TableKind::Event, &object_with(json!({"firstTimestamp": "x", "count": 0})), NOW);
     assert_eq!((event[0].as_str(), event[8].as_str(), event[9].as_str()), (Some("<unknown>"), Some("1"), Some("x")));
-    assert_eq!(row(Of::Lease, &json!({}), NOW), ["", "", "<unknown>"]);
+    assert_eq!(row_cells(TableKind::Lease, &json!({}), NOW), ["", "", "<unknown>"]);
 }
 
 #[test]
@@ -114,29 +114,29 @@ fn service_addresses_and_ports_depend_on_type() {
         (json!({"type": "ExternalName", "externalName": "example.com"}), json!({}), "ExternalName <none> example.com"),
         (json!({"type": "Other"}), json!({}), "Other <none> <unknown>"),
     ] {
-        let cells = cells(Of::Service, json!({"spec": spec, "status": status}));
+        let cells = cells(TableKind::Service, json!({"spec": spec, "status": status}));
         assert_eq!(cells[..3].join(" "), expected);
         assert_eq!(cells[3..], ["<none>", "<none>"]);
     }
     let ports =
         json!([{"port": 80, "nodePort": 30080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP", "nodePort": 0}]);
-    let service = cells(Of::Service, json!({"spec": {"ports": ports, "selector": {"b": "2", "a": "1"}}}));
+    let service = cells(TableKind::Service, json!({"spec": {"ports": ports, "selector": {"b": "2", "a": "1"}}}));
     assert_eq!(service[3..], ["80:30080/TCP,53/UDP", "a=1,b=2"]);
 }
 
 #[test]
 fn endpoints_are_truncated_after_three() {
-    let addresses = |count: usize| (1..=count).map(|at| json!({"ip": format!("10.0.0.{at}")})).collect::<Value>();
+    let addresses = |count: usize| (1..=count).map(|index| json!({"ip": format!("10.0.0.{index}")})).collect::<Value>();
     let subset = |count: usize, ports: Value| json!({"addresses": addresses(count), "ports": ports});
-    let shown = |subsets: Value| cells(Of::Endpoints, json!({"subsets": subsets})).remove(0);
+    let shown = |subsets: Value| cells(TableKind::Endpoints, json!({"subsets": subsets})).remove(0);
     let web = json!([{"port": 80}]);
-    assert_eq!(cells(Of::Endpoints, json!({})), ["<none>"]);
+    assert_eq!(cells(TableKind::Endpoints, json!({})), ["<none>"]);
     assert_eq!(shown(json!([])), "<none>");
     assert_eq!(shown(json!([{"notReadyAddresses": addresses(1), "ports": web}])), "");
     assert_eq!(shown(json!([subset(3, web.clone())])), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80");
     assert_eq!(shown(json!([subset(5, web.clone())])), "10.0.0.1:80,10.0.0.2:80,10.0.0.3:80 + 2 more...");
-    let two = json!([{"port": 80}, {"port": 443}]);
-    assert_eq!(shown(json!([subset(2, two)])), "10.0.0.1:80,10.0.0.2:80,10.0.0.1:443 + 1 more...");
+    let two_ports = json!([{"port": 80}, {"port": 443}]);
+    assert_eq!(shown(json!([subset(2, two_ports)])), "10.0.0.1:80,10.0.0.2:80,10.0.0.1:443 + 1 more...");
     assert_eq!(shown(json!([subset(1, json!([])), subset(3, web)])), "10.0.0.1,10.0.0.1:80,10.0.0.2:80 + 1 more...");
     assert_eq!(shown(json!([{"addresses": [{"ip": "fd00::1"}], "ports": [{"port": 80}]}])), "[fd00::1]:80");
 }
@@ -144,7 +144,7 @@ fn endpoints_are_truncated_after_three() {
 #[test]
 fn slice_shows_ports_and_addresses() {
     let slice = |ports: Value, endpoints: Value| {
-        cells(Of::EndpointSlice, json!({"addressType": "IPv4", "ports": ports, "endpoints": endpoints}))
+        cells(TableKind::EndpointSlice, json!({"addressType": "IPv4", "ports": ports, "endpoints": endpoints}))
     };
     assert_eq!(slice(json!(null), json!([])), ["IPv4", "<unset>", "<unset>"]);
     let ports = json!([{"port": 80}, {"name": "any"}, {}, {"port": 1}, {"port": 2}]);
@@ -155,23 +155,23 @@ fn slice_shows_ports_and_addresses() {
 #[test]
 fn node_shows_status_roles_and_system_info() {
     let ready = |status: &str| json!({"conditions": [{"type": "MemoryPressure", "status": "True"}, {"type": "Ready", "status": status}]});
-    let open = json!({});
-    let closed = json!({"unschedulable": true});
+    let schedulable = json!({});
+    let unschedulable = json!({"unschedulable": true});
     for (spec, status, expected) in [
-        (&open, ready("True"), "Ready"),
-        (&open, ready("False"), "NotReady"),
-        (&open, ready("Unknown"), "NotReady"),
-        (&open, json!({}), "Unknown"),
-        (&closed, ready("True"), "Ready,SchedulingDisabled"),
-        (&closed, json!({}), "Unknown,SchedulingDisabled"),
+        (&schedulable, ready("True"), "Ready"),
+        (&schedulable, ready("False"), "NotReady"),
+        (&schedulable, ready("Unknown"), "NotReady"),
+        (&schedulable, json!({}), "Unknown"),
+        (&unschedulable, ready("True"), "Ready,SchedulingDisabled"),
+        (&unschedulable, json!({}), "Unknown,SchedulingDisabled"),
     ] {
-        assert_eq!(cells(Of::Node, json!({"spec": spec, "status": status}))[0], expected);
+        assert_eq!(cells(TableKind::Node, json!({"spec": spec, "status": status}))[0], expected);
     }
-    let roles = |labels: Value| cells(Of::Node, json!({"metadata": {"labels": labels}})).remove(1);
+    let roles = |labels: Value| cells(TableKind::Node, json!({"metadata": {"labels": labels}})).remove(1);
     assert_eq!(roles(json!({"a": "b", "node-role.kubernetes.io/": "", "kubernetes.io/role": ""})), "<none>");
     let several = json!({"node-role.kubernetes.io/worker": "", "kubernetes.io/role": "db", "node-role.kubernetes.io/control-plane": ""});
     assert_eq!(roles(several), "control-plane,db,worker");
-    assert_eq!(cells(Of::Node, json!({}))[2..], ["", "<none>", "<none>", "<unknown>", "<unknown>", "<unknown>"]);
+    assert_eq!(cells(TableKind::Node, json!({}))[2..], ["", "<none>", "<none>", "<unknown>", "<unknown>", "<unknown>"]);
     let status = json!({
         "addresses": [{"type": "Hostname", "address": "h"}, {"type": "InternalIP", "address": "10.1.0.1"},
                       {"type": "InternalIP", "address": "fd00::1"}, {"type": "ExternalIP", "address": "192.0.2.1"}],
@@ -179,18 +179,18 @@ fn node_shows_status_roles_and_system_info() {
                      "containerRuntimeVersion": "containerd://2"},
     });
     let expected = ["v1.37.1", "10.1.0.1", "192.0.2.1", "Debian", "6.1", "containerd://2"];
-    assert_eq!(cells(Of::Node, json!({"status": status}))[2..], expected);
+    assert_eq!(cells(TableKind::Node, json!({"status": status}))[2..], expected);
 }
 
 #[test]
 fn renders_namespace_lease_cidr_and_ip_address_cells() {
-    assert_eq!(cells(Of::Namespace, json!({"status": {"phase": "Active"}})), ["Active"]);
-    assert_eq!(cells(Of::Lease, json!({"spec": {"holderIdentity": "n1"}})), ["n1"]);
+    assert_eq!(cells(TableKind::Namespace, json!({"status": {"phase": "Active"}})), ["Active"]);
+    assert_eq!(cells(TableKind::Lease, json!({"spec": {"holderIdentity": "n1"}})), ["n1"]);
     assert_eq!(
-        cells(Of::ServiceCidr, json!({"spec": {"cidrs": ["10.0.0.0/16", "fd00::/112"]}})),
+        cells(TableKind::ServiceCidr, json!({"spec": {"cidrs": ["10.0.0.0/16", "fd00::/112"]}})),
         ["10.0.0.0/16,fd00::/112"]
     );
-    let parent = |of: Value| cells(Of::IpAddress, json!({"spec": {"parentRef": of}})).remove(0);
+    let parent = |parent_ref: Value| cells(TableKind::IpAddress, json!({"spec": {"parentRef": parent_ref}})).remove(0);
     assert_eq!(parent(Value::Null), "<none>");
     let service = json!({"resource": "services", "namespace": "default", "name": "kubernetes"});
     assert_eq!(parent(service), "services/default/kubernetes");
@@ -198,17 +198,17 @@ fn renders_namespace_lease_cidr_and_ip_address_cells() {
 }
 
 /// Returns the Ready, Status and Restarts cells of a pod, joined by spaces.
-fn pod(more: Value) -> String {
-    cells(Of::Pod, more)[..3].join(" ")
+fn pod_summary(overrides: Value) -> String {
+    cells(TableKind::Pod, overrides)[..3].join(" ")
 }
 
 #[test]
 fn pod_status_summarizes_containers() {
-    let two = json!({"containers": [{"name": "a"}, {"name": "b"}]});
+    let spec = json!({"containers": [{"name": "a"}, {"name": "b"}]});
     let running = json!({"ready": true, "state": {"running": {}}});
     let waiting = |reason: &str| json!({"restartCount": 3, "state": {"waiting": {"reason": reason}}});
-    let ended = |how: Value| json!({"state": {"terminated": how}});
-    let completed = ended(json!({"exitCode": 0, "reason": "Completed"}));
+    let terminated = |details: Value| json!({"state": {"terminated": details}});
+    let completed = terminated(json!({"exitCode": 0, "reason": "Completed"}));
     let ready = json!([{"type": "Ready", "status": "True"}]);
     for (status, expected) in [
         (json!({"phase": "Pending"}), "0/2 Pending 0"),
@@ -219,9 +219,12 @@ fn pod_status_summarizes_containers() {
             "1/2 CrashLoopBackOff 3",
         ),
         (json!({"phase": "Running", "containerStatuses": [waiting("First"), waiting("Second")]}), "0/2 First 6"),
-        (json!({"phase": "Running", "containerStatuses": [running, ended(json!({"signal": 9}))]}), "1/2 Signal:9 0"),
         (
-            json!({"phase": "Running", "containerStatuses": [running, ended(json!({"exitCode": 2}))]}),
+            json!({"phase": "Running", "containerStatuses": [running, terminated(json!({"signal": 9}))]}),
+            "1/2 Signal:9 0",
+        ),
+        (
+            json!({"phase": "Running", "containerStatuses": [running, terminated(json!({"exitCode": 2}))]}),
             "1/2 ExitCode:2 0",
         ),
         (json!({"phase": "Succeeded", "containerStatuses": [completed, completed]}), "0/2 Completed 0"),
@@ -232,7 +235,7 @@ fn pod_status_summarizes_containers() {
             "0/2 SchedulingGated 0",
         ),
     ] {
-        assert_eq!(pod(json!({"spec": two, "status": status})), expected);
+        assert_eq!(pod_summary(json!({"spec": spec, "status": status})), expected);
     }
 }
 
@@ -251,14 +254,14 @@ fn blocking_init_container_determines_status() {
         (json!({"terminated": {"exitCode": 0, "reason": "Completed"}}), "0/1 Pending 0"),
     ] {
         let status = json!({"phase": "Pending", "initContainerStatuses": second(state)});
-        assert_eq!(pod(json!({"spec": spec, "status": status})), expected);
+        assert_eq!(pod_summary(json!({"spec": spec, "status": status})), expected);
     }
     let status = json!({
         "phase": "Running", "initContainerStatuses": second(json!({"terminated": {"exitCode": 1}})),
         "conditions": [{"type": "Initialized", "status": "True"}],
         "containerStatuses": [{"ready": true, "state": {"running": {}}}],
     });
-    assert_eq!(pod(json!({"spec": spec, "status": status})), "1/1 Init:ExitCode:1 0");
+    assert_eq!(pod_summary(json!({"spec": spec, "status": status})), "1/1 Init:ExitCode:1 0");
 }
 
 #[test]
@@ -271,36 +274,37 @@ fn sidecars_count_as_containers() {
     {
         let status =
             json!({"phase": "Running", "initContainerStatuses": sidecar(ready, started), "containerStatuses": app});
-        assert_eq!(pod(json!({"spec": spec, "status": status})), expected);
+        assert_eq!(pod_summary(json!({"spec": spec, "status": status})), expected);
     }
 }
 
 #[test]
 fn restarts_include_time_since_last_restart() {
-    let ended = |at: &str| json!({"terminated": {"finishedAt": at}});
+    let terminated = |finished_at: &str| json!({"terminated": {"finishedAt": finished_at}});
     let statuses = json!([
-        {"restartCount": 2, "lastState": ended("2023-11-14T22:03:20Z")},
-        {"restartCount": 1, "lastState": ended("2023-11-14T20:13:20Z")},
+        {"restartCount": 2, "lastState": terminated("2023-11-14T22:03:20Z")},
+        {"restartCount": 1, "lastState": terminated("2023-11-14T20:13:20Z")},
     ]);
-    assert_eq!(cells(Of::Pod, json!({"status": {"containerStatuses": statuses}}))[2], "3 (10m ago)");
-    let none = json!([{"restartCount": 0, "lastState": ended("2023-11-14T22:03:20Z")}]);
-    assert_eq!(cells(Of::Pod, json!({"status": {"containerStatuses": none}}))[2], "0");
+    assert_eq!(cells(TableKind::Pod, json!({"status": {"containerStatuses": statuses}}))[2], "3 (10m ago)");
+    let no_restarts = json!([{"restartCount": 0, "lastState": terminated("2023-11-14T22:03:20Z")}]);
+    assert_eq!(cells(TableKind::Pod, json!({"status": {"containerStatuses": no_restarts}}))[2], "0");
 }
 
 #[test]
 fn deleted_pod_is_terminating_unless_completed_or_node_lost() {
-    let deleted =
-        |status: Value| pod(json!({"metadata": {"deletionTimestamp": "2023-11-14T22:13:00Z"}, "status": status}));
+    let deleted = |status: Value| {
+        pod_summary(json!({"metadata": {"deletionTimestamp": "2023-11-14T22:13:00Z"}, "status": status}))
+    };
     assert_eq!(deleted(json!({"phase": "Running"})), "0/0 Terminating 0");
     assert_eq!(deleted(json!({"phase": "Succeeded"})), "0/0 Succeeded 0");
     assert_eq!(deleted(json!({"phase": "Failed"})), "0/0 Failed 0");
     assert_eq!(deleted(json!({"phase": "Running", "reason": "NodeLost"})), "0/0 Unknown 0");
-    assert_eq!(pod(json!({"status": {"phase": "Running", "reason": "NodeLost"}})), "0/0 NodeLost 0");
+    assert_eq!(pod_summary(json!({"status": {"phase": "Running", "reason": "NodeLost"}})), "0/0 NodeLost 0");
 }
 
 #[test]
 fn pod_wide_columns_show_ip_node_and_gates() {
-    let wide = |more: Value| cells(Of::Pod, more)[3..].to_vec();
+    let wide = |overrides: Value| cells(TableKind::Pod, overrides)[3..].to_vec();
     assert_eq!(wide(json!({})), ["<none>"; 4]);
     let spec = json!({"nodeName": "n1", "readinessGates": [{"conditionType": "a"}, {"conditionType": "b"}, {"conditionType": "c"}]});
     let status = json!({"podIPs": [{"ip": "10.1.0.5"}, {"ip": "fd00::5"}], "nominatedNodeName": "n2",
@@ -311,61 +315,73 @@ fn pod_wide_columns_show_ip_node_and_gates() {
 #[test]
 fn table_has_kubernetes_structure() {
     let service = json!({"kind": "Service", "apiVersion": "v1", "metadata": {"name": "a", "uid": "u"}, "spec": {"type": "ClusterIP"}});
-    let shape = |include| Shape { metadata: json!({"resourceVersion": "7"}), include, now: NOW, ..Shape::default() };
-    let made = |shape| table(Of::Service, [&service].into_iter(), shape);
-    let whole = made(shape(Include::default()));
-    let keys: Vec<_> = whole.as_object().unwrap().keys().collect();
+    let options = |include| TableOptions {
+        metadata: json!({"resourceVersion": "7"}),
+        include,
+        now: NOW,
+        ..TableOptions::default()
+    };
+    let render = |options| render_table(TableKind::Service, [&service].into_iter(), options);
+    let first_table = render(options(IncludeObject::default()));
+    let keys: Vec<_> = first_table.as_object().unwrap().keys().collect();
     assert_eq!(keys, ["kind", "apiVersion", "metadata", "columnDefinitions", "rows"]);
-    assert_eq!((&whole["kind"], &whole["apiVersion"]), (&json!("Table"), &json!("meta.k8s.io/v1")));
-    assert_eq!(whole["metadata"], json!({"resourceVersion": "7"}));
-    assert_eq!(whole["columnDefinitions"], columns(Of::Service));
+    assert_eq!((&first_table["kind"], &first_table["apiVersion"]), (&json!("Table"), &json!("meta.k8s.io/v1")));
+    assert_eq!(first_table["metadata"], json!({"resourceVersion": "7"}));
+    assert_eq!(first_table["columnDefinitions"], column_definitions(TableKind::Service));
     assert_eq!(
-        whole["rows"][0]["cells"],
+        first_table["rows"][0]["cells"],
         json!(["a", "ClusterIP", "<none>", "<none>", "<none>", "<unknown>", "<none>"])
     );
     let partial =
         json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": {"name": "a", "uid": "u"}});
-    assert_eq!(whole["rows"][0]["object"], partial);
-    assert_eq!(made(shape(Include::Object))["rows"][0]["object"], service);
-    assert_eq!(made(shape(Include::None))["rows"][0]["object"], Value::Null);
+    assert_eq!(first_table["rows"][0]["object"], partial);
+    assert_eq!(render(options(IncludeObject::Object))["rows"][0]["object"], service);
+    assert_eq!(render(options(IncludeObject::None))["rows"][0]["object"], Value::Null);
 
-    let later = made(Shape { without_columns: true, version: Version::V1Beta1, ..Shape::default() });
-    assert_eq!(later["columnDefinitions"], Value::Null);
-    assert_eq!(later["metadata"], json!({}));
-    assert_eq!(later["apiVersion"], "meta.k8s.io/v1beta1");
-    assert_eq!(later["rows"][0]["object"]["apiVersion"], "meta.k8s.io/v1beta1");
-    assert_eq!(table(Of::Pod, std::iter::empty(), Shape::default())["rows"], json!([]));
+    let later_table =
+        render(TableOptions { without_columns: true, version: MetaVersion::V1Beta1, ..TableOptions::default() });
+    assert_eq!(later_table["columnDefinitions"], Value::Null);
+    assert_eq!(later_table["metadata"], json!({}));
+    assert_eq!(later_table["apiVersion"], "meta.k8s.io/v1beta1");
+    assert_eq!(later_table["rows"][0]["object"]["apiVersion"], "meta.k8s.io/v1beta1");
+    assert_eq!(render_table(TableKind::Pod, std::iter::empty(), TableOptions::default())["rows"], json!([]));
 }
 
 #[test]
 fn only_completed_pods_have_row_conditions() {
-    let rows = |of, phase: &str| {
-        table(of, [&json!({"status": {"phase": phase}})].into_iter(), Shape::default())["rows"].clone()
+    let rows = |kind, phase: &str| {
+        render_table(kind, [&json!({"status": {"phase": phase}})].into_iter(), TableOptions::default())["rows"].clone()
     };
-    assert_eq!(rows(Of::Pod, "Running")[0].get("conditions"), None);
-    assert_eq!(rows(Of::Namespace, "Succeeded")[0].get("conditions"), None);
+    assert_eq!(rows(TableKind::Pod, "Running")[0].get("conditions"), None);
+    assert_eq!(rows(TableKind::Namespace, "Succeeded")[0].get("conditions"), None);
     for (phase, message) in [("Succeeded", "The pod has completed successfully."), ("Failed", "The pod failed.")] {
         let expected = json!([{"type": "Completed", "status": "True", "reason": phase, "message": message}]);
-        assert_eq!(rows(Of::Pod, phase)[0]["conditions"], expected);
+        assert_eq!(rows(TableKind::Pod, phase)[0]["conditions"], expected);
     }
 }
 
 #[test]
 fn partial_metadata_contains_only_metadata() {
-    let of = |metadata: Value| json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
-    assert_eq!(partial(&json!({"metadata": {"name": "a"}, "spec": {}}), Version::V1), of(json!({"name": "a"})));
-    assert_eq!(partial(&json!({}), Version::V1), of(json!({})));
+    let expected = |metadata: Value| json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
+    assert_eq!(
+        partial_metadata(&json!({"metadata": {"name": "a"}, "spec": {}}), MetaVersion::V1),
+        expected(json!({"name": "a"}))
+    );
+    assert_eq!(partial_metadata(&json!({}), MetaVersion::V1), expected(json!({})));
 }
 
 #[test]
 fn parses_include_object() {
-    for (text, expected) in
-        [("", Include::Metadata), ("Metadata", Include::Metadata), ("Object", Include::Object), ("None", Include::None)]
-    {
-        assert_eq!(Include::parse(text), Ok(expected));
+    for (text, expected) in [
+        ("", IncludeObject::Metadata),
+        ("Metadata", IncludeObject::Metadata),
+        ("Object", IncludeObject::Object),
+        ("None", IncludeObject::None),
+    ] {
+        assert_eq!(IncludeObject::parse(text), Ok(expected));
     }
-    let why = Include::parse("all").unwrap_err();
-    assert!(why.ends_with("Invalid value: \"all\": must be 'Metadata', 'Object', 'None', or empty"), "{why}");
+    let message = IncludeObject::parse("all").unwrap_err();
+    assert!(message.ends_with("Invalid value: \"all\": must be 'Metadata', 'Object', 'None', or empty"), "{message}");
 }
 
 /// Generates JSON with the keys that rows read and values of arbitrary types.
@@ -426,9 +442,9 @@ fn any_value() -> impl Strategy<Value = Value> {
 proptest! {
     #[test]
     fn any_object_has_string_cell_per_column(object in any_value(), now in any::<i64>()) {
-        for of in ALL {
-            let row = row(of, &object, now);
-            prop_assert_eq!(row.len(), names(of).len());
+        for kind in ALL_KINDS {
+            let row = row_cells(kind, &object, now);
+            prop_assert_eq!(row.len(), column_names(kind).len());
             prop_assert!(row.iter().all(Value::is_string));
         }
     }
@@ -437,7 +453,7 @@ proptest! {
     fn truncated_endpoints_count_adds_up(count in 0usize..40, ports in 1usize..4) {
         let addresses: Value = (0..count).map(|at| json!({"ip": at.to_string()})).collect();
         let ports_of: Value = (0..ports).map(|at| json!({"port": at})).collect();
-        let shown = cells(Of::Endpoints, json!({"subsets": [{"addresses": addresses, "ports": ports_of}]})).remove(0);
+        let shown = cells(TableKind::Endpoints, json!({"subsets": [{"addresses": addresses, "ports": ports_of}]})).remove(0);
         let (named, more) = shown.split_once(" + ").unwrap_or((&shown, "0 "));
         let named = named.split(',').filter(|item| !item.is_empty()).count();
         let more: usize = more.split(' ').next().unwrap().parse().unwrap();

@@ -3,22 +3,22 @@
 use super::*;
 
 /// Returns realistic sample manifests.
-fn real() -> Vec<Value> {
+fn sample_manifests() -> Vec<Value> {
     let text = include_str!("../real.yaml");
     manifest::documents(text).unwrap()
 }
 
 #[test]
 fn sample_manifests_validate_and_round_trip() {
-    assert!(real().len() >= 6);
-    for value in real() {
+    assert!(sample_manifests().len() >= 6);
+    for value in sample_manifests() {
         let decoded = manifest::decode(&value).unwrap();
         assert_eq!(decoded.unknown, Vec::<String>::new());
         assert_eq!(manifest::decode_merged(value.clone()).unwrap(), decoded.object, "decode_merged matches decode");
         let rendered = manifest::render(&decoded.object);
-        contains(&rendered, &value, "");
-        let again = manifest::decode(&rendered).unwrap();
-        assert_eq!(again.object, decoded.object, "decode(render) is the same object");
+        assert_contains(&rendered, &value, "");
+        let round_tripped = manifest::decode(&rendered).unwrap();
+        assert_eq!(round_tripped.object, decoded.object, "decode(render) is the same object");
         let mut once = decoded.object;
         default_object(&mut once);
         if let Some(metadata) = once.metadata_mut()
@@ -50,7 +50,7 @@ fn reports_and_drops_unknown_fields() {
 
 #[test]
 fn rejects_wrong_types_and_kinds() {
-    for (value, says) in [
+    for (value, expected) in [
         (service(&json!({"ports": "x"})), "invalid type"),
         (service(&json!({"ports": [{"port": "x"}]})), "invalid type"),
         (json!({"apiVersion": "apps/v1", "kind": "Deployment"}), "apps/v1/Deployment"),
@@ -63,9 +63,9 @@ fn rejects_wrong_types_and_kinds() {
         ),
         (json!([]), "kind: Required value"),
     ] {
-        let found = manifest::decode(&value).unwrap_err();
-        let text = found.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        assert!(text.contains(says), "{value}: {text}");
+        let errors = manifest::decode(&value).unwrap_err();
+        let text = errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        assert!(text.contains(expected), "{value}: {text}");
     }
 }
 
@@ -79,10 +79,10 @@ fn type_error_reports_field_path() {
         (service(&json!({"selector": {"a": 1}, "type": 2})), "spec"),
         (service(&json!([])), "spec"),
     ] {
-        let found = manifest::decode(&value).unwrap_err();
-        assert_eq!((found.len(), found[0].field.as_str()), (1, path), "{value}");
+        let errors = manifest::decode(&value).unwrap_err();
+        assert_eq!((errors.len(), errors[0].field.as_str()), (1, path), "{value}");
     }
-    let many: serde_json::Map<String, Value> = (0..2_000).map(|one| (format!("k{one}"), json!(1))).collect();
+    let many: serde_json::Map<String, Value> = (0..2_000).map(|index| (format!("k{index}"), json!(1))).collect();
     assert_eq!(manifest::decode(&service(&json!({"selector": many}))).unwrap_err()[0].field, "<document>");
 }
 

@@ -1,7 +1,8 @@
 //! Table tests of Kubernetes' validation rules, and of the defaulting and round-trip invariants.
 
 use crate::convert::{
-    default_object, normalize_update, validate_addressable, validate_create, validate_kept, validate_update, warnings,
+    default_object, normalize_update, validate_create, validate_extra_fields_update, validate_new_pod_ips,
+    validate_update, warnings,
 };
 use crate::manifest;
 use crate::v1::{Endpoint, Endpoints, Object, object};
@@ -32,18 +33,18 @@ fn problems(value: &Value) -> Vec<String> {
 }
 
 /// Asserts that `outer` contains every field of `inner`.
-fn contains(outer: &Value, inner: &Value, path: &str) {
+fn assert_contains(outer: &Value, inner: &Value, path: &str) {
     match (outer, inner) {
         (Value::Object(outer), Value::Object(inner)) => {
             for (key, value) in inner.iter().filter(|(_, value)| !value.is_null()) {
                 let path = format!("{path}.{key}");
-                contains(outer.get(key).unwrap_or_else(|| panic!("{path} is missing")), value, &path);
+                assert_contains(outer.get(key).unwrap_or_else(|| panic!("{path} is missing")), value, &path);
             }
         }
         (Value::Array(outer), Value::Array(inner)) => {
             assert_eq!(outer.len(), inner.len(), "{path}");
             for (index, (outer, inner)) in outer.iter().zip(inner).enumerate() {
-                contains(outer, inner, &format!("{path}[{index}]"));
+                assert_contains(outer, inner, &format!("{path}[{index}]"));
             }
         }
         _ => assert_eq!(outer, inner, "{path}"),

@@ -10,8 +10,8 @@ fn node(spec: &Value) -> Value {
 fn pod_cidr_is_defaulted_and_immutable() {
     for spec in [json!({"podCIDR": "10.244.1.0/24"}), json!({"podCIDRs": ["10.244.1.0/24"]})] {
         let old = object(&node(&spec));
-        let of = old.as_node().unwrap().spec.clone().unwrap();
-        assert_eq!((of.pod_cidr.as_str(), of.pod_cidrs.len()), ("10.244.1.0/24", 1));
+        let defaulted = old.as_node().unwrap().spec.clone().unwrap();
+        assert_eq!((defaulted.pod_cidr.as_str(), defaulted.pod_cidrs.len()), ("10.244.1.0/24", 1));
         assert_eq!(validate_update(&object(&node(&json!({"podCIDR": "10.244.2.0/24"}))), &old).len(), 1, "{spec}");
     }
     assert_eq!(

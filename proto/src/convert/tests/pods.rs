@@ -29,8 +29,8 @@ fn pod_validation_errors_match_kubernetes() {
         ),
     ];
     for (spec, expected) in table {
-        let found = problems(&pod(&spec));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{spec}: {found:?}");
+        let errors = problems(&pod(&spec));
+        assert!(errors.len() == 1 && errors[0].starts_with(expected), "{spec}: {errors:?}");
     }
     let old = object(&pod(&json!({"containers": [{"name": "a", "image": "i"}]})));
     let bound = object(&pod(&json!({"nodeName": "n1", "containers": [{"name": "a", "image": "other"}]})));
@@ -46,73 +46,76 @@ fn pod_validation_errors_match_kubernetes() {
 #[test]
 fn init_containers_may_share_host_port() {
     let ports = json!([{"containerPort": 80, "hostPort": 80}]);
-    let one = |name: &str| json!({"name": name, "image": "i", "ports": ports});
-    let apart = pod(&json!({"containers": [one("a")], "initContainers": [one("b"), one("c")]}));
-    assert_eq!(problems(&apart), Vec::<String>::new());
-    let together = pod(&json!({"containers": [one("a"), one("b")]}));
-    assert_eq!(problems(&together), ["spec.containers[1].ports[0].hostPort: Duplicate value: \"TCP//80\""]);
+    let container = |name: &str| json!({"name": name, "image": "i", "ports": ports});
+    let sequential = pod(&json!({"containers": [container("a")], "initContainers": [container("b"), container("c")]}));
+    assert_eq!(problems(&sequential), Vec::<String>::new());
+    let concurrent = pod(&json!({"containers": [container("a"), container("b")]}));
+    assert_eq!(problems(&concurrent), ["spec.containers[1].ports[0].hostPort: Duplicate value: \"TCP//80\""]);
 }
 
 #[test]
 fn validates_pod_status() {
     let mut value = pod(&json!({"containers": [{"name": "a", "image": "i"}]}));
     value["status"] = json!({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}], "phase": "Gone"});
-    let found = problems(&value);
-    assert_eq!(found.len(), 2, "{found:?}");
-    assert!(found[0].starts_with("status.podIPs[1]: Invalid value: \"10.0.0.2\""), "{found:?}");
+    let errors = problems(&value);
+    assert_eq!(errors.len(), 2, "{errors:?}");
+    assert!(errors[0].starts_with("status.podIPs[1]: Invalid value: \"10.0.0.2\""), "{errors:?}");
 }
 
 #[test]
 fn normalizes_and_validates_pod_ip_updates() {
-    let at = |status: Value| {
+    let pod_with_status = |status: Value| {
         let mut value = pod(&json!({"containers": [{"name": "a", "image": "i"}]}));
         value["status"] = status;
         let mut pod = object(&value);
         default_object(&mut pod);
         pod
     };
-    let old = at(json!({"podIP": "10.0.0.1"}));
+    let old = pod_with_status(json!({"podIP": "10.0.0.1"}));
     for status in [
         json!({"podIP": "10.0.0.2", "podIPs": [{"ip": "10.0.0.1"}]}),
         json!({"podIP": "10.0.0.1", "podIPs": [{"ip": "10.0.0.2"}]}),
     ] {
-        let mut new = at(status);
+        let mut new = pod_with_status(status);
         normalize_update(&mut new, &old);
-        assert_eq!(new, at(json!({"podIP": "10.0.0.2"})));
+        assert_eq!(new, pod_with_status(json!({"podIP": "10.0.0.2"})));
     }
     for address in ["0.0.0.0", "169.254.1.1", "224.0.0.1", "::"] {
-        let new = at(json!({"podIP": address}));
-        let problems = validate_addressable(&new, Some(&old));
+        let new = pod_with_status(json!({"podIP": address}));
+        let problems = validate_new_pod_ips(&new, Some(&old));
         assert!(problems.len() == 1 && problems[0].field == "status.podIPs[0]", "{problems:?}");
-        assert_eq!(validate_addressable(&new, Some(&new)), [], "existing addresses are not revalidated");
+        assert_eq!(validate_new_pod_ips(&new, Some(&new)), [], "existing addresses are not revalidated");
     }
 }
 
 #[test]
 fn rejects_changes_to_immutable_extra_fields() {
-    let change = |spec: &Value, of_container: &Value| {
+    let change = |spec: &Value, container_fields: &Value| {
         let old = json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "i", "env": [{"name": "A", "value": "b"}]}, {"name": "b", "image": "i"}]});
         let mut new = old.clone();
         new.as_object_mut().unwrap().extend(spec.as_object().unwrap().clone());
-        new["containers"][1].as_object_mut().unwrap().extend(of_container.as_object().unwrap().clone());
-        validate_kept(&object(&pod(&new)), &object(&pod(&old))).map(|problem| problem.to_string())
+        new["containers"][1].as_object_mut().unwrap().extend(container_fields.as_object().unwrap().clone());
+        validate_extra_fields_update(&object(&pod(&new)), &object(&pod(&old))).map(|problem| problem.to_string())
     };
-    let nothing = json!({});
-    for (spec, of_container) in [
-        (&nothing, &json!({"image": "other"})),
-        (&json!({"activeDeadlineSeconds": 5, "tolerations": [{"operator": "Exists"}]}), &nothing),
+    let no_fields = json!({});
+    for (spec, container_fields) in [
+        (&no_fields, &json!({"image": "other"})),
+        (&json!({"activeDeadlineSeconds": 5, "tolerations": [{"operator": "Exists"}]}), &no_fields),
         // Empty values and defaults, as Kubernetes' own clients send them.
         (&json!({"securityContext": {}, "dnsPolicy": "ClusterFirst"}), &json!({"resources": {}, "env": []})),
     ] {
-        assert_eq!(change(spec, of_container), None, "{spec} {of_container}");
+        assert_eq!(change(spec, container_fields), None, "{spec} {container_fields}");
     }
-    for (spec, of_container) in [
-        (&nothing, &json!({"env": [{"name": "A", "value": "c"}]})),
-        (&nothing, &json!({"command": ["sh"]})),
-        (&json!({"restartPolicy": "OnFailure"}), &nothing),
-        (&json!({"dnsPolicy": "None"}), &nothing),
+    for (spec, container_fields) in [
+        (&no_fields, &json!({"env": [{"name": "A", "value": "c"}]})),
+        (&no_fields, &json!({"command": ["sh"]})),
+        (&json!({"restartPolicy": "OnFailure"}), &no_fields),
+        (&json!({"dnsPolicy": "None"}), &no_fields),
     ] {
-        let refused = change(spec, of_container).unwrap_or_default();
-        assert!(refused.starts_with("spec: Forbidden: pod updates may not change"), "{spec} {of_container}: {refused}");
+        let message = change(spec, container_fields).unwrap_or_default();
+        assert!(
+            message.starts_with("spec: Forbidden: pod updates may not change"),
+            "{spec} {container_fields}: {message}"
+        );
     }
 }

@@ -106,8 +106,8 @@ fn service_validation_errors_match_kubernetes() {
         ),
     ];
     for (spec, expected) in table {
-        let found = problems(&service(&spec));
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{spec}: {found:?}");
+        let errors = problems(&service(&spec));
+        assert!(errors.len() == 1 && errors[0].starts_with(expected), "{spec}: {errors:?}");
     }
 }
 
@@ -120,7 +120,7 @@ fn reports_all_problems_at_once() {
 
 #[test]
 fn service_name_is_dns1123_label() {
-    for (name, good) in [
+    for (name, is_valid) in [
         ("web", true),
         ("1web", true),
         ("a-b", true),
@@ -131,7 +131,7 @@ fn service_name_is_dns1123_label() {
     ] {
         let mut value = service(&json!({"ports": [{"port": 80}]}));
         value["metadata"]["name"] = name.into();
-        assert_eq!(problems(&value).is_empty(), good, "{name}");
+        assert_eq!(problems(&value).is_empty(), is_valid, "{name}");
     }
 }
 
@@ -153,33 +153,33 @@ fn cluster_ip_is_immutable() {
 
 #[test]
 fn releasing_secondary_family_requires_single_stack_policy() {
-    let both = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00::9"], "ipFamilies": ["IPv4", "IPv6"],
+    let dual_stack = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00::9"], "ipFamilies": ["IPv4", "IPv6"],
         "ipFamilyPolicy": "PreferDualStack", "ports": [{"port": 80}]});
     let update = |change: Value| {
-        let mut spec = both.clone();
+        let mut spec = dual_stack.clone();
         spec.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
-        let problems = validate_update(&object(&service(&spec)), &object(&service(&both)));
+        let problems = validate_update(&object(&service(&spec)), &object(&service(&dual_stack)));
         problems.iter().map(ToString::to_string).collect::<Vec<_>>()
     };
-    let refused = |what: &str| {
+    let release_error = |resource: &str| {
         format!(
-            "spec.ipFamilyPolicy: Invalid value: \"PreferDualStack\": must be 'SingleStack' to release the secondary {what}"
+            "spec.ipFamilyPolicy: Invalid value: \"PreferDualStack\": must be 'SingleStack' to release the secondary {resource}"
         )
     };
-    assert_eq!(update(json!({"clusterIPs": ["10.96.0.9"]})), [refused("cluster IP")]);
-    assert_eq!(update(json!({"ipFamilies": ["IPv4"]})), [refused("IP family")]);
-    let one = json!({"clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
-    assert_eq!(update(one), Vec::<String>::new());
+    assert_eq!(update(json!({"clusterIPs": ["10.96.0.9"]})), [release_error("cluster IP")]);
+    assert_eq!(update(json!({"ipFamilies": ["IPv4"]})), [release_error("IP family")]);
+    let single_stack = json!({"clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
+    assert_eq!(update(single_stack), Vec::<String>::new());
     let moved = update(json!({"clusterIPs": ["10.96.0.9", "fd00::8"]}));
     assert_eq!(moved, ["spec.clusterIPs[1]: Invalid value: [\"10.96.0.9\", \"fd00::8\"]: may not change once set"]);
 }
 
 /// Returns one Service of each type, with its allocated fields set.
-fn allocated() -> Vec<Object> {
+fn allocated_services() -> Vec<Object> {
     let address = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
-    let spec = |more: Value| {
+    let spec = |extra_fields: Value| {
         let mut spec = json!({"selector": {"app": "web"}, "ports": [{"port": 80}]});
-        for fields in [more, address.clone()] {
+        for fields in [extra_fields, address.clone()] {
             let (Value::Object(into), Value::Object(fields)) = (&mut spec, fields) else { unreachable!() };
             into.extend(fields);
         }
@@ -199,7 +199,7 @@ fn allocated() -> Vec<Object> {
 
 #[test]
 fn type_change_drops_unneeded_allocations() {
-    for live in allocated() {
+    for live in allocated_services() {
         for r#type in ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"] {
             // Simulate a client that reads the Service, changes its type and writes it back.
             let mut new = live.clone();
@@ -216,7 +216,7 @@ fn type_change_drops_unneeded_allocations() {
         }
     }
     // A NodePort that differs from the old one is intentional, so it is rejected instead of cleared.
-    let live = &allocated()[1];
+    let live = &allocated_services()[1];
     let mut new = object(&service(&json!({"type": "ClusterIP", "ports": [{"port": 80, "nodePort": 30_099}]})));
     normalize_update(&mut new, live);
     default_object(&mut new);

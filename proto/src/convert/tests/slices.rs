@@ -14,7 +14,7 @@ fn endpoints_are_rendered_as_subsets_and_slices() {
         record.endpoints.iter().map(|endpoint| (endpoint.address.as_str(), endpoint.ready)).collect::<Vec<_>>(),
         [("10.0.0.5", true), ("10.0.0.6", true), ("10.0.0.7", false)]
     );
-    contains(&manifest::render(&decoded.object), &value, "");
+    assert_contains(&manifest::render(&decoded.object), &value, "");
     let slices = manifest::render_slices(record);
     assert_eq!(slices.len(), 1);
     assert_eq!(slices[0]["endpoints"][1]["hostname"], "b");
@@ -29,8 +29,8 @@ fn endpoints_are_rendered_as_subsets_and_slices() {
 fn slice(fields: &Value) -> Value {
     let mut value = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "db-1", "namespace": "default", "labels": {"kubernetes.io/service-name": "db"}}});
-    for (field, said) in fields.as_object().unwrap() {
-        value[field] = said.clone();
+    for (field, field_value) in fields.as_object().unwrap() {
+        value[field] = field_value.clone();
     }
     value
 }
@@ -69,44 +69,51 @@ fn slice_round_trips() {
 
 #[test]
 fn slice_validation_errors_match_kubernetes() {
-    let says = |fields: Value, expect: &[&str]| assert_eq!(problems(&slice(&fields)), expect, "{fields}");
-    says(json!({"addressType": ""}), &["addressType: Required value"]);
-    says(
+    let assert_problems =
+        |fields: Value, expected: &[&str]| assert_eq!(problems(&slice(&fields)), expected, "{fields}");
+    assert_problems(json!({"addressType": ""}), &["addressType: Required value"]);
+    assert_problems(
         json!({"addressType": "IP"}),
         &["addressType: Unsupported value: \"IP\": supported values: \"FQDN\", \"IPv4\", \"IPv6\""],
     );
     let with_address = |address: &str| json!({"endpoints": [{"addresses": [address]}]});
     let field = "endpoints[0].addresses[0]: Invalid value";
-    says(json!({"endpoints": [{}]}), &["endpoints[0].addresses: Required value: must contain at least 1 address"]);
-    says(with_address("10.0.0"), &[&format!("{field}: \"10.0.0\": must be a valid IPv4 address")]);
-    says(with_address("010.0.0.1"), &[&format!("{field}: \"010.0.0.1\": must be a valid IPv4 address")]);
-    says(with_address("fd00::1"), &[&format!("{field}: \"fd00::1\": must be a valid IPv4 address")]);
-    says(with_address("0.0.0.0"), &[&format!("{field}: \"0.0.0.0\": may not be unspecified (0.0.0.0)")]);
-    says(
+    assert_problems(
+        json!({"endpoints": [{}]}),
+        &["endpoints[0].addresses: Required value: must contain at least 1 address"],
+    );
+    assert_problems(with_address("10.0.0"), &[&format!("{field}: \"10.0.0\": must be a valid IPv4 address")]);
+    assert_problems(with_address("010.0.0.1"), &[&format!("{field}: \"010.0.0.1\": must be a valid IPv4 address")]);
+    assert_problems(with_address("fd00::1"), &[&format!("{field}: \"fd00::1\": must be a valid IPv4 address")]);
+    assert_problems(with_address("0.0.0.0"), &[&format!("{field}: \"0.0.0.0\": may not be unspecified (0.0.0.0)")]);
+    assert_problems(
         with_address("127.0.0.1"),
         &[&format!("{field}: \"127.0.0.1\": may not be in the loopback range (127.0.0.0/8, ::1/128)")],
     );
-    says(
+    assert_problems(
         with_address("169.254.1.1"),
         &[&format!("{field}: \"169.254.1.1\": may not be in the link-local range (169.254.0.0/16, fe80::/10)")],
     );
-    let six = json!({"addressType": "IPv6", "endpoints": [{"addresses": ["ff02::1", "10.0.0.1"]}]});
-    says(
-        six,
+    let ipv6_slice = json!({"addressType": "IPv6", "endpoints": [{"addresses": ["ff02::1", "10.0.0.1"]}]});
+    assert_problems(
+        ipv6_slice,
         &[
             &format!("{field}: \"ff02::1\": may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)"),
             "endpoints[0].addresses[1]: Invalid value: \"10.0.0.1\": must be a valid IPv6 address",
         ],
     );
     let domain = |name: &str| json!({"addressType": "FQDN", "endpoints": [{"addresses": [name]}]});
-    says(domain("db.example.com."), &[]);
-    says(domain("db"), &[&format!("{field}: \"db\": should be a domain with at least two segments separated by dots")]);
+    assert_problems(domain("db.example.com."), &[]);
+    assert_problems(
+        domain("db"),
+        &[&format!("{field}: \"db\": should be a domain with at least two segments separated by dots")],
+    );
     let hints = json!({"endpoints": [{"addresses": ["10.0.0.1"], "hostname": "", "hints": {"forZones": [{"name": "a"}, {"name": "a"}]}}]});
-    let found = problems(&slice(&hints));
-    assert!(found[0].starts_with("endpoints[0].hostname: Invalid value: \"\""), "{found:?}");
-    assert_eq!(found[1..], ["endpoints[0].hints.forZones[1].name: Duplicate value: \"a\""]);
-    says(json!({"ports": [{"port": 1}, {"port": 2}]}), &["ports[1].name: Duplicate value: \"\""]);
-    says(
+    let errors = problems(&slice(&hints));
+    assert!(errors[0].starts_with("endpoints[0].hostname: Invalid value: \"\""), "{errors:?}");
+    assert_eq!(errors[1..], ["endpoints[0].hints.forZones[1].name: Duplicate value: \"a\""]);
+    assert_problems(json!({"ports": [{"port": 1}, {"port": 2}]}), &["ports[1].name: Duplicate value: \"\""]);
+    assert_problems(
         json!({"ports": [{"port": 65536, "protocol": "ICMP"}]}),
         &[
             "ports[0].port: Invalid value: 65536: must be between 1 and 65535, inclusive",
@@ -114,12 +121,13 @@ fn slice_validation_errors_match_kubernetes() {
         ],
     );
     let many = |count: usize| -> Vec<Value> { (0..count).map(|_| json!({"addresses": ["10.0.0.1"]})).collect() };
-    says(json!({"endpoints": many(1_000)}), &[]);
-    says(json!({"endpoints": many(1_001)}), &["endpoints: Too many: 1001: must have at most 1000 items"]);
-    let ports =
-        |count: usize| -> Vec<Value> { (0..count).map(|at| json!({"name": format!("p{at}"), "port": 1})).collect() };
-    says(json!({"ports": ports(100)}), &[]);
-    says(json!({"ports": ports(101)}), &["ports: Too many: 101: must have at most 100 items"]);
+    assert_problems(json!({"endpoints": many(1_000)}), &[]);
+    assert_problems(json!({"endpoints": many(1_001)}), &["endpoints: Too many: 1001: must have at most 1000 items"]);
+    let ports = |count: usize| -> Vec<Value> {
+        (0..count).map(|index| json!({"name": format!("p{index}"), "port": 1})).collect()
+    };
+    assert_problems(json!({"ports": ports(100)}), &[]);
+    assert_problems(json!({"ports": ports(101)}), &["ports: Too many: 101: must have at most 100 items"]);
     let old = object(&slice(&json!({})));
     let new = object(&slice(&json!({"addressType": "IPv6"})));
     let changed: Vec<String> = validate_update(&new, &old).iter().map(ToString::to_string).collect();
@@ -133,11 +141,11 @@ fn generated_slice_names_are_reserved() {
     let decoded = manifest::decode(&value).unwrap().object;
     let name = manifest::render_slices(decoded.as_endpoints().unwrap())[0]["metadata"]["name"].clone();
     assert_eq!(manifest::record_of_slice(name.as_str().unwrap()), Some("db"));
-    let mut taken = slice(&json!({}));
-    taken["metadata"]["name"] = name;
-    assert!(problems(&taken)[0].contains("reserved for the EndpointSlices"), "{:?}", problems(&taken));
-    for free in ["db-1", "db-x7k2m", "db-fl-x7k2", "db-fl-abcde", "fl-x7k2m"] {
-        assert_eq!(manifest::record_of_slice(free), None, "{free}");
+    let mut conflicting = slice(&json!({}));
+    conflicting["metadata"]["name"] = name;
+    assert!(problems(&conflicting)[0].contains("reserved for the EndpointSlices"), "{:?}", problems(&conflicting));
+    for unreserved in ["db-1", "db-x7k2m", "db-fl-x7k2", "db-fl-abcde", "fl-x7k2m"] {
+        assert_eq!(manifest::record_of_slice(unreserved), None, "{unreserved}");
     }
 }
 
@@ -161,11 +169,11 @@ fn slice_endpoints_appear_once_in_subsets_and_not_in_generated_slices() {
     }
     let slices = manifest::render_slices(record);
     assert_eq!((slices.len(), slices[0]["endpoints"].as_array().unwrap().len()), (1, 2));
-    let shown = manifest::render(&decoded)["subsets"].clone();
+    let subsets = manifest::render(&decoded)["subsets"].clone();
     let ips = json!([{"ip": "10.0.0.4"}, {"ip": "10.0.0.5"}, {"ip": "10.0.0.6"}]);
-    assert_eq!((shown[0]["addresses"].clone(), shown[0].get("notReadyAddresses")), (ips, None));
-    let nobodys = Endpoints { from_slices: true, ..Endpoints::default() };
-    assert_eq!(manifest::render_slices(&nobodys), [Value::Null; 0]);
+    assert_eq!((subsets[0]["addresses"].clone(), subsets[0].get("notReadyAddresses")), (ips, None));
+    let slices_only = Endpoints { from_slices: true, ..Endpoints::default() };
+    assert_eq!(manifest::render_slices(&slices_only), [Value::Null; 0]);
 }
 
 fn endpoints(subsets: &Value) -> Value {
@@ -175,14 +183,14 @@ fn endpoints(subsets: &Value) -> Value {
 #[test]
 fn validates_subsets_and_deduplicates_ports() {
     let empty = endpoints(&json!([{"addresses": [{"ip": "10.0.0.1"}]}, {"ports": [{"port": 1}]}]));
-    let found = manifest::decode(&empty).unwrap_err();
-    assert_eq!(found[0].to_string(), "subsets[1]: Required value: must specify `addresses` or `notReadyAddresses`");
+    let errors = manifest::decode(&empty).unwrap_err();
+    assert_eq!(errors[0].to_string(), "subsets[1]: Required value: must specify `addresses` or `notReadyAddresses`");
     let twice = endpoints(&json!([{"addresses": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.1"}], "ports": [{"port": 1}]}]));
     let decoded = manifest::decode(&twice).unwrap().object;
     assert_eq!(decoded.as_endpoints().unwrap().endpoints[0].ports.len(), 1);
     assert_eq!(validate_create(&decoded), Vec::new());
     let addresses: Vec<Value> =
-        (0..1_001).map(|one| json!({"ip": format!("10.0.{}.{}", one / 250, one % 250 + 1)})).collect();
+        (0..1_001).map(|index| json!({"ip": format!("10.0.{}.{}", index / 250, index % 250 + 1)})).collect();
     let many = endpoints(&json!([{"addresses": addresses}]));
     assert_eq!(problems(&many), ["subsets: Too many: 1001: must have at most 1000 items"]);
 }
@@ -222,14 +230,14 @@ fn dual_stack_renders_slices_per_family_and_primary_subsets() {
         let slices = manifest::render_slices(record).into_iter();
         slices.map(|slice| (slice["addressType"].clone(), slice["endpoints"].as_array().unwrap().len())).collect()
     };
-    let shown = |record: &Endpoints| manifest::render(&record.clone().into())["subsets"].clone();
+    let subsets = |record: &Endpoints| manifest::render(&record.clone().into())["subsets"].clone();
     assert_eq!(slices(&record), [(json!("IPv4"), 1), (json!("IPv6"), 1)]);
-    assert_eq!(shown(&record), json!([{"addresses": [{"ip": "fd00:1::1"}]}]));
+    assert_eq!(subsets(&record), json!([{"addresses": [{"ip": "fd00:1::1"}]}]));
     record.endpoints.pop();
     assert_eq!(
         slices(&record),
         [(json!("IPv4"), 1), (json!("IPv6"), 0)],
         "a family without endpoints has a placeholder"
     );
-    assert_eq!(shown(&record), Value::Null);
+    assert_eq!(subsets(&record), Value::Null);
 }

@@ -1,6 +1,6 @@
 //! A seeded random number generator and byte-level mutations.
 
-use super::driver::LONGEST;
+use super::driver::MAX_INPUT_BYTES;
 
 /// A deterministic random number generator (SplitMix64).
 pub struct Random(u64);
@@ -30,10 +30,10 @@ impl Random {
     }
 
     /// Returns a random subrange of `0..length`, usually a short one.
-    fn part(&mut self, length: usize) -> std::ops::Range<usize> {
+    fn subrange(&mut self, length: usize) -> std::ops::Range<usize> {
         let from = self.below(length + 1);
-        let most = if self.chance(4) { length - from } else { (length - from).min(16) };
-        from..from + self.below(most + 1)
+        let max_len = if self.chance(4) { length - from } else { (length - from).min(16) };
+        from..from + self.below(max_len + 1)
     }
 }
 
@@ -59,37 +59,37 @@ pub const NUMBERS: [&str; 16] = [
 
 /// Applies one random mutation to `input`: changes a bit, byte or range, or inserts a part of `other`, a dictionary
 /// token or a boundary number.
-pub fn bytes(random: &mut Random, (input, other): (&[u8], &[u8]), words: &[&str]) -> Vec<u8> {
+pub fn bytes(random: &mut Random, input: &[u8], other: &[u8], dictionary: &[&str]) -> Vec<u8> {
     let mut out = input.to_vec();
-    let at = random.below(out.len() + 1);
+    let offset = random.below(out.len() + 1);
     match random.below(11) {
-        0 if at < out.len() => out[at] ^= 1 << random.below(8),
-        1 if at < out.len() => out[at] = random.next_u64() as u8,
-        2 => out.insert(at, random.next_u64() as u8),
-        3 => drop(out.drain(random.part(input.len()))),
+        0 if offset < out.len() => out[offset] ^= 1 << random.below(8),
+        1 if offset < out.len() => out[offset] = random.next_u64() as u8,
+        2 => out.insert(offset, random.next_u64() as u8),
+        3 => drop(out.drain(random.subrange(input.len()))),
         4 => {
-            let part = input[random.part(input.len())].to_vec();
+            let chunk = input[random.subrange(input.len())].to_vec();
             let times = if random.chance(8) { 1 + random.below(200) } else { 1 };
-            out.splice(at..at, part.repeat(times).into_iter().take(LONGEST));
+            out.splice(offset..offset, chunk.repeat(times).into_iter().take(MAX_INPUT_BYTES));
         }
-        5 => drop(out.splice(random.part(input.len()), other[random.part(other.len())].to_vec())),
-        6 => out.truncate(at),
+        5 => drop(out.splice(random.subrange(input.len()), other[random.subrange(other.len())].to_vec())),
+        6 => out.truncate(offset),
         7 => {
-            let digits = |byte: &u8| byte.is_ascii_digit();
-            let first = out[at..].iter().position(digits).map_or(at, |found| at + found);
-            let end = out[first..].iter().position(|byte| !digits(byte)).map_or(out.len(), |found| first + found);
+            let is_digit = |byte: &u8| byte.is_ascii_digit();
+            let first = out[offset..].iter().position(is_digit).map_or(offset, |found| offset + found);
+            let end = out[first..].iter().position(|byte| !is_digit(byte)).map_or(out.len(), |found| first + found);
             out.splice(first..end, NUMBERS[random.below(NUMBERS.len())].bytes());
         }
         8 => {
-            out.truncate(at);
+            out.truncate(offset);
             out.extend_from_slice(&other[random.below(other.len() + 1)..]);
         }
         _ => {
-            let word = words.get(random.below(words.len())).copied().unwrap_or_default();
-            let until = if random.chance(2) { at } else { random.part(input.len()).end.max(at) };
-            out.splice(at..until, word.bytes());
+            let token = dictionary.get(random.below(dictionary.len())).copied().unwrap_or_default();
+            let until = if random.chance(2) { offset } else { random.subrange(input.len()).end.max(offset) };
+            out.splice(offset..until, token.bytes());
         }
     }
-    out.truncate(LONGEST);
+    out.truncate(MAX_INPUT_BYTES);
     out
 }

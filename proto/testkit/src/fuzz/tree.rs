@@ -4,77 +4,79 @@ use super::mutate::{self, NUMBERS, Random};
 use serde_json::{Map, Value};
 
 /// Applies one random mutation to a JSON text. Returns `None` if either input is not JSON.
-pub fn mutated(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
+pub fn mutate_json(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let mut value: Value = serde_json::from_slice(input).ok()?;
     let other: Value = serde_json::from_slice(other).ok()?;
-    let at = random.below(size(&value));
+    let index = random.below(count_values(&value));
     // Usually copy from the same input, so that a patch is likely to refer to fields of its own live object.
-    let from = if random.chance(3) { &other } else { &value };
-    let copy = nth(from, random.below(size(from))).clone();
-    change(random, place(&mut value, at), copy);
+    let source = if random.chance(3) { &other } else { &value };
+    let copy = nth(source, random.below(count_values(source))).clone();
+    mutate_value(random, nth_mut(&mut value, index), copy);
     serde_json::to_vec(&value).ok()
 }
 
 /// Counts the values in a JSON tree, including the root.
-fn size(value: &Value) -> usize {
+fn count_values(value: &Value) -> usize {
     1 + match value {
-        Value::Array(items) => items.iter().map(size).sum::<usize>(),
-        Value::Object(fields) => fields.values().map(size).sum::<usize>(),
+        Value::Array(items) => items.iter().map(count_values).sum::<usize>(),
+        Value::Object(fields) => fields.values().map(count_values).sum::<usize>(),
         _ => 0,
     }
 }
 
-fn nth(value: &Value, mut at: usize) -> &Value {
-    let within: Vec<&Value> = match value {
+fn nth(value: &Value, mut index: usize) -> &Value {
+    let children: Vec<&Value> = match value {
         Value::Array(items) => items.iter().collect(),
         Value::Object(fields) => fields.values().collect(),
         _ => Vec::new(),
     };
-    at = match at.checked_sub(1) {
-        Some(at) => at,
+    index = match index.checked_sub(1) {
+        Some(index) => index,
         None => return value,
     };
-    for inner in within {
-        match at.checked_sub(size(inner)) {
-            Some(rest) => at = rest,
-            None => return nth(inner, at),
+    for child in children {
+        match index.checked_sub(count_values(child)) {
+            Some(rest) => index = rest,
+            None => return nth(child, index),
         }
     }
     value
 }
 
-fn place(value: &mut Value, at: usize) -> &mut Value {
-    let Some(mut at) = at.checked_sub(1) else { return value };
-    let mut step = None;
-    let within: Vec<&Value> = match &*value {
+fn nth_mut(value: &mut Value, index: usize) -> &mut Value {
+    let Some(mut index) = index.checked_sub(1) else { return value };
+    let mut selected_child = None;
+    let children: Vec<&Value> = match &*value {
         Value::Array(items) => items.iter().collect(),
         Value::Object(fields) => fields.values().collect(),
         _ => Vec::new(),
     };
-    for (number, inner) in within.into_iter().enumerate() {
-        match at.checked_sub(size(inner)) {
-            Some(rest) => at = rest,
+    for (child_index, child) in children.into_iter().enumerate() {
+        match index.checked_sub(count_values(child)) {
+            Some(rest) => index = rest,
             None => {
-                step = Some(number);
+                selected_child = Some(child_index);
                 break;
             }
         }
     }
-    match (value, step) {
-        (Value::Array(items), Some(step)) => place(&mut items[step], at),
-        (Value::Object(fields), Some(step)) => place(fields.values_mut().nth(step).unwrap(), at),
+    match (value, selected_child) {
+        (Value::Array(items), Some(selected_child)) => nth_mut(&mut items[selected_child], index),
+        (Value::Object(fields), Some(selected_child)) => {
+            nth_mut(fields.values_mut().nth(selected_child).unwrap(), index)
+        }
         (value, _) => value,
     }
 }
 
-fn change(random: &mut Random, value: &mut Value, copy: Value) {
+fn mutate_value(random: &mut Random, value: &mut Value, copy: Value) {
     match (random.below(8), &mut *value) {
         (0, Value::Array(items)) => items.insert(random.below(items.len() + 1), copy),
         (1, Value::Array(items)) if !items.is_empty() => drop(items.remove(random.below(items.len()))),
         (2, Value::Array(items)) if !items.is_empty() => {
-            let (one, two) = (random.below(items.len()), random.below(items.len()));
-            items.swap(one, two);
-            items.extend(items.get(one).cloned().filter(|_| random.chance(2)));
+            let (first, second) = (random.below(items.len()), random.below(items.len()));
+            items.swap(first, second);
+            items.extend(items.get(first).cloned().filter(|_| random.chance(2)));
         }
         (0 | 1, Value::Object(fields)) if !fields.is_empty() => {
             let name = fields.keys().nth(random.below(fields.len())).unwrap().clone();
@@ -93,12 +95,12 @@ fn change(random: &mut Random, value: &mut Value, copy: Value) {
             fields.extend(renamed);
         }
         (3, Value::String(text)) => {
-            let mutated = mutate::bytes(random, (text.as_bytes(), copy.to_string().as_bytes()), &[]);
+            let mutated = mutate::bytes(random, text.as_bytes(), copy.to_string().as_bytes(), &[]);
             *text = String::from_utf8_lossy(&mutated).into_owned();
         }
         (3, Value::Number(_)) | (4, _) => {
-            let number = NUMBERS[random.below(NUMBERS.len())];
-            *value = serde_json::from_str(number).unwrap_or_else(|_| Value::from(number));
+            let child_index = NUMBERS[random.below(NUMBERS.len())];
+            *value = serde_json::from_str(child_index).unwrap_or_else(|_| Value::from(child_index));
         }
         (5, _) => {
             let scalars =

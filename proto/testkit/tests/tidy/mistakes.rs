@@ -35,142 +35,134 @@
 //! | 30 | a timeout is reported as a failure | a write that succeeded is repeated |
 
 /// For each row number, the tests that cover it, as (file, test name).
-const SHOWN_BY: &[(usize, &[(&str, &str)])] = &[
+const COVERING_TESTS: &[(usize, &[(&str, &str)])] = &[
     (
         1,
         &[
-            ("server/tests/it/three_servers.rs", "a_retry_is_executed_once_whichever_member_takes_it"),
-            ("server/src/machine/tests/requests.rs", "a_retry_gets_the_first_outcome_and_the_object_as_it_is"),
+            ("server/tests/it/three_servers.rs", "retry_is_deduplicated_across_members"),
+            ("server/machine/src/tests/requests.rs", "retry_returns_original_outcome_and_current_object"),
         ],
     ),
     (
         2,
         &[
-            ("cli/tests/it/client.rs", "a_write_is_sent_again_elsewhere_with_the_same_request_id"),
-            (
-                "server/tests/it/three_servers.rs",
-                "updates_through_members_in_turn_are_all_made_although_a_member_may_lag",
-            ),
+            ("cli/tests/it/client.rs", "retries_write_on_next_server_with_same_request_id"),
+            ("server/tests/it/three_servers.rs", "updates_through_alternating_members_succeed_despite_lag"),
         ],
     ),
-    (3, &[("cli/tests/it/servers.rs", "a_leader_that_slept_through_an_election_answers_nothing_old")]),
+    (3, &[("cli/tests/it/servers.rs", "deposed_leader_serves_no_stale_reads")]),
     (
         4,
         &[
-            ("server/src/raft/read.rs", "who_asks_after_a_round_was_sent_gets_the_next_one"),
-            ("server/tests/it/three_servers.rs", "a_read_after_an_acknowledged_write_sees_it_on_every_member"),
+            ("server/src/raft/read.rs", "reader_never_joins_round_in_progress"),
+            ("server/tests/it/three_servers.rs", "reads_on_every_member_see_acknowledged_writes"),
         ],
     ),
-    (5, &[("cli/tests/it/servers.rs", "a_leader_that_slept_through_an_election_answers_nothing_old")]),
-    (6, &[("server/tests/it/three_servers.rs", "a_read_after_an_acknowledged_write_sees_it_on_every_member")]),
-    (7, &[("proto/testkit/tests/tidy/sources.rs", "no_read_trusts_a_clock")]),
-    (8, &[("server/src/machine/tests/random.rs", "every_law_holds_after_every_command")]),
-    (9, &[("server/src/storage/tests/snapshots.rs", "an_installed_snapshot_is_the_state_also_after_a_restart")]),
-    (10, &[("server/src/storage/tests/snapshots.rs", "a_snapshot_is_of_one_moment_and_holds_everything")]),
+    (5, &[("cli/tests/it/servers.rs", "deposed_leader_serves_no_stale_reads")]),
+    (6, &[("server/tests/it/three_servers.rs", "reads_on_every_member_see_acknowledged_writes")]),
+    (7, &[("proto/testkit/tests/tidy/sources.rs", "lease_reads_are_not_used")]),
+    (8, &[("server/machine/src/fixtures/random.rs", "invariants_hold_after_every_command")]),
+    (9, &[("server/src/storage/tests/snapshots.rs", "installed_snapshot_survives_restart")]),
+    (10, &[("server/src/storage/tests/snapshots.rs", "snapshot_captures_complete_state_at_one_index")]),
     (
         11,
         &[
-            ("server/src/storage/tests/snapshots.rs", "a_snapshot_is_of_one_moment_and_holds_everything"),
-            ("server/src/machine/tests/requests.rs", "outcomes_beyond_the_bound_are_unknown_never_executed_twice"),
+            ("server/src/storage/tests/snapshots.rs", "snapshot_captures_complete_state_at_one_index"),
+            ("server/machine/src/tests/requests.rs", "retry_of_evicted_write_has_unknown_outcome"),
         ],
     ),
     (
         12,
         &[
-            (
-                "server/src/storage/tests/crash.rs",
-                "a_crash_at_any_moment_leaves_a_prefix_with_all_that_was_acknowledged",
-            ),
-            ("cli/tests/it/servers.rs", "an_address_is_taken_once_and_freed_at_once"),
+            ("server/src/storage/tests/crash.rs", "crash_preserves_acknowledged_prefix"),
+            ("cli/tests/it/servers.rs", "cluster_ip_is_exclusive_and_freed_on_delete"),
         ],
     ),
-    (13, &[("proto/testkit/tests/tidy/sources.rs", "pure_rooms_are_pure")]),
-    (14, &[("proto/testkit/tests/tidy/sources.rs", "pure_rooms_are_pure")]),
+    (13, &[("proto/testkit/tests/tidy/sources.rs", "pure_modules_have_no_io_clock_or_randomness")]),
+    (14, &[("proto/testkit/tests/tidy/sources.rs", "pure_modules_have_no_io_clock_or_randomness")]),
     (
         15,
         &[
-            ("server/src/machine/version.rs", "a_newer_command_is_refused_until_the_version_has_risen"),
-            ("server/src/raft/tests.rs", "the_machine_version_rises_when_the_last_member_is_new"),
-            ("server/src/raft/tests.rs", "a_member_whose_state_differs_is_stopped_and_does_not_start_again"),
+            ("server/machine/src/version.rs", "rejects_newer_command_until_version_is_raised"),
+            ("server/src/raft/tests.rs", "machine_version_rises_after_last_member_upgrades"),
+            ("server/src/raft/tests.rs", "diverged_member_is_fenced_and_cannot_restart"),
         ],
     ),
     (
         16,
         &[
-            ("server/src/machine/tests/random.rs", "every_law_holds_after_every_command"),
-            ("server/src/machine/tests/requests.rs", "what_is_no_command_is_refused"),
+            ("server/machine/src/fixtures/random.rs", "invariants_hold_after_every_command"),
+            ("server/machine/src/tests/requests.rs", "rejects_empty_commands"),
         ],
     ),
-    (17, &[("server/src/machine/tests/nodes.rs", "only_the_observed_lease_expires")]),
-    (18, &[("server/src/controller/lease.rs", "a_new_leader_gives_every_node_a_fresh_grace")]),
-    (19, &[("server/src/watch/stream.rs", "any_start_gives_every_later_event_once_while_writes_go_on")]),
-    (20, &[("server/src/watch/stream.rs", "a_state_that_came_without_the_events_between_ends_the_watch")]),
+    (17, &[("server/machine/src/tests/nodes.rs", "expires_only_observed_lease_epoch")]),
+    (18, &[("server/src/controller/lease.rs", "new_leader_gives_every_node_a_full_grace_period")]),
+    (19, &[("server/src/api/watch/stream.rs", "delivers_each_event_once_from_any_start_revision")]),
+    (20, &[("server/src/api/watch/stream.rs", "snapshot_without_missed_events_ends_watch")]),
     (
         21,
         &[
-            ("cli/tests/it/client.rs", "a_watch_goes_on_at_another_server"),
-            ("server/tests/it/three_servers.rs", "a_watch_from_a_revision_that_is_not_reached_waits_for_it"),
+            ("cli/tests/it/client.rs", "watch_resumes_on_another_server"),
+            ("server/tests/it/three_servers.rs", "watch_from_future_revision_waits_for_it"),
         ],
     ),
-    (22, &[("server/src/watch/stream.rs", "bookmarks_come_after_what_they_cover_and_the_last_write_wakes")]),
+    (22, &[("server/src/api/watch/stream.rs", "delivers_last_write_immediately_and_bookmarks_after_events")]),
     (23, &[("server/src/sync/delta.rs", "any_cut_and_any_coalescing_give_the_full_view")]),
-    (24, &[("server/src/watch/stream.rs", "who_reads_nothing_holds_up_nobody_and_is_told_to_list_anew")]),
-    (25, &[("server/src/watch/stream.rs", "bookmarks_come_after_what_they_cover_and_the_last_write_wakes")]),
+    (24, &[("server/src/api/watch/stream.rs", "stalled_watcher_expires_without_blocking_others")]),
+    (25, &[("server/src/api/watch/stream.rs", "delivers_last_write_immediately_and_bookmarks_after_events")]),
     (
         26,
         &[
-            (
-                "server/src/storage/tests/crash.rs",
-                "a_crash_at_any_moment_leaves_a_prefix_with_all_that_was_acknowledged",
-            ),
-            ("server/tests/it/three_servers.rs", "all_are_killed_at_once_and_everything_acknowledged_is_there"),
+            ("server/src/storage/tests/crash.rs", "crash_preserves_acknowledged_prefix"),
+            ("server/tests/it/three_servers.rs", "acknowledged_writes_survive_killing_all_members"),
         ],
     ),
     (
         27,
         &[
-            ("server/src/storage/tests/logs.rs", "a_broken_disk_is_final"),
-            ("server/src/raft/tests.rs", "a_broken_disk_stops_the_member_and_no_write_is_acknowledged"),
+            ("server/src/storage/tests/logs.rs", "write_failure_is_permanent"),
+            ("server/src/raft/tests.rs", "disk_failure_stops_member_without_acknowledging_write"),
         ],
     ),
     (
         28,
         &[
-            ("server/src/machine/members.rs", "an_id_is_given_once_and_a_name_to_one_at_a_time"),
-            ("server/tests/it/three_servers.rs", "a_member_that_lost_its_disk_gets_everything_back_before_it_votes"),
-            ("cli/tests/it/members.rs", "a_server_joins_reads_votes_and_leaves_for_good"),
+            ("server/machine/src/members.rs", "rejects_reused_id_and_duplicate_name"),
+            ("server/tests/it/three_servers.rs", "wiped_member_recovers_data_before_voting"),
+            ("cli/tests/it/members.rs", "server_joins_is_promoted_and_is_removed_permanently"),
         ],
     ),
-    (29, &[("server/src/machine/tests/nodes.rs", "only_the_observed_lease_expires")]),
+    (29, &[("server/machine/src/tests/nodes.rs", "expires_only_observed_lease_epoch")]),
     (
         30,
         &[
-            ("cli/tests/it/client.rs", "an_outcome_that_nobody_knows_ends_with_three"),
-            ("server/src/raft/tests.rs", "only_what_was_never_sent_is_certainly_not_proposed"),
+            ("cli/tests/it/client.rs", "unknown_outcome_exits_with_code_3"),
+            ("server/src/raft/tests.rs", "only_unsent_writes_are_reported_as_not_proposed"),
         ],
     ),
 ];
 
 #[test]
 fn every_mistake_has_existing_tests() {
-    let top = crate::root();
-    let own = std::fs::read_to_string(top.join("proto/testkit/tests/tidy/mistakes.rs")).unwrap();
-    let listed = own.lines().filter(|line| line.starts_with("//! | ") && !line.starts_with("//! | #")).count();
-    let numbers: Vec<usize> = SHOWN_BY.iter().map(|(number, _)| *number).collect();
-    assert_eq!(numbers, (1..=listed).collect::<Vec<_>>());
-    let mut absent = Vec::new();
-    for (number, tests) in SHOWN_BY {
+    let root = crate::root();
+    let source = std::fs::read_to_string(root.join("proto/testkit/tests/tidy/mistakes.rs")).unwrap();
+    let row_count = source.lines().filter(|line| line.starts_with("//! | ") && !line.starts_with("//! | #")).count();
+    let numbers: Vec<usize> = COVERING_TESTS.iter().map(|(number, _)| *number).collect();
+    assert_eq!(numbers, (1..=row_count).collect::<Vec<_>>());
+    let mut missing = Vec::new();
+    for (number, tests) in COVERING_TESTS {
         assert!(!tests.is_empty(), "{number} has no test");
         for (file, name) in *tests {
-            let text = std::fs::read_to_string(top.join(file)).unwrap_or_default();
+            let text = std::fs::read_to_string(root.join(file)).unwrap_or_default();
             let lines: Vec<&str> = text.lines().map(str::trim_start).collect();
             let declares = |line: &str| line.contains(&format!("fn {name}("));
-            let at = lines.iter().position(|line| declares(line));
-            let is_test = at.is_some_and(|at| lines[at.saturating_sub(3)..at].iter().any(|line| line.contains("test")));
+            let index = lines.iter().position(|line| declares(line));
+            let is_test = index
+                .is_some_and(|index| lines[index.saturating_sub(3)..index].iter().any(|line| line.contains("test")));
             if !is_test {
-                absent.push(format!("{number}: {file} has no test {name}"));
+                missing.push(format!("{number}: {file} has no test {name}"));
             }
         }
     }
-    assert!(absent.is_empty(), "{absent:#?}");
+    assert!(missing.is_empty(), "{missing:#?}");
 }

@@ -20,7 +20,7 @@ struct Checkout {
     server: Child,
 }
 
-fn succeed(command: &mut Command) -> String {
+fn run_checked(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
@@ -32,29 +32,29 @@ impl Checkout {
         let mut server = Command::new("python3");
         server.args(["-m", "http.server", "--bind", "127.0.0.1", &port.to_string()]).current_dir(&dir);
         let server = server.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let this = Self { dir, channel: format!("http://127.0.0.1:{port}/channel"), server };
+        let checkout = Self { dir, channel: format!("http://127.0.0.1:{port}/channel"), server };
 
-        this.write("Cargo.lock", "name = \"librocksdb-sys\"\nversion = \"0.1.0+9.9.9\"\n");
+        checkout.write("Cargo.lock", "name = \"librocksdb-sys\"\nversion = \"0.1.0+9.9.9\"\n");
         let scripts = crate::root().join("deploy/build");
-        fs::create_dir_all(this.path("deploy")).unwrap();
-        succeed(Command::new("cp").arg("-r").arg(&scripts).arg(this.path("deploy")));
+        fs::create_dir_all(checkout.path("deploy")).unwrap();
+        run_checked(Command::new("cp").arg("-r").arg(&scripts).arg(checkout.path("deploy")));
         // The real cache's conda client, so that it is downloaded only once.
-        let client = PathBuf::from(succeed(Command::new(scripts.join("venv.sh")).arg("conda-client")));
-        fs::create_dir_all(this.path("cache")).unwrap();
-        symlink(client.ancestors().nth(2).unwrap(), this.path("cache/conda-client")).unwrap();
-        this.write(&format!("{}/librocksdb.a", succeed(this.rocksdb_sh().arg("print-dir"))), "");
+        let client = PathBuf::from(run_checked(Command::new(scripts.join("venv.sh")).arg("conda-client")));
+        fs::create_dir_all(checkout.path("cache")).unwrap();
+        symlink(client.ancestors().nth(2).unwrap(), checkout.path("cache/conda-client")).unwrap();
+        checkout.write(&format!("{}/librocksdb.a", run_checked(checkout.rocksdb_sh().arg("print-dir"))), "");
 
-        let sha256 = this.publish_package("genuine");
+        let sha256 = checkout.publish_package("genuine");
         let record = json!({"name": "rocksdb", "version": "9.9.9", "build": "0", "build_number": 0, "sha256": sha256});
         let index = json!({"info": {"subdir": PLATFORM}, "packages": {PACKAGE: record}});
-        this.write(&format!("channel/{PLATFORM}/repodata.json"), &index.to_string());
-        this.pin(&sha256);
+        checkout.write(&format!("channel/{PLATFORM}/repodata.json"), &index.to_string());
+        checkout.pin(&sha256);
         let deadline = Instant::now() + Duration::from_secs(60);
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             assert!(Instant::now() < deadline, "the channel's server did not start");
             std::thread::sleep(Duration::from_millis(20));
         }
-        this
+        checkout
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -78,8 +78,10 @@ impl Checkout {
         let file = self.path(&format!("channel/{PLATFORM}/{PACKAGE}"));
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         let mut pack = Command::new("python3");
-        succeed(pack.args(["-m", "tarfile", "-c"]).arg(&file).args(["info", "lib"]).current_dir(self.path("package")));
-        succeed(Command::new("sha256sum").arg(file))[..64].to_owned()
+        run_checked(
+            pack.args(["-m", "tarfile", "-c"]).arg(&file).args(["info", "lib"]).current_dir(self.path("package")),
+        );
+        run_checked(Command::new("sha256sum").arg(file))[..64].to_owned()
     }
 
     fn rocksdb_sh(&self) -> Command {
@@ -116,17 +118,17 @@ impl Drop for Checkout {
 #[test]
 fn development_uses_prebuilt_library_and_release_uses_source_build() {
     let checkout = Checkout::new();
-    succeed(&mut checkout.rocksdb_sh());
+    run_checked(&mut checkout.rocksdb_sh());
     let lib = checkout.path("cache/conda/rocksdb-9.9.9/lib");
     assert_eq!(fs::read_to_string(lib.join("librocksdb.so")).unwrap(), "genuine");
     fs::remove_dir_all(checkout.path("channel")).unwrap();
-    succeed(&mut checkout.rocksdb_sh());
+    run_checked(&mut checkout.rocksdb_sh());
     let config = fs::read_to_string(checkout.path(".cargo/config.toml")).unwrap();
     assert!(config.contains(&format!("-rpath,{}", lib.display())), "the second run needs no channel: {config}");
 
-    let source = succeed(checkout.rocksdb_sh().arg("print-dir"));
+    let source = run_checked(checkout.rocksdb_sh().arg("print-dir"));
     let print = ["source", "printenv", "ROCKSDB_LIB_DIR", "ROCKSDB_STATIC", "RUSTFLAGS"];
-    assert_eq!(succeed(checkout.rocksdb_sh().args(print)), format!("{source}\n1"));
+    assert_eq!(run_checked(checkout.rocksdb_sh().args(print)), format!("{source}\n1"));
 }
 
 #[test]

@@ -3,11 +3,11 @@
 //! Invariant: removing a record takes out of the digest, indexes and pools exactly what adding it put in, because both
 //! directions use the same functions on the same record.
 
-use super::{SelectorPair, SessionHeader, Settings, SlicePlace, State};
+use super::{SelectorIndexKey, SessionHeader, Settings, SliceIndexKey, State};
 use crate::Encoded;
 use crate::allocate::Pool;
 use crate::derive;
-use crate::packed::{Packed, is_kept_whole};
+use crate::packed::{Packed, is_stored_decoded};
 use crate::ranges::{Cidrs, Ranges, Stack};
 use crate::reservations::{self, Host, Networks};
 use crate::slices;
@@ -44,11 +44,12 @@ impl State {
 
     /// Creates, replaces or (if `new` is `None`) removes an object, and returns the encodings of both versions. `old`
     /// must be the currently stored object.
-    pub(crate) fn replace(&mut self, key: &Key, (old, new): (Option<&ObjectRef>, Option<ObjectRef>)) -> Encoded {
-        if !is_indexed_alike(old, new.as_ref()) {
+    pub(crate) fn replace(&mut self, key: &Key, old: Option<&ObjectRef>, new: Option<ObjectRef>) -> Encoded {
+        if !has_same_service_spec(old, new.as_ref()) {
             let stack = self.stack();
-            let entries =
-                |object: Option<&ObjectRef>| object.map(|object| Entries::of(key, object, stack)).unwrap_or_default();
+            let entries = |object: Option<&ObjectRef>| {
+                object.map(|object| IndexEntries::for_object(key, object, stack)).unwrap_or_default()
+            };
             let (before, after) = (entries(old), entries(new.as_ref()));
             // Most changes do not affect the index entries.
             if before != after {
@@ -56,18 +57,20 @@ impl State {
                 self.index(key, after);
             }
         }
-        let encoded =
-            Encoded { old: old.map(|old| self.count_out(key, old)), new: new.as_ref().map(|new| self.count_in(new)) };
-        encoded.old.iter().for_each(|old| self.decoded.forget(old));
+        let encoded = Encoded {
+            old: old.map(|old| self.subtract_from_totals(key, old)),
+            new: new.as_ref().map(|new| self.add_to_totals(new)),
+        };
+        encoded.old.iter().for_each(|old| self.decode_cache.remove(old));
         match (new, &encoded.new) {
-            (Some(new), _) if is_kept_whole(key.kind) => self.whole.insert_mut(key.clone(), new),
+            (Some(new), _) if is_stored_decoded(key.kind) => self.decoded_objects.insert_mut(key.clone(), new),
             (Some(new), Some(packed)) => {
-                self.decoded.keep(packed, &new);
-                self.packed.insert_mut(key.clone(), packed.clone());
+                self.decode_cache.insert(packed, &new);
+                self.packed_objects.insert_mut(key.clone(), packed.clone());
             }
             _ => {
-                self.whole.remove_mut(key);
-                self.packed.remove_mut(key);
+                self.decoded_objects.remove_mut(key);
+                self.packed_objects.remove_mut(key);
             }
         }
         encoded
@@ -103,14 +106,14 @@ impl State {
     pub(crate) fn set_member(&mut self, member: Member) -> bool {
         let changed = self.members.get(&member.id) != Some(&member);
         self.unindex_member(member.id);
-        self.reservations.insert(&server(&member), reservations::of_overlaps(&member.overlaps));
+        self.reservations.insert(&member_host(&member), reservations::overlap_networks(&member.overlaps));
         self.members.insert_mut(member.id, member);
         changed
     }
 
     fn unindex_member(&mut self, id: u64) {
         if let Some(member) = self.members.get(&id) {
-            self.reservations.remove(&server(member), reservations::of_overlaps(&member.overlaps));
+            self.reservations.remove(&member_host(member), reservations::overlap_networks(&member.overlaps));
         }
     }
 
@@ -123,9 +126,9 @@ impl State {
 
     /// Raises the machine version to at least `version`. Returns true if it changed.
     pub(crate) fn raise_machine_version(&mut self, version: u32) -> bool {
-        let rises = version > self.machine_version;
+        let is_raised = version > self.machine_version;
         self.machine_version = self.machine_version.max(version);
-        rises
+        is_raised
     }
 
     /// Sets the cluster's ID and ranges.
@@ -138,22 +141,22 @@ impl State {
             problems.push(Invalid::required("cluster_id", ""));
         }
         let cidrs = init.service_cidr.parse::<Cidrs>();
-        if let Err(bad) = cidrs {
-            problems.push(Invalid::invalid("service_cidr", &init.service_cidr, &bad.to_string()));
+        if let Err(error) = cidrs {
+            problems.push(Invalid::invalid("service_cidr", &init.service_cidr, &error.to_string()));
         }
         let port = |number: u32| u16::try_from(number).ok().filter(|port| *port > 0);
         let ports = port(init.node_port_first).zip(port(init.node_port_last)).filter(|(first, last)| first <= last);
         if ports.is_none() {
-            let shown = format!("{}-{}", init.node_port_first, init.node_port_last);
-            problems.push(Invalid::invalid("node_ports", &shown, "must be a range within 1-65535, like 30000-32767"));
+            let range = format!("{}-{}", init.node_port_first, init.node_port_last);
+            problems.push(Invalid::invalid("node_ports", &range, "must be a range within 1-65535, like 30000-32767"));
         }
         let (Ok(cidrs), Some(node_ports), true) = (cidrs, ports, problems.is_empty()) else {
             return Err(problems);
         };
         self.raise_machine_version(init.machine_version);
         self.addresses = Ranges::new(cidrs);
-        self.node_ports = Pool::of_ports(node_ports.0, node_ports.1);
-        let service_cidr = self.addresses.text();
+        self.node_ports = Pool::for_ports(node_ports.0, node_ports.1);
+        let service_cidr = self.addresses.cidr_string();
         self.settings = Arc::new(Settings { cluster_id: init.cluster_id.clone(), service_cidr, node_ports });
         Ok(())
     }
@@ -200,26 +203,26 @@ impl State {
 
     pub(crate) fn put_session_write(&mut self, id: (String, u64), outcome: Arc<Outcome>) {
         self.remove_session_write(&id);
-        self.digest.add(DIGEST_SESSION_WRITE, &write_digest(&id, &outcome));
+        self.digest.add(DIGEST_SESSION_WRITE, &session_write_bytes(&id, &outcome));
         self.session_writes.insert_mut(id, outcome);
     }
 
     pub(crate) fn remove_session_write(&mut self, id: &(String, u64)) {
         if let Some(old) = self.session_writes.get(id) {
-            self.digest.remove(DIGEST_SESSION_WRITE, &write_digest(id, old));
+            self.digest.remove(DIGEST_SESSION_WRITE, &session_write_bytes(id, old));
             self.session_writes.remove_mut(id);
         }
     }
 
     /// Releases NodePorts that are still in use. Only for injecting the bug [`Mutant::PortsNotLoaded`].
-    pub(crate) fn forget_ports(&mut self, ports: BTreeSet<u16>) {
+    pub(crate) fn release_ports_for_mutant(&mut self, ports: BTreeSet<u16>) {
         for port in ports {
             self.node_ports.release(port.into());
         }
     }
 
     /// Encodes an object and adds it to the digest and the total size.
-    fn count_in(&mut self, object: &Object) -> Packed {
+    fn add_to_totals(&mut self, object: &Object) -> Packed {
         let encoded = Packed::new(object);
         self.bytes += encoded.bytes().len() as u64;
         self.digest.add(DIGEST_OBJECT, encoded.bytes());
@@ -227,25 +230,25 @@ impl State {
     }
 
     /// Subtracts a stored object from the digest and the total size, and returns its encoding.
-    fn count_out(&mut self, key: &Key, object: &Object) -> Packed {
+    fn subtract_from_totals(&mut self, key: &Key, object: &Object) -> Packed {
         let encoded = self.packed(key).cloned().unwrap_or_else(|| Packed::new(object));
         self.bytes -= encoded.bytes().len() as u64;
         self.digest.remove(DIGEST_OBJECT, encoded.bytes());
         encoded
     }
 
-    fn index(&mut self, key: &Key, entries: Entries) {
+    fn index(&mut self, key: &Key, entries: IndexEntries) {
         if let Some(node) = entries.node {
             self.pods_by_node.insert_mut((node, key.clone()), ());
         }
         for address in entries.addresses {
             self.pods_by_address.insert_mut((address, key.clone()), ());
         }
-        if let Some(pair) = entries.selector {
-            self.services_by_selector.insert_mut(pair, ());
+        if let Some(selector_key) = entries.selector {
+            self.services_by_selector.insert_mut(selector_key, ());
         }
-        if let Some(place) = entries.slice {
-            self.slices_by_service.insert_mut(place, ());
+        if let Some(slice_key) = entries.slice {
+            self.slices_by_service.insert_mut(slice_key, ());
         }
         for address in entries.cluster_addresses {
             self.services_by_address.insert_mut((address, key.clone()), ());
@@ -261,18 +264,18 @@ impl State {
         }
     }
 
-    fn unindex(&mut self, key: &Key, entries: Entries) {
+    fn unindex(&mut self, key: &Key, entries: IndexEntries) {
         if let Some(node) = entries.node {
             self.pods_by_node.remove_mut(&(node, key.clone()));
         }
         for address in entries.addresses {
             self.pods_by_address.remove_mut(&(address, key.clone()));
         }
-        if let Some(pair) = entries.selector {
-            self.services_by_selector.remove_mut(&pair);
+        if let Some(selector_key) = entries.selector {
+            self.services_by_selector.remove_mut(&selector_key);
         }
-        if let Some(place) = entries.slice {
-            self.slices_by_service.remove_mut(&place);
+        if let Some(slice_key) = entries.slice {
+            self.slices_by_service.remove_mut(&slice_key);
         }
         for address in entries.cluster_addresses {
             self.services_by_address.remove_mut(&(address, key.clone()));
@@ -289,30 +292,30 @@ impl State {
 
 /// The index entries and pool allocations of one object.
 #[derive(Default, PartialEq, Eq)]
-struct Entries {
+struct IndexEntries {
     node: Option<String>,
     addresses: Vec<IpAddr>,
-    selector: Option<SelectorPair>,
-    slice: Option<SlicePlace>,
+    selector: Option<SelectorIndexKey>,
+    slice: Option<SliceIndexKey>,
     cluster_addresses: Vec<IpAddr>,
     node_ports: BTreeSet<u16>,
     networks: Networks,
 }
 
-impl Entries {
-    fn of(key: &Key, object: &Object, stack: Stack) -> Self {
+impl IndexEntries {
+    fn for_object(key: &Key, object: &Object, stack: Stack) -> Self {
         let mut entries = Self::default();
         if let Some(pod) = object.as_pod() {
             entries.node = derive::node_of(pod).map(str::to_owned);
             entries.addresses = derive::claimed_addresses(pod, stack);
         }
         if let Some(service) = object.as_service() {
-            entries.selector = selector_pair(key, service);
+            entries.selector = selector_index_key(key, service);
             entries.cluster_addresses = cluster_addresses(service);
             entries.node_ports = node_ports(service);
         }
         if let Some(node) = object.as_node() {
-            entries.networks = reservations::of_node(node);
+            entries.networks = reservations::node_networks(node);
         }
         if let Some(slice) = object.as_slice() {
             let service = slices::service_of(slice).unwrap_or_default().to_owned();
@@ -322,13 +325,13 @@ impl Entries {
     }
 }
 
-fn server(member: &Member) -> Host {
+fn member_host(member: &Member) -> Host {
     Host::Server(member.name.clone(), member.id)
 }
 
 /// Returns true if both objects are Services with equal specs, and so have the same index entries. Comparing the specs
 /// is cheaper than building the entries.
-fn is_indexed_alike(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bool {
+fn has_same_service_spec(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bool {
     let [old, new] = [old, new].map(|object| object.and_then(|object| object.as_service()));
     old.zip(new).is_some_and(|(old, new)| old.spec == new.spec)
 }
@@ -338,8 +341,8 @@ pub(crate) fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
     let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type != "ExternalName") else {
         return Vec::new();
     };
-    let listed = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));
-    listed.filter_map(|text| text.parse().ok()).collect()
+    let address_strings = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));
+    address_strings.filter_map(|text| text.parse().ok()).collect()
 }
 
 /// Returns the NodePorts that a Service holds. This is a set because two of its ports may share a NodePort.
@@ -353,17 +356,22 @@ pub(crate) fn node_ports(service: &Service) -> BTreeSet<u16> {
 
 /// Returns the index key for a Service's selector. Indexing the first label is enough, because every matching pod has
 /// that label.
-fn selector_pair(key: &Key, service: &Service) -> Option<SelectorPair> {
+fn selector_index_key(key: &Key, service: &Service) -> Option<SelectorIndexKey> {
     let spec = service.spec.as_ref().filter(|_| derive::is_derived(service))?;
     let (label, value) = spec.selector.first_key_value()?;
     Some((key.namespace.clone(), label.clone(), value.clone(), key.name.clone()))
 }
 
 pub(super) fn session_record(client: &str, header: SessionHeader) -> Session {
-    Session { client: client.to_owned(), last_used: header.last_used, writes: Vec::new(), forgotten: header.forgotten }
+    Session {
+        client: client.to_owned(),
+        last_used: header.last_used,
+        writes: Vec::new(),
+        forgotten: header.evicted_through,
+    }
 }
 
-fn write_digest(id: &(String, u64), outcome: &Outcome) -> Vec<u8> {
+fn session_write_bytes(id: &(String, u64), outcome: &Outcome) -> Vec<u8> {
     let write = SessionWrite { sequence: id.1, outcome: Some(outcome.clone()) };
     Session { client: id.0.clone(), last_used: 0, writes: vec![write], forgotten: 0 }.encode_to_vec()
 }

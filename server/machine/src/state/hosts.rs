@@ -4,7 +4,7 @@ use super::State;
 use crate::derive::Rules;
 use crate::ranges::family_of;
 use crate::reservations::Reservation;
-use crate::version::HOST_NETWORKS;
+use crate::version::HOST_NETWORKS_VERSION;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Node};
 use std::net::IpAddr;
@@ -13,19 +13,19 @@ impl State {
     /// Returns the node with this name.
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&Node> {
-        self.whole.get(&Key::new(Kind::Node, "", name))?.as_node()
+        self.decoded_objects.get(&Key::new(Kind::Node, "", name))?.as_node()
     }
 
     /// Returns the rules by which endpoints are derived.
     #[must_use]
     pub fn rules(&self) -> Rules {
-        Rules { stack: self.stack(), host_ips: self.machine_version >= HOST_NETWORKS }
+        Rules { stack: self.stack(), host_ips: self.machine_version >= HOST_NETWORKS_VERSION }
     }
 
     /// Returns the host networks that prevent `address` from being allocated, widest first.
     pub fn reservations(&self, address: IpAddr) -> impl Iterator<Item = Reservation<'_>> {
-        let range = self.addresses.of(family_of(address)).and_then(|range| range.network());
-        let range = range.filter(|_| self.machine_version >= HOST_NETWORKS);
+        let range = self.addresses.pool(family_of(address)).and_then(|range| range.network());
+        let range = range.filter(|_| self.machine_version >= HOST_NETWORKS_VERSION);
         range.into_iter().flat_map(move |range| self.reservations.containing(range, address))
     }
 }

@@ -7,7 +7,7 @@
 mod change;
 mod hosts;
 
-use crate::packed::{Decoded, Held, Packed, is_kept_whole};
+use crate::packed::{DecodeCache, Packed, StoredObject, is_stored_decoded};
 use bytes::Bytes;
 use change::session_record;
 pub(super) use change::{cluster_addresses, node_ports};
@@ -48,7 +48,7 @@ pub(super) struct SessionHeader {
     /// The value of [`State::applied_entries`] at the session's last write.
     pub last_used: u64,
     /// The highest sequence number whose outcome was evicted.
-    pub forgotten: u64,
+    pub evicted_through: u64,
 }
 
 /// The replicated state of a cluster.
@@ -65,10 +65,10 @@ pub struct State {
     retired_members: Map<u64, ()>,
     leases: Map<String, LeaseEpoch>,
     /// Objects of the kinds that are stored decoded. See [`is_stored_decoded`].
-    whole: Map<Key, ObjectRef>,
+    decoded_objects: Map<Key, ObjectRef>,
     /// All other objects.
-    packed: Map<Key, Packed>,
-    decoded: Arc<Decoded>,
+    packed_objects: Map<Key, Packed>,
+    decode_cache: Arc<DecodeCache>,
     /// The total encoded size of all objects, in bytes.
     bytes: u64,
     access: Map<String, Arc<AccessRecord>>,
@@ -79,20 +79,20 @@ pub struct State {
     session_order: Map<(u64, String), ()>,
     pods_by_node: Map<(String, Key), ()>,
     pods_by_address: Map<(IpAddr, Key), ()>,
-    services_by_selector: Map<SelectorPair, ()>,
+    services_by_selector: Map<SelectorIndexKey, ()>,
     services_by_address: Map<(IpAddr, Key), ()>,
     /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
-    slices_by_service: Map<SlicePlace, ()>,
+    slices_by_service: Map<SliceIndexKey, ()>,
     reservations: Reservations,
     addresses: Ranges,
     node_ports: Pool,
 }
 
 /// An index key: namespace, first selector label, its value, and Service name.
-type SelectorPair = (String, String, String, String);
+type SelectorIndexKey = (String, String, String, String);
 
 /// An index key: namespace, Service name and EndpointSlice name.
-type SlicePlace = (String, String, String);
+type SliceIndexKey = (String, String, String);
 
 impl Default for State {
     fn default() -> Self {
@@ -106,9 +106,9 @@ impl Default for State {
             members: Map::new_sync(),
             retired_members: Map::new_sync(),
             leases: Map::new_sync(),
-            whole: Map::new_sync(),
-            packed: Map::new_sync(),
-            decoded: Arc::default(),
+            decoded_objects: Map::new_sync(),
+            packed_objects: Map::new_sync(),
+            decode_cache: Arc::default(),
             bytes: 0,
             access: Map::new_sync(),
             sessions: Map::new_sync(),
@@ -162,7 +162,7 @@ impl State {
     /// Returns the number of objects.
     #[must_use]
     pub fn count(&self) -> usize {
-        self.whole.size() + self.packed.size()
+        self.decoded_objects.size() + self.packed_objects.size()
     }
 
     /// Returns the total encoded size of all objects, in bytes.
@@ -174,36 +174,36 @@ impl State {
     /// Returns an object, decoding it if it is stored encoded and not cached.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<ObjectRef> {
-        match is_kept_whole(key.kind) {
-            true => self.whole.get(key).cloned(),
-            false => self.packed(key).map(|packed| self.decoded.object(packed)),
+        match is_stored_decoded(key.kind) {
+            true => self.decoded_objects.get(key).cloned(),
+            false => self.packed(key).map(|packed| self.decode_cache.get_or_decode(packed)),
         }
     }
 
     /// Returns a reference to a Node or Namespace. Must not be called for other kinds, which are stored encoded.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<&ObjectRef> {
-        debug_assert!(is_kept_whole(key.kind), "{key} is not kept decoded");
-        self.whole.get(key)
+        debug_assert!(is_stored_decoded(key.kind), "{key} is not kept decoded");
+        self.decoded_objects.get(key)
     }
 
     /// Returns an encoded object, or `None` if it does not exist or is stored decoded.
     #[must_use]
     pub fn packed(&self, key: &Key) -> Option<&Packed> {
-        self.packed.get(key)
+        self.packed_objects.get(key)
     }
 
     /// Returns an object in its stored form.
-    pub(super) fn held(&self, key: &Key) -> Option<Held<'_>> {
-        self.whole.get(key).map(Held::Whole).or_else(|| self.packed(key).map(Held::Packed))
+    pub(super) fn get_stored(&self, key: &Key) -> Option<StoredObject<'_>> {
+        self.decoded_objects.get(key).map(StoredObject::Whole).or_else(|| self.packed(key).map(StoredObject::Packed))
     }
 
     /// Decodes `encoded`. Uses the decode cache if it is the current version of the object `key`, as it usually is.
     #[must_use]
-    pub fn decoded(&self, key: Option<&ObjectKey>, encoded: &Bytes) -> ObjectRef {
-        let newest = key.map(Key::from_wire).and_then(|key| self.packed(&key));
-        match newest.filter(|newest| newest.bytes() == encoded) {
-            Some(newest) => self.decoded.object(newest),
+    pub fn decode_cached(&self, key: Option<&ObjectKey>, encoded: &Bytes) -> ObjectRef {
+        let current = key.map(Key::from_wire).and_then(|key| self.packed(&key));
+        match current.filter(|current| current.bytes() == encoded) {
+            Some(current) => self.decode_cache.get_or_decode(current),
             None => Arc::new(Object::decode(encoded.clone()).unwrap_or_default()),
         }
     }
@@ -211,46 +211,46 @@ impl State {
     /// Returns true if the object exists.
     #[must_use]
     pub fn has(&self, key: &Key) -> bool {
-        self.whole.contains_key(key) || self.packed.contains_key(key)
+        self.decoded_objects.contains_key(key) || self.packed_objects.contains_key(key)
     }
 
     /// Returns the objects of a kind, ordered by namespace and name. An empty `namespace` selects all namespaces.
     pub fn list<'a>(&'a self, kind: Kind, namespace: &str) -> impl Iterator<Item = ObjectRef> + 'a {
-        self.held_after(kind, namespace, None).map(|(_, held)| held.object())
+        self.list_stored_after(kind, namespace, None).map(|(_, stored)| stored.object())
     }
 
     /// Like [`Self::list`], but starts after the key `after` and returns the objects in their stored form.
-    pub fn held_after<'a>(
+    pub fn list_stored_after<'a>(
         &'a self,
         kind: Kind,
         namespace: &str,
         after: Option<&Key>,
-    ) -> impl Iterator<Item = (&'a Key, Held<'a>)> + use<'a> {
-        let place = (kind, namespace, after);
-        let packed = range(&self.packed, place).map(|(key, packed)| (key, Held::Packed(packed)));
-        range(&self.whole, place).map(|(key, object)| (key, Held::Whole(object))).chain(packed)
+    ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
+        let query = (kind, namespace, after);
+        let packed = scan(&self.packed_objects, query).map(|(key, packed)| (key, StoredObject::Packed(packed)));
+        scan(&self.decoded_objects, query).map(|(key, object)| (key, StoredObject::Whole(object))).chain(packed)
     }
 
     /// Returns all nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> + '_ {
-        range(&self.whole, (Kind::Node, "", None)).filter_map(|(_, object)| object.as_node())
+        scan(&self.decoded_objects, (Kind::Node, "", None)).filter_map(|(_, object)| object.as_node())
     }
 
     /// Returns the number of objects of a kind.
     #[must_use]
     pub fn count_of(&self, kind: Kind) -> usize {
-        let place = (kind, "", None);
-        range(&self.whole, place).count() + range(&self.packed, place).count()
+        let query = (kind, "", None);
+        scan(&self.decoded_objects, query).count() + scan(&self.packed_objects, query).count()
     }
 
     /// Returns a superset of the pods that match a Service's selector. Pods that cannot match are skipped without being
     /// decoded.
-    pub(super) fn pods_for(&self, service: &Service) -> Vec<ObjectRef> {
+    pub(super) fn candidate_pods(&self, service: &Service) -> Vec<ObjectRef> {
         let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
         let selector = service.spec.iter().flat_map(|spec| &spec.selector);
         let texts: Vec<&str> = selector.flat_map(|(label, value)| [label.as_str(), value]).collect();
-        let pods = self.held_after(Kind::Pod, namespace, None).map(|(_, pod)| pod);
-        pods.filter(|pod| pod.may_have(&texts)).map(|pod| pod.object()).collect()
+        let pods = self.list_stored_after(Kind::Pod, namespace, None).map(|(_, pod)| pod);
+        pods.filter(|pod| pod.may_contain(&texts)).map(|pod| pod.object()).collect()
     }
 
     /// Returns the pods that are bound to a node, whether or not that node exists.
@@ -259,7 +259,7 @@ impl State {
         let start = (node.clone(), Key::new(Kind::Unspecified, "", ""));
         self.pods_by_node
             .range(start..)
-            .take_while(move |((on, _), ())| *on == node)
+            .take_while(move |((pod_node, _), ())| *pod_node == node)
             .filter_map(|((_, key), ())| self.get(key))
     }
 
@@ -267,8 +267,8 @@ impl State {
     #[must_use]
     pub fn service_at(&self, address: IpAddr) -> Option<&Key> {
         let first = (address, Key::new(Kind::Unspecified, "", ""));
-        let ((at, service), ()) = self.services_by_address.range(first..).next()?;
-        (*at == address).then_some(service)
+        let ((indexed_address, service), ()) = self.services_by_address.range(first..).next()?;
+        (*indexed_address == address).then_some(service)
     }
 
     /// Returns all members, ordered by ID.
@@ -301,7 +301,7 @@ impl State {
 
     /// Returns true if no lease was written between `other` and this state. O(1).
     #[must_use]
-    pub fn has_leases_of(&self, other: &Self) -> bool {
+    pub fn has_same_leases(&self, other: &Self) -> bool {
         self.leases.ptr_eq(&other.leases)
     }
 
@@ -332,7 +332,7 @@ impl State {
     /// Returns the storage record of one cached outcome.
     #[must_use]
     pub fn session_write(&self, client: &str, sequence: u64) -> Option<SessionWrite> {
-        let outcome = self.remembered(client, sequence)?;
+        let outcome = self.cached_outcome(client, sequence)?;
         Some(SessionWrite { sequence, outcome: Some((**outcome).clone()) })
     }
 
@@ -394,14 +394,20 @@ impl State {
         };
         let mut found = BTreeSet::new();
         for (label, value) in &metadata.labels {
-            let start: SelectorPair = (metadata.namespace.clone(), label.clone(), value.clone(), String::new());
-            let same = |pair: &SelectorPair| pair.0 == start.0 && pair.1 == start.1 && pair.2 == start.2;
-            for (pair, ()) in self.services_by_selector.range(start.clone()..).take_while(|(pair, ())| same(pair)) {
-                let key = Key::new(Kind::Service, &pair.0, &pair.3);
+            let start: SelectorIndexKey = (metadata.namespace.clone(), label.clone(), value.clone(), String::new());
+            let has_same_prefix = |index_key: &SelectorIndexKey| {
+                index_key.0 == start.0 && index_key.1 == start.1 && index_key.2 == start.2
+            };
+            for (index_key, ()) in self
+                .services_by_selector
+                .range(start.clone()..)
+                .take_while(|(index_key, ())| has_same_prefix(index_key))
+            {
+                let key = Key::new(Kind::Service, &index_key.0, &index_key.3);
                 let service = self.get(&key);
                 let service = service.as_ref().and_then(|object| object.as_service());
                 if service.is_some_and(|service| derive::selects(service, pod)) {
-                    found.insert(pair.3.clone());
+                    found.insert(index_key.3.clone());
                 }
             }
         }
@@ -413,7 +419,7 @@ impl State {
         let start = (address, Key::new(Kind::Unspecified, "", ""));
         self.pods_by_address
             .range(start..)
-            .take_while(move |((at, _), ())| *at == address)
+            .take_while(move |((indexed_address, _), ())| *indexed_address == address)
             .filter_map(|((_, key), ())| self.get(key))
     }
 
@@ -424,9 +430,9 @@ impl State {
 
     /// Returns the keys of a Service's client-written EndpointSlices, ordered by name.
     pub(super) fn slice_keys_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = Key> + use<'_> {
-        let first: SlicePlace = (namespace.to_owned(), service.to_owned(), String::new());
+        let first: SliceIndexKey = (namespace.to_owned(), service.to_owned(), String::new());
         let found = self.slices_by_service.range(first.clone()..);
-        let found = found.take_while(move |(place, ())| place.0 == first.0 && place.1 == first.1);
+        let found = found.take_while(move |(index_key, ())| index_key.0 == first.0 && index_key.1 == first.1);
         found.map(|((namespace, _, name), ())| Key::new(Kind::EndpointSlice, namespace, name))
     }
 
@@ -439,8 +445,8 @@ impl State {
     pub(super) fn is_empty_namespace(&self, namespace: &str) -> bool {
         let namespaced = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced());
         namespaced.into_iter().all(|kind| {
-            let place = (kind, namespace, None);
-            range(&self.whole, place).next().is_none() && range(&self.packed, place).next().is_none()
+            let query = (kind, namespace, None);
+            scan(&self.decoded_objects, query).next().is_none() && scan(&self.packed_objects, query).next().is_none()
         })
     }
 
@@ -448,7 +454,7 @@ impl State {
         self.sessions.get(client).copied()
     }
 
-    pub(super) fn remembered(&self, client: &str, sequence: u64) -> Option<&Arc<Outcome>> {
+    pub(super) fn cached_outcome(&self, client: &str, sequence: u64) -> Option<&Arc<Outcome>> {
         self.session_writes.get(&(client.to_owned(), sequence))
     }
 
@@ -462,11 +468,11 @@ impl State {
     }
 
     /// Returns a client's cached outcomes, ordered by sequence number.
-    pub(super) fn writes_of<'a>(&'a self, client: &str) -> impl Iterator<Item = (u64, &'a Arc<Outcome>)> + 'a {
+    pub(super) fn cached_outcomes<'a>(&'a self, client: &str) -> impl Iterator<Item = (u64, &'a Arc<Outcome>)> + 'a {
         let client = client.to_owned();
         self.session_writes
             .range((client.clone(), 0)..)
-            .take_while(move |((of, _), _)| *of == client)
+            .take_while(move |((owner, _), _)| *owner == client)
             .map(|((_, sequence), outcome)| (*sequence, outcome))
     }
 
@@ -475,18 +481,18 @@ impl State {
     }
 
     pub(super) fn objects(&self) -> impl Iterator<Item = ObjectRef> + '_ {
-        self.whole.values().cloned().chain(self.packed.values().map(Packed::object))
+        self.decoded_objects.values().cloned().chain(self.packed_objects.values().map(Packed::decode))
     }
 
     /// Returns all objects in encoded form.
     pub(super) fn encoded_objects(&self) -> impl Iterator<Item = Packed> + '_ {
-        self.whole.values().map(|object| Packed::new(object)).chain(self.packed.values().cloned())
+        self.decoded_objects.values().map(|object| Packed::new(object)).chain(self.packed_objects.values().cloned())
     }
 }
 
 /// Returns the entries of `map` that have a given kind and namespace and come after a key. An empty namespace selects
 /// all namespaces.
-fn range<'a, T>(
+fn scan<'a, T>(
     map: &'a Map<Key, T>,
     (kind, namespace, after): (Kind, &str, Option<&Key>),
 ) -> impl Iterator<Item = (&'a Key, &'a T)> + use<'a, T> {
@@ -496,8 +502,8 @@ fn range<'a, T>(
         _ => Bound::Included(first),
     };
     let namespace = namespace.to_owned();
-    let is_there = move |key: &Key| key.kind == kind && (namespace.is_empty() || key.namespace == namespace);
-    map.range((start, Bound::Unbounded)).take_while(move |(key, _)| is_there(key))
+    let is_in_scope = move |key: &Key| key.kind == kind && (namespace.is_empty() || key.namespace == namespace);
+    map.range((start, Bound::Unbounded)).take_while(move |(key, _)| is_in_scope(key))
 }
 
 #[cfg(any(test, feature = "fixtures"))]
@@ -505,13 +511,13 @@ mod fixtures {
     impl super::State {
         /// Lists all index entries, for comparison with a rebuilt state.
         pub(crate) fn indexes(&self) -> Vec<String> {
-            let pods = self.pods_by_node.keys().map(|at| format!("{at:?}"));
-            let addresses = self.pods_by_address.keys().map(|at| format!("{at:?}"));
-            let selectors = self.services_by_selector.keys().map(|at| format!("{at:?}"));
-            let services = self.services_by_address.keys().map(|at| format!("{at:?}"));
-            let sessions = self.session_order.keys().map(|at| format!("{at:?}"));
-            let slices = self.slices_by_service.keys().map(|at| format!("{at:?}"));
-            let others = sessions.chain(slices).chain([self.reservations.listed()]);
+            let pods = self.pods_by_node.keys().map(|key| format!("{key:?}"));
+            let addresses = self.pods_by_address.keys().map(|key| format!("{key:?}"));
+            let selectors = self.services_by_selector.keys().map(|key| format!("{key:?}"));
+            let services = self.services_by_address.keys().map(|key| format!("{key:?}"));
+            let sessions = self.session_order.keys().map(|key| format!("{key:?}"));
+            let slices = self.slices_by_service.keys().map(|key| format!("{key:?}"));
+            let others = sessions.chain(slices).chain([self.reservations.dump()]);
             pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
         }
     }

@@ -3,11 +3,11 @@
 use super::*;
 use fairlead_proto::v1::Endpoint;
 
-fn one_port(name: &str, target: Option<IntOrString>, protocol: &str) -> ServicePort {
+fn service_port(name: &str, target: Option<IntOrString>, protocol: &str) -> ServicePort {
     ServicePort { target_port: target, protocol: protocol.into(), ..port(name, 80) }
 }
 
-fn record(name: &str, addresses: &[&str]) -> Endpoints {
+fn manual_endpoints(name: &str, addresses: &[&str]) -> Endpoints {
     let endpoint =
         |address: &&str| Endpoint { address: (*address).into(), ready: true, serving: true, ..Endpoint::default() };
     Endpoints {
@@ -20,15 +20,15 @@ fn record(name: &str, addresses: &[&str]) -> Endpoints {
 #[test]
 fn pod_and_endpoints_change_in_one_entry() {
     let mut world = World::new();
-    let made = world.run(create_command(service("web")));
-    let kinds: Vec<Kind> = made.changes.iter().map(|change| change.key.kind).collect();
+    let created = world.run(create_command(service("web")));
+    let kinds: Vec<Kind> = created.changes.iter().map(|change| change.key.kind).collect();
     assert_eq!(kinds, [Kind::Service, Kind::Endpoints], "a Service without pods has an empty Endpoints object");
-    let made = world.run(create_command(pod("p", "web", "10.1.0.1")));
-    let kinds: Vec<Kind> = made.changes.iter().map(|change| change.key.kind).collect();
+    let created = world.run(create_command(pod("p", "web", "10.1.0.1")));
+    let kinds: Vec<Kind> = created.changes.iter().map(|change| change.key.kind).collect();
     assert_eq!(kinds, [Kind::Pod, Kind::Endpoints]);
     assert_eq!(world.endpoints("web"), ["10.1.0.1:80/TCP"]);
-    let gone = world.run(delete_command(Kind::Pod, "p"));
-    assert_eq!(gone.changes.len(), 2);
+    let deleted = world.run(delete_command(Kind::Pod, "p"));
+    assert_eq!(deleted.changes.len(), 2);
     assert!(world.endpoints("web").is_empty());
 }
 
@@ -38,23 +38,23 @@ fn endpoints_are_written_in_key_order() {
     for name in ["c", "a", "b"] {
         world.create(service_with(name, |spec| spec.selector = labels(&[("tier", "all")])));
     }
-    let mut it = pod("p", "x", "10.1.0.1");
-    it.metadata.as_mut().unwrap().labels = labels(&[("tier", "all")]);
-    let made = world.run(create_command(it));
-    let names: Vec<&str> = made.changes.iter().map(|change| change.key.name.as_str()).collect();
+    let mut new_pod = pod("p", "x", "10.1.0.1");
+    new_pod.metadata.as_mut().unwrap().labels = labels(&[("tier", "all")]);
+    let created = world.run(create_command(new_pod));
+    let names: Vec<&str> = created.changes.iter().map(|change| change.key.name.as_str()).collect();
     assert_eq!(names, ["p", "a", "b", "c"]);
 }
 
 #[test]
 fn endpoint_eligibility_and_readiness() {
-    let check = |change: &dyn Fn(&mut Pod), publish: bool, expect: &[&str]| {
+    let check = |change: &dyn Fn(&mut Pod), publish: bool, expected: &[&str]| {
         let mut world = World::new();
         world.create(service_with("web", |spec| spec.publish_not_ready_addresses = publish));
         world.node_up("n1", "192.168.0.1");
-        let mut it = pod("p", "web", "10.1.0.1");
-        change(&mut it);
-        world.create(it);
-        assert_eq!(world.endpoints("web"), expect);
+        let mut new_pod = pod("p", "web", "10.1.0.1");
+        change(&mut new_pod);
+        world.create(new_pod);
+        assert_eq!(world.endpoints("web"), expected);
     };
     let ready = &["10.1.0.1:80/TCP"][..];
     let not_ready = &["!10.1.0.1:80/TCP"][..];
@@ -81,9 +81,9 @@ fn ignores_pods_in_other_namespaces() {
     let mut world = World::new();
     world.create(namespace("other"));
     world.create(service("web"));
-    let mut it = pod("p", "web", "10.1.0.1");
-    it.metadata.as_mut().unwrap().namespace = "other".into();
-    world.create(it);
+    let mut new_pod = pod("p", "web", "10.1.0.1");
+    new_pod.metadata.as_mut().unwrap().namespace = "other".into();
+    world.create(new_pod);
     assert!(world.endpoints("web").is_empty());
 }
 
@@ -91,9 +91,9 @@ fn ignores_pods_in_other_namespaces() {
 fn terminating_pod_is_serving_but_not_ready() {
     let mut world = World::new();
     world.create(service("web"));
-    let mut it = pod("p", "web", "10.1.0.1");
-    it.metadata.as_mut().unwrap().finalizers = vec!["example.com/hold".into()];
-    world.create(it);
+    let mut new_pod = pod("p", "web", "10.1.0.1");
+    new_pod.metadata.as_mut().unwrap().finalizers = vec!["example.com/hold".into()];
+    world.create(new_pod);
     assert_eq!(world.delete(Kind::Pod, "p"), WriteEffect::Terminating);
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"]);
     let object = world.get(Kind::Endpoints, "web").unwrap();
@@ -104,14 +104,14 @@ fn terminating_pod_is_serving_but_not_ready() {
 fn pods_on_draining_node_are_terminating() {
     let mut world = World::new();
     world.create(service("web"));
-    let up = world.node_up("n1", "192.168.0.1");
-    let node = (*up.object.expect("the node")).clone();
-    let on = |name: &str, address: &str| {
-        let mut it = pod(name, "web", address);
-        it.spec.as_mut().unwrap().node_name = "n1".into();
-        it
+    let applied = world.node_up("n1", "192.168.0.1");
+    let node = (*applied.object.expect("the node")).clone();
+    let pod_on_node = |name: &str, address: &str| {
+        let mut new_pod = pod(name, "web", address);
+        new_pod.spec.as_mut().unwrap().node_name = "n1".into();
+        new_pod
     };
-    world.create(on("p", "10.1.0.1"));
+    world.create(pod_on_node("p", "10.1.0.1"));
     assert_eq!(world.endpoints("web"), ["10.1.0.1:80/TCP"]);
     let drained = change_metadata(&Arc::new(node.clone()), |metadata| {
         metadata.annotations = labels(&[("fairlead.io/drain", "true")]);
@@ -119,7 +119,7 @@ fn pods_on_draining_node_are_terminating() {
     world.update(drained);
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"]);
     // This also applies to new pods, and persists when the agent reconnects.
-    world.create(on("q", "10.1.0.2"));
+    world.create(pod_on_node("q", "10.1.0.2"));
     world.node_up("n1", "192.168.0.1");
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP", "!~10.1.0.2:80/TCP"]);
     world.update(change_metadata(&Arc::new(node), |_| {}));
@@ -128,11 +128,11 @@ fn pods_on_draining_node_are_terminating() {
 
 #[test]
 fn resolves_target_ports() {
-    let check = |target: ServicePort, expect: &str| {
+    let check = |target: ServicePort, expected: &str| {
         let mut world = World::new();
         world.create(service_with("web", |spec| spec.ports = vec![target]));
-        let mut it = pod("p", "web", "10.1.0.1");
-        let spec = it.spec.as_mut().unwrap();
+        let mut new_pod = pod("p", "web", "10.1.0.1");
+        let spec = new_pod.spec.as_mut().unwrap();
         spec.containers[0].ports = vec![container_port("http", 8080, ""), container_port("dns", 5353, "UDP")];
         let init = |name: &str, policy: &str| Container {
             restart_policy: policy.into(),
@@ -140,29 +140,31 @@ fn resolves_target_ports() {
             ..Container::default()
         };
         spec.init_containers = vec![init("once", ""), init("side", "Always")];
-        world.create(it);
-        assert_eq!(world.endpoints("web"), [format!("10.1.0.1:{expect}")]);
+        world.create(new_pod);
+        assert_eq!(world.endpoints("web"), [format!("10.1.0.1:{expected}")]);
     };
-    check(one_port("", None, "TCP"), "80/TCP");
-    check(one_port("", None, ""), "80/TCP");
-    check(one_port("", by_number(0), "TCP"), "80/TCP");
-    check(one_port("", by_number(8081), "SCTP"), "8081/SCTP");
-    check(one_port("", by_name("http"), "TCP"), "8080/TCP");
-    check(one_port("", by_name("dns"), "UDP"), "5353/UDP");
-    check(one_port("", by_name("dns"), "TCP"), "");
-    check(one_port("", by_name("missing"), "TCP"), "");
-    check(one_port("", by_name("side"), "TCP"), "9000/TCP");
-    check(one_port("", by_name("once"), "TCP"), "");
+    check(service_port("", None, "TCP"), "80/TCP");
+    check(service_port("", None, ""), "80/TCP");
+    check(service_port("", by_number(0), "TCP"), "80/TCP");
+    check(service_port("", by_number(8081), "SCTP"), "8081/SCTP");
+    check(service_port("", by_name("http"), "TCP"), "8080/TCP");
+    check(service_port("", by_name("dns"), "UDP"), "5353/UDP");
+    check(service_port("", by_name("dns"), "TCP"), "");
+    check(service_port("", by_name("missing"), "TCP"), "");
+    check(service_port("", by_name("side"), "TCP"), "9000/TCP");
+    check(service_port("", by_name("once"), "TCP"), "");
 }
 
 #[test]
 fn resolves_named_ports_per_pod() {
     let mut world = World::new();
-    world.create(service_with("web", |spec| spec.ports = vec![one_port("a", by_name("http"), "TCP"), port("b", 81)]));
+    world.create(service_with("web", |spec| {
+        spec.ports = vec![service_port("a", by_name("http"), "TCP"), port("b", 81)]
+    }));
     for (name, address, number) in [("p1", "10.1.0.1", 8080), ("p2", "10.1.0.2", 9090)] {
-        let mut it = pod(name, "web", address);
-        it.spec.as_mut().unwrap().containers[0].ports = vec![container_port("http", number, "TCP")];
-        world.create(it);
+        let mut new_pod = pod(name, "web", address);
+        new_pod.spec.as_mut().unwrap().containers[0].ports = vec![container_port("http", number, "TCP")];
+        world.create(new_pod);
     }
     world.create(pod("p3", "web", "10.1.0.3"));
     assert_eq!(world.endpoints("web"), ["10.1.0.1:8080/TCP,81/TCP", "10.1.0.2:9090/TCP,81/TCP", "10.1.0.3:81/TCP"]);
@@ -172,22 +174,22 @@ fn resolves_named_ports_per_pod() {
 fn uses_host_port_at_node_address() {
     let mut world = World::new();
     world.create(service_with("web", |spec| {
-        spec.ports = vec![one_port("a", by_name("http"), "TCP"), one_port("b", by_number(8081), "TCP")]
+        spec.ports = vec![service_port("a", by_name("http"), "TCP"), service_port("b", by_number(8081), "TCP")]
     }));
     world.node_up("n1", "192.168.0.1");
     let published = ContainerPort { host_port: 18_080, ..container_port("http", 8080, "TCP") };
-    let make = |name: &str, address: &str, host_network: bool| {
-        let mut it = pod_on("n1", name, "web", address);
-        let spec = it.spec.as_mut().unwrap();
+    let make_pod = |name: &str, address: &str, host_network: bool| {
+        let mut new_pod = pod_on("n1", name, "web", address);
+        let spec = new_pod.spec.as_mut().unwrap();
         spec.host_network = host_network;
         spec.containers[0].ports = vec![published.clone()];
-        it
+        new_pod
     };
-    world.create(make("at-node", "192.168.0.1", false));
-    world.create(make("host-network", "192.168.0.1", true));
-    world.create(make("routed", "10.1.0.1", false));
-    let expect = ["10.1.0.1:8080/TCP,8081/TCP", "192.168.0.1:18080/TCP,8081/TCP", "192.168.0.1:8080/TCP,8081/TCP"];
-    assert_eq!(world.endpoints("web"), expect, "both pods at the same address are listed");
+    world.create(make_pod("at-node", "192.168.0.1", false));
+    world.create(make_pod("host-network", "192.168.0.1", true));
+    world.create(make_pod("routed", "10.1.0.1", false));
+    let expected = ["10.1.0.1:8080/TCP,8081/TCP", "192.168.0.1:18080/TCP,8081/TCP", "192.168.0.1:8080/TCP,8081/TCP"];
+    assert_eq!(world.endpoints("web"), expected, "both pods at the same address are listed");
 }
 
 #[test]
@@ -195,10 +197,10 @@ fn endpoint_has_node_hostname_and_zone() {
     let mut world = World::new();
     world.create(service("web"));
     world.node_up("n1", "192.168.0.1");
-    let mut it = pod_on("n1", "p", "web", "10.1.0.1");
-    it.spec.as_mut().unwrap().hostname = "db-0".into();
-    it.spec.as_mut().unwrap().subdomain = "web".into();
-    world.create(it);
+    let mut new_pod = pod_on("n1", "p", "web", "10.1.0.1");
+    new_pod.spec.as_mut().unwrap().hostname = "db-0".into();
+    new_pod.spec.as_mut().unwrap().subdomain = "web".into();
+    world.create(new_pod);
     let endpoint =
         |world: &World| world.get(Kind::Endpoints, "web").unwrap().as_endpoints().unwrap().endpoints[0].clone();
     let found = endpoint(&world);
@@ -219,9 +221,9 @@ fn endpoint_has_node_hostname_and_zone() {
 #[test]
 fn derived_endpoints_inherit_service_labels() {
     let mut world = World::new();
-    let mut it = service_with("web", |spec| spec.cluster_ip = "None".into());
-    it.metadata.as_mut().unwrap().labels = labels(&[("team", "a")]);
-    world.create(it);
+    let mut headless = service_with("web", |spec| spec.cluster_ip = "None".into());
+    headless.metadata.as_mut().unwrap().labels = labels(&[("team", "a")]);
+    world.create(headless);
     let object = world.get(Kind::Endpoints, "web").unwrap();
     assert_eq!(object.metadata().labels, labels(&[("service.kubernetes.io/headless", ""), ("team", "a")]));
     let uid = object.metadata().uid.clone();
@@ -261,16 +263,19 @@ fn service_label_change_preserves_endpoints() {
 fn rejects_writes_to_derived_endpoints() {
     let mut world = World::new();
     world.create(service("web"));
-    let why = "endpoints \"web\" is forbidden: they are derived from the selector of service \"web\": change its pods or its selector instead";
-    assert_eq!(world.refused(update_command(record("web", &["10.9.9.9"]))), (Code::Forbidden, why.into()));
-    assert_eq!(world.refused(delete_command(Kind::Endpoints, "web")), (Code::Forbidden, why.into()));
+    let expected = "endpoints \"web\" is forbidden: they are derived from the selector of service \"web\": change its pods or its selector instead";
+    assert_eq!(
+        world.expect_rejection(update_command(manual_endpoints("web", &["10.9.9.9"]))),
+        (Code::Forbidden, expected.into())
+    );
+    assert_eq!(world.expect_rejection(delete_command(Kind::Endpoints, "web")), (Code::Forbidden, expected.into()));
 }
 
 #[test]
 fn manual_endpoints_lifecycle() {
     let mut world = World::new();
     // Endpoints can be written before their Service exists.
-    let mut first = record("db", &["10.9.0.1"]);
+    let mut first = manual_endpoints("db", &["10.9.0.1"]);
     first.derived = true;
     world.create(first);
     assert!(
@@ -279,7 +284,7 @@ fn manual_endpoints_lifecycle() {
     );
     world.create(service_with("db", |spec| spec.selector.clear()));
     assert_eq!(world.endpoints("db"), ["10.9.0.1:"]);
-    world.update(record("db", &["10.9.0.2"]));
+    world.update(manual_endpoints("db", &["10.9.0.2"]));
     // Adding a selector makes the Endpoints derived. Removing it leaves the last version to the user.
     world.create(pod("p", "db", "10.1.0.1"));
     world.update(service("db"));
@@ -288,12 +293,12 @@ fn manual_endpoints_lifecycle() {
     assert_eq!(world.endpoints("db"), ["10.1.0.1:80/TCP"]);
     world.delete(Kind::Pod, "p");
     assert_eq!(world.endpoints("db"), ["10.1.0.1:80/TCP"]);
-    world.update(record("db", &["10.9.0.3"]));
+    world.update(manual_endpoints("db", &["10.9.0.3"]));
     assert_eq!(world.delete(Kind::Endpoints, "db"), WriteEffect::Deleted);
-    world.create(record("db", &["10.9.0.4"]));
+    world.create(manual_endpoints("db", &["10.9.0.4"]));
     // Deleting the Service also deletes its Endpoints.
-    let gone = world.run(delete_command(Kind::Service, "db"));
-    assert_eq!(gone.changes.len(), 2);
+    let deleted = world.run(delete_command(Kind::Service, "db"));
+    assert_eq!(deleted.changes.len(), 2);
     assert_eq!(world.get(Kind::Endpoints, "db"), None);
 }
 

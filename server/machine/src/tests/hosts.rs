@@ -21,33 +21,33 @@ fn with_conditions(states: &[(&str, HostConditionState)]) -> HostReport {
     HostReport { conditions: states.iter().map(condition).collect(), ..HostReport::default() }
 }
 
-fn raise(world: &mut World, version: u32) {
+fn raise_version(world: &mut World, version: u32) {
     world.run(command::Kind::SetMachineVersion(SetMachineVersion { version }));
 }
 
 /// Returns a cluster with node n1 at 192.168.0.1.
 fn cluster(ranges: &str, version: u32) -> World {
     let mut world = World::with_ranges(ranges, (30_000, 30_007));
-    raise(&mut world, version);
+    raise_version(&mut world, version);
     world.node_up("n1", "192.168.0.1");
     world
 }
 
-fn hello(world: &mut World, stream: &str, addresses: &[&str]) -> Applied {
+fn connect_node(world: &mut World, stream: &str, addresses: &[&str]) -> Applied {
     let addresses = with_addresses(addresses).addresses;
     world.run(command::Kind::NodeUp(NodeUp { node: "n1".into(), addresses, uid: stream.into(), ..NodeUp::default() }))
 }
 
 fn conditions(world: &World) -> Vec<String> {
-    let listed = world.node("n1").status.unwrap().conditions;
-    listed.iter().map(|one| format!("{}={}", one.r#type, one.status)).collect()
+    let conditions = world.node("n1").status.unwrap().conditions;
+    conditions.iter().map(|condition| format!("{}={}", condition.r#type, condition.status)).collect()
 }
 
 fn addresses(world: &World) -> Vec<String> {
-    world.node("n1").status.unwrap().addresses.into_iter().map(|one| one.address).collect()
+    world.node("n1").status.unwrap().addresses.into_iter().map(|entry| entry.address).collect()
 }
 
-fn at(name: &str, address: &str) -> Service {
+fn service_at(name: &str, address: &str) -> Service {
     service_with(name, |spec| spec.cluster_ip = address.into())
 }
 
@@ -65,21 +65,21 @@ fn exhaust(world: &mut World) -> (BTreeSet<String>, String) {
 }
 
 /// Returns a pod of the Service `web` on n1 that publishes port 80 at each `hostIP` and `hostPort` in `ports`.
-fn published(name: &str, address: &str, ports: &[(&str, i32)]) -> Pod {
-    let mut it = pod_on("n1", name, "web", address);
+fn pod_with_host_ports(name: &str, address: &str, ports: &[(&str, i32)]) -> Pod {
+    let mut new_pod = pod_on("n1", name, "web", address);
     let port = |(host_ip, host_port): &(&str, i32)| ContainerPort {
         host_ip: (*host_ip).into(),
         host_port: *host_port,
         ..container_port("", 80, "TCP")
     };
-    it.spec.as_mut().unwrap().containers[0].ports = ports.iter().map(port).collect();
-    it
+    new_pod.spec.as_mut().unwrap().containers[0].ports = ports.iter().map(port).collect();
+    new_pod
 }
 
-fn in_host_network(name: &str, address: &str) -> Pod {
-    let mut it = pod_on("n1", name, "web", address);
-    it.spec.as_mut().unwrap().host_network = true;
-    it
+fn host_network_pod(name: &str, address: &str) -> Pod {
+    let mut new_pod = pod_on("n1", name, "web", address);
+    new_pod.spec.as_mut().unwrap().host_network = true;
+    new_pod
 }
 
 #[test]
@@ -112,13 +112,14 @@ fn conditions_are_published_replaced_and_removed() {
 #[test]
 fn report_requires_newest_stream_and_live_lease() {
     let mut world = cluster("10.96.0.0/12", 9);
-    let refused = |world: &mut World, node| world.refused(report(node, with_addresses(&["10.0.0.1"]))).0;
-    assert_eq!(refused(&mut world, "absent"), Code::Conflict);
-    hello(&mut world, "newer", &["192.168.0.1"]);
-    assert_eq!(refused(&mut world, "n1"), Code::Conflict);
+    let rejection_code =
+        |world: &mut World, node| world.expect_rejection(report(node, with_addresses(&["10.0.0.1"]))).0;
+    assert_eq!(rejection_code(&mut world, "absent"), Code::Conflict);
+    connect_node(&mut world, "newer", &["192.168.0.1"]);
+    assert_eq!(rejection_code(&mut world, "n1"), Code::Conflict);
     world.node_up("n1", "192.168.0.1");
     world.expire("n1");
-    assert_eq!(refused(&mut world, "n1"), Code::Conflict);
+    assert_eq!(rejection_code(&mut world, "n1"), Code::Conflict);
 }
 
 #[test]
@@ -137,14 +138,17 @@ fn clients_can_neither_write_nor_drop_a_report() {
 #[test]
 fn version_8_behaves_as_before() {
     let mut world = cluster("10.96.0.0/28", 8);
-    assert_eq!(world.refused(report("n1", overlapping(&["10.96.0.0/29"]))).0, Code::Unsupported);
-    assert_eq!(world.refused(command::Kind::SetMemberOverlaps(SetMemberOverlaps::default())).0, Code::Unsupported);
+    assert_eq!(world.expect_rejection(report("n1", overlapping(&["10.96.0.0/29"]))).0, Code::Unsupported);
+    assert_eq!(
+        world.expect_rejection(command::Kind::SetMemberOverlaps(SetMemberOverlaps::default())).0,
+        Code::Unsupported
+    );
     assert_eq!(world.state().lease("n1").unwrap().stream, "");
-    world.create(in_host_network("host", "192.168.0.1"));
+    world.create(host_network_pod("host", "192.168.0.1"));
     world.node_up("n1", "10.96.0.5");
     assert_eq!(world.pod("host").status.unwrap().pod_ip, "192.168.0.1");
     assert_eq!(exhaust(&mut world).0.len(), 14, "a node's address is still allocated");
-    raise(&mut world, 9);
+    raise_version(&mut world, 9);
     let accepted = world.run(report("n1", overlapping(&["10.96.0.0/29"])));
     assert_eq!(accepted.outcome.effect(), WriteEffect::Configured, "a stream opened before the upgrade is accepted");
 }
@@ -188,25 +192,25 @@ fn allocation_skips_wide_networks_in_both_families() {
 #[test]
 fn rejects_reserved_addresses_but_preserves_existing_ones() {
     let mut world = cluster("10.96.0.0/12", 9);
-    world.create(at("old", "10.100.0.7"));
+    world.create(service_at("old", "10.100.0.7"));
     world.node_up("n2", "10.97.0.2");
     let mut networks = overlapping(&["10.0.0.0/8", "10.100.0.0/24", "10.100.0.53/32", "10.96.0.10/32"]);
     (networks.overlaps[2].resolver, networks.overlaps[3].resolver) = (true, true);
     world.run(report("n1", networks));
-    for (address, names) in [
+    for (address, expected) in [
         ("10.100.0.8", r#"10.100.0.0/24 (the network of eth0) on node "n1""#),
         ("10.100.0.53", "10.100.0.0/24"),
         ("10.97.0.2", r#"10.97.0.2/32 (a node address) on node "n2""#),
     ] {
-        let (code, message) = world.refused(create_command(at("new", address)));
-        assert!(code == Code::Invalid && message.contains(names), "{message}");
+        let (code, message) = world.expect_rejection(create_command(service_at("new", address)));
+        assert!(code == Code::Invalid && message.contains(expected), "{message}");
     }
-    world.create(at("dns", "10.96.0.10"));
-    world.create(at("covered", "10.101.0.1"));
+    world.create(service_at("dns", "10.96.0.10"));
+    world.create(service_at("covered", "10.101.0.1"));
     world.update(service_with("old", |spec| spec.ports = vec![port("", 81)]));
     assert_eq!(world.service("old").spec.unwrap().cluster_ip, "10.100.0.7");
     world.run(report("n1", HostReport::default()));
-    world.create(at("new", "10.100.0.8"));
+    world.create(service_at("new", "10.100.0.8"));
 }
 
 #[test]
@@ -218,8 +222,8 @@ fn allocation_avoids_member_networks_until_removal() {
     let overlaps = overlapping(&["10.96.0.0/29"]).overlaps;
     world.run(command::Kind::SetMemberOverlaps(SetMemberOverlaps { id: 1, overlaps }));
     assert_eq!(world.run(join).outcome.effect(), WriteEffect::Unchanged);
-    invariants::records(&world.snapshot);
-    let (_, message) = world.refused(create_command(at("web", "10.96.0.3")));
+    invariants::check_record_round_trip(&world.snapshot);
+    let (_, message) = world.expect_rejection(create_command(service_at("web", "10.96.0.3")));
     assert!(message.contains(r#"10.96.0.0/29 (the network of eth0) on server "s1""#), "{message}");
     assert_eq!(exhaust(&mut world).0.len(), 7);
     world.run(command::Kind::RemoveMember(RemoveMember { id: 1 }));
@@ -230,18 +234,18 @@ fn allocation_avoids_member_networks_until_removal() {
 fn secondary_addresses_belong_to_the_node() {
     let mut world = cluster("10.96.0.0/12", 9);
     world.create(service("web"));
-    world.create(published("a", "10.0.0.1", &[("", 8080)]));
+    world.create(pod_with_host_ports("a", "10.0.0.1", &[("", 8080)]));
     assert_eq!(world.endpoints("web"), ["10.0.0.1:80/TCP"]);
     world.run(report("n1", with_addresses(&["192.168.0.1", "10.0.0.1"])));
     assert_eq!(addresses(&world), ["192.168.0.1", "10.0.0.1", "n1"]);
     assert_eq!(world.endpoints("web"), ["10.0.0.1:8080/TCP"]);
 
-    hello(&mut world, "uid-n1", &["10.0.0.1"]);
+    connect_node(&mut world, "uid-n1", &["10.0.0.1"]);
     assert_eq!(addresses(&world), ["10.0.0.1", "n1"], "a secondary address became the primary");
     world.run(report("n1", HostReport::default()));
     assert_eq!(addresses(&world), ["10.0.0.1", "n1"]);
     world.run(report("n1", with_addresses(&["10.0.0.2"])));
-    hello(&mut world, "uid-n1", &["10.0.0.3"]);
+    connect_node(&mut world, "uid-n1", &["10.0.0.3"]);
     assert_eq!(addresses(&world), ["10.0.0.3", "10.0.0.2", "n1"]);
 }
 
@@ -249,16 +253,16 @@ fn secondary_addresses_belong_to_the_node() {
 fn secondary_address_does_not_add_pod_family() {
     let mut world = cluster("10.96.0.0/12,fd00:96::/112", 9);
     world.create(service_with("web", |spec| spec.ip_family_policy = Some("PreferDualStack".into())));
-    world.create(in_host_network("a", ""));
+    world.create(host_network_pod("a", ""));
     world.run(report("n1", with_addresses(&["fd00::2"])));
     world.report("a", |pod| pod.pod_ip = "192.168.0.1".into());
     assert_eq!(world.endpoints("web"), ["192.168.0.1:80/TCP"]);
-    hello(&mut world, "uid-n1", &["192.168.0.1", "fd00::1"]);
+    connect_node(&mut world, "uid-n1", &["192.168.0.1", "fd00::1"]);
     world.report("a", |pod| pod.pod_ip = "192.168.0.1".into());
     assert_eq!(world.endpoints("web"), ["192.168.0.1:80/TCP", "fd00::1:80/TCP"]);
-    hello(&mut world, "uid-n1", &["192.168.0.1", "fd00::3"]);
+    connect_node(&mut world, "uid-n1", &["192.168.0.1", "fd00::3"]);
     assert_eq!(world.endpoints("web"), ["192.168.0.1:80/TCP", "fd00::3:80/TCP"]);
-    hello(&mut world, "uid-n1", &["192.168.0.2"]);
+    connect_node(&mut world, "uid-n1", &["192.168.0.2"]);
     assert_eq!(world.endpoints("web"), ["192.168.0.2:80/TCP"]);
 }
 
@@ -266,10 +270,10 @@ fn secondary_address_does_not_add_pod_family() {
 fn pods_follow_node_address_change() {
     let mut world = cluster("10.96.0.0/12", 9);
     world.create(service("web"));
-    world.create(in_host_network("a", "192.168.0.1"));
-    world.create(published("b", "192.168.0.1", &[("", 8080)]));
-    world.create(published("bound", "192.168.0.1", &[("192.168.0.1", 8081)]));
-    world.create(published("own", "10.244.0.2", &[("", 8082)]));
+    world.create(host_network_pod("a", "192.168.0.1"));
+    world.create(pod_with_host_ports("b", "192.168.0.1", &[("", 8080)]));
+    world.create(pod_with_host_ports("bound", "192.168.0.1", &[("192.168.0.1", 8081)]));
+    world.create(pod_with_host_ports("own", "10.244.0.2", &[("", 8082)]));
     world.node_up("n1", "192.168.0.2");
     let expected = ["10.244.0.2:80/TCP", "192.168.0.1:8081/TCP", "192.168.0.2:80/TCP", "192.168.0.2:8080/TCP"];
     assert_eq!(world.endpoints("web"), expected);
@@ -280,10 +284,10 @@ fn pods_follow_node_address_change() {
 fn host_ip_selects_host_port_from_version_9() {
     let mut world = cluster("10.96.0.0/12", 8);
     world.create(service("web"));
-    world.create(published("a", "10.0.0.1", &[("10.0.0.9", 9090), ("10.0.0.1", 8080)]));
-    world.create(published("b", "192.168.0.1", &[("10.0.0.9", 9091), ("", 8081)]));
-    world.create(published("c", "10.244.0.2", &[("10.0.0.9", 9092)]));
+    world.create(pod_with_host_ports("a", "10.0.0.1", &[("10.0.0.9", 9090), ("10.0.0.1", 8080)]));
+    world.create(pod_with_host_ports("b", "192.168.0.1", &[("10.0.0.9", 9091), ("", 8081)]));
+    world.create(pod_with_host_ports("c", "10.244.0.2", &[("10.0.0.9", 9092)]));
     assert_eq!(world.endpoints("web"), ["10.0.0.1:80/TCP", "10.244.0.2:80/TCP", "192.168.0.1:9091/TCP"]);
-    raise(&mut world, 9);
+    raise_version(&mut world, 9);
     assert_eq!(world.endpoints("web"), ["10.0.0.1:8080/TCP", "10.244.0.2:80/TCP", "192.168.0.1:8081/TCP"]);
 }

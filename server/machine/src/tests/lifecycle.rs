@@ -15,18 +15,21 @@ fn put_checks_preconditions() {
     let revision = current.metadata().revision;
     let exists = (Code::AlreadyExists, "pods \"p\" already exists".to_owned());
     let modified = "Operation cannot be fulfilled on pods \"p\": the object has been modified; please apply your changes to the latest version and try again";
-    assert_eq!(world.refused(create_command(pod("p", "a", "10.1.0.1"))), exists);
+    assert_eq!(world.expect_rejection(create_command(pod("p", "a", "10.1.0.1"))), exists);
     assert_eq!(
-        world.refused(put_command(pod("p", "a", "").into(), put::Precondition::ExpectRevision(revision - 1))),
+        world.expect_rejection(put_command(pod("p", "a", "").into(), put::Precondition::ExpectRevision(revision - 1))),
         (Code::Conflict, modified.into())
     );
-    assert_eq!(world.refused(update_command(pod("q", "a", ""))), (Code::NotFound, "pods \"q\" not found".into()));
     assert_eq!(
-        world.refused(put_command(pod("q", "a", "").into(), put::Precondition::ExpectRevision(3))).0,
+        world.expect_rejection(update_command(pod("q", "a", ""))),
+        (Code::NotFound, "pods \"q\" not found".into())
+    );
+    assert_eq!(
+        world.expect_rejection(put_command(pod("q", "a", "").into(), put::Precondition::ExpectRevision(3))).0,
         Code::NotFound
     );
     let other = change_metadata(&current, |metadata| metadata.uid = "other".into());
-    let (code, message) = world.refused(update_command(other));
+    let (code, message) = world.expect_rejection(update_command(other));
     assert_eq!(
         (code, message.contains("UID in precondition: other, UID in object meta: uid-p")),
         (Code::Conflict, true)
@@ -35,11 +38,11 @@ fn put_checks_preconditions() {
     let written = world.run(put_command(changed, put::Precondition::ExpectRevision(revision))).outcome;
     assert_eq!((written.effect(), written.rejection), (WriteEffect::Configured, None));
     // Without a precondition, a Put creates or updates as needed.
-    let any = |object: Pod| command::Kind::Put(Put { object: Some(Box::new(object.into())), ..Put::default() });
-    assert_eq!(world.run(any(pod("r", "a", ""))).outcome.effect(), WriteEffect::Created);
-    let mut again = pod("r", "b", "");
-    again.metadata.as_mut().unwrap().uid = "never used".into();
-    assert_eq!(world.run(any(again)).outcome.effect(), WriteEffect::Configured);
+    let upsert = |object: Pod| command::Kind::Put(Put { object: Some(Box::new(object.into())), ..Put::default() });
+    assert_eq!(world.run(upsert(pod("r", "a", ""))).outcome.effect(), WriteEffect::Created);
+    let mut rewritten = pod("r", "b", "");
+    rewritten.metadata.as_mut().unwrap().uid = "never used".into();
+    assert_eq!(world.run(upsert(rewritten)).outcome.effect(), WriteEffect::Configured);
     assert_eq!(world.pod("r").metadata.unwrap().uid, "uid-r");
 }
 
@@ -55,15 +58,15 @@ fn delete_checks_preconditions() {
             ..Delete::default()
         })
     };
-    assert_eq!(world.refused(delete("other", 0)).0, Code::Conflict);
-    assert_eq!(world.refused(delete("", 1)).0, Code::Conflict);
+    assert_eq!(world.expect_rejection(delete("other", 0)).0, Code::Conflict);
+    assert_eq!(world.expect_rejection(delete("", 1)).0, Code::Conflict);
     let revision = world.pod("p").metadata.unwrap().revision;
     let applied = world.run(delete("uid-p", revision));
-    let (gone, last) = (applied.answer(), applied.object.unwrap());
-    assert_eq!(gone.effect(), WriteEffect::Deleted);
-    assert_eq!(gone.object, last.encode_to_vec());
-    assert_eq!(last.metadata().revision, gone.revision, "the last state has the revision of the deletion");
-    assert_eq!(world.refused(delete("", 0)), (Code::NotFound, "pods \"p\" not found".into()));
+    let (deleted, last) = (applied.full_outcome(), applied.object.unwrap());
+    assert_eq!(deleted.effect(), WriteEffect::Deleted);
+    assert_eq!(deleted.object, last.encode_to_vec());
+    assert_eq!(last.metadata().revision, deleted.revision, "the last state has the revision of the deletion");
+    assert_eq!(world.expect_rejection(delete("", 0)), (Code::NotFound, "pods \"p\" not found".into()));
 }
 
 #[test]
@@ -71,9 +74,9 @@ fn identical_write_changes_nothing() {
     let mut world = World::new();
     for object in [Object::from(service("web")), pod("p", "web", "10.1.0.1").into(), namespace("other").into()] {
         world.create(object.clone());
-        let again = world.run(update_command(object));
-        assert_eq!((again.outcome.effect(), again.changes.len()), (WriteEffect::Unchanged, 0));
-        assert!(again.object.is_some());
+        let rewritten = world.run(update_command(object));
+        assert_eq!((rewritten.outcome.effect(), rewritten.changes.len()), (WriteEffect::Unchanged, 0));
+        assert!(rewritten.object.is_some());
     }
 }
 
@@ -87,14 +90,14 @@ fn ignores_client_values_for_server_managed_metadata() {
         metadata.generation = 99;
         metadata.revision = 99_999;
     };
-    let made = world.create(change_metadata(&Arc::new(pod("p", "a", "").into()), forged));
-    let metadata = made.metadata();
+    let created = world.create(change_metadata(&Arc::new(pod("p", "a", "").into()), forged));
+    let metadata = created.metadata();
     assert_eq!((metadata.generation, metadata.revision), (1, world.state().revision()));
     assert_eq!(
         (metadata.creation_timestamp.as_str(), metadata.deletion_timestamp.as_str()),
         ("2023-11-14T22:13:22Z", "")
     );
-    let changed = change_metadata(&made, |metadata| {
+    let changed = change_metadata(&created, |metadata| {
         forged(metadata);
         metadata.annotations = labels(&[("a", "b")]);
         metadata.last_applied = "{}".into();
@@ -116,8 +119,8 @@ fn only_spec_changes_increment_generation() {
         spec: Some(NodeSpec::default()),
         ..Node::default()
     };
-    let made = world.create(node.clone());
-    let labelled = change_metadata(&made, |metadata| metadata.labels = labels(&[("a", "b")]));
+    let created = world.create(node.clone());
+    let labelled = change_metadata(&created, |metadata| metadata.labels = labels(&[("a", "b")]));
     assert_eq!(world.update(labelled).metadata().generation, 1);
     let mut changed = node;
     changed.spec.as_mut().unwrap().unschedulable = true;
@@ -139,20 +142,20 @@ fn spec_and_status_are_updated_separately() {
     }
     // The same applies to the fields in `extra_json`, and a status update does not increment the generation.
     world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION }));
-    let kept = |world: &World| {
+    let generation_and_extras = |world: &World| {
         let pod = world.pod("p");
         (pod.metadata.unwrap().generation, pod.extra_json)
     };
     let mut status = pod("p", "web", "10.1.0.1");
     status.extra_json = r#"{"spec":{"x":1},"status":{"y":1}}"#.into();
     world.run(status_command(status.clone()));
-    assert_eq!(kept(&world), (1, r#"{"status":{"y":1}}"#.into()));
+    assert_eq!(generation_and_extras(&world), (1, r#"{"status":{"y":1}}"#.into()));
     status.extra_json = r#"{"status":{"y":2}}"#.into();
     world.run(update_command(status.clone()));
-    assert_eq!(kept(&world), (1, r#"{"status":{"y":1}}"#.into()));
+    assert_eq!(generation_and_extras(&world), (1, r#"{"status":{"y":1}}"#.into()));
     status.extra_json = r#"{"spec":{"x":2},"status":{"y":2}}"#.into();
     world.run(update_command(status));
-    assert_eq!(kept(&world), (2, r#"{"spec":{"x":2},"status":{"y":1}}"#.into()));
+    assert_eq!(generation_and_extras(&world), (2, r#"{"spec":{"x":2},"status":{"y":1}}"#.into()));
     // A status update preserves everything else.
     let mut status = pod("p", "other", "10.1.0.2");
     status.spec = None;
@@ -160,7 +163,7 @@ fn spec_and_status_are_updated_separately() {
     assert_eq!(world.endpoints("web"), ["10.1.0.2:80/TCP"]);
     let record = Endpoints { metadata: Some(metadata("hand")), ..Endpoints::default() };
     world.create(record.clone());
-    assert_eq!(world.refused(status_command(record)).0, Code::Invalid);
+    assert_eq!(world.expect_rejection(status_command(record)).0, Code::Invalid);
     let mut phase = namespace("default");
     phase.status = Some(NamespaceStatus { phase: "Terminating".into() });
     assert_eq!(world.run(status_command(phase)).outcome.effect(), WriteEffect::Unchanged);
@@ -170,32 +173,33 @@ fn spec_and_status_are_updated_separately() {
 fn create_requires_existing_namespace() {
     let mut world = World::new();
     assert_eq!(
-        world.refused(create_command(in_namespace("gone", service("web")))),
+        world.expect_rejection(create_command(in_namespace("gone", service("web")))),
         (Code::NotFound, "namespaces \"gone\" not found".into())
     );
-    assert_eq!(world.refused(create_command(in_namespace("", service("web")))).0, Code::Invalid);
+    assert_eq!(world.expect_rejection(create_command(in_namespace("", service("web")))).0, Code::Invalid);
 }
 
 #[test]
 fn finalizers_block_deletion_and_cannot_be_added_during_it() {
     let mut world = World::new();
-    let held = change_metadata(&Arc::new(pod("p", "a", "").into()), |metadata| {
+    let with_finalizers = change_metadata(&Arc::new(pod("p", "a", "").into()), |metadata| {
         metadata.finalizers = vec!["a/x".into(), "a/y".into()]
     });
-    world.create(held);
+    world.create(with_finalizers);
     assert_eq!(world.delete(Kind::Pod, "p"), WriteEffect::Terminating);
     assert_eq!(world.delete(Kind::Pod, "p"), WriteEffect::Terminating);
     let marked = world.get(Kind::Pod, "p").unwrap();
-    let (_, message) =
-        world.refused(update_command(change_metadata(&marked, |metadata| metadata.finalizers.push("a/z".into()))));
+    let (_, message) = world
+        .expect_rejection(update_command(change_metadata(&marked, |metadata| metadata.finalizers.push("a/z".into()))));
     assert!(message.ends_with("metadata.finalizers: Forbidden: no new finalizers can be added if the object is being deleted, found new finalizers [\"a/z\"]"), "{message}");
-    let one = world.update(change_metadata(&marked, |metadata| metadata.finalizers = vec!["a/y".into()]));
-    let last = world.run(update_command(change_metadata(&one, |metadata| metadata.finalizers.clear())));
+    let with_one_finalizer =
+        world.update(change_metadata(&marked, |metadata| metadata.finalizers = vec!["a/y".into()]));
+    let last = world.run(update_command(change_metadata(&with_one_finalizer, |metadata| metadata.finalizers.clear())));
     assert_eq!((last.outcome.effect(), last.changes[0].new.is_none()), (WriteEffect::Deleted, true));
 }
 
 /// Returns a cluster with a live node and a namespace that contains a Service, an unbound pod and manual Endpoints.
-fn full_namespace() -> World {
+fn populated_namespace() -> World {
     let mut world = World::new();
     world.create(namespace("app"));
     world.node_up("n1", "192.168.0.1");
@@ -207,30 +211,33 @@ fn full_namespace() -> World {
 
 #[test]
 fn deletes_unblocked_namespace_and_contents_in_one_entry() {
-    let mut world = full_namespace();
-    let gone = world.run(delete_command(Kind::Namespace, "app"));
-    assert_eq!(gone.outcome.effect(), WriteEffect::Deleted);
-    assert_eq!(gone.changes.len(), 5, "{:?}", gone.changes);
-    assert!(gone.changes.iter().all(|change| change.new.is_none()));
-    assert_eq!(gone.changes.last().unwrap().key.kind, Kind::Namespace, "the namespace is removed last");
-    assert_eq!(world.state().addresses().taken(), 0);
+    let mut world = populated_namespace();
+    let deleted = world.run(delete_command(Kind::Namespace, "app"));
+    assert_eq!(deleted.outcome.effect(), WriteEffect::Deleted);
+    assert_eq!(deleted.changes.len(), 5, "{:?}", deleted.changes);
+    assert!(deleted.changes.iter().all(|change| change.new.is_none()));
+    assert_eq!(deleted.changes.last().unwrap().key.kind, Kind::Namespace, "the namespace is removed last");
+    assert_eq!(world.state().addresses().allocated_count(), 0);
     world.create(namespace("app"));
 }
 
 #[test]
 fn terminating_namespace_is_removed_with_last_object() {
-    let mut world = full_namespace();
+    let mut world = populated_namespace();
     world.create(in_namespace("app", pod_on("n1", "bound", "web", "10.1.0.2")));
-    let held = change_metadata(&Arc::new(in_namespace("app", service("kept"))), |metadata| {
+    let with_finalizers = change_metadata(&Arc::new(in_namespace("app", service("kept"))), |metadata| {
         metadata.finalizers = vec!["a/x".into()]
     });
-    let kept = world.create(held);
-    let ending = world.run(delete_command(Kind::Namespace, "app"));
-    assert_eq!(ending.outcome.effect(), WriteEffect::Terminating);
-    assert_eq!(ending.changes[0].key.kind, Kind::Namespace, "the cause precedes its effects");
-    let why =
+    let blocking_service = world.create(with_finalizers);
+    let terminating = world.run(delete_command(Kind::Namespace, "app"));
+    assert_eq!(terminating.outcome.effect(), WriteEffect::Terminating);
+    assert_eq!(terminating.changes[0].key.kind, Kind::Namespace, "the cause precedes its effects");
+    let expected =
         "pods \"late\" is forbidden: unable to create new content in namespace app because it is being terminated";
-    assert_eq!(world.refused(create_command(in_namespace("app", pod("late", "x", "")))), (Code::Forbidden, why.into()));
+    assert_eq!(
+        world.expect_rejection(create_command(in_namespace("app", pod("late", "x", "")))),
+        (Code::Forbidden, expected.into())
+    );
     assert_eq!(world.delete(Kind::Namespace, "app"), WriteEffect::Terminating);
     // After the agent stops its pod, only the finalizer blocks the deletion.
     let bound = ReportedPod {
@@ -242,20 +249,22 @@ fn terminating_namespace_is_removed_with_last_object() {
     };
     world.run(command::Kind::ReportPods(ReportPods { node: "n1".into(), pods: vec![bound] }));
     assert!(world.get(Kind::Namespace, "app").is_some());
-    let freed = world.run(update_command(change_metadata(&kept, |metadata| metadata.finalizers.clear())));
-    assert_eq!(freed.outcome.effect(), WriteEffect::Deleted);
-    assert_eq!(freed.changes.last().unwrap().key, Key::new(Kind::Namespace, "", "app"));
+    let finalized =
+        world.run(update_command(change_metadata(&blocking_service, |metadata| metadata.finalizers.clear())));
+    assert_eq!(finalized.outcome.effect(), WriteEffect::Deleted);
+    assert_eq!(finalized.changes.last().unwrap().key, Key::new(Kind::Namespace, "", "app"));
     assert_eq!(world.get(Kind::Namespace, "app"), None);
 }
 
 #[test]
 fn namespace_finalizer_does_not_block_deletion_of_contents() {
     let mut world = World::new();
-    let held = change_metadata(&Arc::new(namespace("app").into()), |metadata| metadata.finalizers = vec!["a/x".into()]);
-    world.create(held);
+    let with_finalizers =
+        change_metadata(&Arc::new(namespace("app").into()), |metadata| metadata.finalizers = vec!["a/x".into()]);
+    world.create(with_finalizers);
     world.create(in_namespace("app", service("web")));
     assert_eq!(world.delete(Kind::Namespace, "app"), WriteEffect::Terminating);
-    assert_eq!(world.state().addresses().taken(), 0);
+    assert_eq!(world.state().addresses().allocated_count(), 0);
     let marked = world.get(Kind::Namespace, "app").unwrap();
     assert_eq!(
         world
@@ -269,8 +278,8 @@ fn namespace_finalizer_does_not_block_deletion_of_contents() {
 #[test]
 fn builtin_namespaces_cannot_be_deleted() {
     let mut world = World::new();
-    for name in STANDING_NAMESPACES {
-        let why = format!("namespaces \"{name}\" is forbidden: this namespace may not be deleted");
-        assert_eq!(world.refused(delete_command(Kind::Namespace, name)), (Code::Forbidden, why));
+    for name in BUILTIN_NAMESPACES {
+        let expected = format!("namespaces \"{name}\" is forbidden: this namespace may not be deleted");
+        assert_eq!(world.expect_rejection(delete_command(Kind::Namespace, name)), (Code::Forbidden, expected));
     }
 }

@@ -3,18 +3,18 @@
 use super::*;
 use fairlead_proto::internal::v1::LeaseEpoch;
 
-fn ready_of(world: &World, pod: &str) -> Condition {
+fn ready_condition(world: &World, pod: &str) -> Condition {
     condition(&world.pod(pod).status.unwrap().conditions, "Ready").cloned().unwrap_or_default()
 }
 
 /// Returns a cluster with node n1, a Service, and a pod on n1 that is reported ready at 10.1.0.1.
-fn with_pod() -> World {
+fn world_with_pod() -> World {
     let mut world = World::new();
     world.node_up("n1", "192.168.0.1");
     world.create(service("web"));
-    let mut it = pod_on("n1", "p", "web", "");
-    it.status = None;
-    world.create(it);
+    let mut test_pod = pod_on("n1", "p", "web", "");
+    test_pod.status = None;
+    world.create(test_pod);
     world.report("p", |report| report.pod_ip = "10.1.0.1".into());
     assert_eq!(world.endpoints("web"), ["10.1.0.1:80/TCP"]);
     world
@@ -28,14 +28,14 @@ fn node_up_creates_and_updates_node() {
     let metadata = node.metadata.clone().unwrap();
     assert_eq!((metadata.uid.as_str(), metadata.labels), ("uid-n1", labels(&[("kubernetes.io/hostname", "n1")])));
     let addresses: Vec<(String, String)> =
-        node.status.clone().unwrap().addresses.into_iter().map(|one| (one.r#type, one.address)).collect();
+        node.status.clone().unwrap().addresses.into_iter().map(|entry| (entry.r#type, entry.address)).collect();
     assert_eq!(addresses, [("InternalIP".into(), "192.168.0.1".into()), ("Hostname".into(), "n1".into())]);
     assert_eq!(condition(&node.status.unwrap().conditions, "Ready").unwrap().status, "True");
     let lease = world.state().lease("n1").cloned().unwrap();
     assert_eq!((lease.expired, lease.grace_seconds), (false, 5));
     // An identical NodeUp changes neither the revision nor the epoch.
-    let again = world.node_up("n1", "192.168.0.1");
-    assert_eq!((again.outcome.effect(), again.changes.len()), (WriteEffect::Unchanged, 0));
+    let repeated = world.node_up("n1", "192.168.0.1");
+    assert_eq!((repeated.outcome.effect(), repeated.changes.len()), (WriteEffect::Unchanged, 0));
     assert_eq!(world.state().lease("n1"), Some(&lease));
     // Labels set by users are preserved.
     let labelled = change_metadata(&world.get(Kind::Node, "n1").unwrap(), |metadata| {
@@ -60,14 +60,17 @@ fn invalid_node_up_reports_every_problem() {
 
 #[test]
 fn lease_expiry_marks_pods_unready_until_next_report() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     let epoch = world.state().lease("n1").unwrap().epoch;
     let expired = world.expire("n1");
     let kinds: Vec<Kind> = expired.changes.iter().map(|change| change.key.kind).collect();
     assert_eq!(kinds, [Kind::Node, Kind::Pod, Kind::Endpoints], "one entry");
     assert!(expired.touched.leases.contains("n1"));
     assert_eq!(world.endpoints("web"), ["!10.1.0.1:80/TCP"]);
-    assert_eq!((ready_of(&world, "p").status.as_str(), ready_of(&world, "p").reason.as_str()), ("False", "NodeLost"));
+    assert_eq!(
+        (ready_condition(&world, "p").status.as_str(), ready_condition(&world, "p").reason.as_str()),
+        ("False", "NodeLost")
+    );
     let node = world.node("n1").status.unwrap();
     let ready = condition(&node.conditions, "Ready").unwrap();
     assert_eq!((ready.status.as_str(), ready.reason.as_str()), ("Unknown", "NodeStatusUnknown"));
@@ -83,7 +86,7 @@ fn lease_expiry_marks_pods_unready_until_next_report() {
 
 #[test]
 fn expires_only_observed_lease_epoch() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     let epoch = world.state().lease("n1").unwrap().epoch;
     let expire = |observed_lease| command::Kind::ExpireNode(ExpireNode { node: "n1".into(), observed_lease });
     assert_eq!(world.run(expire(epoch + 1)).outcome.effect(), WriteEffect::Unchanged);
@@ -100,7 +103,7 @@ fn expires_only_observed_lease_epoch() {
 
 #[test]
 fn pod_report_sets_status_idempotently() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     let status = world.pod("p").status.unwrap();
     assert_eq!(
         (status.phase.as_str(), status.pod_ip.as_str(), status.host_ip.as_str()),
@@ -108,21 +111,21 @@ fn pod_report_sets_status_idempotently() {
     );
     assert_eq!(status.pod_ips[0].ip, "10.1.0.1");
     let started = status.start_time;
-    let since = ready_of(&world, "p").last_transition_time;
+    let since = ready_condition(&world, "p").last_transition_time;
     assert_eq!(started, since);
     let same = world.report("p", |_| {});
     assert_eq!((same.changes.len(), same.outcome.effect()), (0, WriteEffect::Unchanged));
     // A new message preserves the transition time; a new status updates it.
     world.report("p", |report| report.message = "x".repeat(5000));
     assert_eq!(
-        (ready_of(&world, "p").last_transition_time.as_str(), ready_of(&world, "p").message.len()),
+        (ready_condition(&world, "p").last_transition_time.as_str(), ready_condition(&world, "p").message.len()),
         (since.as_str(), 4096)
     );
     world.report("p", |report| {
         report.ready = false;
         report.reason = "ReadinessProbeFailed".into();
     });
-    let ready = ready_of(&world, "p");
+    let ready = ready_condition(&world, "p");
     assert_eq!((ready.status.as_str(), ready.reason.as_str()), ("False", "ReadinessProbeFailed"));
     assert_ne!(ready.last_transition_time, since);
     assert_eq!(world.endpoints("web"), ["!10.1.0.1:80/TCP"]);
@@ -131,7 +134,7 @@ fn pod_report_sets_status_idempotently() {
 
 #[test]
 fn ignores_inapplicable_pod_reports() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     world.node_up("n2", "192.168.0.2");
     let unready = |report: &mut ReportedPod| report.ready = false;
     assert!(
@@ -164,7 +167,7 @@ fn ignores_inapplicable_pod_reports() {
     );
     // `terminated` removes a pod only if it is being deleted.
     world.report("p", |report| report.terminated = true);
-    assert_eq!(ready_of(&world, "p").status, "False");
+    assert_eq!(ready_condition(&world, "p").status, "False");
     // An invalid address is ignored.
     world.report("p", |report| report.pod_ip = "nonsense".into());
     assert_eq!(world.pod("p").status.unwrap().pod_ip, "10.1.0.1");
@@ -172,7 +175,7 @@ fn ignores_inapplicable_pod_reports() {
 
 #[test]
 fn batched_reports_update_endpoints_once() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     for name in ["q", "r"] {
         world.create(pod_on("n1", name, "web", &format!("10.1.0.{}", name.len() + usize::from(name.as_bytes()[0]))));
     }
@@ -190,46 +193,46 @@ fn batched_reports_update_endpoints_once() {
 
 #[test]
 fn pod_on_live_node_is_deleted_gracefully() {
-    let mut world = with_pod();
+    let mut world = world_with_pod();
     let deleted = world.run(delete_command(Kind::Pod, "p"));
     assert_eq!(deleted.outcome.effect(), WriteEffect::Terminating);
     let metadata = world.pod("p").metadata.unwrap();
     assert_eq!((metadata.deletion_grace_period_seconds, metadata.deletion_timestamp.is_empty()), (Some(30), false));
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"], "the endpoint is terminating immediately");
     // Deleting again can shorten the grace period but not extend it.
-    let again = |seconds| {
+    let delete_with_grace = |seconds| {
         let key = Some(key(Kind::Pod, "p").to_wire());
         command::Kind::Delete(Delete { key, grace_period_seconds: Some(seconds), ..Delete::default() })
     };
-    assert!(world.run(again(60)).changes.is_empty());
-    world.run(again(-5));
+    assert!(world.run(delete_with_grace(60)).changes.is_empty());
+    world.run(delete_with_grace(-5));
     assert_eq!(world.pod("p").metadata.unwrap().deletion_grace_period_seconds, Some(1));
-    let gone = world.report("p", |report| report.terminated = true);
-    assert_eq!(gone.changes.len(), 2);
+    let removed = world.report("p", |report| report.terminated = true);
+    assert_eq!(removed.changes.len(), 2);
     assert!(world.endpoints("web").is_empty() && world.get(Kind::Pod, "p").is_none());
 }
 
 #[test]
 fn pod_is_removed_immediately_without_agent_or_grace_period() {
-    let now = command::Kind::Delete(Delete {
+    let delete_now = command::Kind::Delete(Delete {
         key: Some(key(Kind::Pod, "p").to_wire()),
         grace_period_seconds: Some(0),
         ..Delete::default()
     });
-    assert_eq!(with_pod().run(now).outcome.effect(), WriteEffect::Deleted);
-    let mut silent = with_pod();
-    silent.expire("n1");
-    assert_eq!(silent.delete(Kind::Pod, "p"), WriteEffect::Deleted);
-    let mut finished = with_pod();
-    let mut it = finished.pod("p");
-    it.status.as_mut().unwrap().phase = "Succeeded".into();
-    finished.run(status_command(it));
+    assert_eq!(world_with_pod().run(delete_now).outcome.effect(), WriteEffect::Deleted);
+    let mut expired = world_with_pod();
+    expired.expire("n1");
+    assert_eq!(expired.delete(Kind::Pod, "p"), WriteEffect::Deleted);
+    let mut finished = world_with_pod();
+    let mut test_pod = finished.pod("p");
+    test_pod.status.as_mut().unwrap().phase = "Succeeded".into();
+    finished.run(status_command(test_pod));
     assert_eq!(finished.delete(Kind::Pod, "p"), WriteEffect::Deleted);
     let mut unbound = World::new();
     unbound.create(pod("p", "web", "10.1.0.1"));
     assert_eq!(unbound.delete(Kind::Pod, "p"), WriteEffect::Deleted);
     // A terminating pod whose node's lease has since expired.
-    let mut waiting = with_pod();
+    let mut waiting = world_with_pod();
     assert_eq!(waiting.delete(Kind::Pod, "p"), WriteEffect::Terminating);
     waiting.expire("n1");
     assert_eq!(waiting.delete(Kind::Pod, "p"), WriteEffect::Deleted);
@@ -237,23 +240,24 @@ fn pod_is_removed_immediately_without_agent_or_grace_period() {
 
 #[test]
 fn stopped_pod_waits_only_for_finalizers() {
-    let mut world = with_pod();
-    let held = change_metadata(&world.get(Kind::Pod, "p").unwrap(), |metadata| {
+    let mut world = world_with_pod();
+    let with_finalizer = change_metadata(&world.get(Kind::Pod, "p").unwrap(), |metadata| {
         metadata.finalizers = vec!["example.com/x".into()]
     });
-    world.update(held);
+    world.update(with_finalizer);
     world.delete(Kind::Pod, "p");
     world.report("p", |report| report.terminated = true);
     assert_eq!(world.pod("p").metadata.unwrap().deletion_grace_period_seconds, Some(0));
-    let free = change_metadata(&world.get(Kind::Pod, "p").unwrap(), |metadata| metadata.finalizers.clear());
-    assert_eq!(world.run(update_command(free)).outcome.effect(), WriteEffect::Deleted);
+    let without_finalizer =
+        change_metadata(&world.get(Kind::Pod, "p").unwrap(), |metadata| metadata.finalizers.clear());
+    assert_eq!(world.run(update_command(without_finalizer)).outcome.effect(), WriteEffect::Deleted);
 }
 
 #[test]
 fn deleting_node_removes_lease_and_endpoints() {
-    let mut world = with_pod();
-    let gone = world.run(delete_command(Kind::Node, "n1"));
-    assert!(gone.touched.leases.contains("n1"));
+    let mut world = world_with_pod();
+    let deleted = world.run(delete_command(Kind::Node, "n1"));
+    assert!(deleted.touched.leases.contains("n1"));
     assert_eq!(world.state().leases().collect::<Vec<LeaseEpoch>>(), []);
     assert!(world.endpoints("web").is_empty());
     assert!(world.get(Kind::Pod, "p").is_some());
@@ -261,18 +265,18 @@ fn deleting_node_removes_lease_and_endpoints() {
     assert_eq!(world.endpoints("web"), ["10.1.0.1:80/TCP"]);
 }
 
-fn up_with_cidr(world: &mut World, node: &str, address: &str, pod_cidr: &str) {
-    let up =
+fn node_up_with_cidr(world: &mut World, node: &str, address: &str, pod_cidr: &str) {
+    let node_up =
         NodeUp { node: node.into(), addresses: vec![address.into()], pod_cidr: pod_cidr.into(), ..NodeUp::default() };
-    assert_eq!(world.run(command::Kind::NodeUp(up)).outcome.rejection, None);
+    assert_eq!(world.run(command::Kind::NodeUp(node_up)).outcome.rejection, None);
 }
 
 #[test]
 fn overlapping_pod_cidr_excludes_pods_until_resolved() {
     let mut world = World::new();
     world.create(service("web"));
-    up_with_cidr(&mut world, "n1", "192.168.0.1", "10.1.0.0/16");
-    up_with_cidr(&mut world, "n2", "192.168.0.2", "10.1.2.0/24");
+    node_up_with_cidr(&mut world, "n1", "192.168.0.1", "10.1.0.0/16");
+    node_up_with_cidr(&mut world, "n2", "192.168.0.2", "10.1.2.0/24");
     let status = world.node("n2").status.unwrap();
     let conflict = condition(&status.conditions, CIDR_CONFLICT).unwrap();
     assert!(
@@ -288,11 +292,11 @@ fn overlapping_pod_cidr_excludes_pods_until_resolved() {
         "the conflict does not affect the node's own address"
     );
     // A client cannot clear the condition.
-    let mut wished = world.node("n2");
-    wished.status.as_mut().unwrap().conditions.clear();
-    world.run(status_command(wished));
+    let mut cleared = world.node("n2");
+    cleared.status.as_mut().unwrap().conditions.clear();
+    world.run(status_command(cleared));
     assert!(derive::is_conflicted(&world.node("n2")));
-    up_with_cidr(&mut world, "n1", "192.168.0.1", "10.1.1.0/24");
+    node_up_with_cidr(&mut world, "n1", "192.168.0.1", "10.1.1.0/24");
     assert!(!derive::is_conflicted(&world.node("n2")));
     assert_eq!(world.endpoints("web"), ["10.1.1.1:80/TCP", "10.1.2.1:80/TCP", "192.168.0.2:80/TCP"]);
 }
@@ -300,9 +304,9 @@ fn overlapping_pod_cidr_excludes_pods_until_resolved() {
 #[test]
 fn resolving_cidr_conflict_can_leave_another() {
     let mut world = World::new();
-    up_with_cidr(&mut world, "a", "192.168.0.1", "10.1.0.0/24");
-    up_with_cidr(&mut world, "b", "192.168.0.2", "10.1.0.0/24");
-    up_with_cidr(&mut world, "c", "192.168.0.3", "10.1.0.0/24");
+    node_up_with_cidr(&mut world, "a", "192.168.0.1", "10.1.0.0/24");
+    node_up_with_cidr(&mut world, "b", "192.168.0.2", "10.1.0.0/24");
+    node_up_with_cidr(&mut world, "c", "192.168.0.3", "10.1.0.0/24");
     world.delete(Kind::Node, "a");
     assert!(!derive::is_conflicted(&world.node("b")));
     let status = world.node("c").status.unwrap();
@@ -333,9 +337,9 @@ fn first_pod_wins_address_conflict() {
     // Overwriting the status does not clear the conflict. Deleting the other pod does, in the same entry.
     world.run(status_command(pod_on("n1", "a-second", "web", "10.88.0.2")));
     assert_eq!(serving(&world), ["first"]);
-    let now =
+    let delete_now =
         Delete { key: Some(key(Kind::Pod, "first").to_wire()), grace_period_seconds: Some(0), ..Delete::default() };
-    world.run(command::Kind::Delete(now));
+    world.run(command::Kind::Delete(delete_now));
     assert_eq!(serving(&world), ["a-second"]);
     assert!(condition(&world.pod("a-second").status.unwrap().conditions, ADDRESS_CONFLICT).is_none());
 }

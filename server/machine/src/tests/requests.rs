@@ -1,7 +1,7 @@
 //! Tests for request deduplication, the clock, cluster settings, malformed commands and loading records.
 
 use super::*;
-use crate::dedupe::{CLIENTS, WRITES_PER_CLIENT};
+use crate::dedupe::{MAX_SESSIONS, MAX_WRITES_PER_CLIENT};
 use fairlead_proto::internal::v1::{SetMachineVersion, SetMember};
 
 fn request(client: &str, sequence: u64, since: u64) -> Option<RequestId> {
@@ -23,24 +23,24 @@ fn retry_returns_original_outcome_and_current_object() {
     let first = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
     assert_eq!((code(&first), first.outcome.effect()), (None, WriteEffect::Created));
     assert!(first.touched.sessions.contains("c") && first.touched.session_writes.contains(&("c".into(), 1)));
-    let again = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
-    assert_eq!(again.outcome, first.outcome);
-    assert!(again.changes.is_empty());
+    let retried = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
+    assert_eq!(retried.outcome, first.outcome);
+    assert!(retried.changes.is_empty());
     // A rejected request was not executed, so a retry with the same ID is evaluated afresh.
-    let refused = world.run_entry(namespace_entry(request("c", 2, 0), "a"));
-    assert_eq!((code(&refused), refused.touched), (Some(Code::AlreadyExists), TouchedRecords::default()));
+    let rejected = world.run_entry(namespace_entry(request("c", 2, 0), "a"));
+    assert_eq!((code(&rejected), rejected.touched), (Some(Code::AlreadyExists), TouchedRecords::default()));
     world.delete(Kind::Namespace, "a");
-    let gone = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
-    assert_eq!((gone.outcome.effect(), gone.object), (WriteEffect::Created, None));
+    let after_delete = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
+    assert_eq!((after_delete.outcome.effect(), after_delete.object), (WriteEffect::Created, None));
     assert_eq!(world.run_entry(namespace_entry(request("c", 2, 0), "a")).outcome.effect(), WriteEffect::Created);
-    invariants::records(&world.snapshot);
-    invariants::replay(&world);
+    invariants::check_record_round_trip(&world.snapshot);
+    invariants::check_replay(&world);
 }
 
 #[test]
 fn retry_of_evicted_write_has_unknown_outcome() {
     let mut world = World::new();
-    let last = WRITES_PER_CLIENT as u64 + 2;
+    let last = MAX_WRITES_PER_CLIENT as u64 + 2;
     for sequence in 1..=last {
         world.run_entry(namespace_entry(request("c", sequence, 0), &format!("n{sequence}")));
     }
@@ -50,14 +50,14 @@ fn retry_of_evicted_write_has_unknown_outcome() {
         assert_eq!(code(&late), Some(Code::UnknownOutcome));
     }
     assert_eq!(code(&world.run_entry(namespace_entry(request("c", 3, 0), "n3"))), None);
-    assert_eq!(world.state().writes_of("c").count(), WRITES_PER_CLIENT);
-    invariants::replay(&world);
+    assert_eq!(world.state().cached_outcomes("c").count(), MAX_WRITES_PER_CLIENT);
+    invariants::check_replay(&world);
 }
 
 #[test]
 fn retry_from_evicted_session_has_unknown_outcome() {
     let mut snapshot = World::new().snapshot;
-    let seen = snapshot.state.revision();
+    let start_revision = snapshot.state.revision();
     let entry = |client: &str, sequence, since| {
         // The outcome of a write that changes nothing is cached too.
         let kind = command::Kind::Put(Put { object: Some(Box::new(namespace("default").into())), ..Put::default() });
@@ -67,15 +67,15 @@ fn retry_from_evicted_session_has_unknown_outcome() {
             ..Entry::default()
         }
     };
-    snapshot.apply(entry("old", 1, seen));
-    snapshot.apply(Entry { request_id: request("old", 2, seen), ..namespace_entry(None, "a") });
-    for client in 0..CLIENTS {
+    snapshot.apply(entry("old", 1, start_revision));
+    snapshot.apply(Entry { request_id: request("old", 2, start_revision), ..namespace_entry(None, "a") });
+    for client in 0..MAX_SESSIONS {
         let applied = snapshot.apply(entry(&format!("c{client}"), 1, 0));
-        let forgets = client == CLIENTS - 1;
-        assert_eq!(applied.touched.sessions.contains("old"), forgets);
-        assert_eq!(applied.touched.session_writes.contains(&("old".into(), 2)), forgets);
+        let evicts = client == MAX_SESSIONS - 1;
+        assert_eq!(applied.touched.sessions.contains("old"), evicts);
+        assert_eq!(applied.touched.session_writes.contains(&("old".into(), 2)), evicts);
     }
-    assert_eq!(snapshot.state.session_count(), CLIENTS);
+    assert_eq!(snapshot.state.session_count(), MAX_SESSIONS);
     assert_eq!(snapshot.state.session("old"), None);
     let retry = |snapshot: &Snapshot, sequence, since| code(&snapshot.clone().apply(entry("old", sequence, since)));
     assert_eq!(
@@ -83,10 +83,14 @@ fn retry_from_evicted_session_has_unknown_outcome() {
         Some(Code::UnknownOutcome),
         "a sequence number above 1 implies an earlier session"
     );
-    assert_eq!(retry(&snapshot, 1, seen), Some(Code::UnknownOutcome), "the client started before the dedupe floor");
+    assert_eq!(
+        retry(&snapshot, 1, start_revision),
+        Some(Code::UnknownOutcome),
+        "the client started before the dedupe floor"
+    );
     let later = snapshot.state.dedupe_floor + 1;
     assert_eq!(retry(&snapshot, 1, later), None, "a client that started after the dedupe floor is new");
-    invariants::records(&snapshot);
+    invariants::check_record_round_trip(&snapshot);
 }
 
 #[test]
@@ -95,7 +99,7 @@ fn client_at_current_revision_can_write_despite_dedupe_floor() {
     let version = command::Kind::SetMachineVersion(SetMachineVersion { version: 3 });
     snapshot.apply(Entry { command: Some(Command { kind: Some(version) }), ..Entry::default() });
     let newest = snapshot.state.revision();
-    for client in 0..=CLIENTS {
+    for client in 0..=MAX_SESSIONS {
         let kind = command::Kind::Put(Put { object: Some(Box::new(namespace("default").into())), ..Put::default() });
         let command = Some(Command { kind: Some(kind) });
         let request_id = request(&format!("c{client}"), 1, newest);
@@ -122,12 +126,12 @@ fn rejects_malformed_request_ids() {
 fn clock_is_monotonic() {
     let mut world = World::new();
     world.run_entry(namespace_entry(None, "a"));
-    let at = world.state().at_ms();
+    let now_ms = world.state().at_ms();
     let early = Entry { at_ms: 5, ..namespace_entry(None, "b") };
-    assert_eq!(world.run_entry(early).changes[0].at_ms, at);
+    assert_eq!(world.run_entry(early).changes[0].at_ms, now_ms);
     assert_eq!(world.get(Kind::Namespace, "b").unwrap().metadata().creation_timestamp, "2023-11-14T22:15:00Z");
-    let wild = Entry { at_ms: u64::MAX, ..namespace_entry(None, "c") };
-    world.run_entry(wild);
+    let far_future = Entry { at_ms: u64::MAX, ..namespace_entry(None, "c") };
+    world.run_entry(far_future);
     assert_eq!(world.get(Kind::Namespace, "c").unwrap().metadata().creation_timestamp, "9999-12-30T22:00:00Z");
 }
 
@@ -177,7 +181,7 @@ fn cluster_is_initialized_once() {
         ("first", "10.96.0.0/16", (30_000, 30_001))
     );
     assert_eq!(snapshot.state.get(&Key::new(Kind::Namespace, "", "default")).unwrap().metadata().uid, "one");
-    invariants::records(&snapshot);
+    invariants::check_record_round_trip(&snapshot);
 }
 
 #[test]
@@ -203,7 +207,7 @@ fn sets_members_and_raises_machine_version() {
     assert_eq!(world.run(version(3)).outcome.effect(), WriteEffect::Configured);
     assert_eq!(world.run(version(2)).outcome.effect(), WriteEffect::Unchanged);
     assert_eq!(world.state().machine_version(), 3);
-    invariants::records(&world.snapshot);
+    invariants::check_record_round_trip(&world.snapshot);
 }
 
 #[test]
@@ -213,12 +217,12 @@ fn rejects_inconsistent_records() {
     let good: Vec<StateRecord> = world.snapshot.records().collect();
     let decode = |records: Vec<StateRecord>| Snapshot::from_records(records).map(|_| ()).unwrap_err();
     assert_eq!(decode(good[1..].to_vec()), DecodeError::NoMeta);
-    let mut twice = good.clone();
-    twice.push(good[0].clone());
-    assert_eq!(decode(twice), DecodeError::TwoMetas);
-    let mut doubled = good.clone();
-    doubled.push(good[1].clone());
-    assert!(matches!(decode(doubled), DecodeError::Twice(_)));
+    let mut two_metas = good.clone();
+    two_metas.push(good[0].clone());
+    assert_eq!(decode(two_metas), DecodeError::TwoMetas);
+    let mut duplicate_object = good.clone();
+    duplicate_object.push(good[1].clone());
+    assert!(matches!(decode(duplicate_object), DecodeError::Twice(_)));
     let mut unknown = good.clone();
     unknown.push(StateRecord::default());
     assert_eq!(decode(unknown), DecodeError::UnknownRecord);
@@ -247,17 +251,17 @@ fn loads_session_from_partial_records() {
         .records()
         .filter(|record| !matches!(record.kind, Some(state_record::Kind::Session(_))))
         .collect();
-    let piece = |session| StateRecord { kind: Some(state_record::Kind::Session(session)) };
+    let session_record = |session| StateRecord { kind: Some(state_record::Kind::Session(session)) };
     for sequence in 1..4 {
         let write = world.state().session_write("c", sequence).unwrap();
-        records.push(piece(fairlead_proto::internal::v1::Session {
+        records.push(session_record(fairlead_proto::internal::v1::Session {
             client: "c".into(),
             writes: vec![write],
             ..Default::default()
         }));
     }
-    records.push(piece(world.state().session("c").unwrap()));
-    let again = Snapshot::from_records(records).unwrap();
-    assert_eq!(again.state.digest_hex(), world.state().digest_hex());
-    assert_eq!(again.records().collect::<Vec<_>>(), world.snapshot.records().collect::<Vec<_>>());
+    records.push(session_record(world.state().session("c").unwrap()));
+    let restored = Snapshot::from_records(records).unwrap();
+    assert_eq!(restored.state.digest_hex(), world.state().digest_hex());
+    assert_eq!(restored.records().collect::<Vec<_>>(), world.snapshot.records().collect::<Vec<_>>());
 }

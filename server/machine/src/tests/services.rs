@@ -36,7 +36,7 @@ fn new_service_gets_dynamic_address_and_default_family() {
 
 #[test]
 fn validates_explicit_cluster_ips() {
-    let taken = "Service \"b\" is invalid: spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already allocated";
+    let already_allocated = "Service \"b\" is invalid: spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already allocated";
     let outside = |address: &str| {
         format!(
             "Service \"b\" is invalid: spec.clusterIPs: Invalid value: [\"{address}\"]: failed to allocate IP {address}: the provided IP ({address}) is not in the valid range. The range of valid IPs is 10.96.0.0/24"
@@ -44,11 +44,17 @@ fn validates_explicit_cluster_ips() {
     };
     let mut world = World::with_ranges("10.96.0.0/24", (30_000, 30_010));
     world.create(with_address("a", "10.96.0.10"));
-    assert_eq!(world.refused(create_command(with_address("b", "10.96.0.10"))), (Code::Invalid, taken.into()));
+    assert_eq!(
+        world.expect_rejection(create_command(with_address("b", "10.96.0.10"))),
+        (Code::Invalid, already_allocated.into())
+    );
     for address in ["10.96.1.1", "10.96.0.0", "10.96.0.255"] {
-        assert_eq!(world.refused(create_command(with_address("b", address))), (Code::Invalid, outside(address)));
+        assert_eq!(
+            world.expect_rejection(create_command(with_address("b", address))),
+            (Code::Invalid, outside(address))
+        );
     }
-    let (code, message) = world.refused(create_command(with_address("b", "fd00::1")));
+    let (code, message) = world.expect_rejection(create_command(with_address("b", "fd00::1")));
     assert_eq!(code, Code::Invalid);
     assert!(message.contains("IPv6 is not configured on this cluster"), "{message}");
     // The deletion releases the address for the very next write.
@@ -78,7 +84,7 @@ fn reports_exhausted_ranges_and_recovers() {
         world.create(node_port_service(name, vec![port("", 80)]));
     }
     world.delete(Kind::Service, "s2");
-    let full = world.refused(create_command(node_port_service("np2", vec![port("", 80)])));
+    let full = world.expect_rejection(create_command(node_port_service("np2", vec![port("", 80)])));
     assert_eq!(full, (Code::Exhausted, "failed to allocate a nodePort: range is full".into()));
 }
 
@@ -86,13 +92,16 @@ fn reports_exhausted_ranges_and_recovers() {
 fn allocations_are_unique_across_thousand_services() {
     let mut snapshot = World::new().snapshot;
     for index in 0..1000 {
-        let mut it = node_port_service(&format!("s{index}"), vec![port("", 80)]);
-        it.spec.as_mut().unwrap().selector.clear();
-        let command = Command { kind: Some(create_command(it)) };
+        let mut new_service = node_port_service(&format!("s{index}"), vec![port("", 80)]);
+        new_service.spec.as_mut().unwrap().selector.clear();
+        let command = Command { kind: Some(create_command(new_service)) };
         let applied = snapshot.apply(Entry { command: Some(command), ..Entry::default() });
         assert_eq!(applied.outcome.rejection, None);
     }
-    assert_eq!((snapshot.state.addresses().taken(), snapshot.state.node_ports().taken()), (1000, 1000));
+    assert_eq!(
+        (snapshot.state.addresses().allocated_count(), snapshot.state.node_ports().allocated_count()),
+        (1000, 1000)
+    );
 }
 
 #[test]
@@ -134,15 +143,15 @@ fn type_change_allocates_and_releases() {
     world.update(service_with("web", |spec| *spec = ServiceSpec { r#type: "ClusterIP".into(), ..with_port.clone() }));
     let plain = spec(&world, "web");
     assert_eq!((plain.ports[0].node_port, plain.external_traffic_policy.as_str()), (0, ""));
-    assert_eq!(world.state().node_ports().taken(), 0);
+    assert_eq!(world.state().node_ports().allocated_count(), 0);
     world.update(service_with("web", |spec| {
         *spec = ServiceSpec { r#type: "ExternalName".into(), external_name: "example.com".into(), ..plain.clone() };
     }));
     let external = spec(&world, "web");
     assert_eq!((external.cluster_ip.as_str(), external.cluster_ips.len(), external.ip_families.len()), ("", 0, 0));
-    assert_eq!(world.state().addresses().taken(), 0);
+    assert_eq!(world.state().addresses().allocated_count(), 0);
     world.update(service("web"));
-    assert_eq!(world.state().addresses().taken(), 1);
+    assert_eq!(world.state().addresses().allocated_count(), 1);
 }
 
 #[test]
@@ -151,11 +160,14 @@ fn validates_explicit_node_ports() {
         |name: &str, node_port: i32| node_port_service(name, vec![ServicePort { node_port, ..port("", 80) }]);
     let mut world = World::new();
     world.create(numbered("a", 30_080));
-    let taken =
+    let already_allocated =
         "Service \"b\" is invalid: spec.ports[0].nodePort: Invalid value: 30080: provided port is already allocated";
-    assert_eq!(world.refused(create_command(numbered("b", 30_080))), (Code::Invalid, taken.into()));
+    assert_eq!(
+        world.expect_rejection(create_command(numbered("b", 30_080))),
+        (Code::Invalid, already_allocated.into())
+    );
     for outside in [80, 29_999, 32_768, 70_000, -1] {
-        let (code, message) = world.refused(create_command(numbered("b", outside)));
+        let (code, message) = world.expect_rejection(create_command(numbered("b", outside)));
         assert_eq!(code, Code::Invalid);
         assert!(
             message.ends_with("provided port is not in the valid range. The range of valid ports is 30000-32767"),
@@ -179,7 +191,7 @@ fn same_port_shares_node_port_across_protocols() {
     let ports = spec(&world, "dns").ports;
     assert_eq!(ports[0].node_port, ports[1].node_port);
     assert_ne!(ports[0].node_port, ports[2].node_port);
-    assert_eq!(world.state().node_ports().taken(), 2);
+    assert_eq!(world.state().node_ports().allocated_count(), 2);
     // An earlier port shares the NodePort that a later port requests explicitly.
     world.create(node_port_service("late", vec![port("tcp", 53), ServicePort { node_port: 30_053, ..udp("udp", 53) }]));
     assert_eq!(spec(&world, "late").ports[0].node_port, 30_053);
@@ -188,8 +200,8 @@ fn same_port_shares_node_port_across_protocols() {
 #[test]
 fn node_ports_can_be_swapped_within_service() {
     let mut world = World::with_ranges("10.96.0.0/24", (30_000, 30_001));
-    let ports = |one, two| {
-        vec![ServicePort { node_port: one, ..port("a", 80) }, ServicePort { node_port: two, ..port("b", 81) }]
+    let ports = |first, second| {
+        vec![ServicePort { node_port: first, ..port("a", 80) }, ServicePort { node_port: second, ..port("b", 81) }]
     };
     world.create(node_port_service("web", ports(30_000, 30_001)));
     world.update(node_port_service("web", ports(30_001, 30_000)));
@@ -207,7 +219,7 @@ fn load_balancer_can_skip_node_port_allocation() {
         })
     };
     world.create(balancer("none", 0));
-    assert_eq!(world.state().node_ports().taken(), 0);
+    assert_eq!(world.state().node_ports().allocated_count(), 0);
     world.create(balancer("asked", 30_123));
     assert_eq!(spec(&world, "asked").ports[0].node_port, 30_123);
 }
@@ -230,21 +242,21 @@ fn family_defaults_and_errors_on_single_stack_cluster() {
         (vec!["None".into()], vec!["IPv4".into()], Some("SingleStack"))
     );
     world.create(headless("hand", false));
-    let hand = spec(&world, "hand");
+    let selectorless = spec(&world, "hand");
     assert_eq!(
-        (hand.ip_families, hand.ip_family_policy.as_deref()),
+        (selectorless.ip_families, selectorless.ip_family_policy.as_deref()),
         (vec!["IPv4".to_owned(), "IPv6".into()], Some("RequireDualStack"))
     );
     // A headless Service that gains a selector keeps its families.
     world.update(headless("hand", true));
     assert_eq!(spec(&world, "hand").ip_families, ["IPv4", "IPv6"]);
     let policy = |policy: &str| service_with("dual", |spec| spec.ip_family_policy = Some(policy.into()));
-    let why = "Service \"dual\" is invalid: spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not configured for dual-stack services";
-    assert_eq!(world.refused(create_command(policy("RequireDualStack"))), (Code::Invalid, why.into()));
+    let expected = "Service \"dual\" is invalid: spec.ipFamilyPolicy: Invalid value: \"RequireDualStack\": this cluster is not configured for dual-stack services";
+    assert_eq!(world.expect_rejection(create_command(policy("RequireDualStack"))), (Code::Invalid, expected.into()));
     world.create(policy("PreferDualStack"));
     assert_eq!(spec(&world, "dual").ip_families, ["IPv4"]);
     let (_, message) =
-        world.refused(create_command(service_with("six", |spec| spec.ip_families = vec!["IPv6".into()])));
+        world.expect_rejection(create_command(service_with("six", |spec| spec.ip_families = vec!["IPv6".into()])));
     assert_eq!(
         message,
         "Service \"six\" is invalid: spec.ipFamilies[0]: Invalid value: \"IPv6\": not configured on this cluster"
@@ -264,7 +276,7 @@ fn allocates_in_ipv6_only_cluster() {
 fn cluster_ip_is_immutable() {
     let mut world = World::new();
     world.create(service("web"));
-    let (code, message) = world.refused(update_command(with_address("web", "10.96.0.77")));
+    let (code, message) = world.expect_rejection(update_command(with_address("web", "10.96.0.77")));
     assert_eq!(code, Code::Invalid);
     assert!(message.contains("may not change once set") || message.contains("immutable"), "{message}");
 }
@@ -272,13 +284,17 @@ fn cluster_ip_is_immutable() {
 #[test]
 fn finalizer_retains_address_until_removal() {
     let mut world = World::new();
-    let mut held = with_address("web", "10.96.0.10");
-    held.metadata.as_mut().unwrap().finalizers = vec!["example.com/hold".into()];
-    world.create(held);
+    let mut with_finalizer = with_address("web", "10.96.0.10");
+    with_finalizer.metadata.as_mut().unwrap().finalizers = vec!["example.com/hold".into()];
+    world.create(with_finalizer);
     assert_eq!(world.delete(Kind::Service, "web"), WriteEffect::Terminating);
-    assert_eq!(world.refused(create_command(with_address("b", "10.96.0.10"))).0, Code::Invalid);
-    let freed = world
+    assert_eq!(world.expect_rejection(create_command(with_address("b", "10.96.0.10"))).0, Code::Invalid);
+    let removed = world
         .update(change_metadata(&world.get(Kind::Service, "web").unwrap(), |metadata| metadata.finalizers.clear()));
-    assert_eq!(freed.metadata().revision, world.state().revision() - 1, "the Service is removed before its Endpoints");
+    assert_eq!(
+        removed.metadata().revision,
+        world.state().revision() - 1,
+        "the Service is removed before its Endpoints"
+    );
     world.create(with_address("b", "10.96.0.10"));
 }

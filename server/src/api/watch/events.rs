@@ -13,30 +13,30 @@ use fairlead_proto::v1::{Condition, Event, HistoryEvent, Kind, Object, ObjectMet
 use std::sync::Arc;
 
 /// The value of `source.component` and `reportingComponent` in generated Events.
-const TELLER: &str = "fairlead-server";
+const REPORTING_COMPONENT: &str = "fairlead-server";
 
 /// Returns a human-readable description of a change.
 #[must_use]
-pub fn told(change: &Change) -> Option<HistoryEvent> {
+pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
     if change.key.kind == Kind::Event {
-        return told_by_client(change);
+        return describe_client_event(change);
     }
     let title = change.key.kind.title();
-    let (kind, reason, message) = match (&change.old, &change.new) {
+    let (event_type, reason, message) = match (&change.old, &change.new) {
         (None, Some(_)) => ("Normal", "Created", format!("{title} created")),
         (Some(_), None) => ("Normal", "Deleted", format!("{title} deleted")),
         (Some(old), Some(new)) => match change.key.kind {
             Kind::Endpoints => {
                 let (before, after) = (ready_endpoints(old), ready_endpoints(new));
-                let kind = if after == 0 && before > 0 { "Warning" } else { "Normal" };
+                let event_type = if after == 0 && before > 0 { "Warning" } else { "Normal" };
                 let message = if before == after {
                     format!("endpoints changed, {after} of them are ready")
                 } else {
                     format!("{before} ready endpoints became {after}")
                 };
-                (kind, "EndpointsChanged", message)
+                (event_type, "EndpointsChanged", message)
             }
-            Kind::Pod | Kind::Node => readiness(old, new),
+            Kind::Pod | Kind::Node => describe_readiness_change(old, new),
             _ => ("Normal", "Updated", format!("{title} updated")),
         },
         (None, None) => return None,
@@ -44,7 +44,7 @@ pub fn told(change: &Change) -> Option<HistoryEvent> {
     Some(HistoryEvent {
         revision: change.revision,
         time: rfc3339(change.at_ms),
-        r#type: kind.to_owned(),
+        r#type: event_type.to_owned(),
         reason: reason.to_owned(),
         key: Some(change.key.to_wire()),
         message,
@@ -52,16 +52,16 @@ pub fn told(change: &Change) -> Option<HistoryEvent> {
 }
 
 /// Describes a write of a client's Event, using its own reason and message and the time of the write.
-fn told_by_client(change: &Change) -> Option<HistoryEvent> {
+fn describe_client_event(change: &Change) -> Option<HistoryEvent> {
     let event = change.new.as_ref()?.as_event()?;
-    let about = event.involved_object.clone().unwrap_or_default();
-    let kind = Kind::ALL.into_iter().find(|kind| kind.title() == about.kind)?;
+    let involved = event.involved_object.clone().unwrap_or_default();
+    let kind = Kind::ALL.into_iter().find(|kind| kind.title() == involved.kind)?;
     Some(HistoryEvent {
         revision: change.revision,
         time: rfc3339(change.at_ms),
         r#type: event.r#type.clone(),
         reason: event.reason.clone(),
-        key: Some(Key::new(kind, about.namespace, about.name).to_wire()),
+        key: Some(Key::new(kind, involved.namespace, involved.name).to_wire()),
         message: event.message.clone(),
     })
 }
@@ -70,8 +70,8 @@ fn ready_endpoints(object: &Object) -> usize {
     object.as_endpoints().map_or(0, |record| record.endpoints.iter().filter(|endpoint| endpoint.ready).count())
 }
 
-fn readiness(old: &Object, new: &Object) -> (&'static str, &'static str, String) {
-    let (before, after) = (ready(old), ready(new));
+fn describe_readiness_change(old: &Object, new: &Object) -> (&'static str, &'static str, String) {
+    let (before, after) = (ready_condition(old), ready_condition(new));
     let title = new.object_kind().title();
     if before.status == after.status {
         return ("Normal", "Updated", format!("{title} updated"));
@@ -85,24 +85,24 @@ fn readiness(old: &Object, new: &Object) -> (&'static str, &'static str, String)
     }
 }
 
-fn ready(object: &Object) -> Condition {
+fn ready_condition(object: &Object) -> Condition {
     let conditions = match (object.as_pod(), object.as_node()) {
         (Some(pod), _) => pod.status.as_ref().map(|status| &status.conditions),
         (_, Some(node)) => node.status.as_ref().map(|status| &status.conditions),
         _ => None,
     };
-    conditions.and_then(|all| all.iter().find(|one| one.r#type == "Ready").cloned()).unwrap_or_default()
+    conditions.and_then(|list| list.iter().find(|condition| condition.r#type == "Ready").cloned()).unwrap_or_default()
 }
 
 /// Returns the Event generated for a change, or `None` if the changed object is itself an Event.
 #[must_use]
-pub fn event(change: &Change) -> Option<ObjectRef> {
+pub fn event_for_change(change: &Change) -> Option<ObjectRef> {
     if change.key.kind == Kind::Event {
         return None;
     }
-    let told = told(change)?;
+    let description = describe_change(change)?;
     let object = change.new.as_ref().or(change.old.as_ref())?;
-    let about = ObjectReference {
+    let involved = ObjectReference {
         kind: change.key.kind.title().to_owned(),
         namespace: change.key.namespace.clone(),
         name: change.key.name.clone(),
@@ -111,32 +111,34 @@ pub fn event(change: &Change) -> Option<ObjectRef> {
         resource_version: change.revision.to_string(),
         field_path: String::new(),
     };
-    let key = key(change);
+    let key = event_key(change);
     let metadata = ObjectMeta {
         name: key.name,
         namespace: key.namespace,
         uid: format!("{}-{:016x}", object.metadata().uid, change.revision),
         revision: change.revision,
-        creation_timestamp: told.time.clone(),
+        creation_timestamp: description.time.clone(),
         ..ObjectMeta::default()
     };
     let event = Event {
         metadata: Some(metadata),
-        involved_object: Some(about),
-        reason: told.reason,
-        message: told.message,
-        r#type: told.r#type,
+        involved_object: Some(involved),
+        reason: description.reason,
+        message: description.message,
+        r#type: description.r#type,
         count: 1,
-        first_timestamp: told.time.clone(),
-        last_timestamp: told.time,
-        extra_json: format!(r#"{{"reportingComponent":"{TELLER}","source":{{"component":"{TELLER}"}}}}"#),
+        first_timestamp: description.time.clone(),
+        last_timestamp: description.time,
+        extra_json: format!(
+            r#"{{"reportingComponent":"{REPORTING_COMPONENT}","source":{{"component":"{REPORTING_COMPONENT}"}}}}"#
+        ),
     };
     Some(Arc::new(event.into()))
 }
 
 /// Returns the key of a change's Event. As in Kubernetes, Events of cluster-scoped objects are in the default
 /// namespace.
-fn key(change: &Change) -> Key {
+fn event_key(change: &Change) -> Key {
     let namespace = Some(change.key.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let name = format!("{}.{:016x}", change.key.name, change.revision);
     Key::new(Kind::Event, namespace.unwrap_or(DEFAULT_NAMESPACE), name)
@@ -145,28 +147,29 @@ fn key(change: &Change) -> Key {
 /// Returns the Events generated from the history, oldest first, up to and including revision `until`.
 pub fn events(snapshot: &Snapshot, until: u64) -> impl Iterator<Item = ObjectRef> + '_ {
     let changes = snapshot.history.after(snapshot.history.compacted()).into_iter().flatten();
-    changes.take_while(move |change| change.revision <= until).filter_map(|change| event(&change))
+    changes.take_while(move |change| change.revision <= until).filter_map(|change| event_for_change(&change))
 }
 
 /// Returns the generated Event with this key, if its change is still in the history.
 #[must_use]
-pub fn named(snapshot: &Snapshot, of: &Key) -> Option<ObjectRef> {
-    let revision = u64::from_str_radix(of.name.rsplit_once('.')?.1, 16).ok()?;
+pub fn find_event(snapshot: &Snapshot, wanted: &Key) -> Option<ObjectRef> {
+    let revision = u64::from_str_radix(wanted.name.rsplit_once('.')?.1, 16).ok()?;
     let change = snapshot.history.after(revision.checked_sub(1)?).ok()?.next()?;
-    (of.kind == Kind::Event && change.revision == revision && key(&change) == *of).then(|| event(&change))?
+    (wanted.kind == Kind::Event && change.revision == revision && event_key(&change) == *wanted)
+        .then(|| event_for_change(&change))?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::list::{Page, Selection, page};
-    use crate::api::watch::stream::seen;
+    use crate::api::list::{PageRequest, Selection, page};
+    use crate::api::watch::stream::watch_event;
     use crate::machine::fixtures::{World, delete_command, event as event_of, pod, put_with, service};
     use fairlead_proto::v1::EventType;
 
     fn list(snapshot: &Snapshot, namespace: &str, fields: &str) -> Vec<ObjectRef> {
         let selection = Selection::parse(Kind::Event, namespace, ("", fields)).unwrap();
-        page(snapshot, &[selection], &Page::default()).unwrap().items
+        page(snapshot, &[selection], &PageRequest::default()).unwrap().items
     }
 
     fn reasons(events: &[ObjectRef]) -> Vec<String> {
@@ -179,20 +182,20 @@ mod tests {
         let from = world.snapshot.state.revision();
         world.run(put_with(service("web").into(), None));
         world.run(delete_command(Kind::Service, "web"));
-        let of_web = "involvedObject.kind=Service,involvedObject.name=web";
-        let listed = list(&world.snapshot, "default", of_web);
+        let field_selector = "involvedObject.kind=Service,involvedObject.name=web";
+        let listed = list(&world.snapshot, "default", field_selector);
         assert_eq!(reasons(&listed), ["Created", "Deleted"]);
-        let selection = Selection::parse(Kind::Event, "default", ("", of_web)).unwrap();
+        let selection = Selection::parse(Kind::Event, "default", ("", field_selector)).unwrap();
         let changes: Vec<_> = world.snapshot.history.after(from).unwrap().collect();
-        let watched: Vec<_> = changes.iter().filter_map(|change| seen(&selection, change)).collect();
+        let watched: Vec<_> = changes.iter().filter_map(|change| watch_event(&selection, change)).collect();
         assert!(watched.iter().all(|(kind, _)| *kind == EventType::Added));
         assert_eq!(watched.into_iter().map(|(_, event)| event).collect::<Vec<_>>(), listed);
         for event in &listed {
-            assert_eq!(named(&world.snapshot, &event.key()).as_ref(), Some(event));
+            assert_eq!(find_event(&world.snapshot, &event.key()).as_ref(), Some(event));
         }
-        assert_eq!(list(&world.snapshot, "kube-system", of_web), []);
+        assert_eq!(list(&world.snapshot, "kube-system", field_selector), []);
         let other = Key { name: listed[0].key().name.replace("web", "xeb"), ..listed[0].key() };
-        assert_eq!(named(&world.snapshot, &other), None);
+        assert_eq!(find_event(&world.snapshot, &other), None);
     }
 
     #[test]
@@ -207,8 +210,8 @@ mod tests {
             "expected one Event each for the Service, its Endpoints and the client"
         );
         let last = world.snapshot.history.after(world.snapshot.state.revision() - 1).unwrap().next().unwrap();
-        let words = told(&last).unwrap();
-        assert_eq!((words.reason.as_str(), words.key.unwrap().name.as_str()), ("Probed", "web"));
+        let history_event = describe_change(&last).unwrap();
+        assert_eq!((history_event.reason.as_str(), history_event.key.unwrap().name.as_str()), ("Probed", "web"));
     }
 
     #[test]
@@ -222,10 +225,11 @@ mod tests {
         let selection = Selection::parse(Kind::Event, "", ("", "")).unwrap();
         let (mut paged, mut token) = (Vec::new(), String::new());
         loop {
-            let part =
-                page(&world.snapshot, std::slice::from_ref(&selection), &Page { limit: 3, token, at: None }).unwrap();
-            paged.extend(part.items);
-            token = part.token;
+            let chunk =
+                page(&world.snapshot, std::slice::from_ref(&selection), &PageRequest { limit: 3, token, at: None })
+                    .unwrap();
+            paged.extend(chunk.items);
+            token = chunk.token;
             if token.is_empty() {
                 break;
             }
@@ -233,6 +237,6 @@ mod tests {
             world.run(put_with(pod(&format!("late{}", paged.len()), "x", "").into(), None));
         }
         assert_eq!(paged, all);
-        assert!(all.is_sorted_by(|one, other| one.key() < other.key()));
+        assert!(all.is_sorted_by(|left, right| left.key() < right.key()));
     }
 }

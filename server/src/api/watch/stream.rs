@@ -7,10 +7,10 @@ use crate::api::list::Selection;
 use crate::api::status;
 use crate::api::watch::events;
 use crate::machine::{Change, Packed, Snapshot};
-use crate::runtime::metrics::kept;
-use crate::runtime::poll_on_wake::seldom;
+use crate::runtime::metrics::cached_metric;
+use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::transport::grpc::framed::Framed;
-use crate::transport::grpc::stream::Outlet;
+use crate::transport::grpc::stream::MessageSender;
 use bytes::Bytes;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::mutant::{self, Mutant};
@@ -23,14 +23,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 /// The protobuf field tag of `object` in [`WatchResponse`].
-const OBJECT: u32 = 2;
+const OBJECT_TAG: u32 = 2;
 /// Maximum number of messages buffered for one watcher.
 pub const STREAM_BUFFER: usize = 64;
 /// The interval at which an idle watcher gets a bookmark, so that it can resume without a relist.
-const BOOKMARK_EVERY: Duration = Duration::from_secs(10);
+const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Filters the state and its changes for one watcher, and converts them to stream items.
-pub trait Lens: Send + Sync {
+pub trait WatchView: Send + Sync {
     /// The type of the items sent to the watcher.
     type Item: Send;
 
@@ -50,18 +50,18 @@ pub trait Lens: Send + Sync {
 }
 
 /// The destination of a watcher's items.
-pub trait To<Item>: Sync {
+pub trait WatchSink<Item>: Sync {
     /// Sends an item, waiting for capacity if necessary. Returns `None` if the watcher has disconnected.
     fn tell(&self, item: Item) -> impl Future<Output = Option<()>> + Send;
 }
 
-impl To<Framed> for Outlet {
+impl WatchSink<Framed> for MessageSender {
     fn tell(&self, item: Framed) -> impl Future<Output = Option<()>> + Send {
         self.send(item)
     }
 }
 
-impl<Item: Send> To<Item> for mpsc::Sender<Result<Item, Status>> {
+impl<Item: Send> WatchSink<Item> for mpsc::Sender<Result<Item, Status>> {
     async fn tell(&self, item: Item) -> Option<()> {
         self.send(Ok(item)).await.ok()
     }
@@ -78,45 +78,45 @@ pub struct Watcher<L, T> {
 }
 
 /// A guard that counts an open watch in the `fairlead_watch_watchers` gauge.
-struct Open(metrics::Gauge);
+struct WatchGaugeGuard(metrics::Gauge);
 
-impl Open {
+impl WatchGaugeGuard {
     fn new() -> Self {
-        let open = Self(metrics::gauge!("fairlead_watch_watchers"));
-        open.0.increment(1.0);
-        open
+        let guard = Self(metrics::gauge!("fairlead_watch_watchers"));
+        guard.0.increment(1.0);
+        guard
     }
 }
 
-impl Drop for Open {
+impl Drop for WatchGaugeGuard {
     fn drop(&mut self) {
         self.0.decrement(1.0);
     }
 }
 
-impl<L: Lens> Watcher<L, mpsc::Sender<Result<L::Item, Status>>> {
+impl<L: WatchView> Watcher<L, mpsc::Sender<Result<L::Item, Status>>> {
     /// Runs [`Self::follow`] until it ends or the receiver is dropped, and sends any error as the last item. Meant to
     /// be spawned as a task.
     pub async fn run(
         self,
         snapshots: watch::Receiver<Arc<Snapshot>>,
-        lost: impl Future<Output = Status>,
+        revoked: impl Future<Output = Status>,
         cancel: CancellationToken,
     ) {
-        let ended = tokio::select! {
-            () = seldom(self.to.closed()) => return,
-            ended = self.follow(snapshots, lost, &cancel) => ended,
+        let result = tokio::select! {
+            () = poll_on_wake(self.to.closed()) => return,
+            result = self.follow(snapshots, revoked, &cancel) => result,
         };
-        let Err(why) = ended else { return };
+        let Err(error) = result else { return };
         tokio::select! {
             biased;
-            _ = self.to.send(Err(why)) => {}
+            _ = self.to.send(Err(error)) => {}
             () = cancel.cancelled() => {}
         }
     }
 }
 
-impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
+impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
     /// Sends items to the watcher until it disconnects.
     ///
     /// # Errors
@@ -125,68 +125,68 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
     pub async fn follow(
         &self,
         mut snapshots: watch::Receiver<Arc<Snapshot>>,
-        lost: impl Future<Output = Status>,
+        revoked: impl Future<Output = Status>,
         cancel: &CancellationToken,
     ) -> Result<(), Status> {
-        let _open = Open::new();
-        let ended = seldom(async {
+        let _open = WatchGaugeGuard::new();
+        let interrupted = poll_on_wake(async {
             tokio::select! {
                 () = cancel.cancelled() => Status::unavailable("server is shutting down; resume the watch on another server"),
-                refused = lost => refused,
+                status = revoked => status,
             }
         });
         tokio::select! {
             biased;
-            why = ended => Err(why),
-            passed = self.deliver(&mut snapshots) => passed.map_or(Ok(()), Err),
+            error = interrupted => Err(error),
+            compacted = self.deliver(&mut snapshots) => compacted.map_or(Ok(()), Err),
         }
     }
 
     /// Sends items and bookmarks. Returns a compaction error, or `None` if the watcher disconnected or no more
     /// snapshots are published.
     async fn deliver(&self, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> Option<Status> {
-        let mut last = match self.from {
+        let mut last_processed = match self.from {
             Some(revision) if revision < self.lens.since() => {
                 return Some(status::compacted(revision, self.lens.since()));
             }
             Some(revision) if mutant::is_on(Mutant::WatchResumesLate) => revision + 1,
             Some(revision) if mutant::is_on(Mutant::WatchRepeats) => revision.saturating_sub(1),
             Some(revision) => revision,
-            None => self.initial(snapshots).await?,
+            None => self.send_initial_state(snapshots).await?,
         };
-        let next_mark = || seldom(tokio::time::sleep(BOOKMARK_EVERY));
-        let (mut told, mut mark_at) = (last, next_mark());
+        let new_bookmark_timer = || poll_on_wake(tokio::time::sleep(BOOKMARK_INTERVAL));
+        let (mut last_sent, mut bookmark_timer) = (last_processed, new_bookmark_timer());
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
-            if snapshot.state.revision() > last {
-                let changes = match snapshot.history.after(last) {
+            if snapshot.state.revision() > last_processed {
+                let changes = match snapshot.history.after(last_processed) {
                     Ok(changes) => changes,
                     Err(compacted) => {
                         metrics::counter!("fairlead_watch_expired_total").increment(1);
-                        return Some(status::compacted(last, compacted.oldest));
+                        return Some(status::compacted(last_processed, compacted.oldest));
                     }
                 };
                 if mutant::is_on(Mutant::EarlyBookmark) {
-                    self.mark(snapshot.state.revision(), false).await;
+                    self.send_bookmark(snapshot.state.revision(), false).await;
                 }
                 for change in changes {
                     for item in self.lens.change(&change) {
-                        told = change.revision;
-                        kept!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
+                        last_sent = change.revision;
+                        cached_metric!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
                         self.to.tell(item).await?;
                     }
                 }
-                last = snapshot.state.revision();
+                last_processed = snapshot.state.revision();
             }
             drop(snapshot);
             tokio::select! {
                 biased; // Send bookmarks even while changes that this watcher does not see keep arriving.
-                () = &mut mark_at => {
-                    if told < last {
-                        told = last;
-                        self.mark(last, false).await;
+                () = &mut bookmark_timer => {
+                    if last_sent < last_processed {
+                        last_sent = last_processed;
+                        self.send_bookmark(last_processed, false).await;
                     }
-                    mark_at = next_mark();
+                    bookmark_timer = new_bookmark_timer();
                 }
                 changed = snapshots.changed() => changed.ok()?,
             }
@@ -195,18 +195,18 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
 
     /// Sends the current state followed by a bookmark, and returns its revision. Returns `None` if the watcher
     /// disconnected.
-    async fn initial(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
+    async fn send_initial_state(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
         let snapshot = snapshots.borrow().clone();
         for item in self.lens.initial(&snapshot) {
             self.to.tell(item).await?;
         }
         let revision = snapshot.state.revision();
-        self.mark(revision, true).await;
+        self.send_bookmark(revision, true).await;
         Some(revision)
     }
 
     /// Sends a bookmark. A failure is ignored because disconnects are detected elsewhere.
-    async fn mark(&self, revision: u64, initial_end: bool) {
+    async fn send_bookmark(&self, revision: u64, initial_end: bool) {
         if let Some(bookmark) = self.lens.bookmark(revision, initial_end) {
             self.to.tell(bookmark).await;
         }
@@ -217,10 +217,10 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
 ///
 /// An object that stops matching is reported as DELETED, with its last matching content and the revision of the change.
 #[must_use]
-pub fn seen(selection: &Selection, change: &Change) -> Option<(EventType, ObjectRef)> {
+pub fn watch_event(selection: &Selection, change: &Change) -> Option<(EventType, ObjectRef)> {
     if change.key.kind != selection.kind {
         // A watch on Events sees a generated Event for each change to another kind.
-        let event = (selection.kind == Kind::Event).then(|| events::event(change))?;
+        let event = (selection.kind == Kind::Event).then(|| events::event_for_change(change))?;
         return event.filter(|event| selection.matches(event)).map(|event| (EventType::Added, event));
     }
     if mutant::is_on(Mutant::WatchForgetsDeletes) && change.new.is_none() {
@@ -244,30 +244,34 @@ pub fn seen(selection: &Selection, change: &Change) -> Option<(EventType, Object
 
 /// Returns the objects that match a selection. For Events this includes those generated from the history, which are not
 /// stored as objects.
-pub fn selected<'a>(selection: &'a Selection, snapshot: &'a Snapshot) -> impl Iterator<Item = ObjectRef> + Send + 'a {
-    let happened = (selection.kind == Kind::Event).then(|| events::events(snapshot, snapshot.state.revision()));
-    let objects = selection.candidates(&snapshot.state, None).map(|(_, held)| held.object());
-    objects.chain(happened.into_iter().flatten()).filter(|object| selection.matches(object))
+pub fn selected_objects<'a>(
+    selection: &'a Selection,
+    snapshot: &'a Snapshot,
+) -> impl Iterator<Item = ObjectRef> + Send + 'a {
+    let generated = (selection.kind == Kind::Event).then(|| events::events(snapshot, snapshot.state.revision()));
+    let objects = selection.candidates(&snapshot.state, None).map(|(_, stored)| stored.object());
+    objects.chain(generated.into_iter().flatten()).filter(|object| selection.matches(object))
 }
 
 /// The view for gRPC watches. The object makes up most of each message, so its existing encoding is reused where
 /// possible.
-impl Lens for Selection {
+impl WatchView for Selection {
     type Item = Framed;
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Framed> + Send + 'a> {
-        let event =
-            |object: ObjectRef| event(EventType::Added, object.encode_to_vec().into(), object.metadata().revision);
-        Box::new(selected(self, snapshot).map(event))
+        let to_response = |object: ObjectRef| {
+            encode_response(EventType::Added, object.encode_to_vec().into(), object.metadata().revision)
+        };
+        Box::new(selected_objects(self, snapshot).map(to_response))
     }
 
     fn change(&self, change: &Change) -> Vec<Framed> {
-        let event = |(kind, object): (EventType, ObjectRef)| {
+        let to_response = |(kind, object): (EventType, ObjectRef)| {
             let written = change.new.as_ref().filter(|new| Arc::ptr_eq(new, &object));
-            let encoded = written.and(change.encoded.new.as_ref()).map(Packed::shared);
-            event(kind, encoded.unwrap_or_else(|| object.encode_to_vec().into()), change.revision)
+            let encoded = written.and(change.encoded.new.as_ref()).map(Packed::to_shared_bytes);
+            encode_response(kind, encoded.unwrap_or_else(|| object.encode_to_vec().into()), change.revision)
         };
-        seen(self, change).map(event).into_iter().collect()
+        watch_event(self, change).map(to_response).into_iter().collect()
     }
 
     fn since(&self) -> u64 {
@@ -276,25 +280,29 @@ impl Lens for Selection {
 
     fn bookmark(&self, revision: u64, initial_events_end: bool) -> Option<Framed> {
         let kind = EventType::Bookmark as i32;
-        Some(Framed::of(&WatchResponse { r#type: kind, object: None, revision, initial_events_end }))
+        Some(Framed::encode(&WatchResponse { r#type: kind, object: None, revision, initial_events_end }))
     }
 }
 
 /// Builds a [`WatchResponse`] around an already encoded object.
-fn event(kind: EventType, object: Bytes, revision: u64) -> Framed {
-    Framed::with_field((OBJECT, &object), &WatchResponse { r#type: kind as i32, revision, ..WatchResponse::default() })
+fn encode_response(kind: EventType, object: Bytes, revision: u64) -> Framed {
+    Framed::with_encoded_field(
+        OBJECT_TAG,
+        &object,
+        &WatchResponse { r#type: kind as i32, revision, ..WatchResponse::default() },
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::machine::fixtures::{World, delete_command, namespace, put_with, service_with};
-    use crate::machine::history::{History, WINDOW};
+    use crate::machine::history::{History, MAX_HISTORY_EVENTS};
     use fairlead_proto::internal::v1::{Command, Entry, command};
     use std::collections::BTreeMap;
 
     /// A state that a test changes and publishes to watchers.
-    struct Stage {
+    struct Fixture {
         snapshot: Snapshot,
         changes: Vec<Arc<Change>>,
         published: watch::Sender<Arc<Snapshot>>,
@@ -307,7 +315,7 @@ mod tests {
         events.recv().await.unwrap().unwrap().message().unwrap()
     }
 
-    impl Stage {
+    impl Fixture {
         fn new() -> Self {
             let snapshot = World::new().snapshot;
             let published = watch::Sender::new(Arc::new(snapshot.clone()));
@@ -327,8 +335,8 @@ mod tests {
         }
 
         fn put(&mut self, name: &str, port: i32) {
-            let ported = service_with(name, |spec| spec.ports[0].port = port);
-            self.run(put_with(ported.into(), None));
+            let service = service_with(name, |spec| spec.ports[0].port = port);
+            self.run(put_with(service.into(), None));
         }
 
         fn watch(&self, from: Option<u64>) -> Events {
@@ -345,13 +353,13 @@ mod tests {
 
     /// Records what a watcher received: the port of each Service and the revision of each event.
     #[derive(Default)]
-    struct Follower {
+    struct Recorder {
         ports: BTreeMap<String, i32>,
         revisions: Vec<u64>,
     }
 
-    impl Follower {
-        fn take(&mut self, event: WatchResponse) {
+    impl Recorder {
+        fn record(&mut self, event: WatchResponse) {
             let kind = event.r#type();
             let Some(object) = event.object else { return };
             let service = object.as_service().unwrap();
@@ -365,54 +373,58 @@ mod tests {
     }
 
     /// Reads events until none arrives for 200 ms.
-    async fn follow(events: &mut Events, follower: &mut Follower) {
+    async fn drain(events: &mut Events, recorder: &mut Recorder) {
         while let Ok(Some(event)) = tokio::time::timeout(Duration::from_millis(200), events.recv()).await {
-            follower.take(event.unwrap().message().unwrap());
+            recorder.record(event.unwrap().message().unwrap());
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn delivers_each_event_once_from_any_start_revision() {
-        let mut stage = Stage::new();
-        let mut watching = Vec::new();
+        let mut fixture = Fixture::new();
+        let mut watchers = Vec::new();
         for round in 0..300 {
             let name = format!("s{}", round % 7);
-            if round % 11 == 10 && stage.snapshot.state.list(Kind::Service, "").any(|one| one.metadata().name == name) {
-                stage.run(delete_command(Kind::Service, &name));
+            if round % 11 == 10
+                && fixture.snapshot.state.list(Kind::Service, "").any(|object| object.metadata().name == name)
+            {
+                fixture.run(delete_command(Kind::Service, &name));
             } else {
-                stage.put(&name, 1 + round);
+                fixture.put(&name, 1 + round);
             }
             if round % 3 == 0 {
-                stage.publish();
+                fixture.publish();
             }
             if round % 10 == 0 {
                 // Start from the current state, from the newest revision and from an older one.
-                let published = stage.published.borrow().state.revision();
+                let published = fixture.published.borrow().state.revision();
                 for from in [None, Some(published), Some(published.saturating_sub(u64::try_from(round).unwrap() / 2))] {
-                    watching.push((from, stage.watch(from), Follower::default()));
+                    watchers.push((from, fixture.watch(from), Recorder::default()));
                 }
             }
             if round % 5 == 0 {
                 tokio::task::yield_now().await;
             }
         }
-        stage.publish();
-        let newest: BTreeMap<String, i32> = stage
+        fixture.publish();
+        let newest: BTreeMap<String, i32> = fixture
             .snapshot
             .state
             .list(Kind::Service, "")
-            .map(|one| (one.metadata().name.clone(), one.as_service().unwrap().spec.as_ref().unwrap().ports[0].port))
+            .map(|object| {
+                (object.metadata().name.clone(), object.as_service().unwrap().spec.as_ref().unwrap().ports[0].port)
+            })
             .collect();
-        let of_services = |change: &&Arc<Change>| change.key.kind == Kind::Service;
-        assert_eq!(watching.len(), 90);
-        for (from, mut events, mut follower) in watching {
-            follow(&mut events, &mut follower).await;
+        let is_service_change = |change: &&Arc<Change>| change.key.kind == Kind::Service;
+        assert_eq!(watchers.len(), 90);
+        for (from, mut events, mut recorder) in watchers {
+            drain(&mut events, &mut recorder).await;
             match from {
-                None => assert_eq!(follower.ports, newest, "watch from the current state"),
+                None => assert_eq!(recorder.ports, newest, "watch from the current state"),
                 Some(from) => {
-                    let later = stage.changes.iter().filter(of_services).map(|change| change.revision);
+                    let later = fixture.changes.iter().filter(is_service_change).map(|change| change.revision);
                     let later: Vec<u64> = later.filter(|revision| *revision > from).collect();
-                    assert_eq!(follower.revisions, later, "after {from}");
+                    assert_eq!(recorder.revisions, later, "after {from}");
                 }
             }
         }
@@ -420,92 +432,92 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stalled_watcher_expires_without_blocking_others() {
-        let mut stage = Stage::new();
-        let mut slow = stage.watch(None);
-        let mut quick: Vec<_> = (0..20).map(|_| (stage.watch(None), Follower::default())).collect();
-        for round in 0..i32::try_from(WINDOW).unwrap() + 500 {
-            stage.put("s", 1 + round % 60_000);
+        let mut fixture = Fixture::new();
+        let mut slow = fixture.watch(None);
+        let mut fast: Vec<_> = (0..20).map(|_| (fixture.watch(None), Recorder::default())).collect();
+        for round in 0..i32::try_from(MAX_HISTORY_EVENTS).unwrap() + 500 {
+            fixture.put("s", 1 + round % 60_000);
             if round % 50 == 0 {
-                stage.publish();
-                for (events, follower) in &mut quick {
-                    follow(events, follower).await;
+                fixture.publish();
+                for (events, recorder) in &mut fast {
+                    drain(events, recorder).await;
                 }
             }
         }
-        stage.publish();
-        for (events, follower) in &mut quick {
-            follow(events, follower).await;
-            assert_eq!(follower.revisions.last(), stage.changes.iter().map(|change| change.revision).max().as_ref());
+        fixture.publish();
+        for (events, recorder) in &mut fast {
+            drain(events, recorder).await;
+            assert_eq!(recorder.revisions.last(), fixture.changes.iter().map(|change| change.revision).max().as_ref());
         }
-        let mut got = 0;
+        let mut received = 0;
         let end = loop {
             match slow.recv().await {
-                Some(Ok(_)) => got += 1,
+                Some(Ok(_)) => received += 1,
                 Some(Err(status)) => break status,
                 None => panic!("the stream ended without an error"),
             }
         };
         assert_eq!(end.code(), tonic::Code::OutOfRange, "{end}");
-        assert!(got <= STREAM_BUFFER + 100, "{got} events were buffered for the stalled watcher");
+        assert!(received <= STREAM_BUFFER + 100, "{received} events were buffered for the stalled watcher");
     }
 
     #[tokio::test(start_paused = true)]
     async fn sends_bookmarks_during_unrelated_changes() {
-        let mut stage = Stage::new();
-        let from = stage.snapshot.state.revision();
-        let mut events = stage.watch(Some(from));
+        let mut fixture = Fixture::new();
+        let from = fixture.snapshot.state.revision();
+        let mut events = fixture.watch(Some(from));
         for round in 0..25 {
-            stage.run(put_with(namespace(&format!("n{round}")).into(), None));
-            stage.publish();
+            fixture.run(put_with(namespace(&format!("n{round}")).into(), None));
+            fixture.publish();
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        let marks: Vec<u64> = std::iter::from_fn(|| events.try_recv().ok())
+        let bookmarks: Vec<u64> = std::iter::from_fn(|| events.try_recv().ok())
             .map(|event| event.unwrap().message::<WatchResponse>().unwrap())
             .map(|event| {
                 assert_eq!(event.r#type(), EventType::Bookmark);
                 event.revision
             })
             .collect();
-        assert!(marks.len() == 2 && from < marks[0] && marks[0] < marks[1], "{marks:?}");
+        assert!(bookmarks.len() == 2 && from < bookmarks[0] && bookmarks[0] < bookmarks[1], "{bookmarks:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn snapshot_without_missed_events_ends_watch() {
-        let mut stage = Stage::new();
-        stage.put("s", 1);
-        stage.publish();
-        let mut events = stage.watch(Some(stage.snapshot.state.revision()));
+        let mut fixture = Fixture::new();
+        fixture.put("s", 1);
+        fixture.publish();
+        let mut events = fixture.watch(Some(fixture.snapshot.state.revision()));
         tokio::task::yield_now().await;
-        stage.put("s", 2);
-        stage.put("s", 3);
+        fixture.put("s", 2);
+        fixture.put("s", 3);
         // Simulate installing a snapshot from a member that had compacted these events.
-        let history = History::from_records(stage.snapshot.state.revision(), Vec::new()).unwrap();
-        stage.snapshot.history = history;
-        stage.publish();
+        let history = History::from_records(fixture.snapshot.state.revision(), Vec::new()).unwrap();
+        fixture.snapshot.history = history;
+        fixture.publish();
         assert_eq!(events.recv().await.unwrap().unwrap_err().code(), tonic::Code::OutOfRange);
         assert!(events.recv().await.is_none());
     }
 
     #[tokio::test(start_paused = true)]
     async fn delivers_last_write_immediately_and_bookmarks_after_events() {
-        let mut stage = Stage::new();
-        stage.put("s", 1);
-        stage.publish();
-        let mut events = stage.watch(Some(stage.snapshot.state.revision()));
+        let mut fixture = Fixture::new();
+        fixture.put("s", 1);
+        fixture.publish();
+        let mut events = fixture.watch(Some(fixture.snapshot.state.revision()));
         tokio::task::yield_now().await;
         // No other write follows, so this one alone must wake the watcher.
-        stage.put("s", 2);
-        stage.publish();
-        let began = tokio::time::Instant::now();
+        fixture.put("s", 2);
+        fixture.publish();
+        let started = tokio::time::Instant::now();
         let event = next(&mut events).await;
-        assert_eq!((event.r#type(), began.elapsed()), (EventType::Modified, Duration::ZERO));
+        assert_eq!((event.r#type(), started.elapsed()), (EventType::Modified, Duration::ZERO));
         // An unrelated change only advances the bookmark.
-        stage.put("s", 3);
-        stage.run(put_with(namespace("other").into(), None));
-        stage.publish();
-        let newest = stage.snapshot.state.revision();
+        fixture.put("s", 3);
+        fixture.run(put_with(namespace("other").into(), None));
+        fixture.publish();
+        let newest = fixture.snapshot.state.revision();
         let mut last = event.revision;
-        let mark = loop {
+        let bookmark = loop {
             let event = next(&mut events).await;
             if event.r#type() == EventType::Bookmark {
                 break event;
@@ -513,20 +525,20 @@ mod tests {
             assert!(event.revision > last);
             last = event.revision;
         };
-        assert!(mark.revision == newest && newest > last, "{mark:?}");
+        assert!(bookmark.revision == newest && newest > last, "{bookmark:?}");
     }
 
     #[test]
     fn object_leaving_selector_is_deleted_with_old_content() {
-        let mut stage = Stage::new();
+        let mut fixture = Fixture::new();
         for (port, color) in [(1, "red"), (2, "blue")] {
             let mut service = service_with("s", |spec| spec.ports[0].port = port);
             service.metadata.get_or_insert_default().labels.insert("color".into(), color.into());
-            stage.run(put_with(service.into(), None));
+            fixture.run(put_with(service.into(), None));
         }
         let selection = Selection::parse(Kind::Service, "", ("color=red", "")).unwrap();
-        let change = stage.changes.iter().rfind(|change| change.key.kind == Kind::Service).unwrap();
-        let (kind, object) = seen(&selection, change).unwrap();
+        let change = fixture.changes.iter().rfind(|change| change.key.kind == Kind::Service).unwrap();
+        let (kind, object) = watch_event(&selection, change).unwrap();
         let metadata = object.metadata();
         assert_eq!((kind, metadata.labels["color"].as_str()), (EventType::Deleted, "red"));
         assert_eq!(metadata.revision, change.revision);
@@ -534,12 +546,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn watcher_releases_initial_snapshot() {
-        let mut stage = Stage::new();
-        let first = Arc::downgrade(&stage.published.borrow());
-        let mut events = stage.watch(None);
+        let mut fixture = Fixture::new();
+        let first = Arc::downgrade(&fixture.published.borrow());
+        let mut events = fixture.watch(None);
         assert!(next(&mut events).await.initial_events_end);
-        stage.put("web", 80);
-        stage.publish();
+        fixture.put("web", 80);
+        fixture.publish();
         next(&mut events).await;
         assert!(first.upgrade().is_none(), "the initial snapshot and its history must be freed");
     }

@@ -26,44 +26,44 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
 }
 
 /// Runs `ops` and compares the log after each one with a model: the entries `first..next` and the last vote.
-async fn check(ops: Vec<Op>) {
-    let mut node = Node::new();
+async fn check_against_model(ops: Vec<Op>) {
+    let mut node = TestStorage::new();
     let (mut first, mut next, mut voted, mut unapplied) = (0, 0, None, 0);
     for op in ops {
         match op {
             Op::Append(count) => {
-                append(&mut node.get().log, (next..next + count).map(entry)).await.unwrap();
+                append(&mut node.storage().log, (next..next + count).map(entry)).await.unwrap();
                 next += count;
             }
             Op::Truncate(back) if next > first => {
                 next = (next - 1).saturating_sub(back).max(first);
-                let after = next.checked_sub(1).map(id);
-                node.get().log.truncate_after(after).await.unwrap();
+                let after = next.checked_sub(1).map(log_id);
+                node.storage().log.truncate_after(after).await.unwrap();
             }
             Op::Purge(ahead) if next > first => {
                 let last = (first + ahead).min(next - 1);
                 // Raft purges only applied entries.
-                let blank = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
-                apply(&mut node.get().machine, (unapplied..=last).map(blank)).await.unwrap();
+                let blank = |index| Entry { log_id: log_id(index), payload: EntryPayload::Blank };
+                apply(&mut node.storage().machine, (unapplied..=last).map(blank)).await.unwrap();
                 unapplied = last + 1;
-                node.get().log.purge(id(last)).await.unwrap();
+                node.storage().log.purge(log_id(last)).await.unwrap();
                 // A purge is not synced, so a crash may undo it. Save a vote to force a sync.
-                node.get().log.save_vote(&vote(voted.unwrap_or(1))).await.unwrap();
+                node.storage().log.save_vote(&vote(voted.unwrap_or(1))).await.unwrap();
                 voted = Some(voted.unwrap_or(1));
                 first = last + 1;
             }
             Op::Vote(term) => {
-                node.get().log.save_vote(&vote(term)).await.unwrap();
+                node.storage().log.save_vote(&vote(term)).await.unwrap();
                 voted = Some(term);
             }
             Op::Reopen => {
                 node.reopen();
             }
-            Op::Crash => node = node.crashed(),
+            Op::Crash => node = node.crash_copy(),
             Op::Truncate(_) | Op::Purge(_) => {}
         }
-        let log = &mut node.get().log;
-        assert_eq!(logged(log).await, (first..next).collect::<Vec<_>>());
+        let log = &mut node.storage().log;
+        assert_eq!(log_indexes(log).await, (first..next).collect::<Vec<_>>());
         let state = log.get_log_state().await.unwrap();
         assert_eq!(state.last_log_id.map(|id| id.index), next.checked_sub(1));
         assert_eq!(state.last_purged_log_id.map(|id| id.index), first.checked_sub(1));
@@ -75,34 +75,34 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
     fn log_matches_model_across_restarts_and_crashes(ops in ops()) {
-        tokio::runtime::Runtime::new().unwrap().block_on(check(ops));
+        tokio::runtime::Runtime::new().unwrap().block_on(check_against_model(ops));
     }
 }
 
 /// Returns an entry of about 128 KiB.
-fn large(index: u64) -> Entry {
+fn large_entry(index: u64) -> Entry {
     let EntryPayload::Normal(logged) = entry(index).payload else { unreachable!() };
     let mut logged = logged.take().unwrap();
     logged.traceparent = "x".repeat(128 * 1024);
-    Entry { log_id: id(index), payload: EntryPayload::Normal(Logged::from(logged)) }
+    Entry { log_id: log_id(index), payload: EntryPayload::Normal(EncodedEntry::from(logged)) }
 }
 
 #[tokio::test]
 async fn drop_closes_database_synchronously() {
-    let mut node = Node::with(3).await;
+    let mut node = TestStorage::with_entries(3).await;
     let storage = node.storage.take().unwrap();
-    let held = storage.held();
+    let open_tracker = storage.open_tracker();
     drop(storage);
-    assert!(!held.is_held(), "a process that exits now would abort in RocksDB");
+    assert!(!open_tracker.is_open(), "a process that exits now would abort in RocksDB");
 }
 
 /// The cache evicts entries while older ones are being read from disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn reads_concurrent_with_appends_have_no_gaps() {
-    let mut node = Node::new();
-    let mut log = node.get().log.clone();
+    let mut node = TestStorage::new();
+    let mut log = node.storage().log.clone();
     let count = 600;
-    append(&mut log, std::iter::once(entry(0)).chain((1..30).map(large))).await.unwrap();
+    append(&mut log, std::iter::once(entry(0)).chain((1..30).map(large_entry))).await.unwrap();
     let mut reader = log.clone();
     let reading = tokio::spawn(async move {
         let mut next = 0_u64;
@@ -117,24 +117,24 @@ async fn reads_concurrent_with_appends_have_no_gaps() {
         }
     });
     for index in 30..count {
-        append(&mut log, [large(index)]).await.unwrap();
+        append(&mut log, [large_entry(index)]).await.unwrap();
     }
     reading.await.unwrap();
 }
 
 #[tokio::test]
 async fn reads_evicted_entries_from_disk() {
-    let mut node = Node::new();
+    let mut node = TestStorage::new();
     let count = CACHE_BYTES as u64 / (128 * 1024) + 40;
-    append(&mut node.get().log, [entry(0)]).await.unwrap();
+    append(&mut node.storage().log, [entry(0)]).await.unwrap();
     for from in (1..count).step_by(16) {
-        append(&mut node.get().log, (from..(from + 16).min(count)).map(large)).await.unwrap();
+        append(&mut node.storage().log, (from..(from + 16).min(count)).map(large_entry)).await.unwrap();
     }
     for _ in 0..2 {
-        let log = &mut node.get().log;
-        assert_eq!(logged(log).await, (0..count).collect::<Vec<_>>(), "the read should span disk and cache");
+        let log = &mut node.storage().log;
+        assert_eq!(log_indexes(log).await, (0..count).collect::<Vec<_>>(), "the read should span disk and cache");
         let old = log.try_get_log_entries(2..4).await.unwrap();
-        assert_eq!(old, [large(2), large(3)]);
+        assert_eq!(old, [large_entry(2), large_entry(3)]);
         // Batches are bounded, whether they come from disk or from the cache.
         assert_eq!(log.limited_get_log_entries(1, count).await.unwrap().len(), 16);
         assert_eq!(log.limited_get_log_entries(count - 50, count).await.unwrap().len(), 16);
@@ -143,37 +143,37 @@ async fn reads_evicted_entries_from_disk() {
         assert_eq!(streamed.len() as u64, count);
         node.reopen();
     }
-    let log = &mut node.get().log;
-    log.purge(id(9)).await.unwrap();
-    log.truncate_after(Some(id(14))).await.unwrap();
-    assert_eq!(logged(log).await, (10..15).collect::<Vec<_>>());
-    append(log, [large(15)]).await.unwrap();
-    assert_eq!(logged(log).await, (10..16).collect::<Vec<_>>());
+    let log = &mut node.storage().log;
+    log.purge(log_id(9)).await.unwrap();
+    log.truncate_after(Some(log_id(14))).await.unwrap();
+    assert_eq!(log_indexes(log).await, (10..15).collect::<Vec<_>>());
+    append(log, [large_entry(15)]).await.unwrap();
+    assert_eq!(log_indexes(log).await, (10..16).collect::<Vec<_>>());
 }
 
 #[tokio::test]
 async fn write_failure_is_permanent() {
-    let mut node = Node::with(3).await;
-    let database = node.get().database.upgrade().unwrap();
+    let mut node = TestStorage::with_entries(3).await;
+    let database = node.storage().database.upgrade().unwrap();
     database.commits_left.store(1, Ordering::SeqCst);
     drop(database);
-    append(&mut node.get().log, [entry(3)]).await.unwrap();
-    let error = append(&mut node.get().log, [entry(4)]).await.unwrap_err();
+    append(&mut node.storage().log, [entry(3)]).await.unwrap();
+    let error = append(&mut node.storage().log, [entry(4)]).await.unwrap_err();
     assert!(error.to_string().contains("No space left on device"), "{error}");
     // Writes keep failing after the disk recovers, because the failed batch may have been partly written.
-    node.get().database.upgrade().unwrap().commits_left.store(9, Ordering::SeqCst);
-    assert!(append(&mut node.get().log, [entry(5)]).await.is_err());
-    assert!(node.get().log.save_vote(&vote(2)).await.is_err());
-    assert!(apply(&mut node.get().machine, [entry(3)]).await.is_err());
-    assert_eq!(logged(&mut node.reopen().log).await, [0, 1, 2, 3]);
-    assert_eq!(digest(&node.get().machine).2, 2);
+    node.storage().database.upgrade().unwrap().commits_left.store(9, Ordering::SeqCst);
+    assert!(append(&mut node.storage().log, [entry(5)]).await.is_err());
+    assert!(node.storage().log.save_vote(&vote(2)).await.is_err());
+    assert!(apply(&mut node.storage().machine, [entry(3)]).await.is_err());
+    assert_eq!(log_indexes(&mut node.reopen().log).await, [0, 1, 2, 3]);
+    assert_eq!(digest(&node.storage().machine).2, 2);
 }
 
 #[tokio::test]
 async fn replication_read_is_empty_if_start_is_purged() {
-    let mut node = Node::with(30).await;
-    let log = &mut node.get().log;
-    log.purge(id(9)).await.unwrap();
+    let mut node = TestStorage::with_entries(30).await;
+    let log = &mut node.storage().log;
+    log.purge(log_id(9)).await.unwrap();
     // openraft would send a later entry as if it were entry 5.
     assert!(log.limited_get_log_entries(5, 20).await.unwrap().is_empty());
     let entries = log.limited_get_log_entries(10, 20).await.unwrap();
@@ -182,7 +182,7 @@ async fn replication_read_is_empty_if_start_is_purged() {
 
 #[tokio::test]
 async fn apply_rejects_gap_in_log() {
-    let mut node = Node::with(3).await;
-    let refused = apply(&mut node.get().machine, [entry(4)]).await.unwrap_err();
-    assert!(refused.to_string().contains("got entry 4 to apply, expected 3"), "{refused}");
+    let mut node = TestStorage::with_entries(3).await;
+    let error = apply(&mut node.storage().machine, [entry(4)]).await.unwrap_err();
+    assert!(error.to_string().contains("got entry 4 to apply, expected 3"), "{error}");
 }

@@ -14,28 +14,34 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 /// Maximum number of buffered bytes.
-const MOST: usize = 64 * 1024;
+const MAX_BUFFERED: usize = 64 * 1024;
 
 /// A stream that ignores flushes from its writer and is flushed by its [`Cork`] instead.
 pub struct Corked<T>(Cork<T>);
 
 /// Flushes the data written to a [`Corked`] stream.
-pub struct Cork<T>(Arc<Mutex<Held<T>>>);
+pub struct Cork<T>(Arc<Mutex<CorkState<T>>>);
 
-struct Held<T> {
+struct CorkState<T> {
     stream: T,
-    bytes: Vec<u8>,
+    buffer: Vec<u8>,
     /// Number of bytes in `buffer` already written to the stream.
-    taken: usize,
+    written: usize,
     /// Whether anything was written since the last flush.
-    is_due: bool,
-    heard: Instant,
+    needs_flush: bool,
+    last_read: Instant,
 }
 
 /// Corks `stream`. The future that uses the [`Corked`] half must run inside [`Cork::drive`].
 pub fn corked<T>(stream: T) -> (Corked<T>, Cork<T>) {
-    let held = Arc::new(Mutex::new(Held { stream, bytes: Vec::new(), taken: 0, is_due: false, heard: Instant::now() }));
-    (Corked(Cork(held.clone())), Cork(held))
+    let state = Arc::new(Mutex::new(CorkState {
+        stream,
+        buffer: Vec::new(),
+        written: 0,
+        needs_flush: false,
+        last_read: Instant::now(),
+    }));
+    (Corked(Cork(state.clone())), Cork(state))
 }
 
 impl<T: AsyncWrite + Unpin> Cork<T> {
@@ -43,16 +49,16 @@ impl<T: AsyncWrite + Unpin> Cork<T> {
     ///
     /// # Errors
     /// Returns the stream's write error.
-    pub async fn around<F: Future>(&self, connection: F) -> io::Result<F::Output> {
+    pub async fn drive<F: Future>(&self, connection: F) -> io::Result<F::Output> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
-            let ended = connection.as_mut().poll(cx);
-            let mut held = self.lock();
-            if held.is_due {
+            let polled = connection.as_mut().poll(cx);
+            let mut state = self.lock();
+            if state.needs_flush {
                 // If the stream cannot take everything now, it wakes this task later.
-                let _ = held.poll_flush(cx)?;
+                let _ = state.poll_flush(cx)?;
             }
-            ended.map(Ok)
+            polled.map(Ok)
         })
         .await
     }
@@ -60,42 +66,42 @@ impl<T: AsyncWrite + Unpin> Cork<T> {
 
 impl<T> Cork<T> {
     /// Returns the time of the last read from the stream.
-    pub(super) fn heard(&self) -> Instant {
-        self.lock().heard
+    pub(super) fn last_read(&self) -> Instant {
+        self.lock().last_read
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held<T>> {
+    fn lock(&self) -> MutexGuard<'_, CorkState<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl<T: AsyncWrite + Unpin> Held<T> {
+impl<T: AsyncWrite + Unpin> CorkState<T> {
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.taken < self.bytes.len() {
-            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.bytes[self.taken..]))? {
+        while self.written < self.buffer.len() {
+            match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.buffer[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.taken += count,
+                count => self.written += count,
             }
         }
-        self.bytes.clear();
-        self.taken = 0;
+        self.buffer.clear();
+        self.written = 0;
         Poll::Ready(Ok(()))
     }
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_drain(cx))?;
         // An idle connection holds no buffer.
-        self.bytes = Vec::new();
+        self.buffer = Vec::new();
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        self.is_due = false;
+        self.needs_flush = false;
         Poll::Ready(Ok(()))
     }
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for Corked<T> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut held = self.0.lock();
-        Pin::new(&mut held.stream).poll_read(cx, buffer).map_ok(|()| held.heard = Instant::now())
+        let mut state = self.0.lock();
+        Pin::new(&mut state.stream).poll_read(cx, buffer).map_ok(|()| state.last_read = Instant::now())
     }
 }
 
@@ -109,17 +115,17 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut held = self.0.lock();
-        if held.bytes.len() == MOST {
-            ready!(held.poll_drain(cx))?;
+        let mut state = self.0.lock();
+        if state.buffer.len() == MAX_BUFFERED {
+            ready!(state.poll_drain(cx))?;
         }
-        let before = held.bytes.len();
+        let before = state.buffer.len();
         for part in parts {
-            let fits = part.len().min(MOST - held.bytes.len());
-            held.bytes.extend_from_slice(&part[..fits]);
+            let fits = part.len().min(MAX_BUFFERED - state.buffer.len());
+            state.buffer.extend_from_slice(&part[..fits]);
         }
-        held.is_due = true;
-        Poll::Ready(Ok(held.bytes.len() - before))
+        state.needs_flush = true;
+        Poll::Ready(Ok(state.buffer.len() - before))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -131,9 +137,9 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut held = self.0.lock();
-        ready!(held.poll_flush(cx))?;
-        Pin::new(&mut held.stream).poll_shutdown(cx)
+        let mut state = self.0.lock();
+        ready!(state.poll_flush(cx))?;
+        Pin::new(&mut state.stream).poll_shutdown(cx)
     }
 }
 
@@ -146,52 +152,52 @@ mod tests {
 
     #[tokio::test]
     async fn batches_writes_until_writer_yields() {
-        let (near, mut far) = duplex(MOST);
-        let (mut stream, cork) = corked(near);
-        let talk = async {
-            let mut heard = [0; 16];
-            for word in ["one", "two"] {
-                stream.write_all(word.as_bytes()).await.unwrap();
+        let (local, mut remote) = duplex(MAX_BUFFERED);
+        let (mut stream, cork) = corked(local);
+        let exchange = async {
+            let mut received = [0; 16];
+            for text in ["one", "two"] {
+                stream.write_all(text.as_bytes()).await.unwrap();
                 stream.flush().await.unwrap();
-                assert!(far.read(&mut heard).now_or_never().is_none());
+                assert!(remote.read(&mut received).now_or_never().is_none());
             }
-            let count = far.read(&mut heard).await.unwrap();
-            assert_eq!(&heard[..count], b"onetwo");
+            let count = remote.read(&mut received).await.unwrap();
+            assert_eq!(&received[..count], b"onetwo");
         };
-        cork.around(talk).await.unwrap();
+        cork.drive(exchange).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_reader_applies_backpressure_and_receives_all_data() {
-        let (near, mut far) = duplex(1_000);
-        let (mut stream, cork) = corked(near);
-        let held = cork.0.clone();
-        let said: Vec<u8> = (0..100_000_u32).flat_map(u32::to_be_bytes).collect();
+        let (local, mut remote) = duplex(1_000);
+        let (mut stream, cork) = corked(local);
+        let state = cork.0.clone();
+        let sent: Vec<u8> = (0..100_000_u32).flat_map(u32::to_be_bytes).collect();
         let write = async {
-            stream.write_all(&said).await.unwrap();
+            stream.write_all(&sent).await.unwrap();
             stream.shutdown().await.unwrap();
         };
         let read = async {
             // The paused clock advances only when all tasks are idle, so this also proves that nothing busy-loops.
             tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(held.lock().unwrap().bytes.len(), MOST);
-            let mut heard = Vec::new();
-            far.read_to_end(&mut heard).await.unwrap();
-            heard
+            assert_eq!(state.lock().unwrap().buffer.len(), MAX_BUFFERED);
+            let mut received = Vec::new();
+            remote.read_to_end(&mut received).await.unwrap();
+            received
         };
-        let (written, heard) = tokio::join!(cork.around(write), read);
+        let (written, received) = tokio::join!(cork.drive(write), read);
         written.unwrap();
-        assert!(heard == said);
-        assert_eq!(held.lock().unwrap().bytes.capacity(), 0);
+        assert!(received == sent);
+        assert_eq!(state.lock().unwrap().buffer.capacity(), 0);
     }
 
     #[tokio::test]
     async fn write_error_ends_connection() {
         let (mut stream, cork) = corked(duplex(1).0);
-        let talk = async {
+        let exchange = async {
             stream.write_all(b"anybody?").await.unwrap();
             std::future::pending::<()>().await;
         };
-        assert_eq!(cork.around(talk).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(cork.drive(exchange).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
     }
 }

@@ -12,12 +12,12 @@ use tokio::sync::mpsc;
 use tokio::task::coop::has_budget_remaining;
 
 /// Runs the calls received from `incoming` concurrently until the channel closes. The sender must limit their number.
-pub(super) async fn run(mut coming: mpsc::UnboundedReceiver<impl Future + Unpin>) {
+pub(super) async fn run(mut incoming: mpsc::UnboundedReceiver<impl Future + Unpin>) {
     let mut calls = FuturesUnordered::new();
     poll_fn(|cx| {
-        while let Poll::Ready(call) = coming.poll_recv(cx) {
+        while let Poll::Ready(call) = incoming.poll_recv(cx) {
             let Some(call) = call else { return Poll::Ready(()) };
-            calls.push(in_turn(call));
+            calls.push(isolate(call));
         }
         while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
         Poll::Pending
@@ -27,7 +27,7 @@ pub(super) async fn run(mut coming: mpsc::UnboundedReceiver<impl Future + Unpin>
 
 /// Wraps a call so that a panic affects only that call, and so that it yields once the task's cooperative budget is
 /// used up. Otherwise all remaining calls would be polled without being able to make progress.
-fn in_turn(call: impl Future + Unpin) -> impl Future<Output = ()> {
+fn isolate(call: impl Future + Unpin) -> impl Future<Output = ()> {
     let mut call = AssertUnwindSafe(call).catch_unwind();
     poll_fn(move |cx| {
         if has_budget_remaining() {

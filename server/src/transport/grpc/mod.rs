@@ -11,8 +11,8 @@ pub mod framed;
 mod inline_calls;
 pub mod stream;
 
-use crate::runtime::poll_on_wake::seldom;
-use crate::transport::connection_limit::{Seat, Seats, UnderWay};
+use crate::runtime::poll_on_wake::poll_on_wake;
+use crate::transport::connection_limit::{ConnectionLimit, ConnectionSlot, InFlightGuard};
 use crate::transport::listener::Connection;
 use crate::transport::{KEEPALIVE, MAX_HEADERS};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
@@ -36,9 +36,9 @@ pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 pub(crate) const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 /// Maximum number of streams per connection that were reset before being accepted. Exceeding it closes the connection,
 /// which defends against rapid reset attacks (CVE-2023-44487).
-const MAX_RESETS: usize = 20;
+const MAX_PENDING_RESETS: usize = 20;
 /// Maximum number of streams per connection that are reset because of client protocol errors (RUSTSEC-2024-0003).
-const MAX_FAULTS: usize = 1_024;
+const MAX_ERROR_RESETS: usize = 1_024;
 
 /// Resource limits of a gRPC listener.
 #[derive(Clone, Copy, Debug)]
@@ -77,107 +77,110 @@ impl<S> Services for S where
 }
 
 /// Serves until cancelled, then waits for in-flight calls to finish. Each request carries its `Caller` as an extension.
-pub async fn serve(
+pub async fn run_server(
     mut connections: impl Stream<Item = Connection> + Unpin,
-    (services, limits): (impl Services, Limits),
+    services: impl Services,
+    limits: Limits,
     cancel: CancellationToken,
 ) {
-    let (seats, open) = (Seats::new(limits.connections), TaskTracker::new());
+    let (connection_limit, tracker) = (ConnectionLimit::new(limits.connections), TaskTracker::new());
     loop {
-        let next = async { Some((connections.next().await?, seats.take().await)) };
-        let Some(Some(seated)) = cancel.run_until_cancelled(next).await else { break };
-        open.spawn(serve_one(seated, (services.clone(), limits), cancel.clone()));
+        let next = async { Some((connections.next().await?, connection_limit.acquire().await)) };
+        let Some(Some(admitted)) = cancel.run_until_cancelled(next).await else { break };
+        tracker.spawn(serve_connection(admitted, services.clone(), limits, cancel.clone()));
     }
     drop((connections, services));
-    open.close();
-    open.wait().await;
+    tracker.close();
+    tracker.wait().await;
 }
 
-async fn serve_one(
-    (connection, seat): (Connection, Seat),
-    (mut services, limits): (impl Services, Limits),
+async fn serve_connection(
+    (connection, slot): (Connection, ConnectionSlot),
+    mut services: impl Services,
+    limits: Limits,
     cancel: CancellationToken,
 ) {
     let caller = connection.caller();
     let (corked, cork) = cork::corked(connection);
-    let (further, coming) = mpsc::unbounded_channel();
-    let served = async {
-        let handshake = tokio::time::timeout(2 * KEEPALIVE, http2(limits).handshake(corked));
+    let (inline_tx, inline_rx) = mpsc::unbounded_channel();
+    let serving = async {
+        let handshake = tokio::time::timeout(2 * KEEPALIVE, http2_builder(limits).handshake(corked));
         let mut calls = Box::pin(cancel.run_until_cancelled(handshake)).await?.ok()?.ok()?;
-        let mut gone = seldom(gone(calls.ping_pong()?, || cork.heard()));
-        let mut stops = seldom(cancel.cancelled()).fuse();
+        let mut keepalive_failed = poll_on_wake(keepalive(calls.ping_pong()?, || cork.last_read()));
+        let mut shutdown = poll_on_wake(cancel.cancelled()).fuse();
         loop {
             tokio::select! {
                 biased;
-                () = &mut gone => return Some(()),
-                () = &mut stops => calls.graceful_shutdown(),
+                () = &mut keepalive_failed => return Some(()),
+                () = &mut shutdown => calls.graceful_shutdown(),
                 next = calls.accept() => {
-                    let ((mut request, to), under_way) = (next?.ok()?, UnderWay::new(seat.requests.clone()));
+                    let ((mut request, respond), in_flight) = (next?.ok()?, InFlightGuard::new(slot.requests.clone()));
                     request.extensions_mut().insert(caller.clone());
-                    let answer = call(&mut services, request.map(|body| Body::new(stream::Incoming(body))));
-                    let answer = stream::answer(answer, to).map(|_| drop(under_way));
-                    match seat.requests.load(Ordering::Relaxed) {
+                    let response = call_with_timeout(&mut services, request.map(|body| Body::new(stream::RequestBody(body))));
+                    let response = stream::send_response(response, respond).map(|_| drop(in_flight));
+                    match slot.requests.load(Ordering::Relaxed) {
                         // The HTTP/2 stream limit excludes calls that were reset but are still running.
                         count if count > 2 * limits.streams as usize => return None,
-                        count if count > limits.tasks => further.send(Box::pin(answer)).ok()?,
-                        _ => drop(tokio::spawn(answer)),
+                        count if count > limits.tasks => inline_tx.send(Box::pin(response)).ok()?,
+                        _ => drop(tokio::spawn(response)),
                     }
                 }
             }
         }
     };
-    let mut served = pin!(cork.around(Box::pin(served)));
+    let mut serving = pin!(cork.drive(Box::pin(serving)));
     // Not `biased`: any branch could use up the task's cooperative budget on every poll and starve the others.
     tokio::select! {
-        () = inline_calls::run(coming) => {}
+        () = inline_calls::run(inline_rx) => {}
         // Poll once more on eviction, because the last response may not have been sent yet.
-        () = seldom(seat.wanted.cancelled()) => drop(served.as_mut().now_or_never()),
-        _ = &mut served => {}
+        () = poll_on_wake(slot.wanted.cancelled()) => drop(serving.as_mut().now_or_never()),
+        _ = &mut serving => {}
     }
 }
 
 /// Calls the service, enforcing the client's `grpc-timeout`.
-fn call<S: Services>(
+fn call_with_timeout<S: Services>(
     services: &mut S,
     request: http::Request<Body>,
 ) -> impl Future<Output = http::Response<Body>> + Send + use<S> {
-    let within = request.headers().get("grpc-timeout").and_then(|value| timeout(value.to_str().ok()?));
-    let answer = services.call(request).unwrap_or_else(|never| match never {});
-    let late = |_| Status::deadline_exceeded("deadline exceeded before the call completed").into_http();
-    match within {
-        Some(within) => tokio::time::timeout(within, answer).unwrap_or_else(late).boxed().left_future(),
-        None => answer.right_future(),
+    let time_limit = request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
+    let response = services.call(request).unwrap_or_else(|never| match never {});
+    let on_timeout = |_| Status::deadline_exceeded("deadline exceeded before the call completed").into_http();
+    match time_limit {
+        Some(time_limit) => tokio::time::timeout(time_limit, response).unwrap_or_else(on_timeout).boxed().left_future(),
+        None => response.right_future(),
     }
 }
 
 /// Completes when a client that has been silent for [`KEEPALIVE`] fails to answer a ping.
-async fn gone(mut pings: PingPong, heard: impl Fn() -> Instant) {
+async fn keepalive(mut pings: PingPong, last_read: impl Fn() -> Instant) {
     loop {
-        let before = heard();
+        let before = last_read();
         tokio::time::sleep_until(before + KEEPALIVE).await;
-        if heard() == before && !matches!(tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+        if last_read() == before
+            && !matches!(tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
         {
             return;
         }
     }
 }
 
-fn http2(limits: Limits) -> Builder {
+fn http2_builder(limits: Limits) -> Builder {
     let mut builder = Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
-        .max_send_buffer_size(stream::BUFFER)
+        .max_send_buffer_size(stream::SEND_BUFFER)
         .max_concurrent_streams(limits.streams)
         .max_frame_size(limits.frame)
         .max_header_list_size(MAX_HEADERS)
-        .max_pending_accept_reset_streams(MAX_RESETS)
-        .max_local_error_reset_streams(Some(MAX_FAULTS));
+        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        .max_local_error_reset_streams(Some(MAX_ERROR_RESETS));
     builder
 }
 
 /// Parses a `grpc-timeout` header ("Timeout" in gRPC over HTTP/2). Returns `None` if it is malformed.
-fn timeout(text: &str) -> Option<Duration> {
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1).filter(|digits| *digits <= 8)?)?;
     let unit = match unit {
         "H" => Duration::from_secs(3_600),

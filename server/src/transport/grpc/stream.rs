@@ -18,26 +18,26 @@ use tonic::Status;
 use tonic::body::Body;
 
 /// Maximum number of bytes that one stream buffers for its connection.
-pub(super) const BUFFER: usize = 256 * 1024;
+pub(super) const SEND_BUFFER: usize = 256 * 1024;
 /// Number of bytes that may be sent without checking flow control after a check has succeeded. Each check costs an
 /// extra wake-up of the task.
 const CREDIT: usize = 32 * 1024;
 /// The credit of a new stream, in bytes.
-const FIRST_CREDIT: usize = 2 * 1024;
+const INITIAL_CREDIT: usize = 2 * 1024;
 
 /// Adapts an h2 receive stream to an HTTP request body.
-pub(super) struct Incoming(pub(super) RecvStream);
+pub(super) struct RequestBody(pub(super) RecvStream);
 
-impl http_body::Body for Incoming {
+impl http_body::Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Poll::Ready(match ready!(self.0.poll_data(cx)) {
-            Some(Ok(piece)) => {
+            Some(Ok(chunk)) => {
                 // This fails only if the stream has ended, in which case it needs no more capacity.
-                let _ = self.0.flow_control().release_capacity(piece.len());
-                Some(Ok(Frame::data(piece)))
+                let _ = self.0.flow_control().release_capacity(chunk.len());
+                Some(Ok(Frame::data(chunk)))
             }
             Some(Err(error)) if error.reason() != Some(Reason::NO_ERROR) => Some(Err(error.into())),
             _ => None,
@@ -50,20 +50,21 @@ impl http_body::Body for Incoming {
 /// Placing it in a response's extensions lets that response's body send without an intermediate queue or task. It is
 /// usable from the body's first poll onwards, and only by that body.
 #[derive(Clone, Default)]
-pub struct Outlet(Arc<Mutex<Option<Sending>>>);
+pub struct MessageSender(Arc<Mutex<Option<SendState>>>);
 
-struct Sending {
+struct SendState {
     stream: SendStream<Bytes>,
     credit: usize,
 }
 
-impl Outlet {
+impl MessageSender {
     /// Sends a message once flow control allows it. Returns `None` if the client is gone.
     ///
     /// This method is cancel safe: if the future is dropped, no part of the message is sent.
     pub async fn send(&self, message: Framed) -> Option<()> {
         tokio::task::consume_budget().await;
-        poll_fn(|cx| self.lock().as_mut().map_or(Poll::Ready(None), |to| to.poll_room(cx, message.bytes()))).await?;
+        poll_fn(|cx| self.lock().as_mut().map_or(Poll::Ready(None), |state| state.poll_credit(cx, message.byte_len())))
+            .await?;
         self.send_now(message)
     }
 
@@ -74,38 +75,41 @@ impl Outlet {
 
     /// Queues a message regardless of how much data is already waiting. Returns `None` if the client is gone.
     pub fn send_now(&self, mut message: Framed) -> Option<()> {
-        let mut to = self.lock();
-        std::iter::from_fn(|| message.take()).try_for_each(|piece| to.as_mut()?.stream.send_data(piece, false).ok())
+        let mut state = self.lock();
+        std::iter::from_fn(|| message.pop_chunk())
+            .try_for_each(|chunk| state.as_mut()?.stream.send_data(chunk, false).ok())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Sending>> {
+    fn lock(&self) -> MutexGuard<'_, Option<SendState>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `body` until it ends or the client is gone.
-    async fn pour(&self, mut body: Body) -> Option<()> {
+    async fn send_body(&self, mut body: Body) -> Option<()> {
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
                 Poll::Pending => {
-                    self.lock().as_mut().map_or(Poll::Ready(None), |to| to.stream.poll_reset(cx).map(|_| None))
+                    self.lock().as_mut().map_or(Poll::Ready(None), |state| state.stream.poll_reset(cx).map(|_| None))
                 }
                 next => next.map(Some),
             });
-            let piece = match next.await?.map(|frame| frame.map(Frame::into_data)) {
-                Some(Ok(Ok(piece))) => piece,
-                Some(Ok(Err(last))) => {
-                    return self.lock().take()?.stream.send_trailers(last.into_trailers().ok()?).ok();
+            let chunk = match next.await?.map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(chunk))) => chunk,
+                Some(Ok(Err(trailers))) => {
+                    return self.lock().take()?.stream.send_trailers(trailers.into_trailers().ok()?).ok();
                 }
-                Some(Err(_)) => return self.lock().take().map(|mut to| to.stream.send_reset(Reason::INTERNAL_ERROR)),
+                Some(Err(_)) => {
+                    return self.lock().take().map(|mut state| state.stream.send_reset(Reason::INTERNAL_ERROR));
+                }
                 None => return self.lock().take()?.stream.send_data(Bytes::new(), true).ok(),
             };
-            self.send(Framed::piece(piece)).await?;
+            self.send(Framed::from_chunk(chunk)).await?;
         }
     }
 }
 
-impl Sending {
-    fn poll_room(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<Option<()>> {
+impl SendState {
+    fn poll_credit(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<Option<()>> {
         if bytes > self.credit {
             // Capacity is granted only once the client's window covers everything sent before.
             self.stream.reserve_capacity(1);
@@ -122,20 +126,20 @@ impl Sending {
 }
 
 /// Awaits the response and sends it. The response future is dropped as soon as the client resets the stream.
-pub(super) async fn answer(
-    answer: impl Future<Output = http::Response<Body>>,
-    mut to: SendResponse<Bytes>,
+pub(super) async fn send_response(
+    response: impl Future<Output = http::Response<Body>>,
+    mut respond: SendResponse<Bytes>,
 ) -> Option<()> {
-    let (outlet, body) = {
+    let (sender, body) = {
         let (mut head, body) = tokio::select! {
             biased;
-            answer = answer => answer.into_parts(),
-            _ = poll_fn(|cx| to.poll_reset(cx)) => return None,
+            response = response => response.into_parts(),
+            _ = poll_fn(|cx| respond.poll_reset(cx)) => return None,
         };
-        let outlet = head.extensions.remove::<Outlet>().unwrap_or_default();
-        let stream = to.send_response(http::Response::from_parts(head, ()), body.is_end_stream()).ok()?;
-        *outlet.lock() = Some(Sending { stream, credit: FIRST_CREDIT });
-        (outlet, body)
+        let sender = head.extensions.remove::<MessageSender>().unwrap_or_default();
+        let stream = respond.send_response(http::Response::from_parts(head, ()), body.is_end_stream()).ok()?;
+        *sender.lock() = Some(SendState { stream, credit: INITIAL_CREDIT });
+        (sender, body)
     };
-    if body.is_end_stream() { Some(()) } else { outlet.pour(body).await }
+    if body.is_end_stream() { Some(()) } else { sender.send_body(body).await }
 }

@@ -11,9 +11,9 @@
 mod table;
 
 use crate::kernel::linux::program;
-use crate::kernel::time_budget::Budget;
+use crate::kernel::time_budget::TimeBudget;
 use crate::plan::Family;
-use crate::plan::flows::{Answered, Flow, Flows, Frontend};
+use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
@@ -24,46 +24,46 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-pub use table::Asked;
+pub use table::FlowTuple;
 use table::{Entry, Filter, Table};
 
 /// CPU time that scans may use before they are throttled, so that occasional changes are handled immediately.
-const SAVINGS: Duration = Duration::from_millis(50);
+const SCAN_BURST: Duration = Duration::from_millis(50);
 /// Once throttled, a scan is followed by a pause of this many times its CPU time, which is 0.25% of a core.
-const REST: u32 = 400;
+const PAUSE_FACTOR: u32 = 400;
 /// Upper limit of the pause. It is halved for UDP and SCTP flows, which stay broken until they are deleted, whereas a
 /// TCP client is reset or times out.
-const LONG_REST: Duration = Duration::from_secs(4);
+const MAX_PAUSE: Duration = Duration::from_secs(4);
 /// The pause is at least this many times the scan's CPU time, even if that exceeds [`MAX_PAUSE`].
-const LEAST_REST: u32 = 3;
+const MIN_PAUSE_FACTOR: u32 = 3;
 /// A scan uses one filtered dump per address if the table has at least this many flows per address, up to
 /// [`MAX_FILTERED_DUMPS`] addresses. Otherwise a single dump per family covers them all.
 ///
 /// Every dump walks the whole table (10 ms for 262,144 buckets, however few flows). With 200,000 flows a filtered dump
 /// takes 55 ms and an unfiltered one 390 ms.
-const FLOWS_AN_ADDRESS: usize = 20_000;
+const FLOWS_PER_FILTERED_DUMP: usize = 20_000;
 /// Maximum number of per-address dumps in one scan.
-const ONE_BY_ONE: usize = 6;
+const MAX_FILTERED_DUMPS: usize = 6;
 /// Delay before a scan. The requester is about to acknowledge its rules, and on a single core the scan would hold it
 /// up.
-const AFTER_YOU: Duration = Duration::from_millis(2);
+const SCAN_DELAY: Duration = Duration::from_millis(2);
 /// Delay from the first scan to the second. A packet that matched the old rules may create its entry after the first
 /// scan.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RESCAN_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns the reply source of each flow, which is the endpoint that it was translated to, or `None` if it has no
 /// conntrack entry. Uses the calling thread's network namespace.
 ///
 /// # Errors
 /// The conntrack table cannot be read.
-pub fn answering(flows: &[Asked]) -> io::Result<Vec<Option<SocketAddr>>> {
+pub fn lookup_reply_sources(flows: &[FlowTuple]) -> io::Result<Vec<Option<SocketAddr>>> {
     let mut table = Table::open()?;
-    flows.iter().map(|flow| table.answering(flow)).collect()
+    flows.iter().map(|flow| table.reply_source(flow)).collect()
 }
 
 /// Deletes stale conntrack entries of one network namespace in the background.
 #[derive(Debug, Default)]
-pub(super) struct Forgetter {
+pub(super) struct ConntrackCleaner {
     shared: Arc<Shared>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -77,54 +77,54 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     /// Logical clock that orders deletion requests and endpoint updates.
-    now: u64,
+    sequence: u64,
     /// Requests that wait for their first or second scan.
-    waiting: Vec<Wanted>,
+    pending: Vec<DeleteRequest>,
     /// The lowest sequence number among the requests of the scan in progress, if there is one.
-    looking: Option<u64>,
+    oldest_in_scan: Option<u64>,
     /// The sequence number at which each endpoint was last served. Retained only while an older request is outstanding.
-    served: BTreeMap<SocketAddr, u64>,
+    served_at: BTreeMap<SocketAddr, u64>,
     /// Set when the [`ConntrackCleaner`] is dropped.
     closed: bool,
 }
 
 /// A request to delete the conntrack entries of some flows.
 #[derive(Clone, Debug)]
-struct Wanted {
-    flows: Flows,
+struct DeleteRequest {
+    flows: FlowSelector,
     /// The value of [`State::sequence`] when the request was made.
-    asked: u64,
+    sequence: u64,
     /// When the second scan is due; `None` until the first scan, which is due immediately.
-    due: Option<Instant>,
+    rescan_at: Option<Instant>,
 }
 
-impl Forgetter {
+impl ConntrackCleaner {
     /// Records that `endpoints` are about to receive new flows, so that earlier requests do not delete their TCP
     /// connections.
-    pub(super) fn serve(&self, endpoints: impl Iterator<Item = SocketAddr>) {
+    pub(super) fn protect_endpoints(&self, endpoints: impl Iterator<Item = SocketAddr>) {
         let mut state = self.shared.lock();
         if state.is_idle() {
             return;
         }
-        state.now += 1;
-        let now = state.now;
-        state.served.extend(endpoints.map(|endpoint| (endpoint, now)));
+        state.sequence += 1;
+        let sequence = state.sequence;
+        state.served_at.extend(endpoints.map(|endpoint| (endpoint, sequence)));
     }
 
     /// Queues `flows` for deletion, and starts the worker thread on first use.
-    pub(super) fn forget(&self, namespace: Option<&Path>, flows: Vec<Flows>) {
+    pub(super) fn schedule_deletion(&self, namespace: Option<&Path>, flows: Vec<FlowSelector>) {
         if flows.is_empty() {
             return;
         }
         let mut state = self.shared.lock();
         // The worker already knows that a scan is due, and more TCP flows do not shorten its pause.
-        let heard = state.waiting.last().is_some_and(|last| last.due.is_none())
+        let skip_wakeup = state.pending.last().is_some_and(|last| last.rescan_at.is_none())
             && flows.iter().all(|flows| flows.frontend.protocol == Protocol::Tcp);
-        state.now += 1;
-        let asked = state.now;
-        state.waiting.extend(flows.into_iter().map(|flows| Wanted { flows, asked, due: None }));
+        state.sequence += 1;
+        let sequence = state.sequence;
+        state.pending.extend(flows.into_iter().map(|flows| DeleteRequest { flows, sequence, rescan_at: None }));
         drop(state);
-        if !heard {
+        if !skip_wakeup {
             self.shared.changed.notify_all();
         }
         let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
@@ -139,7 +139,7 @@ impl Forgetter {
     }
 }
 
-impl Drop for Forgetter {
+impl Drop for ConntrackCleaner {
     /// Waits for the worker, which still runs the first scan of pending requests but no second scans.
     fn drop(&mut self) {
         self.shared.lock().closed = true;
@@ -158,66 +158,70 @@ impl Shared {
 
 impl State {
     fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.looking.is_none()
+        self.pending.is_empty() && self.oldest_in_scan.is_none()
     }
 
     /// Removes and returns the requests that are due, and marks a scan as in progress.
-    fn take_due(&mut self) -> Vec<Wanted> {
+    fn take_due(&mut self) -> Vec<DeleteRequest> {
         let now = Instant::now();
         let closed = self.closed;
-        let is_due = |wanted: &mut Wanted| wanted.due.is_none_or(|due| due <= now && !closed);
-        let due: Vec<Wanted> = self.waiting.extract_if(.., is_due).collect();
-        self.looking = due.iter().map(|wanted| wanted.asked).min();
+        let is_due = |request: &mut DeleteRequest| request.rescan_at.is_none_or(|due| due <= now && !closed);
+        let due: Vec<DeleteRequest> = self.pending.extract_if(.., is_due).collect();
+        self.oldest_in_scan = due.iter().map(|request| request.sequence).min();
         due
     }
 
     /// Returns the time until the next request is due, or `None` if none is pending.
-    fn next(&self) -> Option<Duration> {
+    fn time_until_due(&self) -> Option<Duration> {
         let now = Instant::now();
-        self.waiting
+        self.pending
             .iter()
-            .map(|wanted| wanted.due.map_or(Duration::ZERO, |due| due.saturating_duration_since(now)))
+            .map(|request| request.rescan_at.map_or(Duration::ZERO, |due| due.saturating_duration_since(now)))
             .min()
     }
 
     /// Ends a scan and schedules a second one for the requests that had their first, except for the sweep at startup.
-    fn looked(&mut self, requests: Vec<Wanted>) {
-        self.looking = None;
-        let due = Some(Instant::now() + AGAIN_AFTER);
-        let others = |wanted: &Wanted| matches!(wanted.flows.answered, Answered::ByOthersThan(_));
-        let first = requests.into_iter().filter(|wanted| wanted.due.is_none() && !others(wanted));
-        self.waiting.extend(first.map(|wanted| Wanted { due, ..wanted }));
-        let oldest = self.waiting.iter().map(|wanted| wanted.asked).min().unwrap_or(u64::MAX);
-        self.served.retain(|_, at| *at > oldest);
+    fn finish_scan(&mut self, requests: Vec<DeleteRequest>) {
+        self.oldest_in_scan = None;
+        let due = Some(Instant::now() + RESCAN_DELAY);
+        let is_startup_sweep = |request: &DeleteRequest| matches!(request.flows.answered, ReplySource::ByOthersThan(_));
+        let first_scanned =
+            requests.into_iter().filter(|request| request.rescan_at.is_none() && !is_startup_sweep(request));
+        self.pending.extend(first_scanned.map(|request| DeleteRequest { rescan_at: due, ..request }));
+        let oldest = self.pending.iter().map(|request| request.sequence).min().unwrap_or(u64::MAX);
+        self.served_at.retain(|_, sequence| *sequence > oldest);
     }
 
     /// Returns whether `flow` must be kept because its endpoint was served after `request` was made, so that the flow
     /// may be new.
     ///
     /// UDP and SCTP flows are protected only from the sweep at startup: their next packet creates a new entry.
-    fn is_spared(&self, flow: &Flow, wanted: &Wanted) -> bool {
-        let matters = flow.protocol == Protocol::Tcp || matches!(wanted.flows.answered, Answered::ByOthersThan(_));
-        matters && self.served.get(&flow.answered_from).is_some_and(|at| *at > wanted.asked)
+    fn is_protected(&self, flow: &Flow, request: &DeleteRequest) -> bool {
+        let is_eligible =
+            flow.protocol == Protocol::Tcp || matches!(request.flows.answered, ReplySource::ByOthersThan(_));
+        is_eligible && self.served_at.get(&flow.answered_from).is_some_and(|served_at| *served_at > request.sequence)
     }
 }
 
 /// The requests of a scan, indexed by frontend.
-struct Index<'a>(BTreeMap<Frontend, Vec<&'a Wanted>>);
+struct RequestIndex<'a>(BTreeMap<Frontend, Vec<&'a DeleteRequest>>);
 
-impl<'a> Index<'a> {
-    fn new(wanted: impl Iterator<Item = &'a Wanted>) -> Self {
-        let mut index: BTreeMap<Frontend, Vec<&Wanted>> = BTreeMap::new();
-        for one in wanted {
-            index.entry(one.flows.frontend).or_default().push(one);
+impl<'a> RequestIndex<'a> {
+    fn new(requests: impl Iterator<Item = &'a DeleteRequest>) -> Self {
+        let mut index: BTreeMap<Frontend, Vec<&DeleteRequest>> = BTreeMap::new();
+        for request in requests {
+            index.entry(request.flows.frontend).or_default().push(request);
         }
         Self(index)
     }
 
-    fn selecting(&self, flow: &Flow) -> impl Iterator<Item = &'a Wanted> {
+    fn matching(&self, flow: &Flow) -> impl Iterator<Item = &'a DeleteRequest> {
         let (protocol, port) = (flow.protocol, flow.destination.port());
-        let at = |address| self.0.get(&Frontend { protocol, address, port }).into_iter().flatten().copied();
+        let requests_for = |address| self.0.get(&Frontend { protocol, address, port }).into_iter().flatten().copied();
         let flow = *flow;
-        at(Some(flow.destination.ip())).chain(at(None)).filter(move |wanted| wanted.flows.answered.fits(&flow))
+        requests_for(Some(flow.destination.ip()))
+            .chain(requests_for(None))
+            .filter(move |request| request.flows.answered.matches(&flow))
     }
 }
 
@@ -229,79 +233,89 @@ struct Worker {
 
 impl Worker {
     fn run(mut self) {
-        let mut tired = None;
-        let mut budget = Budget::new(REST, SAVINGS, Instant::now());
-        while self.wait(tired) {
-            std::thread::sleep(AFTER_YOU);
-            let (begun, spent) = (Instant::now(), cpu_time());
-            let wanted = self.shared.lock().take_due();
-            match self.look(&wanted) {
+        let mut throttled_scan = None;
+        let mut budget = TimeBudget::new(PAUSE_FACTOR, SCAN_BURST, Instant::now());
+        while self.wait(throttled_scan) {
+            std::thread::sleep(SCAN_DELAY);
+            let (started, cpu_before) = (Instant::now(), cpu_time());
+            let requests = self.shared.lock().take_due();
+            match self.scan(&requests) {
                 Ok(count) => metrics::counter!("fairlead_agent_flows_forgotten_total").increment(count as u64),
                 Err(error) => {
                     self.table = None;
                     tracing::warn!(%error, "failed to delete stale conntrack entries");
                 }
             }
-            metrics::histogram!("fairlead_agent_flows_look_seconds").record(begun.elapsed().as_secs_f64());
+            metrics::histogram!("fairlead_agent_flows_look_seconds").record(started.elapsed().as_secs_f64());
             // The sweep at startup runs only once, so it is not charged to the budget.
-            let once = wanted.iter().any(|one| matches!(one.flows.answered, Answered::ByOthersThan(_)));
-            let cost = if once { Duration::ZERO } else { cpu_time().saturating_sub(spent) };
+            let is_startup_sweep =
+                requests.iter().any(|request| matches!(request.flows.answered, ReplySource::ByOthersThan(_)));
+            let cost = if is_startup_sweep { Duration::ZERO } else { cpu_time().saturating_sub(cpu_before) };
             let ended = Instant::now();
-            tired = Some((ended, cost)).filter(|_| budget.spend(cost, rest(cost, false), ended) > ended);
-            self.shared.lock().looked(wanted);
+            throttled_scan =
+                Some((ended, cost)).filter(|_| budget.spend(cost, pause_after_scan(cost, false), ended) > ended);
+            self.shared.lock().finish_scan(requests);
         }
     }
 
     /// Blocks until a request is due and the pause is over. Returns `false` if the worker should exit.
     ///
     /// `throttled_scan` is the end time and CPU time of the last scan, if it exceeded the budget.
-    fn wait(&self, tired: Option<(Instant, Duration)>) -> bool {
+    fn wait(&self, throttled_scan: Option<(Instant, Duration)>) -> bool {
         let mut state = self.shared.lock();
         loop {
             if state.closed {
-                return state.waiting.iter().any(|wanted| wanted.due.is_none());
+                return state.pending.iter().any(|request| request.rescan_at.is_none());
             }
-            let hurry = state.waiting.iter().any(|one| one.flows.frontend.protocol != Protocol::Tcp);
-            let left = tired.map_or(Duration::ZERO, |(ended, cost)| {
-                (ended + rest(cost, hurry)).saturating_duration_since(Instant::now())
+            let is_urgent = state.pending.iter().any(|pending| pending.flows.frontend.protocol != Protocol::Tcp);
+            let remaining = throttled_scan.map_or(Duration::ZERO, |(ended, cost)| {
+                (ended + pause_after_scan(cost, is_urgent)).saturating_duration_since(Instant::now())
             });
-            state = match state.next().map(|next| next.max(left)) {
+            state = match state.time_until_due().map(|next| next.max(remaining)) {
                 Some(Duration::ZERO) => return true,
-                Some(left) => self.shared.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0,
+                Some(remaining) => {
+                    self.shared.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0
+                }
                 None => self.shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
             };
         }
     }
 
-    fn look(&mut self, wanted: &[Wanted]) -> io::Result<usize> {
+    fn scan(&mut self, requests: &[DeleteRequest]) -> io::Result<usize> {
         let mut table = match self.table.take() {
             Some(table) => table,
             None => program::in_namespace(self.namespace.as_deref(), Table::open).map_err(io::Error::other)??,
         };
-        let flows = usize::try_from(table.count()?).unwrap_or(usize::MAX);
-        let mut count = 0;
-        if flows > 0 {
-            for ((family, _), group) in grouped(wanted, flows) {
-                let filter = Filter::common(group.iter().map(|one| &one.flows));
-                count += self.look_in(&mut table, family, (&Index::new(group.into_iter()), filter))?;
+        let flow_count = usize::try_from(table.count()?).unwrap_or(usize::MAX);
+        let mut deleted = 0;
+        if flow_count > 0 {
+            for ((family, _), group) in group_into_dumps(requests, flow_count) {
+                let filter = Filter::common(group.iter().map(|request| &request.flows));
+                deleted += self.scan_family(&mut table, family, (&RequestIndex::new(group.into_iter()), filter))?;
             }
         }
         self.table = Some(table);
-        Ok(count)
+        Ok(deleted)
     }
 
-    fn look_in(&self, table: &mut Table, family: Family, what: (&Index<'_>, Filter)) -> io::Result<usize> {
-        let (index, filter) = what;
+    fn scan_family(
+        &self,
+        table: &mut Table,
+        family: Family,
+        selection: (&RequestIndex<'_>, Filter),
+    ) -> io::Result<usize> {
+        let (index, filter) = selection;
         table.delete_where(family, filter, |mut entries, delete| {
-            entries.retain(|entry| index.selecting(&entry.flow).next().is_some());
+            entries.retain(|entry| index.matching(&entry.flow).next().is_some());
             if entries.is_empty() {
                 return Ok(0);
             }
             // Hold the lock until the entries are deleted. An endpoint that is served again is recorded under this lock
             // before it gets its first new flow.
             let state = self.shared.lock();
-            let is_stale =
-                |entry: &Entry<'_>| index.selecting(&entry.flow).any(|wanted| !state.is_spared(&entry.flow, wanted));
+            let is_stale = |entry: &Entry<'_>| {
+                index.matching(&entry.flow).any(|request| !state.is_protected(&entry.flow, request))
+            };
             entries.retain(is_stale);
             delete(&entries)
         })
@@ -309,29 +323,32 @@ impl Worker {
 }
 
 /// Splits a scan into dumps, keyed by family and by the reply address that the kernel can filter on, if any.
-fn grouped(wanted: &[Wanted], flows: usize) -> BTreeMap<(Family, Option<IpAddr>), Vec<&Wanted>> {
-    let mut groups: BTreeMap<(Family, Option<IpAddr>), Vec<&Wanted>> = BTreeMap::new();
-    for one in wanted {
+fn group_into_dumps(
+    requests: &[DeleteRequest],
+    flow_count: usize,
+) -> BTreeMap<(Family, Option<IpAddr>), Vec<&DeleteRequest>> {
+    let mut groups: BTreeMap<(Family, Option<IpAddr>), Vec<&DeleteRequest>> = BTreeMap::new();
+    for request in requests {
         // The kernel's filter works only for IPv4 addresses.
-        let address = one.flows.answering().filter(IpAddr::is_ipv4);
-        groups.entry((one.flows.family, address)).or_default().push(one);
+        let address = request.flows.reply_address().filter(IpAddr::is_ipv4);
+        groups.entry((request.flows.family, address)).or_default().push(request);
     }
-    let families = wanted.iter().map(|one| one.flows.family).collect::<BTreeSet<_>>().len();
-    if groups.len() <= families.max((flows / FLOWS_AN_ADDRESS).min(ONE_BY_ONE)) {
+    let families = requests.iter().map(|request| request.flows.family).collect::<BTreeSet<_>>().len();
+    if groups.len() <= families.max((flow_count / FLOWS_PER_FILTERED_DUMP).min(MAX_FILTERED_DUMPS)) {
         return groups;
     }
-    let mut whole: BTreeMap<_, Vec<&Wanted>> = BTreeMap::new();
+    let mut by_family: BTreeMap<_, Vec<&DeleteRequest>> = BTreeMap::new();
     for ((family, _), mut group) in groups {
-        whole.entry((family, None)).or_default().append(&mut group);
+        by_family.entry((family, None)).or_default().append(&mut group);
     }
-    whole
+    by_family
 }
 
 /// Returns the pause after a scan that used `cost` of CPU time. It is halved if `is_urgent`, but is never less than
 /// [`MIN_PAUSE_FACTOR`] times the cost.
-fn rest(cost: Duration, hurry: bool) -> Duration {
-    let part = if hurry { 2 } else { 1 };
-    (cost * (REST / part)).min((LONG_REST / part).max(cost * LEAST_REST))
+fn pause_after_scan(cost: Duration, is_urgent: bool) -> Duration {
+    let divisor = if is_urgent { 2 } else { 1 };
+    (cost * (PAUSE_FACTOR / divisor)).min((MAX_PAUSE / divisor).max(cost * MIN_PAUSE_FACTOR))
 }
 
 /// Returns this thread's CPU time. Unlike wall time, it does not grow when the machine is busy.
@@ -347,9 +364,9 @@ fn cpu_time() -> Duration {
 mod tests {
     use super::*;
 
-    fn wanted(answered: Answered, asked: u64, protocol: Protocol) -> Wanted {
+    fn delete_request(answered: ReplySource, sequence: u64, protocol: Protocol) -> DeleteRequest {
         let frontend = Frontend { protocol, address: Some("10.96.0.10".parse().unwrap()), port: 80 };
-        Wanted { flows: Flows { family: Family::V4, frontend, answered }, asked, due: None }
+        DeleteRequest { flows: FlowSelector { family: Family::V4, frontend, answered }, sequence, rescan_at: None }
     }
 
     fn flow(from: &str, protocol: Protocol) -> Flow {
@@ -361,70 +378,84 @@ mod tests {
     fn protects_endpoint_that_is_served_again() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
         let mut state = State::default();
-        state.served.insert(endpoint, 5);
-        for (answered, asked, protocol, spared) in [
-            (Answered::By(endpoint), 4, Protocol::Tcp, true),
-            (Answered::By(endpoint), 6, Protocol::Tcp, false),
-            (Answered::By(endpoint), 4, Protocol::Udp, false),
-            (Answered::ByOthersThan(BTreeSet::new()), 4, Protocol::Udp, true),
+        state.served_at.insert(endpoint, 5);
+        for (answered, sequence, protocol, expected) in [
+            (ReplySource::By(endpoint), 4, Protocol::Tcp, true),
+            (ReplySource::By(endpoint), 6, Protocol::Tcp, false),
+            (ReplySource::By(endpoint), 4, Protocol::Udp, false),
+            (ReplySource::ByOthersThan(BTreeSet::new()), 4, Protocol::Udp, true),
         ] {
-            let one = wanted(answered.clone(), asked, protocol);
+            let deletion = delete_request(answered.clone(), sequence, protocol);
             let flow = flow("10.244.0.1:80", protocol);
-            assert_eq!(state.is_spared(&flow, &one), spared, "{answered:?} requested at {asked}, {protocol:?}");
+            assert_eq!(
+                state.is_protected(&flow, &deletion),
+                expected,
+                "{answered:?} requested at {sequence}, {protocol:?}"
+            );
         }
     }
 
     #[test]
     fn scans_each_request_exactly_twice() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
-        let mut state = State { waiting: vec![wanted(Answered::By(endpoint), 1, Protocol::Tcp)], ..State::default() };
-        assert_eq!(state.next(), Some(Duration::ZERO));
+        let mut state =
+            State { pending: vec![delete_request(ReplySource::By(endpoint), 1, Protocol::Tcp)], ..State::default() };
+        assert_eq!(state.time_until_due(), Some(Duration::ZERO));
         let due = state.take_due();
-        assert_eq!((due.len(), state.looking, state.is_idle()), (1, Some(1), false));
-        state.served.insert(endpoint, 2);
-        state.looked(due);
+        assert_eq!((due.len(), state.oldest_in_scan, state.is_idle()), (1, Some(1), false));
+        state.served_at.insert(endpoint, 2);
+        state.finish_scan(due);
         assert!(state.take_due().is_empty(), "the second scan is not due yet");
-        assert!(state.served.contains_key(&endpoint), "the second scan needs the served endpoints");
-        state.waiting[0].due = Some(Instant::now());
+        assert!(state.served_at.contains_key(&endpoint), "the second scan needs the served endpoints");
+        state.pending[0].rescan_at = Some(Instant::now());
         let due = state.take_due();
         assert_eq!(due.len(), 1);
-        state.looked(due);
-        assert!(state.is_idle() && state.served.is_empty());
+        state.finish_scan(due);
+        assert!(state.is_idle() && state.served_at.is_empty());
         // After closing, second scans are skipped.
-        state.waiting = vec![Wanted { due: Some(Instant::now()), ..wanted(Answered::By(endpoint), 3, Protocol::Tcp) }];
+        state.pending = vec![DeleteRequest {
+            rescan_at: Some(Instant::now()),
+            ..delete_request(ReplySource::By(endpoint), 3, Protocol::Tcp)
+        }];
         state.closed = true;
         assert!(state.take_due().is_empty());
     }
 
     #[test]
     fn filters_by_address_only_for_few_addresses_and_many_flows() {
-        let by = |address: &str| wanted(Answered::By(address.parse().unwrap()), 1, Protocol::Tcp);
-        let two = [by("10.244.0.1:80"), by("10.244.0.2:80"), by("10.244.0.2:81")];
-        assert_eq!(grouped(&two, 100_000).len(), 2);
-        assert_eq!(grouped(&two, 100).len(), 1);
-        assert_eq!(grouped(&two[1..], 100).keys().next().unwrap().1, Some("10.244.0.2".parse().unwrap()));
-        let many: Vec<Wanted> = (1..=9).map(|n| by(&format!("10.244.0.{n}:80"))).collect();
-        assert_eq!(grouped(&many, 1_000_000).len(), 1);
+        let request_for = |address: &str| delete_request(ReplySource::By(address.parse().unwrap()), 1, Protocol::Tcp);
+        let two_addresses = [request_for("10.244.0.1:80"), request_for("10.244.0.2:80"), request_for("10.244.0.2:81")];
+        assert_eq!(group_into_dumps(&two_addresses, 100_000).len(), 2);
+        assert_eq!(group_into_dumps(&two_addresses, 100).len(), 1);
+        assert_eq!(
+            group_into_dumps(&two_addresses[1..], 100).keys().next().unwrap().1,
+            Some("10.244.0.2".parse().unwrap())
+        );
+        let many: Vec<DeleteRequest> = (1..=9).map(|n| request_for(&format!("10.244.0.{n}:80"))).collect();
+        assert_eq!(group_into_dumps(&many, 1_000_000).len(), 1);
     }
 
     #[test]
     fn pause_limits_cpu_share_of_scans() {
-        for (cost, expect, hurried) in [(1, 400, 200), (10, 4_000, 2_000), (700, 4_000, 2_100), (1_400, 4_200, 4_200)] {
-            let rests = [false, true].map(|hurry| rest(Duration::from_millis(cost), hurry).as_millis());
-            assert_eq!(rests, [expect, hurried], "{cost} ms");
+        for (cost, expected, expected_urgent) in
+            [(1, 400, 200), (10, 4_000, 2_000), (700, 4_000, 2_100), (1_400, 4_200, 4_200)]
+        {
+            let pauses =
+                [false, true].map(|is_urgent| pause_after_scan(Duration::from_millis(cost), is_urgent).as_millis());
+            assert_eq!(pauses, [expected, expected_urgent], "{cost} ms");
         }
     }
 
     #[test]
     fn index_matches_requests_by_frontend() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
-        let address = wanted(Answered::By(endpoint), 1, Protocol::Tcp);
+        let address = delete_request(ReplySource::By(endpoint), 1, Protocol::Tcp);
         let mut node_port = address.clone();
         node_port.flows.frontend.address = None;
         let all = [address, node_port];
-        let index = Index::new(all.iter());
-        assert_eq!(index.selecting(&flow("10.244.0.1:80", Protocol::Tcp)).count(), 2);
-        assert_eq!(index.selecting(&flow("10.244.0.2:80", Protocol::Tcp)).count(), 0);
-        assert_eq!(index.selecting(&flow("10.244.0.1:80", Protocol::Udp)).count(), 0);
+        let index = RequestIndex::new(all.iter());
+        assert_eq!(index.matching(&flow("10.244.0.1:80", Protocol::Tcp)).count(), 2);
+        assert_eq!(index.matching(&flow("10.244.0.2:80", Protocol::Tcp)).count(), 0);
+        assert_eq!(index.matching(&flow("10.244.0.1:80", Protocol::Udp)).count(), 0);
     }
 }

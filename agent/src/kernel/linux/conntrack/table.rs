@@ -8,12 +8,12 @@
 //! (`nf_ct_get_id`), and a client that reuses its port gets the same of both. Closed connections are therefore skipped.
 //! A new connection replaces such an entry anyway, and the rules select its endpoint.
 
-use crate::kernel::linux::nftables::netlink::{family_number, message, messages};
+use crate::kernel::linux::nftables::netlink::{family_number, messages, put_message};
 use crate::kernel::linux::wire::{
-    ACK, DONE, DUMP, ERROR, NESTED, REQUEST, attribute, attributes, failure, nest, send, within,
+    ACK, DONE, DUMP, ERROR, NESTED, REQUEST, attributes, check_status, find_attribute, put_attribute, put_nested, send,
 };
 use crate::plan::Family;
-use crate::plan::flows::{Answered, Flow, Flows};
+use crate::plan::flows::{Flow, FlowSelector, ReplySource};
 use crate::plan::service::Protocol;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
@@ -21,9 +21,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 /// Size of the receive buffer for one datagram of a dump.
-const PIECE_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum deletions per send. Their errors must fit in the socket's buffer even if every entry has expired meanwhile.
-const DELETIONS: usize = 256;
+const MAX_DELETIONS_PER_SEND: usize = 256;
 
 const SUBSYSTEM: u16 = 1 << 8;
 const NEW: u16 = SUBSYSTEM;
@@ -33,7 +33,7 @@ const STATISTICS: u16 = SUBSYSTEM | 5;
 /// CTA_STATS_GLOBAL_ENTRIES.
 const ENTRIES: u16 = 1;
 /// Size of `struct nfgenmsg`.
-const GENERIC: usize = 4;
+const NFGENMSG_BYTES: usize = 4;
 
 // linux/netfilter/nfnetlink_conntrack.h
 const TUPLE_ORIGINAL: u16 = 1;
@@ -61,7 +61,7 @@ const BY_DESTINATION_PORT: u32 = 1 << 5;
 
 /// Identifies a flow that this host opened, by the addresses of its first packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct FlowTuple {
     /// Transport protocol.
     pub protocol: Protocol,
     /// Source address and port.
@@ -87,76 +87,78 @@ pub(super) struct Entry<'a> {
 pub(super) struct Filter {
     protocol: Option<Protocol>,
     destination: (Option<IpAddr>, Option<u16>),
-    answered_from: (Option<IpAddr>, Option<u16>),
+    reply_source: (Option<IpAddr>, Option<u16>),
 }
 
 impl Filter {
     /// Returns the narrowest filter that matches all of `flows`, which should not be empty.
-    pub(super) fn common<'a>(flows: impl Iterator<Item = &'a Flows>) -> Self {
-        let of = |flows: &Flows| {
-            let port = if let Answered::By(endpoint) = flows.answered { Some(endpoint.port()) } else { None };
+    pub(super) fn common<'a>(flows: impl Iterator<Item = &'a FlowSelector>) -> Self {
+        let filter_for = |flows: &FlowSelector| {
+            let port = if let ReplySource::By(endpoint) = flows.answered { Some(endpoint.port()) } else { None };
             Self {
                 protocol: Some(flows.frontend.protocol),
                 destination: (flows.frontend.address, Some(flows.frontend.port)),
-                answered_from: (flows.answering(), port),
+                reply_source: (flows.reply_address(), port),
             }
         };
-        flows.map(of).reduce(Self::both).unwrap_or_default()
+        flows.map(filter_for).reduce(Self::common_with).unwrap_or_default()
     }
 
     /// Keeps only the fields on which both filters agree.
-    fn both(self, other: Self) -> Self {
-        fn same<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<T> {
-            one.filter(|one| other.as_ref() == Some(one))
+    fn common_with(self, other: Self) -> Self {
+        fn same<T: PartialEq>(this: Option<T>, other: Option<T>) -> Option<T> {
+            this.filter(|this| other.as_ref() == Some(this))
         }
         let protocol = same(self.protocol, other.protocol);
-        let ends = |one: (Option<IpAddr>, Option<u16>), other: (Option<IpAddr>, Option<u16>)| {
+        let common_end = |this: (Option<IpAddr>, Option<u16>), other: (Option<IpAddr>, Option<u16>)| {
             // The kernel compares ports only if the filter also has a protocol.
-            (same(one.0, other.0), same(one.1, other.1).filter(|_| protocol.is_some()))
+            (same(this.0, other.0), same(this.1, other.1).filter(|_| protocol.is_some()))
         };
         Self {
             protocol,
-            destination: ends(self.destination, other.destination),
-            answered_from: ends(self.answered_from, other.answered_from),
+            destination: common_end(self.destination, other.destination),
+            reply_source: common_end(self.reply_source, other.reply_source),
         }
     }
 
     fn write(self, family: Family, out: &mut Vec<u8>) {
-        let original = self.tuple(out, (TUPLE_ORIGINAL, self.destination), (family, false));
-        let reply = self.tuple(out, (TUPLE_REPLY, self.answered_from), (family, true));
+        let original = self.write_tuple(out, TUPLE_ORIGINAL, self.destination, family, false);
+        let reply = self.write_tuple(out, TUPLE_REPLY, self.reply_source, family, true);
         if original == 0 && reply == 0 {
             return;
         }
-        nest(out, FILTER, |out| {
+        put_nested(out, FILTER, |out| {
             for (kind, compared) in [(1, original), (2, reply)] {
                 if compared != 0 {
-                    attribute(out, kind, &compared.to_ne_bytes());
+                    put_attribute(out, kind, &compared.to_ne_bytes());
                 }
             }
         });
     }
 
     /// Writes one end of a tuple and returns the flags of the fields to compare.
-    fn tuple(
+    fn write_tuple(
         self,
         out: &mut Vec<u8>,
-        (kind, (address, port)): (u16, (Option<IpAddr>, Option<u16>)),
-        (family, source): (Family, bool),
+        kind: u16,
+        (address, port): (Option<IpAddr>, Option<u16>),
+        family: Family,
+        is_source: bool,
     ) -> u32 {
         let mut compared = 0;
-        nest(out, kind, |out| {
+        put_nested(out, kind, |out| {
             // Linux inverts the comparison of IPv6 addresses and returns the entries that differ (observed on 6.18).
             if let Some(address) = address.filter(|_| family == Family::V4) {
-                compared |= if source { BY_SOURCE } else { BY_DESTINATION };
-                nest(out, TUPLE_IP, |out| ip(out, (family, source), address));
+                compared |= if is_source { BY_SOURCE } else { BY_DESTINATION };
+                put_nested(out, TUPLE_IP, |out| put_ip(out, family, is_source, address));
             }
             if let Some(protocol) = self.protocol {
                 compared |= BY_PROTOCOL;
-                nest(out, TUPLE_PROTOCOL, |out| {
-                    attribute(out, PROTOCOL_NUMBER, &[number(protocol)]);
+                put_nested(out, TUPLE_PROTOCOL, |out| {
+                    put_attribute(out, PROTOCOL_NUMBER, &[protocol_number(protocol)]);
                     if let Some(port) = port {
-                        compared |= if source { BY_SOURCE_PORT } else { BY_DESTINATION_PORT };
-                        attribute(out, if source { SOURCE_PORT } else { DESTINATION_PORT }, &port.to_be_bytes());
+                        compared |= if is_source { BY_SOURCE_PORT } else { BY_DESTINATION_PORT };
+                        put_attribute(out, if is_source { SOURCE_PORT } else { DESTINATION_PORT }, &port.to_be_bytes());
                     }
                 });
             }
@@ -167,8 +169,8 @@ impl Filter {
 
 /// The conntrack table. It uses two sockets, so that entries can be deleted while a dump is in progress.
 pub(super) struct Table {
-    dumping: Socket,
-    deleting: Socket,
+    dump_socket: Socket,
+    request_socket: Socket,
     sequence: u32,
 }
 
@@ -183,21 +185,21 @@ impl Table {
             socket.set_cap_ack(true)?;
             Ok::<_, io::Error>(socket)
         };
-        Ok(Self { dumping: open()?, deleting: open()?, sequence: 0 })
+        Ok(Self { dump_socket: open()?, request_socket: open()?, sequence: 0 })
     }
 
     /// Returns the number of entries in the network namespace.
     pub(super) fn count(&mut self) -> io::Result<u32> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut request = Vec::new();
-        message(&mut request, ((STATISTICS, REQUEST, self.sequence), (0, 0)), |_| {});
-        send(&self.deleting, &request)?;
-        let (bytes, _) = self.deleting.recv_from_full()?;
+        put_message(&mut request, (STATISTICS, REQUEST, self.sequence), (0, 0), |_| {});
+        send(&self.request_socket, &request)?;
+        let (bytes, _) = self.request_socket.recv_from_full()?;
         for (kind, body) in messages(&bytes) {
             if kind == ERROR {
-                failure(body)?;
+                check_status(body)?;
             }
-            if let Ok(count) = within(body.get(GENERIC..).unwrap_or_default(), ENTRIES).try_into() {
+            if let Ok(count) = find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), ENTRIES).try_into() {
                 return Ok(u32::from_be_bytes(count));
             }
         }
@@ -206,28 +208,28 @@ impl Table {
 
     /// Returns the reply source of `flow`, which is the endpoint that it was translated to, or `None` if it has no
     /// entry.
-    pub(super) fn answering(&mut self, flow: &Asked) -> io::Result<Option<SocketAddr>> {
+    pub(super) fn reply_source(&mut self, flow: &FlowTuple) -> io::Result<Option<SocketAddr>> {
         self.sequence = self.sequence.wrapping_add(1);
-        let family = Family::of(flow.to.ip());
+        let family = Family::from_ip(flow.to.ip());
         let mut request = Vec::new();
-        message(&mut request, ((GET, REQUEST, self.sequence), (family_number(family), 0)), |out| {
-            nest(out, TUPLE_ORIGINAL, |out| {
-                nest(out, TUPLE_IP, |out| {
-                    ip(out, (family, true), flow.from.ip());
-                    ip(out, (family, false), flow.to.ip());
+        put_message(&mut request, (GET, REQUEST, self.sequence), (family_number(family), 0), |out| {
+            put_nested(out, TUPLE_ORIGINAL, |out| {
+                put_nested(out, TUPLE_IP, |out| {
+                    put_ip(out, family, true, flow.from.ip());
+                    put_ip(out, family, false, flow.to.ip());
                 });
-                nest(out, TUPLE_PROTOCOL, |out| {
-                    attribute(out, PROTOCOL_NUMBER, &[number(flow.protocol)]);
-                    attribute(out, SOURCE_PORT, &flow.from.port().to_be_bytes());
-                    attribute(out, DESTINATION_PORT, &flow.to.port().to_be_bytes());
+                put_nested(out, TUPLE_PROTOCOL, |out| {
+                    put_attribute(out, PROTOCOL_NUMBER, &[protocol_number(flow.protocol)]);
+                    put_attribute(out, SOURCE_PORT, &flow.from.port().to_be_bytes());
+                    put_attribute(out, DESTINATION_PORT, &flow.to.port().to_be_bytes());
                 });
             });
         });
-        send(&self.deleting, &request)?;
-        let (bytes, _) = self.deleting.recv_from_full()?;
+        send(&self.request_socket, &request)?;
+        let (bytes, _) = self.request_socket.recv_from_full()?;
         for (kind, body) in messages(&bytes) {
-            match (kind, if kind == ERROR { failure(body) } else { Ok(()) }) {
-                (NEW, _) => return Ok(read(body, family).map(|entry| entry.flow.answered_from)),
+            match (kind, if kind == ERROR { check_status(body) } else { Ok(()) }) {
+                (NEW, _) => return Ok(parse_entry(body, family).map(|entry| entry.flow.answered_from)),
                 (_, Err(error)) if error.raw_os_error() == Some(Errno::ENOENT as i32) => return Ok(None),
                 (_, Err(error)) => return Err(error),
                 _ => {}
@@ -244,34 +246,34 @@ impl Table {
         &mut self,
         family: Family,
         filter: Filter,
-        mut choose: impl FnMut(Vec<Entry<'_>>, &mut dyn FnMut(&[Entry<'_>]) -> io::Result<usize>) -> io::Result<usize>,
+        mut on_entries: impl FnMut(Vec<Entry<'_>>, &mut dyn FnMut(&[Entry<'_>]) -> io::Result<usize>) -> io::Result<usize>,
     ) -> io::Result<usize> {
         self.sequence = self.sequence.wrapping_add(1);
         let dump = self.sequence;
         let mut request = Vec::new();
-        message(&mut request, ((GET, REQUEST | DUMP, dump), (family_number(family), 0)), |out| {
+        put_message(&mut request, (GET, REQUEST | DUMP, dump), (family_number(family), 0), |out| {
             filter.write(family, out)
         });
-        send(&self.dumping, &request)?;
+        send(&self.dump_socket, &request)?;
         let mut count = 0;
         // The kernel sizes a dump's datagrams by the largest receive buffer that it has seen.
-        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        let mut datagram = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
         loop {
-            piece.clear();
-            self.dumping.recv(&mut piece, 0)?;
+            datagram.clear();
+            self.dump_socket.recv(&mut datagram, 0)?;
             let mut entries = Vec::new();
             let mut done = false;
-            for (kind, body) in messages(&piece) {
+            for (kind, body) in messages(&datagram) {
                 match kind {
                     DONE => done = true,
-                    ERROR => failure(body)?,
-                    NEW => entries.extend(read(body, family).filter(|entry| !entry.closed)),
+                    ERROR => check_status(body)?,
+                    NEW => entries.extend(parse_entry(body, family).filter(|entry| !entry.closed)),
                     _ => {}
                 }
             }
             if !entries.is_empty() {
-                let (socket, sequence) = (&self.deleting, &mut self.sequence);
-                count += choose(entries, &mut |stale| delete((socket, sequence), family, stale))?;
+                let (socket, sequence) = (&self.request_socket, &mut self.sequence);
+                count += on_entries(entries, &mut |stale| delete(socket, sequence, family, stale))?;
             }
             if done {
                 return Ok(count);
@@ -281,26 +283,26 @@ impl Table {
 }
 
 /// Deletes entries and returns how many were deleted, not counting those that had already expired.
-fn delete((socket, sequence): (&Socket, &mut u32), family: Family, stale: &[Entry<'_>]) -> io::Result<usize> {
+fn delete(socket: &Socket, sequence: &mut u32, family: Family, stale: &[Entry<'_>]) -> io::Result<usize> {
     let mut count = 0;
-    for group in stale.chunks(DELETIONS) {
+    for group in stale.chunks(MAX_DELETIONS_PER_SEND) {
         let mut batch = Vec::with_capacity(group.len() * 96);
-        for (at, entry) in group.iter().enumerate() {
+        for (index, entry) in group.iter().enumerate() {
             *sequence = sequence.wrapping_add(1);
-            let flags = if at + 1 == group.len() { REQUEST | ACK } else { REQUEST };
-            message(&mut batch, ((DELETE, flags, *sequence), (family_number(family), 0)), |out| {
-                attribute(out, TUPLE_ORIGINAL | NESTED, entry.tuple);
-                attribute(out, ID, entry.id);
+            let flags = if index + 1 == group.len() { REQUEST | ACK } else { REQUEST };
+            put_message(&mut batch, (DELETE, flags, *sequence), (family_number(family), 0), |out| {
+                put_attribute(out, TUPLE_ORIGINAL | NESTED, entry.tuple);
+                put_attribute(out, ID, entry.id);
             });
         }
         send(socket, &batch)?;
-        count += group.len() - answers(socket, *sequence)?;
+        count += group.len() - receive_acks(socket, *sequence)?;
     }
     Ok(count)
 }
 
 /// Reads until request `last` is acknowledged, and returns how many entries no longer existed.
-fn answers(socket: &Socket, last: u32) -> io::Result<usize> {
+fn receive_acks(socket: &Socket, last: u32) -> io::Result<usize> {
     let mut missing = 0;
     loop {
         let (bytes, _) = socket.recv_from_full()?;
@@ -308,12 +310,12 @@ fn answers(socket: &Socket, last: u32) -> io::Result<usize> {
             if kind != ERROR {
                 continue;
             }
-            match failure(body) {
+            match check_status(body) {
                 Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => missing += 1,
                 result => result?,
             }
-            let of = body.get(12..16).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);
-            if of == Some(last) {
+            let sequence = body.get(12..16).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);
+            if sequence == Some(last) {
                 return Ok(missing);
             }
         }
@@ -322,29 +324,33 @@ fn answers(socket: &Socket, last: u32) -> io::Result<usize> {
 
 /// Parses an entry. Returns `None` for a protocol that Services do not use, or for an entry in a conntrack zone, since
 /// Fairlead's rules use only the default zone.
-fn read(body: &[u8], family: Family) -> Option<Entry<'_>> {
+fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
     let (mut original, mut reply, mut id, mut closed) = (None, None, None, false);
-    for (kind, value) in attributes(body.get(GENERIC..)?) {
+    for (kind, value) in attributes(body.get(NFGENMSG_BYTES..)?) {
         match kind {
             TUPLE_ORIGINAL => original = Some(value),
             TUPLE_REPLY => reply = Some(value),
             ID => id = Some(value),
-            PROTOCOL_STATE => closed = within(within(value, TCP), TCP_STATE) == [TIME_WAIT],
+            PROTOCOL_STATE => closed = find_attribute(find_attribute(value, TCP), TCP_STATE) == [TIME_WAIT],
             ZONE => return None,
             _ => {}
         }
     }
     let (tuple, id) = (original?, id?);
-    let protocol = protocol(within(within(tuple, TUPLE_PROTOCOL), PROTOCOL_NUMBER))?;
-    let flow =
-        Flow { protocol, destination: end(tuple, (family, false))?, answered_from: end(reply?, (family, true))? };
+    let protocol = parse_protocol(find_attribute(find_attribute(tuple, TUPLE_PROTOCOL), PROTOCOL_NUMBER))?;
+    let flow = Flow {
+        protocol,
+        destination: parse_tuple_end(tuple, family, false)?,
+        answered_from: parse_tuple_end(reply?, family, true)?,
+    };
     Some(Entry { flow, closed, tuple, id })
 }
 
 /// Parses a tuple's source or destination.
-fn end(tuple: &[u8], (family, source): (Family, bool)) -> Option<SocketAddr> {
-    let address = within(within(tuple, TUPLE_IP), address_kind(family, source));
-    let port = within(within(tuple, TUPLE_PROTOCOL), if source { SOURCE_PORT } else { DESTINATION_PORT });
+fn parse_tuple_end(tuple: &[u8], family: Family, is_source: bool) -> Option<SocketAddr> {
+    let address = find_attribute(find_attribute(tuple, TUPLE_IP), address_kind(family, is_source));
+    let port =
+        find_attribute(find_attribute(tuple, TUPLE_PROTOCOL), if is_source { SOURCE_PORT } else { DESTINATION_PORT });
     let address = match family {
         Family::V4 => IpAddr::from(<[u8; 4]>::try_from(address).ok()?),
         Family::V6 => IpAddr::from(<[u8; 16]>::try_from(address).ok()?),
@@ -352,15 +358,15 @@ fn end(tuple: &[u8], (family, source): (Family, bool)) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, u16::from_be_bytes(port.try_into().ok()?)))
 }
 
-fn ip(out: &mut Vec<u8>, (family, source): (Family, bool), address: IpAddr) {
+fn put_ip(out: &mut Vec<u8>, family: Family, is_source: bool, address: IpAddr) {
     match address {
-        IpAddr::V4(address) => attribute(out, address_kind(family, source), &address.octets()),
-        IpAddr::V6(address) => attribute(out, address_kind(family, source), &address.octets()),
+        IpAddr::V4(address) => put_attribute(out, address_kind(family, is_source), &address.octets()),
+        IpAddr::V6(address) => put_attribute(out, address_kind(family, is_source), &address.octets()),
     }
 }
 
-fn address_kind(family: Family, source: bool) -> u16 {
-    match (family, source) {
+fn address_kind(family: Family, is_source: bool) -> u16 {
+    match (family, is_source) {
         (Family::V4, true) => 1,
         (Family::V4, false) => 2,
         (Family::V6, true) => 3,
@@ -369,12 +375,12 @@ fn address_kind(family: Family, source: bool) -> u16 {
 }
 
 /// Returns the IANA protocol number.
-fn number(protocol: Protocol) -> u8 {
+fn protocol_number(protocol: Protocol) -> u8 {
     crate::plan::nftables::set::protocol_number(protocol)
 }
 
-fn protocol(value: &[u8]) -> Option<Protocol> {
-    [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|one| value == [number(*one)])
+fn parse_protocol(value: &[u8]) -> Option<Protocol> {
+    [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|candidate| value == [protocol_number(*candidate)])
 }
 
 #[cfg(test)]
@@ -382,35 +388,35 @@ mod tests {
     use super::*;
     use crate::plan::flows::Frontend;
 
-    fn flows(address: Option<&str>, endpoint: &str, protocol: Protocol) -> Flows {
+    fn flows(address: Option<&str>, endpoint: &str, protocol: Protocol) -> FlowSelector {
         let frontend = Frontend { protocol, address: address.map(|ip| ip.parse().unwrap()), port: 53 };
-        Flows { family: Family::V4, frontend, answered: Answered::By(endpoint.parse().unwrap()) }
+        FlowSelector { family: Family::V4, frontend, answered: ReplySource::By(endpoint.parse().unwrap()) }
     }
 
     #[test]
     fn common_filter_keeps_only_shared_fields() {
-        let one = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Udp);
-        let whole = Filter::common([&one].into_iter());
+        let first = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Udp);
+        let exact = Filter::common([&first].into_iter());
         let vip = Some("10.96.0.10".parse().unwrap());
         let pod = Some("10.244.0.1".parse().unwrap());
         let udp = Some(Protocol::Udp);
-        assert_eq!(whole, Filter { protocol: udp, destination: (vip, Some(53)), answered_from: (pod, Some(53)) });
-        let elsewhere = flows(None, "10.244.0.1:53", Protocol::Udp);
-        let common = Filter::common([&one, &elsewhere].into_iter());
-        assert_eq!(common, Filter { destination: (None, Some(53)), ..whole });
-        let other = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Tcp);
-        let common = Filter::common([&one, &other].into_iter());
-        assert_eq!(common, Filter { protocol: None, destination: (vip, None), answered_from: (pod, None) });
-        assert_eq!(Filter::common([&one, &elsewhere, &other].into_iter()).answered_from, (pod, None));
-        let third = flows(None, "10.244.0.2:53", Protocol::Tcp);
-        assert_eq!(Filter::common([&one, &third].into_iter()), Filter::default());
+        assert_eq!(exact, Filter { protocol: udp, destination: (vip, Some(53)), reply_source: (pod, Some(53)) });
+        let node_port = flows(None, "10.244.0.1:53", Protocol::Udp);
+        let common = Filter::common([&first, &node_port].into_iter());
+        assert_eq!(common, Filter { destination: (None, Some(53)), ..exact });
+        let tcp = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Tcp);
+        let common = Filter::common([&first, &tcp].into_iter());
+        assert_eq!(common, Filter { protocol: None, destination: (vip, None), reply_source: (pod, None) });
+        assert_eq!(Filter::common([&first, &node_port, &tcp].into_iter()).reply_source, (pod, None));
+        let unrelated = flows(None, "10.244.0.2:53", Protocol::Tcp);
+        assert_eq!(Filter::common([&first, &unrelated].into_iter()), Filter::default());
     }
 
     #[test]
     fn parse_entry_rejects_garbage() {
         for garbage in [&[][..], &[1], &[0; 64], &[255; 64], &[0, 0, 0, 0, 8, 0, 1, 128, 4, 0, 1, 128]] {
-            assert_eq!(read(garbage, Family::V4), None);
-            assert_eq!(read(garbage, Family::V6), None);
+            assert_eq!(parse_entry(garbage, Family::V4), None);
+            assert_eq!(parse_entry(garbage, Family::V6), None);
         }
     }
 }

@@ -9,19 +9,19 @@ mod servers;
 mod sets;
 mod settings;
 
-pub use settings::{Finding, preflight};
+pub use settings::{SysctlStatus, preflight};
 
-use crate::kernel::linux::conntrack::Forgetter;
+use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::program;
-use crate::kernel::linux::wire::{Request, Wire};
+use crate::kernel::linux::wire::{NetlinkSocket, Request};
 use crate::kernel::{Kernel, KernelError};
-use crate::plan::ipvs::diff::{cleanup, idle};
-use crate::plan::ipvs::{Element, IpvsPlane, Objects, Op, Set, Tables, Virtual};
+use crate::plan::ipvs::diff::{cleanup, drain};
+use crate::plan::ipvs::{Element, FamilyState, IpvsPlane, IpvsState, Op, Set, VirtualServerId};
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::errno::Errno;
-use rules::{ByFamily, Rules};
+use rules::{FixedRules, RulesByFamily};
 pub use servers::Connection;
-use servers::Listed;
+use servers::RealServerEntry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
@@ -30,31 +30,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Interval between drift checks while they are fast.
-const READ_EVERY: Duration = Duration::from_secs(1);
+const AUDIT_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of server operations per chunk. Within a chunk, new virtual servers are created first.
-const TOGETHER: usize = 512;
+const SERVER_OPS_PER_CHUNK: usize = 512;
 /// Retries for destroying a set, which can stay in use briefly after the last rule that refers to it is removed.
-const DESTROY_TRIES: u32 = 20;
+const MAX_DESTROY_RETRIES: u32 = 20;
 
 /// The IPVS [`Kernel`] of the host or of a network namespace.
 pub struct Ipvs {
     pub(crate) namespace: Option<PathBuf>,
     sockets: Mutex<Option<Sockets>>,
-    rules: Arc<Rules>,
-    forgetter: Forgetter,
+    rules: Arc<FixedRules>,
+    conntrack: ConntrackCleaner,
 }
 
 struct Sockets {
-    generic: Wire,
+    generic: NetlinkSocket,
     /// The generic netlink family ID of IPVS.
     family: u16,
-    netfilter: Wire,
-    route: Wire,
+    netfilter: NetlinkSocket,
+    route: NetlinkSocket,
 }
 
 /// The kernel interface that executes an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Channel {
+enum Subsystem {
     Servers,
     Sets,
     Routes,
@@ -62,23 +62,25 @@ enum Channel {
     None,
 }
 
-fn channel(op: &Op) -> Channel {
+fn subsystem_of(op: &Op) -> Subsystem {
     match op {
-        Op::Add { .. } | Op::Edit { .. } | Op::Delete { .. } | Op::Real { .. } | Op::Unreal { .. } => Channel::Servers,
-        Op::Create { .. } | Op::Put { .. } | Op::Remove { .. } | Op::Destroy { .. } => Channel::Sets,
-        Op::Device | Op::DropDevice | Op::Route { .. } | Op::Unroute { .. } => Channel::Routes,
-        Op::Chain { .. } | Op::Jump { .. } | Op::Unjump { .. } | Op::DropChain { .. } => Channel::Rules,
-        Op::Forget(_) | Op::Foreign { .. } => Channel::None,
+        Op::Add { .. } | Op::Edit { .. } | Op::Delete { .. } | Op::Real { .. } | Op::Unreal { .. } => {
+            Subsystem::Servers
+        }
+        Op::Create { .. } | Op::Put { .. } | Op::Remove { .. } | Op::Destroy { .. } => Subsystem::Sets,
+        Op::Device | Op::DropDevice | Op::Route { .. } | Op::Unroute { .. } => Subsystem::Routes,
+        Op::Chain { .. } | Op::Jump { .. } | Op::Unjump { .. } | Op::DropChain { .. } => Subsystem::Rules,
+        Op::Forget(_) | Op::Foreign { .. } => Subsystem::None,
     }
 }
 
 impl Sockets {
     fn open() -> io::Result<Self> {
-        let mut generic = Wire::open(NETLINK_GENERIC)?;
-        let family = servers::family(&mut generic)?;
-        let route = Wire::open(NETLINK_ROUTE)?;
+        let mut generic = NetlinkSocket::open(NETLINK_GENERIC)?;
+        let family = servers::resolve_family_id(&mut generic)?;
+        let route = NetlinkSocket::open(NETLINK_ROUTE)?;
         route.filter_dumps()?;
-        Ok(Self { generic, family, netfilter: Wire::open(NETLINK_NETFILTER)?, route })
+        Ok(Self { generic, family, netfilter: NetlinkSocket::open(NETLINK_NETFILTER)?, route })
     }
 }
 
@@ -86,8 +88,8 @@ impl Ipvs {
     /// Creates a backend for the network namespace whose file is at `namespace`, or for the process's own if `None`.
     #[must_use]
     pub fn new(namespace: Option<PathBuf>) -> Self {
-        let rules = Arc::new(Rules::new(namespace.clone()));
-        Self { rules, namespace, sockets: Mutex::default(), forgetter: Forgetter::default() }
+        let rules = Arc::new(FixedRules::new(namespace.clone()));
+        Self { rules, namespace, sockets: Mutex::default(), conntrack: ConntrackCleaner::default() }
     }
 
     /// Checks that the kernel supports IPVS mode. Changes nothing, but may load kernel modules.
@@ -95,14 +97,14 @@ impl Ipvs {
     /// # Errors
     /// Returns a [`KernelError`] that names what is missing.
     pub fn check(&self) -> Result<(), KernelError> {
-        let sets = self.netlink("listing sets", |sockets| Ok(sets::names(&mut sockets.netfilter)))?;
+        let sets = self.with_sockets("listing sets", |sockets| Ok(sets::list_names(&mut sockets.netfilter)))?;
         if let Err(source) = sets {
             return Err(match source.raw_os_error().map(Errno::from_raw) {
                 Some(Errno::EINVAL | Errno::EOPNOTSUPP) => KernelError::Lacks("ipsets (module ip_set)"),
                 _ => KernelError::Netlink { what: "listing sets".to_owned(), source },
             });
         }
-        self.rules.fresh().map(|_| ())
+        self.rules.read_fresh().map(|_| ())
     }
 
     /// Checks kernel support and sets the sysctls that IPVS mode requires. Logs a warning for each that cannot be set.
@@ -129,13 +131,15 @@ impl Ipvs {
     /// Returns whether Fairlead's IPVS device or any of its ipsets exists, going by their names. Works on hosts without
     /// IPVS.
     #[must_use]
-    pub fn is_here(&self) -> bool {
-        let seen = program::in_namespace(self.namespace.as_deref(), || {
-            let mut route = Wire::open(NETLINK_ROUTE)?;
-            let mut netfilter = Wire::open(NETLINK_NETFILTER)?;
-            Ok::<bool, io::Error>(routes::device(&mut route)?.is_some() || !sets::names(&mut netfilter)?.is_empty())
+    pub fn is_installed(&self) -> bool {
+        let found = program::in_namespace(self.namespace.as_deref(), || {
+            let mut route = NetlinkSocket::open(NETLINK_ROUTE)?;
+            let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
+            Ok::<bool, io::Error>(
+                routes::find_device(&mut route)?.is_some() || !sets::list_names(&mut netfilter)?.is_empty(),
+            )
         });
-        matches!(seen, Ok(Ok(true)))
+        matches!(found, Ok(Ok(true)))
     }
 
     /// Returns the established IPVS connections.
@@ -143,7 +147,7 @@ impl Ipvs {
     /// # Errors
     /// Returns [`KernelError`] if the connection table cannot be read.
     pub fn connections(&self) -> Result<BTreeSet<Connection>, KernelError> {
-        Ok(servers::established(&self.proc("ip_vs_conn")?))
+        Ok(servers::parse_established(&self.read_proc_file("ip_vs_conn")?))
     }
 
     /// Drains IPVS after a switch to another mode, and returns whether nothing is left.
@@ -156,7 +160,11 @@ impl Ipvs {
     /// Returns [`KernelError`] if reading or removing the state fails.
     pub fn drain(&self, live: &BTreeSet<Connection>) -> Result<bool, KernelError> {
         let observed = self.observe()?;
-        let ops = if live.is_empty() { cleanup(&observed) } else { idle(&observed, live.iter().map(|(_, to)| *to)) };
+        let ops = if live.is_empty() {
+            cleanup(&observed)
+        } else {
+            drain(&observed, live.iter().map(|(_, frontend)| *frontend))
+        };
         if !ops.is_empty() {
             self.execute(&ops)?;
         }
@@ -164,37 +172,42 @@ impl Ipvs {
     }
 
     /// Runs `work` with the netlink sockets. If it fails, the sockets are closed and the next call reopens them.
-    fn netlink<T>(&self, what: &str, work: impl FnOnce(&mut Sockets) -> io::Result<T>) -> Result<T, KernelError> {
+    fn with_sockets<T>(
+        &self,
+        operation: &str,
+        work: impl FnOnce(&mut Sockets) -> io::Result<T>,
+    ) -> Result<T, KernelError> {
         let mut slot = lock(&self.sockets);
         let mut sockets = match slot.take() {
             Some(sockets) => sockets,
-            None => program::in_namespace(self.namespace.as_deref(), Sockets::open)?.map_err(unusable)?,
+            None => program::in_namespace(self.namespace.as_deref(), Sockets::open)?.map_err(socket_open_error)?,
         };
-        let done = work(&mut sockets).map_err(|source| KernelError::Netlink { what: what.to_owned(), source })?;
+        let result =
+            work(&mut sockets).map_err(|source| KernelError::Netlink { what: operation.to_owned(), source })?;
         *slot = Some(sockets);
-        Ok(done)
+        Ok(result)
     }
 
-    fn listed(&self) -> Result<Vec<Listed>, KernelError> {
-        Ok(servers::listed(&self.proc("ip_vs")?))
+    fn list_real_servers(&self) -> Result<Vec<RealServerEntry>, KernelError> {
+        Ok(servers::parse_real_servers(&self.read_proc_file("ip_vs")?))
     }
 
-    fn proc(&self, name: &str) -> Result<String, KernelError> {
+    fn read_proc_file(&self, name: &str) -> Result<String, KernelError> {
         // Use `thread-self`, because `/proc/self/net` shows the main thread's network namespace.
         let path = Path::new("/proc/thread-self/net").join(name);
-        let read = program::in_namespace(self.namespace.as_deref(), || std::fs::read_to_string(&path))?;
-        read.map_err(|source| KernelError::Netlink { what: path.display().to_string(), source })
+        let contents = program::in_namespace(self.namespace.as_deref(), || std::fs::read_to_string(&path))?;
+        contents.map_err(|source| KernelError::Netlink { what: path.display().to_string(), source })
     }
 
-    fn look(&self, rules: ByFamily) -> Result<Objects, KernelError> {
-        let mut objects = Objects::default();
-        let (device, found) = self.netlink("listing routes", |sockets| {
-            Ok(match routes::device(&mut sockets.route)? {
-                Some((index, up)) => (up, routes::dump(&mut sockets.route, index)?),
+    fn observe_with_rules(&self, rules: RulesByFamily) -> Result<IpvsState, KernelError> {
+        let mut objects = IpvsState::default();
+        let (device, local_routes) = self.with_sockets("listing routes", |sockets| {
+            Ok(match routes::find_device(&mut sockets.route)? {
+                Some((index, is_up)) => (is_up, routes::dump(&mut sockets.route, index)?),
                 None => (false, BTreeMap::new()),
             })
         })?;
-        (objects.device, objects.routes) = (device, found);
+        (objects.device, objects.routes) = (device, local_routes);
         self.observe_sets(&mut objects)?;
         for (family, (chains, jumps)) in rules {
             let tables = objects.families.entry(family).or_default();
@@ -204,152 +217,157 @@ impl Ipvs {
         Ok(objects)
     }
 
-    fn observe_sets(&self, objects: &mut Objects) -> Result<(), KernelError> {
-        let read = self.netlink("listing sets", |sockets| {
-            let mut read = Vec::new();
-            for name in sets::names(&mut sockets.netfilter)? {
-                let Some((family, set)) = Set::named(&name) else {
-                    read.push((name, None));
+    fn observe_sets(&self, objects: &mut IpvsState) -> Result<(), KernelError> {
+        let dumped_sets = self.with_sockets("listing sets", |sockets| {
+            let mut dumped_sets = Vec::new();
+            for name in sets::list_names(&mut sockets.netfilter)? {
+                let Some((family, set)) = Set::from_name(&name) else {
+                    dumped_sets.push((name, None));
                     continue;
                 };
                 let elements = sets::dump(&mut sockets.netfilter, &name)?;
-                read.extend(elements.map(|elements| (name, Some((family, set, elements)))));
+                dumped_sets.extend(elements.map(|elements| (name, Some((family, set, elements)))));
             }
-            Ok(read)
+            Ok(dumped_sets)
         })?;
-        for (name, known) in read {
+        for (name, known) in dumped_sets {
             let Some((family, set, elements)) = known else {
                 objects.strays.insert(name);
                 continue;
             };
-            let tables: &mut Tables = objects.families.entry(family).or_default();
-            let elements = elements.into_iter().map(|(element, mark)| (sets::as_of(set, element), mark));
+            let tables: &mut FamilyState = objects.families.entry(family).or_default();
+            let elements = elements.into_iter().map(|(element, mark)| (sets::normalize_element(set, element), mark));
             tables.sets.insert(set, elements.collect());
         }
         Ok(())
     }
 
-    fn observe_servers(&self, objects: &mut Objects) -> Result<(), KernelError> {
-        let found =
-            self.netlink("listing virtual servers", |sockets| servers::dump(&mut sockets.generic, sockets.family))?;
-        for (at, server) in found {
-            if objects.owns(&at) {
-                objects.servers.insert(at, server);
+    fn observe_servers(&self, objects: &mut IpvsState) -> Result<(), KernelError> {
+        let dumped = self
+            .with_sockets("listing virtual servers", |sockets| servers::dump(&mut sockets.generic, sockets.family))?;
+        for (virtual_server, server) in dumped {
+            if objects.owns(&virtual_server) {
+                objects.servers.insert(virtual_server, server);
             } else {
-                objects.foreign.insert(at);
+                objects.foreign.insert(virtual_server);
             }
         }
         if !objects.servers.is_empty() {
-            for one in self.listed()? {
-                if let Some(server) = objects.servers.get_mut(&one.at) {
-                    server.reals.insert(one.address, one.weight);
+            for real in self.list_real_servers()? {
+                if let Some(server) = objects.servers.get_mut(&real.virtual_server) {
+                    server.reals.insert(real.address, real.weight);
                 }
             }
         }
-        for (at, server) in objects.servers.iter_mut().filter(|(_, server)| server.reals.is_empty()) {
-            let list = |sockets: &mut Sockets| servers::reals(&mut sockets.generic, sockets.family, at);
-            server.reals = self.netlink("listing real servers", list)?;
+        for (virtual_server, server) in objects.servers.iter_mut().filter(|(_, server)| server.reals.is_empty()) {
+            let list_reals =
+                |sockets: &mut Sockets| servers::dump_reals(&mut sockets.generic, sockets.family, virtual_server);
+            server.reals = self.with_sockets("listing real servers", list_reals)?;
         }
         Ok(())
     }
 
     fn execute_sets(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let requests: Vec<Request> = ops.iter().filter_map(sets::request).collect();
-        let mut refused = self.netlink("sets", |sockets| sockets.netfilter.all(&requests))?;
-        for _ in 0..DESTROY_TRIES {
-            let busy = |(at, error): &(usize, io::Error)| {
-                error.raw_os_error() == Some(4100) && matches!(ops[*at], Op::Destroy { .. })
+        let requests: Vec<Request> = ops.iter().filter_map(sets::encode_request).collect();
+        let mut failures = self.with_sockets("sets", |sockets| sockets.netfilter.send_batch(&requests))?;
+        for _ in 0..MAX_DESTROY_RETRIES {
+            let is_busy = |(index, error): &(usize, io::Error)| {
+                error.raw_os_error() == Some(4100) && matches!(ops[*index], Op::Destroy { .. })
             };
-            if refused.is_empty() || !refused.iter().all(busy) {
+            if failures.is_empty() || !failures.iter().all(is_busy) {
                 break;
             }
             std::thread::sleep(Duration::from_millis(50));
-            let again: Vec<usize> = refused.iter().map(|(at, _)| *at).collect();
-            let requests: Vec<Request> = again.iter().map(|at| requests[*at].clone()).collect();
-            refused = self.netlink("sets", |sockets| sockets.netfilter.all(&requests))?;
-            refused.iter_mut().for_each(|(at, _)| *at = again[*at]);
+            let retry_indexes: Vec<usize> = failures.iter().map(|(index, _)| *index).collect();
+            let requests: Vec<Request> = retry_indexes.iter().map(|index| requests[*index].clone()).collect();
+            failures = self.with_sockets("sets", |sockets| sockets.netfilter.send_batch(&requests))?;
+            failures.iter_mut().for_each(|(index, _)| *index = retry_indexes[*index]);
         }
-        refuse(ops, refused.into_iter().map(|(at, error)| (at, sets::explain(error))))
+        check_failures(ops, failures.into_iter().map(|(index, error)| (index, sets::explain_error(error))))
     }
 
     fn execute_routes(&self, ops: &[Op]) -> Result<(), KernelError> {
-        for group in ops.chunk_by(|one, two| !matches!(one, Op::Device) && !matches!(two, Op::DropDevice)) {
-            let refused = self.netlink("routes", |sockets| {
-                let index = routes::device(&mut sockets.route)?.map_or(0, |(index, _)| index);
-                let requests: Vec<Request> = group.iter().filter_map(|op| routes::request(op, index)).collect();
-                sockets.route.all(&requests)
+        for group in ops.chunk_by(|previous, next| !matches!(previous, Op::Device) && !matches!(next, Op::DropDevice)) {
+            let failures = self.with_sockets("routes", |sockets| {
+                let index = routes::find_device(&mut sockets.route)?.map_or(0, |(index, _)| index);
+                let requests: Vec<Request> = group.iter().filter_map(|op| routes::encode_request(op, index)).collect();
+                sockets.route.send_batch(&requests)
             })?;
-            let wrong = |(at, error): &(usize, io::Error)| {
-                let fine = match group[*at] {
+            let is_real_failure = |(position, error): &(usize, io::Error)| {
+                let harmless_errno = match group[*position] {
                     Op::Route { .. } => Errno::EEXIST,
                     Op::DropDevice => Errno::ENODEV,
                     _ => Errno::ESRCH,
                 };
-                error.raw_os_error() != Some(fine as i32)
+                error.raw_os_error() != Some(harmless_errno as i32)
             };
-            refuse(group, refused.into_iter().filter(wrong))?;
+            check_failures(group, failures.into_iter().filter(is_real_failure))?;
         }
         Ok(())
     }
 
     /// Executes server operations. Records failed ones in `failed` and continues with the rest.
-    fn execute_servers(&self, ops: &[Op], lost: &mut Lost) -> Result<(), KernelError> {
-        let mut refused = Vec::new();
-        for part in ops.chunks(TOGETHER) {
+    fn execute_servers(&self, ops: &[Op], failed: &mut FailedServers) -> Result<(), KernelError> {
+        let mut failures = Vec::new();
+        for chunk in ops.chunks(SERVER_OPS_PER_CHUNK) {
             // Add real servers only after their virtual server was created. In another program's virtual server they
             // would take over its connections.
-            let (new, rest): (Vec<&Op>, Vec<&Op>) = part.iter().partition(|op| matches!(op, Op::Add { .. }));
-            self.ask_servers(&new, (lost, &mut refused))?;
-            self.ask_servers(&rest, (lost, &mut refused))?;
+            let (additions, rest): (Vec<&Op>, Vec<&Op>) = chunk.iter().partition(|op| matches!(op, Op::Add { .. }));
+            self.send_server_ops(&additions, failed, &mut failures)?;
+            self.send_server_ops(&rest, failed, &mut failures)?;
         }
-        for (op, error) in refused {
-            lost.first
-                .get_or_insert(KernelError::Netlink { what: op.to_string(), source: missing_scheduler(&op, error) });
+        for (op, error) in failures {
+            failed.first_error.get_or_insert(KernelError::Netlink {
+                what: op.to_string(),
+                source: explain_missing_scheduler(&op, error),
+            });
         }
         Ok(())
     }
 
-    fn ask_servers(
+    fn send_server_ops(
         &self,
         ops: &[&Op],
-        (lost, refused): (&mut Lost, &mut Vec<(Op, io::Error)>),
+        failed: &mut FailedServers,
+        failures: &mut Vec<(Op, io::Error)>,
     ) -> Result<(), KernelError> {
-        let group: Vec<&Op> = ops.iter().copied().filter(|op| !lost.concerns(op)).collect();
+        let group: Vec<&Op> = ops.iter().copied().filter(|op| !failed.blocks(op)).collect();
         if group.is_empty() {
             return Ok(());
         }
-        let done = self.netlink("virtual servers", |sockets| {
-            let requests: Vec<Request> = group.iter().filter_map(|op| servers::request(op, sockets.family)).collect();
-            sockets.generic.all(&requests)
+        let errors = self.with_sockets("virtual servers", |sockets| {
+            let requests: Vec<Request> =
+                group.iter().filter_map(|op| servers::encode_request(op, sockets.family)).collect();
+            sockets.generic.send_batch(&requests)
         })?;
-        for (index, error) in done {
-            let gone = matches!(group[index], Op::Delete { .. } | Op::Unreal { .. });
+        for (index, error) in errors {
+            let is_deletion = matches!(group[index], Op::Delete { .. } | Op::Unreal { .. });
             let errno = error.raw_os_error().unwrap_or_default();
-            if gone && [Errno::ESRCH as i32, Errno::ENOENT as i32].contains(&errno) {
+            if is_deletion && [Errno::ESRCH as i32, Errno::ENOENT as i32].contains(&errno) {
                 continue;
             }
-            if let Op::Add { at, .. } = group[index] {
-                lost.servers.insert(*at);
+            if let Op::Add { at: virtual_server, .. } = group[index] {
+                failed.servers.insert(*virtual_server);
             }
-            refused.push((group[index].clone(), error));
+            failures.push((group[index].clone(), error));
         }
         Ok(())
     }
 
-    fn program(&self, ops: &[Op], lost: &mut Lost) -> Result<(), KernelError> {
-        for group in ops.chunk_by(|one, two| channel(one) == channel(two)) {
+    fn execute_ops(&self, ops: &[Op], failed: &mut FailedServers) -> Result<(), KernelError> {
+        for group in ops.chunk_by(|previous, next| subsystem_of(previous) == subsystem_of(next)) {
             let Some(first) = group.first() else {
                 continue;
             };
-            match channel(first) {
-                Channel::Servers => self.execute_servers(group, lost)?,
-                Channel::Sets => {
-                    let able: Vec<Op> = group.iter().filter(|op| !lost.concerns(op)).cloned().collect();
-                    self.execute_sets(&able)?;
+            match subsystem_of(first) {
+                Subsystem::Servers => self.execute_servers(group, failed)?,
+                Subsystem::Sets => {
+                    let executable: Vec<Op> = group.iter().filter(|op| !failed.blocks(op)).cloned().collect();
+                    self.execute_sets(&executable)?;
                 }
-                Channel::Routes => self.execute_routes(group)?,
-                Channel::Rules => self.rules.write(group)?,
-                Channel::None => {}
+                Subsystem::Routes => self.execute_routes(group)?,
+                Subsystem::Rules => self.rules.write(group)?,
+                Subsystem::None => {}
             }
         }
         Ok(())
@@ -358,41 +376,46 @@ impl Ipvs {
 
 /// The virtual servers that could not be created, and the first error of any server operation.
 #[derive(Default)]
-struct Lost {
-    servers: BTreeSet<Virtual>,
-    first: Option<KernelError>,
+struct FailedServers {
+    servers: BTreeSet<VirtualServerId>,
+    first_error: Option<KernelError>,
 }
 
-impl Lost {
+impl FailedServers {
     /// Returns whether `op` must be skipped because it would admit packets to, or depends on, a virtual server that
     /// could not be created.
-    fn concerns(&self, op: &Op) -> bool {
+    fn blocks(&self, op: &Op) -> bool {
         match op {
-            Op::Put { set: Set::Served, element, .. } => {
-                element.frontend().is_some_and(|frontend| self.servers.contains(&Virtual::of(frontend)))
+            Op::Put { set: Set::Served, element, .. } => element
+                .frontend()
+                .is_some_and(|frontend| self.servers.contains(&VirtualServerId::from_frontend(frontend))),
+            Op::Real { at: virtual_server, .. } | Op::Unreal { at: virtual_server, .. } => {
+                self.servers.contains(virtual_server)
             }
-            Op::Real { at, .. } | Op::Unreal { at, .. } => self.servers.contains(at),
             _ => false,
         }
     }
 
     /// Returns the operations that remove the set elements that `ops` added for the failed virtual servers.
-    fn undo(&self, ops: &[Op]) -> Vec<Op> {
-        let of = |element: &Element| {
-            let frontend = element.frontend().map(Virtual::of);
-            let is_at = |at: &Virtual| matches!(at, Virtual::Address(_, to) if *element == Element::Ip(to.ip()));
-            frontend.is_some_and(|at| self.servers.contains(&at)) || self.servers.iter().any(is_at)
+    fn rollback_ops(&self, ops: &[Op]) -> Vec<Op> {
+        let belongs_to_failed = |element: &Element| {
+            let frontend = element.frontend().map(VirtualServerId::from_frontend);
+            let has_element_ip = |virtual_server: &VirtualServerId| matches!(virtual_server, VirtualServerId::Address(_, address) if *element == Element::Ip(address.ip()));
+            frontend.is_some_and(|virtual_server| self.servers.contains(&virtual_server))
+                || self.servers.iter().any(has_element_ip)
         };
-        let put = ops.iter().filter_map(|op| match op {
-            Op::Put { set, element, .. } if of(element) => Some(Op::Remove { set: *set, element: *element }),
+        let removals = ops.iter().filter_map(|op| match op {
+            Op::Put { set, element, .. } if belongs_to_failed(element) => {
+                Some(Op::Remove { set: *set, element: *element })
+            }
             _ => None,
         });
-        if self.servers.is_empty() { Vec::new() } else { put.collect() }
+        if self.servers.is_empty() { Vec::new() } else { removals.collect() }
     }
 }
 
 /// Returns the endpoint that may receive new connections once `op` is applied.
-fn served(op: &Op) -> Option<SocketAddr> {
+fn served_endpoint(op: &Op) -> Option<SocketAddr> {
     match op {
         Op::Real { address, weight, .. } if *weight > 0 => Some(*address),
         _ => None,
@@ -400,17 +423,17 @@ fn served(op: &Op) -> Option<SocketAddr> {
 }
 
 /// Converts the first failure, if any, to an error that names its operation.
-fn refuse(ops: &[Op], mut refused: impl Iterator<Item = (usize, io::Error)>) -> Result<(), KernelError> {
-    match refused.next() {
+fn check_failures(ops: &[Op], mut failures: impl Iterator<Item = (usize, io::Error)>) -> Result<(), KernelError> {
+    match failures.next() {
         None => Ok(()),
-        Some((at, source)) => {
-            let what = ops.get(at).map(ToString::to_string).unwrap_or_default();
-            Err(KernelError::Netlink { what, source })
+        Some((index, source)) => {
+            let operation = ops.get(index).map(ToString::to_string).unwrap_or_default();
+            Err(KernelError::Netlink { what: operation, source })
         }
     }
 }
 
-fn missing_scheduler(op: &Op, error: io::Error) -> io::Error {
+fn explain_missing_scheduler(op: &Op, error: io::Error) -> io::Error {
     match op {
         Op::Add { balance, .. } | Op::Edit { balance, .. } if error.raw_os_error() == Some(Errno::ENOENT as i32) => {
             let name = &balance.scheduler;
@@ -421,7 +444,7 @@ fn missing_scheduler(op: &Op, error: io::Error) -> io::Error {
 }
 
 /// Converts a failure to open the sockets to an error that names what the host lacks.
-fn unusable(error: io::Error) -> KernelError {
+fn socket_open_error(error: io::Error) -> KernelError {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::EPROTONOSUPPORT) => KernelError::Lacks("IPVS (module ip_vs)"),
         Some(Errno::EPERM | Errno::EACCES) => {
@@ -437,37 +460,37 @@ impl Kernel<IpvsPlane> for Ipvs {
     }
 
     fn settings(&self) -> Result<Vec<String>, KernelError> {
-        let wrong = settings::needed(self.namespace.as_deref())?;
-        Ok(wrong.iter().map(ToString::to_string).collect())
+        let mismatches = settings::mismatches(self.namespace.as_deref())?;
+        Ok(mismatches.iter().map(ToString::to_string).collect())
     }
 
     fn audit_every(&self) -> Duration {
-        READ_EVERY
+        AUDIT_INTERVAL
     }
 
-    fn observe(&self) -> Result<Objects, KernelError> {
-        self.look(self.rules.fresh()?)
+    fn observe(&self) -> Result<IpvsState, KernelError> {
+        self.observe_with_rules(self.rules.read_fresh()?)
     }
 
-    fn audit(&self) -> Result<Objects, KernelError> {
-        self.look(self.rules.recent()?)
+    fn audit(&self) -> Result<IpvsState, KernelError> {
+        self.observe_with_rules(self.rules.read_cached()?)
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        self.forgetter.serve(ops.iter().filter_map(served));
-        let mut lost = Lost::default();
-        let done = self.program(ops, &mut lost);
+        self.conntrack.protect_endpoints(ops.iter().filter_map(served_endpoint));
+        let mut failed = FailedServers::default();
+        let result = self.execute_ops(ops, &mut failed);
         // Set elements are added before their virtual server and mark it as ours. Remove them if creating it failed,
         // since it may be another program's.
-        let undone = lost.undo(ops);
-        let done = done.and(if undone.is_empty() { Ok(()) } else { self.execute_sets(&undone) });
+        let rollback = failed.rollback_ops(ops);
+        let result = result.and(if rollback.is_empty() { Ok(()) } else { self.execute_sets(&rollback) });
         // Delete stale flows even after a failure: the next diff will not report them again for the operations that
         // succeeded.
         let flows = ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None });
-        self.forgetter.forget(self.namespace.as_deref(), flows.collect());
-        done?;
+        self.conntrack.schedule_deletion(self.namespace.as_deref(), flows.collect());
+        result?;
         let foreign = ops.iter().find(|op| matches!(op, Op::Foreign { .. }));
-        match (lost.first, foreign) {
+        match (failed.first_error, foreign) {
             (Some(error), _) => Err(error),
             (None, Some(op)) => Err(KernelError::Refused(op.to_string())),
             (None, None) => Ok(()),

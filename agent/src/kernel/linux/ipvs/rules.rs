@@ -21,24 +21,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// If reading takes longer than this, drift checks use the cache and refresh it in the background.
-const SLOW: Duration = Duration::from_millis(100);
+const SLOW_READ_THRESHOLD: Duration = Duration::from_millis(100);
 /// The cache is refreshed once its age exceeds this many times the duration of the last read.
-const SHARE: u32 = 10;
+const REFRESH_FACTOR: u32 = 10;
 
 /// Rules by table and chain.
 pub(super) type Lines = BTreeMap<(Table, String), Vec<String>>;
 
 /// Fairlead's chains, and the jumps to them, for each family.
-pub(super) type ByFamily = BTreeMap<Family, (Lines, Lines)>;
+pub(super) type RulesByFamily = BTreeMap<Family, (Lines, Lines)>;
 
 /// The fixed rules in one network namespace.
-pub(super) struct Rules {
+pub(super) struct FixedRules {
     namespace: Option<PathBuf>,
     state: Mutex<State>,
 }
 
 /// A chain's rules as Fairlead wrote them and as iptables prints them.
-struct Spelling {
+struct ChainText {
     written: Vec<String>,
     printed: Vec<String>,
 }
@@ -46,44 +46,44 @@ struct Spelling {
 #[derive(Default)]
 struct State {
     /// The chains that this process wrote. Maps the text that this host's iptables prints back to the written text.
-    spellings: BTreeMap<(Family, Table, String), Spelling>,
+    chain_texts: BTreeMap<(Family, Table, String), ChainText>,
     /// The last result, when it was read and how long that took. Cleared by a write.
-    read: Option<(ByFamily, Instant, Duration)>,
+    cached: Option<(RulesByFamily, Instant, Duration)>,
     /// Incremented before and after each write, to detect reads that overlap one.
-    writes: u64,
+    write_generation: u64,
     /// Whether a background refresh is in progress.
-    reading: bool,
+    is_refreshing: bool,
 }
 
 impl State {
-    fn note(&mut self, family: Family, written: &[Op], printed: &Lines) {
+    fn record_printed(&mut self, family: Family, written: &[Op], printed: &Lines) {
         for op in written {
-            if let Op::Chain { family: of, table, name, lines } = op
-                && *of == family
+            if let Op::Chain { family: op_family, table, name, lines } = op
+                && *op_family == family
                 && let Some(printed) = printed.get(&(*table, name.clone()))
             {
-                let spelling = Spelling { written: lines.clone(), printed: printed.clone() };
-                self.spellings.insert((family, *table, name.clone()), spelling);
+                let chain_text = ChainText { written: lines.clone(), printed: printed.clone() };
+                self.chain_texts.insert((family, *table, name.clone()), chain_text);
             }
         }
     }
 }
 
-impl Rules {
+impl FixedRules {
     /// Creates a handle for the given network namespace, or for the process's own if `None`.
     pub(super) fn new(namespace: Option<PathBuf>) -> Self {
         Self { namespace, state: Mutex::default() }
     }
 
     /// Reads the current rules.
-    pub(super) fn fresh(&self) -> Result<ByFamily, KernelError> {
+    pub(super) fn read_fresh(&self) -> Result<RulesByFamily, KernelError> {
         self.read(&[])
     }
 
     /// Reads the rules, and records how iptables prints the chains in `written`, which were just written.
-    fn read(&self, written: &[Op]) -> Result<ByFamily, KernelError> {
-        let (begun, writes) = (Instant::now(), self.lock().writes);
-        let mut read = ByFamily::new();
+    fn read(&self, written: &[Op]) -> Result<RulesByFamily, KernelError> {
+        let (started, generation) = (Instant::now(), self.lock().write_generation);
+        let mut rules = RulesByFamily::new();
         for family in Family::ALL {
             let text = match self.save(family) {
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
@@ -91,44 +91,46 @@ impl Rules {
                 Err(_) if family == Family::V6 => continue,
                 saved => saved?,
             };
-            let (mut chains, jumps) = saved(&text);
+            let (mut chains, jumps) = parse_save_output(&text);
             let mut state = self.lock();
-            state.note(family, written, &chains);
+            state.record_printed(family, written, &chains);
             for ((table, name), lines) in &mut chains {
-                let known = state.spellings.get(&(family, *table, name.clone()));
-                if let Some(known) = known.filter(|one| one.printed == *lines) {
+                let known = state.chain_texts.get(&(family, *table, name.clone()));
+                if let Some(known) = known.filter(|text_pair| text_pair.printed == *lines) {
                     lines.clone_from(&known.written);
                 }
             }
             if !chains.is_empty() || !jumps.is_empty() {
-                read.insert(family, (chains, jumps));
+                rules.insert(family, (chains, jumps));
             }
         }
         let mut state = self.lock();
-        if state.writes == writes {
-            state.read = Some((read.clone(), Instant::now(), begun.elapsed()));
+        if state.write_generation == generation {
+            state.cached = Some((rules.clone(), Instant::now(), started.elapsed()));
         }
-        Ok(read)
+        Ok(rules)
     }
 
     /// Returns the cached rules if reading is slow, and otherwise reads the current rules.
-    pub(super) fn recent(self: &Arc<Self>) -> Result<ByFamily, KernelError> {
+    pub(super) fn read_cached(self: &Arc<Self>) -> Result<RulesByFamily, KernelError> {
         let mut state = self.lock();
-        let (rules, due) = match &state.read {
-            Some((rules, at, cost)) if *cost > SLOW => (rules.clone(), at.elapsed() > *cost * SHARE),
+        let (rules, needs_refresh) = match &state.cached {
+            Some((rules, read_at, cost)) if *cost > SLOW_READ_THRESHOLD => {
+                (rules.clone(), read_at.elapsed() > *cost * REFRESH_FACTOR)
+            }
             _ => {
                 drop(state);
-                return self.fresh();
+                return self.read_fresh();
             }
         };
-        if due && !state.reading {
-            state.reading = true;
-            let of = self.clone();
+        if needs_refresh && !state.is_refreshing {
+            state.is_refreshing = true;
+            let this = self.clone();
             std::thread::spawn(move || {
-                if let Err(error) = of.fresh() {
+                if let Err(error) = this.read_fresh() {
                     tracing::error!(%error, "failed to read the iptables rules of IPVS mode");
                 }
-                of.lock().reading = false;
+                this.lock().is_refreshing = false;
             });
         }
         Ok(rules)
@@ -137,32 +139,34 @@ impl Rules {
     /// Executes the chain and jump operations in `ops`, and reads the result back.
     pub(super) fn write(&self, ops: &[Op]) -> Result<(), KernelError> {
         for family in Family::ALL {
-            let input = restore(ops, family);
+            let input = render_restore_input(ops, family);
             if input.is_empty() {
                 continue;
             }
-            self.wrote();
-            let done = program::run(
+            self.invalidate_cache();
+            let result = program::run(
                 self.namespace.as_deref(),
-                &program(family, "restore"),
-                (&["--noflush", "-w", "5"], &input),
+                &program_name(family, "restore"),
+                &["--noflush", "-w", "5"],
+                &input,
             );
-            self.wrote();
-            done?;
+            self.invalidate_cache();
+            result?;
         }
         self.read(ops).map(|_| ())
     }
 
-    fn wrote(&self) {
+    fn invalidate_cache(&self) {
         let mut state = self.lock();
-        state.writes += 1;
-        state.read = None;
+        state.write_generation += 1;
+        state.cached = None;
     }
 
     fn save(&self, family: Family) -> Result<String, KernelError> {
-        let ours = JUMPS.map(|(table, _, chain)| (table.name(), chain.to_owned()));
-        let read =
-            |arguments: &[&str]| save(self.namespace.as_deref(), |verb| program(family, verb), (arguments, &ours));
+        let marker_chains = JUMPS.map(|(table, _, chain)| (table.name(), chain.to_owned()));
+        let read = |arguments: &[&str]| {
+            save(self.namespace.as_deref(), |verb| program_name(family, verb), arguments, &marker_chains)
+        };
         match read(&[]) {
             // iptables-legacy lets only root list the tables, so request each by name.
             Err(error) if !matches!(error, KernelError::Unreadable { .. }) => {
@@ -178,7 +182,7 @@ impl Rules {
 }
 
 /// Returns the name of the iptables program for `family` and `verb`, such as `ip6tables-save`.
-fn program(family: Family, verb: &str) -> String {
+fn program_name(family: Family, verb: &str) -> String {
     match family {
         Family::V4 => format!("iptables-{verb}"),
         Family::V6 => format!("ip6tables-{verb}"),
@@ -186,7 +190,7 @@ fn program(family: Family, verb: &str) -> String {
 }
 
 /// Extracts Fairlead's chains, and the rules in built-in chains that jump to them, from a dump of all tables.
-fn saved(text: &str) -> (Lines, Lines) {
+fn parse_save_output(text: &str) -> (Lines, Lines) {
     let (mut chains, mut jumps) = (Lines::new(), Lines::new());
     let mut table = None;
     for line in text.lines() {
@@ -207,7 +211,7 @@ fn saved(text: &str) -> (Lines, Lines) {
         let key = (table, name.to_owned());
         if is_ours(name) {
             chains.entry(key).or_default().push(rule.to_owned());
-        } else if is_built_in(name) && leads_to_ours(rule) {
+        } else if is_built_in(name) && jumps_to_our_chain(rule) {
             jumps.entry(key).or_default().push(rule.to_owned());
         }
     }
@@ -224,7 +228,7 @@ fn is_built_in(chain: &str) -> bool {
     matches!(chain, "PREROUTING" | "INPUT" | "FORWARD" | "OUTPUT" | "POSTROUTING")
 }
 
-fn leads_to_ours(rule: &str) -> bool {
+fn jumps_to_our_chain(rule: &str) -> bool {
     let mut words = rule.split_ascii_whitespace().rev();
     let last = words.next().unwrap_or_default();
     is_ours(last) && matches!(words.next(), Some("-j" | "-g"))
@@ -233,24 +237,28 @@ fn leads_to_ours(rule: &str) -> bool {
 /// Renders the input for one family's `iptables-restore`; empty if there is nothing to do.
 ///
 /// Chains are declared before any rule refers to them, and deleted last. Each table is one transaction.
-fn restore(ops: &[Op], of: Family) -> String {
+fn render_restore_input(ops: &[Op], target_family: Family) -> String {
     let mut text = String::new();
     for table in Table::ALL {
         let (mut declare, mut body, mut remove) = (String::new(), String::new(), String::new());
         for op in ops {
             // Writing to a String can't fail.
             let _ = match op {
-                Op::Chain { family, table: at, name, lines } if (*family, *at) == (of, table) => {
+                Op::Chain { family, table: op_table, name, lines }
+                    if (*family, *op_table) == (target_family, table) =>
+                {
                     lines.iter().for_each(|line| body.extend(["-A ", name, " ", line, "\n"]));
                     writeln!(declare, ":{name} - [0:0]")
                 }
-                Op::Jump { family, table: at, chain, line } if (*family, *at) == (of, table) => {
+                Op::Jump { family, table: op_table, chain, line } if (*family, *op_table) == (target_family, table) => {
                     writeln!(body, "-I {chain} {line}")
                 }
-                Op::Unjump { family, table: at, chain, line } if (*family, *at) == (of, table) => {
+                Op::Unjump { family, table: op_table, chain, line }
+                    if (*family, *op_table) == (target_family, table) =>
+                {
                     writeln!(body, "-D {chain} {line}")
                 }
-                Op::DropChain { family, table: at, name } if (*family, *at) == (of, table) => {
+                Op::DropChain { family, table: op_table, name } if (*family, *op_table) == (target_family, table) => {
                     // Declaring a chain flushes it, which is required before deleting it.
                     let _ = writeln!(declare, ":{name} - [0:0]");
                     writeln!(remove, "-X {name}")
@@ -288,7 +296,7 @@ COMMIT
 
     #[test]
     fn parses_only_our_chains_and_jumps() {
-        let (chains, jumps) = saved(SAVED);
+        let (chains, jumps) = parse_save_output(SAVED);
         let key = |name: &str| (Table::Filter, name.to_owned());
         let served = "-m set --match-set FAIRLEAD-SERVED dst,dst -j ACCEPT".to_owned();
         assert_eq!(chains, Lines::from([(key("FAIRLEAD-INPUT"), vec![served]), (key("FAIRLEAD-EMPTY"), vec![])]));

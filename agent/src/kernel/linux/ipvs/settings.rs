@@ -12,31 +12,31 @@ use std::path::Path;
 struct Setting {
     path: &'static str,
     value: &'static str,
-    why: &'static str,
+    consequence: &'static str,
 }
 
 const SETTINGS: [Setting; 4] = [
-    Setting { path: "ipv4/vs/conntrack", value: "1", why: "clients cannot be masqueraded" },
+    Setting { path: "ipv4/vs/conntrack", value: "1", consequence: "clients cannot be masqueraded" },
     Setting {
         path: "ipv4/vs/expire_nodest_conn",
         value: "1",
-        why: "connections to removed endpoints hang instead of being closed",
+        consequence: "connections to removed endpoints hang instead of being closed",
     },
     Setting {
         path: "ipv4/vs/expire_quiescent_template",
         value: "1",
-        why: "clients with session affinity stay on an endpoint that accepts no new connections",
+        consequence: "clients with session affinity stay on an endpoint that accepts no new connections",
     },
     Setting {
         path: "ipv4/vs/conn_reuse_mode",
         value: "1",
-        why: "a connection from a reused client port goes to the previous endpoint",
+        consequence: "a connection from a reused client port goes to the previous endpoint",
     },
 ];
 
 /// The current and required value of a sysctl.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Finding {
+pub struct SysctlStatus {
     /// The name that `sysctl` uses.
     pub name: String,
     /// The current value; `None` if the kernel does not have this sysctl.
@@ -47,7 +47,7 @@ pub struct Finding {
     pub why: &'static str,
 }
 
-impl Finding {
+impl SysctlStatus {
     /// Returns whether the sysctl has the required value.
     #[must_use]
     pub fn is_good(&self) -> bool {
@@ -55,7 +55,7 @@ impl Finding {
     }
 }
 
-impl fmt::Display for Finding {
+impl fmt::Display for SysctlStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, found, wanted, why } = self;
         match found {
@@ -70,58 +70,58 @@ impl fmt::Display for Finding {
 ///
 /// # Errors
 /// Returns [`KernelError::Namespace`] if the namespace cannot be entered.
-pub fn preflight(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
-    in_namespace(namespace, || SETTINGS.iter().map(|setting| finding(setting, &release())).collect())
+pub fn preflight(namespace: Option<&Path>) -> Result<Vec<SysctlStatus>, KernelError> {
+    in_namespace(namespace, || SETTINGS.iter().map(|setting| read_status(setting, &kernel_release())).collect())
 }
 
 /// Returns the sysctls that do not have the required value.
-pub(super) fn needed(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
-    let all = || SETTINGS.iter().map(|setting| finding(setting, &release()));
-    in_namespace(namespace, || all().filter(|finding| !finding.is_good()).collect())
+pub(super) fn mismatches(namespace: Option<&Path>) -> Result<Vec<SysctlStatus>, KernelError> {
+    let statuses = || SETTINGS.iter().map(|setting| read_status(setting, &kernel_release()));
+    in_namespace(namespace, || statuses().filter(|status| !status.is_good()).collect())
 }
 
 /// Sets the sysctls, and returns those that still do not have the required value.
-pub(super) fn apply(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
+pub(super) fn apply(namespace: Option<&Path>) -> Result<Vec<SysctlStatus>, KernelError> {
     in_namespace(namespace, || {
-        let release = release();
+        let release = kernel_release();
         for setting in &SETTINGS {
-            if finding(setting, &release).found.is_some_and(|found| found != wanted(setting, &release)) {
+            if read_status(setting, &release).found.is_some_and(|found| found != required_value(setting, &release)) {
                 // A failure shows up when the value is read back below.
-                let _ = std::fs::write(file(setting), wanted(setting, &release));
+                let _ = std::fs::write(sysctl_path(setting), required_value(setting, &release));
             }
         }
-        let all = SETTINGS.iter().map(|setting| finding(setting, &release));
-        all.filter(|finding| !finding.is_good()).collect()
+        let statuses = SETTINGS.iter().map(|setting| read_status(setting, &release));
+        statuses.filter(|status| !status.is_good()).collect()
     })
 }
 
-fn finding(setting: &Setting, release: &str) -> Finding {
-    let read: io::Result<String> = std::fs::read_to_string(file(setting));
-    Finding {
+fn read_status(setting: &Setting, release: &str) -> SysctlStatus {
+    let contents: io::Result<String> = std::fs::read_to_string(sysctl_path(setting));
+    SysctlStatus {
         name: format!("net.{}", setting.path.replace('/', ".")),
-        found: read.ok().map(|text| text.trim().to_owned()),
-        wanted: wanted(setting, release),
-        why: setting.why,
+        found: contents.ok().map(|text| text.trim().to_owned()),
+        wanted: required_value(setting, release),
+        why: setting.consequence,
     }
 }
 
-fn file(setting: &Setting) -> std::path::PathBuf {
+fn sysctl_path(setting: &Setting) -> std::path::PathBuf {
     Path::new("/proc/sys/net").join(setting.path)
 }
 
 /// Returns the required value. Before Linux 5.9, `conn_reuse_mode=1` with conntrack delays a connection from a reused
 /// port by one second.
-fn wanted(setting: &Setting, release: &str) -> &'static str {
+fn required_value(setting: &Setting, release: &str) -> &'static str {
     if setting.path.ends_with("conn_reuse_mode") && is_before(release, (5, 9)) { "0" } else { setting.value }
 }
 
-fn release() -> String {
+fn kernel_release() -> String {
     std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default()
 }
 
-fn is_before(release: &str, than: (u32, u32)) -> bool {
+fn is_before(release: &str, version: (u32, u32)) -> bool {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
-    matches!((numbers.next(), numbers.next()), (Some(major), Some(minor)) if (major, minor) < than)
+    matches!((numbers.next(), numbers.next()), (Some(major), Some(minor)) if (major, minor) < version)
 }
 
 #[cfg(test)]
@@ -130,15 +130,15 @@ mod tests {
 
     #[test]
     fn status_message_names_problem_and_fix() {
-        let finding = |found: Option<&str>| Finding {
+        let status = |found: Option<&str>| SysctlStatus {
             name: "net.ipv4.vs.conntrack".into(),
             found: found.map(str::to_owned),
             wanted: "1",
             why: "w",
         };
-        assert_eq!(finding(Some("1")).to_string(), "net.ipv4.vs.conntrack = 1");
-        assert!(finding(Some("0")).to_string().contains("sysctl -w net.ipv4.vs.conntrack=1"));
-        assert!(finding(None).to_string().contains("does not exist") && !finding(None).is_good());
+        assert_eq!(status(Some("1")).to_string(), "net.ipv4.vs.conntrack = 1");
+        assert!(status(Some("0")).to_string().contains("sysctl -w net.ipv4.vs.conntrack=1"));
+        assert!(status(None).to_string().contains("does not exist") && !status(None).is_good());
     }
 
     #[test]

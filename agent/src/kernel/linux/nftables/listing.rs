@@ -1,8 +1,8 @@
 //! Reads the sets, chains and rules of Fairlead's table over netlink (linux/netfilter/nf_tables.h). Unlike the output of
 //! `nft list`, this form does not change between versions.
 
-use crate::kernel::linux::nftables::netlink::Nfnl;
-use crate::kernel::linux::wire::{string, within};
+use crate::kernel::linux::nftables::netlink::NftSocket;
+use crate::kernel::linux::wire::{find_attribute, parse_string};
 use crate::plan::Family;
 use crate::plan::nftables::structure::{TABLE, declaration, hook_line};
 use std::collections::BTreeMap;
@@ -54,19 +54,25 @@ pub struct Chain {
 }
 
 /// Returns the names of a family's tables.
-pub fn tables(socket: &mut Nfnl, family: Family) -> io::Result<Vec<String>> {
-    Ok(socket.list(family, GET_TABLE, None)?.iter().map(|table| string(within(table, TABLE_NAME))).collect())
+pub fn tables(socket: &mut NftSocket, family: Family) -> io::Result<Vec<String>> {
+    Ok(socket
+        .list(family, GET_TABLE, None)?
+        .iter()
+        .map(|table| parse_string(find_attribute(table, TABLE_NAME)))
+        .collect())
 }
 
 /// Returns the chains of Fairlead's table.
-pub fn chains(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, Chain>> {
+pub fn chains(socket: &mut NftSocket, family: Family) -> io::Result<BTreeMap<String, Chain>> {
     let listed = socket.list(family, GET_CHAIN, None)?;
-    let ours = listed.iter().filter(|chain| string(within(chain, TABLE_NAME)) == TABLE);
-    let named = |chain: &Vec<u8>| (string(within(chain, CHAIN_NAME)), Chain { hook: hook(chain), rules: Vec::new() });
+    let ours = listed.iter().filter(|chain| parse_string(find_attribute(chain, TABLE_NAME)) == TABLE);
+    let named = |chain: &Vec<u8>| {
+        (parse_string(find_attribute(chain, CHAIN_NAME)), Chain { hook: parse_hook(chain), rules: Vec::new() })
+    };
     let mut chains: BTreeMap<String, Chain> = ours.map(named).collect();
     for rule in socket.list(family, GET_RULE, Some(TABLE))? {
-        if let Some(chain) = chains.get_mut(&string(within(&rule, RULE_CHAIN))) {
-            chain.rules.push(within(&rule, RULE_EXPRESSIONS).to_vec());
+        if let Some(chain) = chains.get_mut(&parse_string(find_attribute(&rule, RULE_CHAIN))) {
+            chain.rules.push(find_attribute(&rule, RULE_EXPRESSIONS).to_vec());
         }
     }
     Ok(chains)
@@ -74,26 +80,31 @@ pub fn chains(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, 
 
 /// Returns the named sets of Fairlead's table. A set with the expected [`Shape`] maps to its declaration, and any other
 /// to a comment that describes it.
-pub fn sets(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, Vec<String>>> {
+pub fn sets(socket: &mut NftSocket, family: Family) -> io::Result<BTreeMap<String, Vec<String>>> {
     let listed = socket.list(family, GET_SET, Some(TABLE))?;
     let describe = |set: &Vec<u8>| {
-        let (name, shape) = (string(within(set, SET_NAME)), Shape::read(set));
-        let expected = declaration(family, &name).filter(|lines| Shape::declared(lines) == shape);
+        let (name, shape) = (parse_string(find_attribute(set, SET_NAME)), Shape::read(set));
+        let expected = declaration(family, &name).filter(|lines| Shape::from_declaration(lines) == shape);
         (name, expected.unwrap_or_else(|| vec![format!("# unexpected declaration: {shape:?}")]))
     };
-    Ok(listed.iter().filter(|set| word(set, SET_FLAGS) & ANONYMOUS == 0).map(describe).collect())
+    Ok(listed.iter().filter(|set| u32_attribute(set, SET_FLAGS) & ANONYMOUS == 0).map(describe).collect())
 }
 
-fn hook(chain: &[u8]) -> Option<String> {
-    let hook = Some(within(chain, CHAIN_HOOK)).filter(|hook| !hook.is_empty())?;
-    let name = HOOKS.get(word(hook, HOOK_NUMBER) as usize).unwrap_or(&"unknown");
-    let policy = if word(chain, CHAIN_POLICY) == 0 { "drop" } else { "accept" };
-    Some(hook_line(&string(within(chain, CHAIN_TYPE)), name, word(hook, HOOK_PRIORITY).cast_signed(), policy))
+fn parse_hook(chain: &[u8]) -> Option<String> {
+    let hook = Some(find_attribute(chain, CHAIN_HOOK)).filter(|hook| !hook.is_empty())?;
+    let name = HOOKS.get(u32_attribute(hook, HOOK_NUMBER) as usize).unwrap_or(&"unknown");
+    let policy = if u32_attribute(chain, CHAIN_POLICY) == 0 { "drop" } else { "accept" };
+    Some(hook_line(
+        &parse_string(find_attribute(chain, CHAIN_TYPE)),
+        name,
+        u32_attribute(hook, HOOK_PRIORITY).cast_signed(),
+        policy,
+    ))
 }
 
 /// Returns a 32-bit attribute in network byte order, or 0 if it is absent.
-fn word(attributes: &[u8], kind: u16) -> u32 {
-    within(attributes, kind).try_into().map_or(0, u32::from_be_bytes)
+fn u32_attribute(attributes: &[u8], kind: u16) -> u32 {
+    find_attribute(attributes, kind).try_into().map_or(0, u32::from_be_bytes)
 }
 
 /// The properties of a set that rules and elements depend on. Lengths are padded to four bytes.
@@ -109,18 +120,18 @@ struct Shape {
 
 impl Shape {
     fn read(set: &[u8]) -> Self {
-        let is_verdict = word(set, SET_DATA_TYPE) == VERDICT_TYPE;
+        let is_verdict = u32_attribute(set, SET_DATA_TYPE) == VERDICT_TYPE;
         Self {
-            flags: word(set, SET_FLAGS) & COMPARED_FLAGS,
-            key_bytes: word(set, SET_KEY_LENGTH).next_multiple_of(4),
-            data_bytes: if is_verdict { 0 } else { word(set, SET_DATA_LENGTH).next_multiple_of(4) },
-            size: word(within(set, SET_DESCRIPTION), DESCRIPTION_SIZE),
-            timeout_ms: within(set, SET_TIMEOUT).try_into().map_or(0, u64::from_be_bytes),
+            flags: u32_attribute(set, SET_FLAGS) & COMPARED_FLAGS,
+            key_bytes: u32_attribute(set, SET_KEY_LENGTH).next_multiple_of(4),
+            data_bytes: if is_verdict { 0 } else { u32_attribute(set, SET_DATA_LENGTH).next_multiple_of(4) },
+            size: u32_attribute(find_attribute(set, SET_DESCRIPTION), DESCRIPTION_SIZE),
+            timeout_ms: find_attribute(set, SET_TIMEOUT).try_into().map_or(0, u64::from_be_bytes),
         }
     }
 
     /// Returns the shape that one of Fairlead's own declarations produces.
-    fn declared(lines: &[String]) -> Self {
+    fn from_declaration(lines: &[String]) -> Self {
         let field_bytes = |field: &str| match field {
             "ipv6_addr" | "ip6 daddr" => 16,
             "@nh,96,96" => 12,
@@ -133,7 +144,7 @@ impl Shape {
             match (keyword, value.split_once(" : ")) {
                 ("size", _) => shape.size = value.parse().unwrap_or_default(),
                 ("flags", _) => shape.flags |= DYNAMIC,
-                ("timeout", _) => shape.timeout_ms = seconds(value) * 1_000,
+                ("timeout", _) => shape.timeout_ms = parse_seconds(value) * 1_000,
                 (_, Some((key, data))) => {
                     (shape.flags, shape.key_bytes, shape.data_bytes) = (MAP, bytes(key), bytes(data))
                 }
@@ -145,7 +156,7 @@ impl Shape {
 }
 
 /// Parses a duration such as `1h30m` into seconds.
-fn seconds(duration: &str) -> u64 {
+fn parse_seconds(duration: &str) -> u64 {
     let units = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1)];
     let part =
         |part: &str| units.iter().find_map(|(unit, size)| Some(part.strip_suffix(*unit)?.parse::<u64>().ok()? * size));
@@ -158,7 +169,7 @@ mod tests {
 
     #[test]
     fn declared_shape_matches_kernel_shape() {
-        let shape = |family, name| Shape::declared(&declaration(family, name).unwrap());
+        let shape = |family, name| Shape::from_declaration(&declaration(family, name).unwrap());
         assert_eq!(shape(Family::V4, "hairpins"), Shape { key_bytes: 8, ..Shape::default() });
         assert_eq!(shape(Family::V4, "picks"), Shape { flags: MAP, key_bytes: 4, ..Shape::default() });
         assert_eq!(

@@ -9,14 +9,14 @@ mod listing;
 pub(super) mod netlink;
 mod text;
 
-use crate::kernel::linux::conntrack::Forgetter;
+use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::program;
-use crate::kernel::{Kernel, KernelError, Notice};
+use crate::kernel::{Kernel, KernelError, WatchCallback};
 use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
-use crate::plan::nftables::structure::{PICKS, TABLE, client_maps, sample};
+use crate::plan::nftables::structure::{PICKS, TABLE, affinity_map_names, feature_probe_ops};
 use crate::plan::nftables::{Bytes, NftablesPlane, Observed, Op, Set, Structure, Table};
-use netlink::{Edit, Nfnl, TRANSACTION_BYTES, Watch};
+use netlink::{Edit, MAX_TRANSACTION_BYTES, NftSocket, Watch};
 use nix::errno::Errno;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -29,10 +29,10 @@ use std::time::Duration;
 
 /// Maximum passes to delete the session affinity entries of a removed endpoint. An entry added during one pass is found
 /// by the next.
-const PURGES: usize = 8;
+const MAX_PURGE_PASSES: usize = 8;
 
 /// Pause between reads of the notification socket, whose buffer holds several thousand notifications.
-const LISTEN_EVERY: Duration = Duration::from_millis(100);
+const NOTIFICATION_PAUSE: Duration = Duration::from_millis(100);
 
 /// The errors that a kernel without nftables returns.
 const UNSUPPORTED: [Errno; 4] = [Errno::EINVAL, Errno::EOPNOTSUPP, Errno::EPROTONOSUPPORT, Errno::EAFNOSUPPORT];
@@ -41,14 +41,14 @@ const UNSUPPORTED: [Errno; 4] = [Errno::EINVAL, Errno::EOPNOTSUPP, Errno::EPROTO
 pub struct Nftables {
     namespace: Option<PathBuf>,
     /// The socket for writes.
-    socket: Mutex<Option<Nfnl>>,
+    writer: Mutex<Option<NftSocket>>,
     /// The netlink port ID of the write socket, which identifies our own changes in notifications.
-    port: Arc<AtomicU32>,
+    writer_port: Arc<AtomicU32>,
     /// A separate socket for reads, so that a long dump does not delay writes.
-    reader: Mutex<Option<Nfnl>>,
+    reader: Mutex<Option<NftSocket>>,
     /// The text of each chain's rules, with the corresponding kernel encoding.
     known_chains: Mutex<BTreeMap<(Family, String), KnownChain>>,
-    forgetter: Forgetter,
+    conntrack: ConntrackCleaner,
 }
 
 struct KnownChain {
@@ -62,11 +62,11 @@ impl Nftables {
     pub fn new(namespace: Option<PathBuf>) -> Self {
         Self {
             namespace,
-            socket: Mutex::default(),
-            port: Arc::default(),
+            writer: Mutex::default(),
+            writer_port: Arc::default(),
             reader: Mutex::default(),
             known_chains: Mutex::default(),
-            forgetter: Forgetter::default(),
+            conntrack: ConntrackCleaner::default(),
         }
     }
 
@@ -77,9 +77,9 @@ impl Nftables {
     pub fn check(&self) -> Result<(), KernelError> {
         // Replace any existing table in the trial run: it may number its classes differently, which would conflict with
         // the sample.
-        let replace = |family| std::iter::once(Op::DropTable { family }).chain(sample(family));
+        let replace = |family| std::iter::once(Op::DropTable { family }).chain(feature_probe_ops(family));
         let ops: Vec<Op> = Family::ALL.into_iter().flat_map(replace).collect();
-        self.nft(&["--check", "--file", "-"], &text::making(&ops)).map(|_| ())
+        self.nft(&["--check", "--file", "-"], &text::render_create_script(&ops)).map(|_| ())
     }
 
     /// Returns the families in which Fairlead's table exists.
@@ -97,7 +97,7 @@ impl Nftables {
     pub fn families_with(&self, table: &str) -> Result<Vec<Family>, KernelError> {
         let mut families = Vec::new();
         for family in Family::ALL {
-            match self.over((&self.reader, None), |socket| listing::tables(socket, family)) {
+            match self.with_socket(&self.reader, None, |socket| listing::tables(socket, family)) {
                 Ok(tables) => families.extend(tables.iter().any(|name| name == table).then_some(family)),
                 Err(error) if UNSUPPORTED.iter().any(|errno| error.raw_os_error() == Some(*errno as i32)) => {}
                 Err(source) => return Err(KernelError::Netlink { what: "listing tables".to_owned(), source }),
@@ -109,15 +109,20 @@ impl Nftables {
     /// Returns whether the kernel supports nftables.
     #[must_use]
     pub fn is_supported(&self) -> bool {
-        self.read("listing tables", |socket| listing::tables(socket, Family::V4)).is_ok()
+        self.with_reader("listing tables", |socket| listing::tables(socket, Family::V4)).is_ok()
     }
 
-    fn read<T>(&self, what: &str, work: impl FnOnce(&mut Nfnl) -> io::Result<T>) -> Result<T, KernelError> {
-        self.over((&self.reader, None), work).map_err(|source| KernelError::Netlink { what: what.to_owned(), source })
+    fn with_reader<T>(
+        &self,
+        operation: &str,
+        work: impl FnOnce(&mut NftSocket) -> io::Result<T>,
+    ) -> Result<T, KernelError> {
+        self.with_socket(&self.reader, None, work)
+            .map_err(|source| KernelError::Netlink { what: operation.to_owned(), source })
     }
 
     fn nft(&self, arguments: &[&str], input: &str) -> Result<String, KernelError> {
-        program::run(self.namespace.as_deref(), "nft", (arguments, input))
+        program::run(self.namespace.as_deref(), "nft", arguments, input)
     }
 
     /// Lists the whole ruleset without elements.
@@ -125,27 +130,28 @@ impl Nftables {
     /// Listing a single table is slower: `nft` 1.0.6 then reads every element without printing it, and takes 2.4 s
     /// instead of 22 ms for 50,000 elements. One call covers both families, because every exit of `nft` blocks changes
     /// for about 20 ms while the kernel waits for earlier deletions.
-    fn ruleset(&self) -> Result<String, KernelError> {
+    fn list_ruleset(&self) -> Result<String, KernelError> {
         self.nft(&["--terse", "list", "ruleset"], "")
     }
 
     /// Runs `work` with the write socket.
-    fn netlink<T>(&self, work: impl FnOnce(&mut Nfnl) -> io::Result<T>) -> io::Result<T> {
-        self.over((&self.socket, Some(&self.port)), work)
+    fn with_writer<T>(&self, work: impl FnOnce(&mut NftSocket) -> io::Result<T>) -> io::Result<T> {
+        self.with_socket(&self.writer, Some(&self.writer_port), work)
     }
 
     /// Runs `work` with the socket in `slot`, opening it if needed. If `work` fails, the socket is closed and the next
     /// call reopens it.
-    fn over<T>(
+    fn with_socket<T>(
         &self,
-        (slot, port): (&Mutex<Option<Nfnl>>, Option<&AtomicU32>),
-        work: impl FnOnce(&mut Nfnl) -> io::Result<T>,
+        slot: &Mutex<Option<NftSocket>>,
+        port: Option<&AtomicU32>,
+        work: impl FnOnce(&mut NftSocket) -> io::Result<T>,
     ) -> io::Result<T> {
         let mut slot = lock(slot);
         let mut socket = match slot.take() {
             Some(socket) => socket,
             None => {
-                let opened = program::in_namespace(self.namespace.as_deref(), Nfnl::open);
+                let opened = program::in_namespace(self.namespace.as_deref(), NftSocket::open);
                 let socket = opened.map_err(io::Error::other)??;
                 if let Some(port) = port {
                     port.store(socket.port()?, Ordering::Release);
@@ -153,9 +159,9 @@ impl Nftables {
                 socket
             }
         };
-        let done = work(&mut socket)?;
+        let result = work(&mut socket)?;
         *slot = Some(socket);
-        Ok(done)
+        Ok(result)
     }
 
     fn commit(&self, family: Family, edits: &[Edit<'_>]) -> Result<(), KernelError> {
@@ -164,55 +170,56 @@ impl Nftables {
             let mut size = 0;
             let fits = |edit: &&Edit<'_>| {
                 size += edit.key.len() + edit.data.len() + 48;
-                size < TRANSACTION_BYTES
+                size < MAX_TRANSACTION_BYTES
             };
             let count = rest.iter().take_while(fits).count().max(1);
-            let (group, behind) = rest.split_at(count);
-            self.netlink(|socket| socket.commit(family, group)).map_err(|source| failed(family, group, source))?;
-            rest = behind;
+            let (group, remaining) = rest.split_at(count);
+            self.with_writer(|socket| socket.commit(family, group))
+                .map_err(|source| commit_error(family, group, source))?;
+            rest = remaining;
         }
         Ok(())
     }
 
-    fn elements(&self, family: Family, ops: &[Op]) -> Result<(), KernelError> {
+    fn write_elements(&self, family: Family, ops: &[Op]) -> Result<(), KernelError> {
         let names: BTreeMap<Set, String> = ops.iter().filter_map(set_of).map(|set| (set, set.name())).collect();
-        let mut first = Vec::new();
-        let mut removed = Vec::new();
-        let mut last = Vec::new();
+        let mut edits = Vec::new();
+        let mut removals = Vec::new();
+        let mut deferred_removals = Vec::new();
         for op in ops {
             match op {
-                Op::Put { family: of, set, key, data, replaces } if *of == family => {
+                Op::Put { family: op_family, set, key, data, replaces } if *op_family == family => {
                     let edit = Edit { set: &names[set], key: key.as_slice(), data: data.as_slice(), remove: false };
                     if *replaces {
-                        first.push(Edit { remove: true, ..edit });
+                        edits.push(Edit { remove: true, ..edit });
                     }
-                    first.push(edit);
+                    edits.push(edit);
                 }
-                Op::Remove { family: of, set, key } if *of == family => {
+                Op::Remove { family: op_family, set, key } if *op_family == family => {
                     let edit = Edit { set: &names[set], key: key.as_slice(), data: &[], remove: true };
-                    if set.is_removed_last() { last.push(edit) } else { removed.push(edit) }
+                    if set.is_removed_last() { deferred_removals.push(edit) } else { removals.push(edit) }
                 }
                 _ => {}
             }
         }
-        first.append(&mut removed);
-        self.commit(family, &first)?;
-        self.commit(family, &last)
+        edits.append(&mut removals);
+        self.commit(family, &edits)?;
+        self.commit(family, &deferred_removals)
     }
 
     /// Deletes the session affinity entries that point to removed endpoints, repeating until none is found or
     /// [`MAX_PURGE_PASSES`] is reached.
-    fn purge(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let mut gone: BTreeMap<(Family, u32), Vec<(u32, SocketAddr)>> = BTreeMap::new();
+    fn purge_affinity(&self, ops: &[Op]) -> Result<(), KernelError> {
+        let mut removed_endpoints: BTreeMap<(Family, u32), Vec<(u32, SocketAddr)>> = BTreeMap::new();
         for op in ops {
             if let Op::Purge { family, seconds, pool, endpoint } = op {
-                gone.entry((*family, *seconds)).or_default().push((*pool, *endpoint));
+                removed_endpoints.entry((*family, *seconds)).or_default().push((*pool, *endpoint));
             }
         }
-        for ((family, seconds), gone) in gone {
+        for ((family, seconds), removed_endpoints) in removed_endpoints {
             let mut left = 0;
-            for _ in 0..PURGES {
-                left = self.purge_once(family, seconds, &gone)?;
+            for _ in 0..MAX_PURGE_PASSES {
+                left = self.purge_affinity_once(family, seconds, &removed_endpoints)?;
                 if left == 0 {
                     break;
                 }
@@ -229,18 +236,23 @@ impl Nftables {
         Ok(())
     }
 
-    fn purge_once(&self, family: Family, seconds: u32, gone: &[(u32, SocketAddr)]) -> Result<usize, KernelError> {
-        let [addresses, ports] = client_maps(seconds);
-        let dumped = self.netlink(|socket| Ok((socket.dump(family, &addresses)?, socket.dump(family, &ports)?)));
+    fn purge_affinity_once(
+        &self,
+        family: Family,
+        seconds: u32,
+        removed_endpoints: &[(u32, SocketAddr)],
+    ) -> Result<usize, KernelError> {
+        let [addresses, ports] = affinity_map_names(seconds);
+        let dumped = self.with_writer(|socket| Ok((socket.dump(family, &addresses)?, socket.dump(family, &ports)?)));
         let (clients, client_ports) =
             dumped.map_err(|source| KernelError::Netlink { what: addresses.clone(), source })?;
-        let ports_of: BTreeMap<&[u8], &[u8]> =
-            client_ports.iter().map(|one| (one.key.as_slice(), one.data.as_slice())).collect();
+        let port_by_client: BTreeMap<&[u8], &[u8]> =
+            client_ports.iter().map(|element| (element.key.as_slice(), element.data.as_slice())).collect();
         let stale = clients.iter().filter(|client| {
-            gone.iter().any(|(pool, endpoint)| {
+            removed_endpoints.iter().any(|(pool, endpoint)| {
                 client.key.get(..4) == Some(pool.to_ne_bytes().as_slice())
-                    && Bytes::read(&client.data) == Bytes::address(endpoint.ip())
-                    && ports_of
+                    && Bytes::from_kernel(&client.data) == Bytes::address(endpoint.ip())
+                    && port_by_client
                         .get(client.key.as_slice())
                         .is_none_or(|port| port.get(..2) == Some(endpoint.port().to_be_bytes().as_slice()))
             })
@@ -250,10 +262,10 @@ impl Nftables {
             count += 1;
             for set in [&addresses, &ports] {
                 let edit = Edit { set, key: &client.key, data: &[], remove: true };
-                match self.netlink(|socket| socket.commit(family, &[edit])) {
+                match self.with_writer(|socket| socket.commit(family, &[edit])) {
                     // The entry has expired in the meantime.
                     Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
-                    done => done.map_err(|source| failed(family, &[edit], source))?,
+                    result => result.map_err(|source| commit_error(family, &[edit], source))?,
                 }
             }
         }
@@ -268,9 +280,9 @@ impl Nftables {
                 continue;
             };
             if !listed.contains_key(family) {
-                let chains = self.netlink(|socket| listing::chains(socket, *family));
-                let what = "listing chains".to_owned();
-                listed.insert(*family, chains.map_err(|source| KernelError::Netlink { what, source })?);
+                let chains = self.with_writer(|socket| listing::chains(socket, *family));
+                let operation = "listing chains".to_owned();
+                listed.insert(*family, chains.map_err(|source| KernelError::Netlink { what: operation, source })?);
             }
             let rules = text::rules(lines);
             let chain = listed.get_mut(family).and_then(|chains| chains.remove(name));
@@ -289,9 +301,9 @@ impl Nftables {
         printed: impl FnOnce() -> Option<Structure>,
     ) -> Result<Structure, KernelError> {
         let printed = LazyCell::new(|| printed().unwrap_or_default());
-        let sets = self.read("listing sets", |socket| listing::sets(socket, family))?;
+        let sets = self.with_reader("listing sets", |socket| listing::sets(socket, family))?;
         let mut structure = Structure { sets, ..Structure::default() };
-        for (name, chain) in self.read("listing chains", |socket| listing::chains(socket, family))? {
+        for (name, chain) in self.with_reader("listing chains", |socket| listing::chains(socket, family))? {
             let key = (family, name.clone());
             let is_same = |known: &&KnownChain| known.encoded == chain.rules;
             let known = lock(&self.known_chains).get(&key).filter(is_same).map(|known| known.rules.clone());
@@ -306,41 +318,46 @@ impl Nftables {
             });
             structure.chains.insert(name, chain.hook.into_iter().chain(rules).collect());
         }
-        lock(&self.known_chains).retain(|(of, name), _| *of != family || structure.chains.contains_key(name));
+        lock(&self.known_chains)
+            .retain(|(chain_family, name), _| *chain_family != family || structure.chains.contains_key(name));
         Ok(structure)
     }
 
     /// Executes `ops` in three steps: creates tables, sets and chains, updates elements, and deletes sets and chains.
-    fn program(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let making = text::making(ops);
-        if !making.is_empty() {
-            self.nft(&["-f", "-"], &making)?;
+    fn execute_ops(&self, ops: &[Op]) -> Result<(), KernelError> {
+        let create_script = text::render_create_script(ops);
+        if !create_script.is_empty() {
+            self.nft(&["-f", "-"], &create_script)?;
             self.record_chains(ops)?;
         }
         for family in Family::ALL.into_iter().filter(|family| !text::is_rebuilt(ops, *family)) {
-            self.elements(family, ops)?;
+            self.write_elements(family, ops)?;
         }
-        let removing = text::removing(ops);
-        if !removing.is_empty() {
-            self.nft(&["-f", "-"], &removing)?;
+        let delete_script = text::render_delete_script(ops);
+        if !delete_script.is_empty() {
+            self.nft(&["-f", "-"], &delete_script)?;
         }
         Ok(())
     }
 
     /// Reads the elements of a table whose structure was listed.
     fn observe_table(&self, family: Family, mut structure: Structure) -> Result<Table, KernelError> {
-        let dump = |name: &str| match self.over((&self.reader, None), |socket| socket.dump(family, name)) {
+        let dump = |name: &str| match self.with_socket(&self.reader, None, |socket| socket.dump(family, name)) {
             Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Ok(Vec::new()),
-            done => done.map_err(|source| KernelError::Netlink { what: name.to_owned(), source }),
+            result => result.map_err(|source| KernelError::Netlink { what: name.to_owned(), source }),
         };
         let mut table = Table::default();
-        for set in structure.sets.keys().filter_map(|name| Set::named(name)) {
-            let read = dump(&set.name())?;
-            table.elements.extend(read.iter().map(|one| ((set, Bytes::read(&one.key)), Bytes::read(&one.data))));
+        for set in structure.sets.keys().filter_map(|name| Set::from_name(name)) {
+            let dumped = dump(&set.name())?;
+            table.elements.extend(
+                dumped
+                    .iter()
+                    .map(|element| ((set, Bytes::from_kernel(&element.key)), Bytes::from_kernel(&element.data))),
+            );
         }
         for pick in dump(PICKS)? {
-            let class =
-                Bytes::read(&pick.key).number_at(0).unwrap_or_default() >> crate::plan::nftables::set::CLASS_SHIFT;
+            let class = Bytes::from_kernel(&pick.key).number_at(0).unwrap_or_default()
+                >> crate::plan::nftables::set::CLASS_SHIFT;
             structure.picks.insert(u16::try_from(class).unwrap_or_default(), pick.chain);
         }
         table.structure = structure;
@@ -356,46 +373,48 @@ impl Kernel<NftablesPlane> for Nftables {
     fn observe(&self) -> Result<Observed, KernelError> {
         let mut observed = Observed::default();
         let ruleset = LazyCell::new(|| {
-            self.ruleset().inspect_err(|error| tracing::warn!(%error, "nft cannot list the rules")).unwrap_or_default()
+            self.list_ruleset()
+                .inspect_err(|error| tracing::warn!(%error, "nft cannot list the rules"))
+                .unwrap_or_default()
         });
         for family in self.families()? {
-            let structure = self.observe_structure(family, || text::listed(&ruleset, family))?;
+            let structure = self.observe_structure(family, || text::parse_table(&ruleset, family))?;
             observed.tables.insert(family, self.observe_table(family, structure)?);
         }
         Ok(observed)
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        self.forgetter.serve(ops.iter().filter_map(served));
-        let done = self.program(ops);
+        self.conntrack.protect_endpoints(ops.iter().filter_map(served_endpoint));
+        let result = self.execute_ops(ops);
         // Purge even after a failure: the next diff will not report these clients and flows again for the operations
         // that succeeded.
-        let purged = self.purge(ops);
+        let purged = self.purge_affinity(ops);
         let flows: Vec<_> =
             ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None }).collect();
-        self.forgetter.forget(self.namespace.as_deref(), flows);
-        done.and(purged)
+        self.conntrack.schedule_deletion(self.namespace.as_deref(), flows);
+        result.and(purged)
     }
 
-    fn watch(&self, mut notice: Notice) -> Result<bool, KernelError> {
-        let failed = |source| KernelError::Netlink { what: "subscribing to nftables changes".to_owned(), source };
-        let watch = program::in_namespace(self.namespace.as_deref(), Watch::open)?.map_err(failed)?;
-        let port = self.port.clone();
+    fn watch(&self, mut callback: WatchCallback) -> Result<bool, KernelError> {
+        let watch_error = |source| KernelError::Netlink { what: "subscribing to nftables changes".to_owned(), source };
+        let watch = program::in_namespace(self.namespace.as_deref(), Watch::open)?.map_err(watch_error)?;
+        let port = self.writer_port.clone();
         let listen = move || {
-            let (mut goes_on, mut skipped) = (true, 0);
-            while goes_on {
-                let ours = port.load(Ordering::Acquire);
-                if ours != skipped {
-                    skipped = ours;
-                    if let Err(error) = watch.skip(ours) {
+            let (mut keep_watching, mut filtered_port) = (true, 0);
+            while keep_watching {
+                let own_port = port.load(Ordering::Acquire);
+                if own_port != filtered_port {
+                    filtered_port = own_port;
+                    if let Err(error) = watch.ignore_port(own_port) {
                         tracing::debug!(%error, "failed to filter out nftables notifications for the agent's own changes");
                     }
                 }
-                match watch.heard(|of| of == port.load(Ordering::Acquire)) {
-                    Ok(heard) => {
-                        goes_on = notice(heard);
+                match watch.wait_for_drift(|sender| sender == port.load(Ordering::Acquire)) {
+                    Ok(changed) => {
+                        keep_watching = callback(changed);
                         // Handle a burst of notifications in one wakeup.
-                        std::thread::sleep(LISTEN_EVERY);
+                        std::thread::sleep(NOTIFICATION_PAUSE);
                     }
                     Err(error) => {
                         tracing::error!(%error, "failed to receive nftables notifications; relying on periodic drift checks");
@@ -404,13 +423,13 @@ impl Kernel<NftablesPlane> for Nftables {
                 }
             }
         };
-        std::thread::Builder::new().name("nftables-watch".into()).spawn(listen).map_err(failed)?;
+        std::thread::Builder::new().name("nftables-watch".into()).spawn(listen).map_err(watch_error)?;
         Ok(true)
     }
 }
 
 /// Returns the endpoint that may receive new flows once `op` is applied.
-fn served(op: &Op) -> Option<SocketAddr> {
+fn served_endpoint(op: &Op) -> Option<SocketAddr> {
     match op {
         Op::Put { family, set: Set::Endpoints(_), data, .. } => data.to_endpoint(*family),
         _ => None,
@@ -424,10 +443,10 @@ fn set_of(op: &Op) -> Option<Set> {
     }
 }
 
-fn failed(family: Family, edits: &[Edit<'_>], source: io::Error) -> KernelError {
+fn commit_error(family: Family, edits: &[Edit<'_>], source: io::Error) -> KernelError {
     let sets: std::collections::BTreeSet<&str> = edits.iter().map(|edit| edit.set).collect();
-    let what = format!("{} {TABLE}: {}", family_name(family), sets.into_iter().collect::<Vec<_>>().join(", "));
-    KernelError::Netlink { what, source }
+    let operation = format!("{} {TABLE}: {}", family_name(family), sets.into_iter().collect::<Vec<_>>().join(", "));
+    KernelError::Netlink { what: operation, source }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

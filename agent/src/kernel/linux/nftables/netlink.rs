@@ -7,7 +7,8 @@
 
 use crate::kernel::linux::dump;
 use crate::kernel::linux::wire::{
-    ACK, CREATE, DUMP, ERROR, REQUEST, attribute, attributes, failure, frames, nest, number, send, string, text, within,
+    ACK, CREATE, DUMP, ERROR, REQUEST, attributes, check_status, find_attribute, frames, parse_string, parse_u32,
+    put_attribute, put_nested, put_string, send,
 };
 use crate::plan::Family;
 use crate::plan::nftables::structure::TABLE;
@@ -19,15 +20,15 @@ use socket2::{SockFilter, SockRef};
 use std::io;
 
 /// Maximum bytes of elements in one message. Attribute lengths are limited to 16 bits.
-const MESSAGE_BYTES: usize = 32 * 1024;
+const MAX_MESSAGE_BYTES: usize = 32 * 1024;
 /// Maximum size of a transaction in bytes. The socket buffers are sized to hold it.
-pub const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
+pub const MAX_TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
 
 /// Receive buffer size, larger than any datagram that the kernel sends.
-const DUMP_BYTES: usize = 64 * 1024;
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Maximum number of notifications read in one call.
-const MOST_AT_ONCE: usize = 1_000;
+const MAX_NOTIFICATIONS: usize = 1_000;
 
 const SUBSYSTEM: u16 = 10;
 /// The multicast group for nftables changes (NFNLGRP_NFTABLES).
@@ -38,7 +39,7 @@ const NEW_ELEMENT: u16 = SUBSYSTEM << 8 | 12;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 13;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 14;
 /// Size of `struct nfgenmsg`.
-const GENERIC: usize = 4;
+const NFGENMSG_BYTES: usize = 4;
 
 /// An addition or removal of a set element.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +56,7 @@ pub struct Edit<'a> {
 
 /// A set element read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Dumped {
+pub struct DumpedElement {
     /// The element's key.
     pub key: Vec<u8>,
     /// The element's data.
@@ -65,12 +66,12 @@ pub struct Dumped {
 }
 
 /// An nfnetlink socket for nftables requests.
-pub struct Nfnl {
+pub struct NftSocket {
     socket: Socket,
     sequence: u32,
 }
 
-impl Nfnl {
+impl NftSocket {
     /// Opens a socket. It stays in the calling thread's network namespace.
     ///
     /// # Errors
@@ -81,8 +82,8 @@ impl Nfnl {
         socket.connect(&SocketAddr::new(0, 0))?;
         // Otherwise each error would echo the whole request.
         socket.set_cap_ack(true)?;
-        setsockopt(&socket, sockopt::SndBufForce, &(TRANSACTION_BYTES * 2))?;
-        setsockopt(&socket, sockopt::RcvBufForce, &TRANSACTION_BYTES)?;
+        setsockopt(&socket, sockopt::SndBufForce, &(MAX_TRANSACTION_BYTES * 2))?;
+        setsockopt(&socket, sockopt::RcvBufForce, &MAX_TRANSACTION_BYTES)?;
         Ok(Self { socket, sequence: 0 })
     }
 
@@ -105,37 +106,40 @@ impl Nfnl {
             return Ok(());
         }
         let mut batch = Vec::with_capacity(edits.len() * 64 + 256);
-        self.message(&mut batch, ((BATCH_BEGIN, REQUEST), (0, SUBSYSTEM)), |_| {});
+        self.put_message(&mut batch, (BATCH_BEGIN, REQUEST), (0, SUBSYSTEM), |_| {});
         let mut rest = edits;
         while let Some(first) = rest.first() {
             let mut size = 0;
             let fits = |edit: &&Edit<'_>| {
                 size += edit.key.len() + edit.data.len() + 32;
-                edit.set == first.set && edit.remove == first.remove && size < MESSAGE_BYTES
+                edit.set == first.set && edit.remove == first.remove && size < MAX_MESSAGE_BYTES
             };
             let count = rest.iter().take_while(fits).count().max(1);
-            let (group, behind) = rest.split_at(count);
-            rest = behind;
-            let last = if rest.is_empty() { ACK } else { 0 };
-            let kind =
-                if first.remove { (DELETE_ELEMENT, REQUEST | last) } else { (NEW_ELEMENT, REQUEST | CREATE | last) };
-            self.message(&mut batch, (kind, (family_number(family), 0)), |out| elements(out, group));
+            let (group, remaining) = rest.split_at(count);
+            rest = remaining;
+            let ack_flag = if rest.is_empty() { ACK } else { 0 };
+            let kind = if first.remove {
+                (DELETE_ELEMENT, REQUEST | ack_flag)
+            } else {
+                (NEW_ELEMENT, REQUEST | CREATE | ack_flag)
+            };
+            self.put_message(&mut batch, kind, (family_number(family), 0), |out| put_elements(out, group));
         }
-        self.message(&mut batch, ((BATCH_END, REQUEST), (0, SUBSYSTEM)), |_| {});
-        let acknowledged = self.sequence - 1;
+        self.put_message(&mut batch, (BATCH_END, REQUEST), (0, SUBSYSTEM), |_| {});
+        let ack_sequence = self.sequence - 1;
         self.send(&batch)?;
-        self.answer(acknowledged)
+        self.receive_ack(ack_sequence)
     }
 
     /// Returns every element of a set.
     ///
     /// # Errors
     /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
-    pub fn dump(&mut self, family: Family, set: &str) -> io::Result<Vec<Dumped>> {
+    pub fn dump(&mut self, family: Family, set: &str) -> io::Result<Vec<DumpedElement>> {
         dump::retry(|| {
             self.request_dump(family, GET_ELEMENT, &[TABLE, set])?;
             let mut dumped = Vec::new();
-            let interrupted = dump::receive(&self.socket, |_, body| collect(body, &mut dumped))?;
+            let interrupted = dump::receive(&self.socket, |_, body| parse_elements(body, &mut dumped))?;
             Ok((dumped, interrupted))
         })
     }
@@ -150,7 +154,7 @@ impl Nfnl {
             self.request_dump(family, SUBSYSTEM << 8 | message, table.as_slice())?;
             let mut objects = Vec::new();
             let interrupted =
-                dump::receive(&self.socket, |_, body| objects.extend(body.get(GENERIC..).map(Vec::from)))?;
+                dump::receive(&self.socket, |_, body| objects.extend(body.get(NFGENMSG_BYTES..).map(Vec::from)))?;
             Ok((objects, interrupted))
         });
         listed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
@@ -159,20 +163,21 @@ impl Nfnl {
     /// Sends a dump request. `names` become its first attributes: the table, and then the set.
     fn request_dump(&mut self, family: Family, kind: u16, names: &[&str]) -> io::Result<()> {
         let mut request = Vec::new();
-        self.message(&mut request, ((kind, REQUEST | DUMP), (family_number(family), 0)), |out| {
-            (1..).zip(names).for_each(|(attribute, name)| text(out, attribute, name));
+        self.put_message(&mut request, (kind, REQUEST | DUMP), (family_number(family), 0), |out| {
+            (1..).zip(names).for_each(|(attribute, name)| put_string(out, attribute, name));
         });
         self.send(&request)
     }
 
-    fn message(
+    fn put_message(
         &mut self,
         out: &mut Vec<u8>,
-        ((kind, flags), (family, resource)): ((u16, u16), (u8, u16)),
+        (kind, flags): (u16, u16),
+        (family, resource): (u8, u16),
         body: impl FnOnce(&mut Vec<u8>),
     ) {
         self.sequence = self.sequence.wrapping_add(1);
-        message(out, ((kind, flags, self.sequence), (family, resource)), body);
+        put_message(out, (kind, flags, self.sequence), (family, resource), body);
     }
 
     fn send(&self, bytes: &[u8]) -> io::Result<()> {
@@ -180,23 +185,23 @@ impl Nfnl {
     }
 
     /// Reads until message `ack_sequence` is acknowledged or any message fails, and returns the first error.
-    fn answer(&self, acknowledged: u32) -> io::Result<()> {
-        let mut first = Ok(());
+    fn receive_ack(&self, ack_sequence: u32) -> io::Result<()> {
+        let mut outcome = Ok(());
         loop {
             let (bytes, _) = self.socket.recv_from_full()?;
             for (kind, body) in messages(&bytes) {
                 if kind != ERROR {
                     continue;
                 }
-                let result = failure(body);
-                let of = body.get(4 + 8..4 + 12).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);
-                if first.is_ok() {
-                    first = result;
+                let result = check_status(body);
+                let sequence = body.get(4 + 8..4 + 12).and_then(|bytes| bytes.try_into().ok()).map(u32::from_ne_bytes);
+                if outcome.is_ok() {
+                    outcome = result;
                 }
                 // If the whole batch is rejected, only its first message gets a response.
-                if of.is_none_or(|of| of >= acknowledged) || first.is_err() {
+                if sequence.is_none_or(|sequence| sequence >= ack_sequence) || outcome.is_err() {
                     self.drain();
-                    return first;
+                    return outcome;
                 }
             }
         }
@@ -221,7 +226,7 @@ impl Watch {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.add_membership(NFTABLES_GROUP)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &TRANSACTION_BYTES)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &MAX_TRANSACTION_BYTES)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(1))?;
         Ok(Self(socket))
     }
@@ -231,7 +236,7 @@ impl Watch {
     ///
     /// # Errors
     /// The filter cannot be attached.
-    pub fn skip(&self, port: u32) -> io::Result<()> {
+    pub fn ignore_port(&self, port: u32) -> io::Result<()> {
         // Classic BPF loads the header's port ID, at offset 12, as big-endian.
         let port = u32::from_be_bytes(port.to_ne_bytes());
         let filter = [
@@ -248,8 +253,8 @@ impl Watch {
     ///
     /// # Errors
     /// Receiving from the socket fails.
-    pub fn heard(&self, is_ours: impl Fn(u32) -> bool) -> io::Result<bool> {
-        self.wait(|message| is_by_others(message, &is_ours))
+    pub fn wait_for_drift(&self, is_ours: impl Fn(u32) -> bool) -> io::Result<bool> {
+        self.wait(|message| is_drift(message, &is_ours))
     }
 
     /// Like [`Watch::wait_for_drift`], for changes to tables, chains and rules outside Fairlead's table. Chains for
@@ -257,39 +262,39 @@ impl Watch {
     ///
     /// # Errors
     /// Receiving from the socket fails.
-    pub fn heard_foreign(&self, ignores: impl Fn(&str) -> bool) -> io::Result<bool> {
+    pub fn wait_for_foreign_change(&self, ignores: impl Fn(&str) -> bool) -> io::Result<bool> {
         self.wait(|(kind, _, body)| {
-            let fields = body.get(GENERIC..).unwrap_or_default();
+            let fields = body.get(NFGENMSG_BYTES..).unwrap_or_default();
             // NFT_MSG_NEW, GET and DEL of tables, then of chains, then of rules.
             let chain = match kind.wrapping_sub(SUBSYSTEM << 8) {
                 0..=2 => &[],
-                3..=5 => within(fields, 3),
-                6..=8 => within(fields, 2),
+                3..=5 => find_attribute(fields, 3),
+                6..=8 => find_attribute(fields, 2),
                 _ => return false,
             };
-            string(within(fields, 1)) != TABLE && !ignores(&string(chain))
+            parse_string(find_attribute(fields, 1)) != TABLE && !ignores(&parse_string(chain))
         })
     }
 
-    fn wait(&self, counts: impl Fn((u16, u32, &[u8])) -> bool) -> io::Result<bool> {
-        let mut heard = false;
-        let mut bytes = Vec::with_capacity(DUMP_BYTES);
-        for taken in 0..MOST_AT_ONCE {
+    fn wait(&self, is_relevant: impl Fn((u16, u32, &[u8])) -> bool) -> io::Result<bool> {
+        let mut changed = false;
+        let mut bytes = Vec::with_capacity(RECEIVE_BUFFER_BYTES);
+        for count in 0..MAX_NOTIFICATIONS {
             bytes.clear();
-            match self.0.recv(&mut bytes, if taken == 0 { 0 } else { MsgFlags::MSG_DONTWAIT.bits() }) {
-                Ok(_) => heard |= messages_from(&bytes).any(&counts),
-                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => heard = true,
+            match self.0.recv(&mut bytes, if count == 0 { 0 } else { MsgFlags::MSG_DONTWAIT.bits() }) {
+                Ok(_) => changed |= messages_with_port(&bytes).any(&is_relevant),
+                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => changed = true,
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => break,
                 Err(error) => return Err(error),
             }
         }
-        Ok(heard)
+        Ok(changed)
     }
 }
 
 /// Returns whether a notification reports that another socket changed Fairlead's table.
-fn is_by_others((kind, port, body): (u16, u32, &[u8]), is_ours: impl Fn(u32) -> bool) -> bool {
-    let table = within(body.get(GENERIC..).unwrap_or_default(), 1);
+fn is_drift((kind, port, body): (u16, u32, &[u8]), is_ours: impl Fn(u32) -> bool) -> bool {
+    let table = find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), 1);
     kind >> 8 == SUBSYSTEM && !is_ours(port) && table.strip_suffix(&[0]) == Some(TABLE.as_bytes())
 }
 
@@ -302,9 +307,10 @@ pub fn family_number(family: Family) -> u8 {
 }
 
 /// Appends an nfnetlink message with the given header fields. `body` writes its attributes.
-pub fn message(
+pub fn put_message(
     out: &mut Vec<u8>,
-    ((kind, flags, sequence), (family, resource)): ((u16, u16, u32), (u8, u16)),
+    (kind, flags, sequence): (u16, u16, u32),
+    (family, resource): (u8, u16),
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
@@ -320,15 +326,15 @@ pub fn message(
     out[start..start + 4].copy_from_slice(&length.to_ne_bytes());
 }
 
-fn elements(out: &mut Vec<u8>, group: &[Edit<'_>]) {
-    text(out, 1, TABLE);
-    text(out, 2, group.first().map_or("", |edit| edit.set));
-    nest(out, 3, |out| {
+fn put_elements(out: &mut Vec<u8>, group: &[Edit<'_>]) {
+    put_string(out, 1, TABLE);
+    put_string(out, 2, group.first().map_or("", |edit| edit.set));
+    put_nested(out, 3, |out| {
         for edit in group {
-            nest(out, 1, |out| {
-                nest(out, 1, |out| attribute(out, 1, edit.key));
+            put_nested(out, 1, |out| {
+                put_nested(out, 1, |out| put_attribute(out, 1, edit.key));
                 if !edit.data.is_empty() && !edit.remove {
-                    nest(out, 2, |out| attribute(out, 1, edit.data));
+                    put_nested(out, 2, |out| put_attribute(out, 1, edit.data));
                 }
             });
         }
@@ -337,23 +343,23 @@ fn elements(out: &mut Vec<u8>, group: &[Edit<'_>]) {
 
 /// Returns the type and body of each message in a datagram.
 pub fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    messages_from(bytes).map(|(kind, _, body)| (kind, body))
+    messages_with_port(bytes).map(|(kind, _, body)| (kind, body))
 }
 
 /// Returns the type, originating port ID and body of each message in a datagram.
-fn messages_from(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
-    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[12..]), body))
+fn messages_with_port(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), parse_u32(&header[12..]), body))
 }
 
-fn collect(body: &[u8], dumped: &mut Vec<Dumped>) {
-    let elements = within(body.get(GENERIC..).unwrap_or_default(), 3);
+fn parse_elements(body: &[u8], dumped: &mut Vec<DumpedElement>) {
+    let elements = find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), 3);
     for (_, element) in attributes(elements) {
-        let data = within(element, 2);
-        let verdict = within(data, 2);
-        let chain = within(verdict, 2);
-        dumped.push(Dumped {
-            key: within(within(element, 1), 1).to_vec(),
-            data: within(data, 1).to_vec(),
+        let data = find_attribute(element, 2);
+        let verdict = find_attribute(data, 2);
+        let chain = find_attribute(verdict, 2);
+        dumped.push(DumpedElement {
+            key: find_attribute(find_attribute(element, 1), 1).to_vec(),
+            data: find_attribute(data, 1).to_vec(),
             chain: String::from_utf8_lossy(chain).trim_end_matches('\0').to_owned(),
         });
     }
@@ -379,11 +385,11 @@ mod tests {
                 remove: false,
             },
         ];
-        let mut body = vec![0; GENERIC];
-        elements(&mut body, &edits);
-        let mut read = Vec::new();
-        collect(&body, &mut read);
-        let found: Vec<_> = read.iter().map(|one| (one.key.as_slice(), one.data.as_slice())).collect();
+        let mut body = vec![0; NFGENMSG_BYTES];
+        put_elements(&mut body, &edits);
+        let mut parsed = Vec::new();
+        parse_elements(&body, &mut parsed);
+        let found: Vec<_> = parsed.iter().map(|element| (element.key.as_slice(), element.data.as_slice())).collect();
         assert_eq!(found, [(edits[0].key, edits[0].data), (edits[1].key, edits[1].data)]);
     }
 
@@ -392,7 +398,7 @@ mod tests {
         for garbage in [&[][..], &[1], &[255; 64], &[0; 64], &[17, 0, 0, 0, 2, 0]] {
             assert!(messages(garbage).count() <= 1);
             let _ = attributes(garbage).count();
-            collect(garbage, &mut Vec::new());
+            parse_elements(garbage, &mut Vec::new());
         }
     }
 }

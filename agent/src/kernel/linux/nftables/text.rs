@@ -1,7 +1,7 @@
 //! Renders `nft` scripts for tables, sets and chains, and parses the output of `nft list`. Pure.
 
 use crate::plan::Family;
-use crate::plan::nftables::op::element;
+use crate::plan::nftables::op::render_element;
 use crate::plan::nftables::set::{Set, family_name};
 use crate::plan::nftables::structure::{PICKS, TABLE};
 use crate::plan::nftables::{Op, Structure};
@@ -12,19 +12,19 @@ use std::fmt::Write as _;
 /// transaction, or packets would briefly see empty sets.
 #[must_use]
 pub fn is_rebuilt(ops: &[Op], family: Family) -> bool {
-    let dropped = |op: &Op| matches!(op, Op::DropTable { family: of } if *of == family);
-    let made = |op: &Op| matches!(op, Op::Table { family: of } if *of == family);
-    ops.iter().any(dropped) && ops.iter().any(made)
+    let is_drop = |op: &Op| matches!(op, Op::DropTable { family: op_family } if *op_family == family);
+    let is_create = |op: &Op| matches!(op, Op::Table { family: op_family } if *op_family == family);
+    ops.iter().any(is_drop) && ops.iter().any(is_create)
 }
 
 /// Renders the commands that add the elements of a recreated table.
-fn filling(ops: &[Op], family: Family) -> String {
+fn render_elements(ops: &[Op], family: Family) -> String {
     let mut sets: BTreeMap<Set, Vec<String>> = BTreeMap::new();
     for op in ops {
-        if let Op::Put { family: of, set, key, data, .. } = op
-            && *of == family
+        if let Op::Put { family: op_family, set, key, data, .. } = op
+            && *op_family == family
         {
-            sets.entry(*set).or_default().push(element(family, (*set, key, data)));
+            sets.entry(*set).or_default().push(render_element(family, *set, key, data));
         }
     }
     let line = |(set, elements): (Set, Vec<String>)| {
@@ -35,10 +35,10 @@ fn filling(ops: &[Op], family: Family) -> String {
 
 /// Renders the script that creates and updates tables, sets and chains; empty if `ops` need none.
 #[must_use]
-pub fn making(ops: &[Op]) -> String {
+pub fn render_create_script(ops: &[Op]) -> String {
     let mut parts = [String::new(), String::new(), String::new(), String::new()];
     let rebuilt = Family::ALL.into_iter().filter(|family| is_rebuilt(ops, *family));
-    parts[3] = rebuilt.map(|family| filling(ops, family)).collect();
+    parts[3] = rebuilt.map(|family| render_elements(ops, family)).collect();
     for op in ops {
         let [declare, fill, link, _] = &mut parts;
         // Writing to a string can't fail.
@@ -53,8 +53,8 @@ pub fn making(ops: &[Op]) -> String {
                 let kind = if lines.first().is_some_and(|line| line.contains(" : ")) { "map" } else { "set" };
                 writeln!(declare, "add {kind} {} {TABLE} {name} {{ {} ; }}", family_name(*family), lines.join(" ; "))
             }
-            Op::Chain { family, name, lines } => chain((declare, fill), family_name(*family), (name, lines)),
-            Op::Unpick { family, class } if picked(ops, *family, *class) => {
+            Op::Chain { family, name, lines } => render_chain(declare, fill, family_name(*family), name, lines),
+            Op::Unpick { family, class } if is_class_reassigned(ops, *family, *class) => {
                 writeln!(link, "delete element {} {TABLE} {PICKS} {{ {class:x}0:0 }}", family_name(*family))
             }
             Op::Pick { family, class, chain } => {
@@ -67,14 +67,16 @@ pub fn making(ops: &[Op]) -> String {
 }
 
 /// Returns whether `ops` assign the number `class` again.
-fn picked(ops: &[Op], family: Family, class: u16) -> bool {
-    ops.iter().any(|op| matches!(op, Op::Pick { family: of, class: again, .. } if (*of, *again) == (family, class)))
+fn is_class_reassigned(ops: &[Op], family: Family, class: u16) -> bool {
+    ops.iter().any(|op| matches!(op, Op::Pick { family: op_family, class: op_class, .. } if (*op_family, *op_class) == (family, class)))
 }
 
-fn chain(
-    (declare, fill): (&mut String, &mut String),
+fn render_chain(
+    declare: &mut String,
+    fill: &mut String,
     family: &str,
-    (name, lines): (&str, &[String]),
+    name: &str,
+    lines: &[String],
 ) -> std::fmt::Result {
     let (hook, rules) = match lines.split_first() {
         Some((first, rest)) if first.starts_with("type ") => (Some(first), rest),
@@ -93,12 +95,12 @@ fn chain(
 
 /// Renders the script that deletes class mappings, chains and sets; empty if `ops` need none.
 #[must_use]
-pub fn removing(ops: &[Op]) -> String {
+pub fn render_delete_script(ops: &[Op]) -> String {
     let mut parts = [String::new(), String::new(), String::new(), String::new()];
     for op in ops {
         let [unlink, flush, chains, sets] = &mut parts;
         let _ = match op {
-            Op::Unpick { family, class } if !picked(ops, *family, *class) => {
+            Op::Unpick { family, class } if !is_class_reassigned(ops, *family, *class) => {
                 writeln!(unlink, "delete element {} {TABLE} {PICKS} {{ {class:x}0:0 }}", family_name(*family))
             }
             Op::DropChain { family, name } => {
@@ -121,13 +123,13 @@ pub fn rules(lines: &[String]) -> &[String] {
 
 /// Parses Fairlead's table from the output of `nft --terse list ruleset`. Returns `None` if the table is absent.
 #[must_use]
-pub fn listed(text: &str, family: Family) -> Option<Structure> {
+pub fn parse_table(text: &str, family: Family) -> Option<Structure> {
     let head = format!("table {} {TABLE} {{", family_name(family));
     let mut lines = text.lines().skip_while(|line| *line != head);
-    lines.next().map(|_| structure(lines.take_while(|line| *line != "}")))
+    lines.next().map(|_| parse_structure(lines.take_while(|line| *line != "}")))
 }
 
-fn structure<'a>(lines: impl Iterator<Item = &'a str>) -> Structure {
+fn parse_structure<'a>(lines: impl Iterator<Item = &'a str>) -> Structure {
     let mut structure = Structure::default();
     let mut block: Option<(bool, String, Vec<String>)> = None;
     for line in lines.map(str::trim) {
@@ -138,8 +140,8 @@ fn structure<'a>(lines: impl Iterator<Item = &'a str>) -> Structure {
             }
             (Some(_), ["}"]) => {
                 if let Some((is_chain, name, lines)) = block.take() {
-                    let into = if is_chain { &mut structure.chains } else { &mut structure.sets };
-                    into.insert(name, lines);
+                    let target = if is_chain { &mut structure.chains } else { &mut structure.sets };
+                    target.insert(name, lines);
                 }
             }
             (Some((_, _, lines)), _) if !line.is_empty() => lines.push(line.to_owned()),
@@ -155,24 +157,25 @@ mod tests {
 
     #[test]
     fn parses_only_our_table() {
-        let others = |name: &str| format!("table ip {name} {{\n\tchain x {{\n\t\tdrop\n\t}}\n\tchain y {{\n\t}}\n}}\n");
+        let foreign_table =
+            |name: &str| format!("table ip {name} {{\n\tchain x {{\n\t\tdrop\n\t}}\n\tchain y {{\n\t}}\n}}\n");
         let ours = "table ip fairlead {\n\tmap pools {\n\t\ttype classid : classid\n\t}\n\n\tchain x {\n\t\ttype nat hook output priority -100; policy accept;\n\t\tjump services\n\t}\n\tchain empty {\n\t}\n}\n";
-        let text = [&others("fairlead2"), ours, &others("nat")].concat();
-        let structure = listed(&text, Family::V4).unwrap();
+        let text = [&foreign_table("fairlead2"), ours, &foreign_table("nat")].concat();
+        let structure = parse_table(&text, Family::V4).unwrap();
         assert_eq!(structure.sets["pools"], ["type classid : classid"]);
         assert_eq!(structure.chains["x"].len(), 2);
         assert!(structure.chains["empty"].is_empty());
         assert!(!structure.chains.contains_key("y"), "foreign tables must be ignored");
-        assert_eq!(listed(&text, Family::V6), None);
+        assert_eq!(parse_table(&text, Family::V6), None);
     }
 
     #[test]
     fn declares_chains_before_jumps() {
         let chain =
             |name: &str, rule: &str| Op::Chain { family: Family::V4, name: name.into(), lines: vec![rule.into()] };
-        let text = making(&[chain("a", "jump b"), chain("b", "drop")]);
+        let text = render_create_script(&[chain("a", "jump b"), chain("b", "drop")]);
         assert!(text.find("add chain ip fairlead b").unwrap() < text.find("jump b").unwrap(), "{text}");
-        assert_eq!(making(&[]), "");
-        assert_eq!(removing(&[chain("a", "drop")]), "");
+        assert_eq!(render_create_script(&[]), "");
+        assert_eq!(render_delete_script(&[chain("a", "drop")]), "");
     }
 }

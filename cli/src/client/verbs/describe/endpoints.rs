@@ -1,69 +1,70 @@
 //! `describe` output for v1 Endpoints and EndpointSlices.
 
-use super::{head, joined, or_none};
-use crate::client::output::{items, number, text};
+use super::{add_metadata, join_or_none, or_none};
+use crate::client::output::{array_at, i64_at, str_at};
 use crate::client::table::Description;
 use serde_json::Value;
 
 /// Adds the fields of a v1 Endpoints object to `description`.
-pub fn endpoints(value: &Value, into: &mut Description) {
-    head(value, into);
-    into.line("Subsets:");
-    for subset in items(value, "/subsets") {
-        let list = |pointer: &str| {
-            let addresses: Vec<&str> = items(subset, pointer).iter().map(|address| text(address, "/ip")).collect();
+pub fn describe_endpoints(value: &Value, description: &mut Description) {
+    add_metadata(value, description);
+    description.line("Subsets:");
+    for subset in array_at(value, "/subsets") {
+        let join_addresses = |pointer: &str| {
+            let addresses: Vec<&str> = array_at(subset, pointer).iter().map(|address| str_at(address, "/ip")).collect();
             or_none(&addresses.join(",")).to_owned()
         };
-        into.line(format!("  Addresses:\t{}", list("/addresses")));
-        into.line(format!("  NotReadyAddresses:\t{}", list("/notReadyAddresses")));
-        if !items(subset, "/ports").is_empty() {
-            into.line("  Ports:");
-            into.line("    Name\tPort\tProtocol");
-            into.line("    ----\t----\t--------");
-            for port in items(subset, "/ports") {
-                let name = if text(port, "/name").is_empty() { "<unset>" } else { text(port, "/name") };
-                into.line(format!("    {name}\t{}\t{}", number(port, "/port"), text(port, "/protocol")));
+        description.line(format!("  Addresses:\t{}", join_addresses("/addresses")));
+        description.line(format!("  NotReadyAddresses:\t{}", join_addresses("/notReadyAddresses")));
+        if !array_at(subset, "/ports").is_empty() {
+            description.line("  Ports:");
+            description.line("    Name\tPort\tProtocol");
+            description.line("    ----\t----\t--------");
+            for port in array_at(subset, "/ports") {
+                let name = if str_at(port, "/name").is_empty() { "<unset>" } else { str_at(port, "/name") };
+                description.line(format!("    {name}\t{}\t{}", i64_at(port, "/port"), str_at(port, "/protocol")));
             }
         }
-        into.line("");
+        description.line("");
     }
 }
 
 /// Adds the fields of an EndpointSlice to `description`.
-pub fn slice(value: &Value, into: &mut Description) {
-    let unset = |text: &str| if text.is_empty() { "<unset>".to_owned() } else { text.to_owned() };
-    head(value, into);
-    into.field("AddressType", text(value, "/addressType"));
-    if items(value, "/ports").is_empty() {
-        into.field("Ports", "<unset>");
+pub fn describe_slice(value: &Value, description: &mut Description) {
+    let or_unset = |text: &str| if text.is_empty() { "<unset>".to_owned() } else { text.to_owned() };
+    add_metadata(value, description);
+    description.field("AddressType", str_at(value, "/addressType"));
+    if array_at(value, "/ports").is_empty() {
+        description.field("Ports", "<unset>");
     } else {
-        into.line("Ports:");
-        into.line("  Name\tPort\tProtocol");
-        into.line("  ----\t----\t--------");
-        for port in items(value, "/ports") {
-            into.line(format!(
+        description.line("Ports:");
+        description.line("  Name\tPort\tProtocol");
+        description.line("  ----\t----\t--------");
+        for port in array_at(value, "/ports") {
+            description.line(format!(
                 "  {}\t{}\t{}",
-                unset(text(port, "/name")),
-                number(port, "/port"),
-                text(port, "/protocol")
+                or_unset(str_at(port, "/name")),
+                i64_at(port, "/port"),
+                str_at(port, "/protocol")
             ));
         }
     }
-    if items(value, "/endpoints").is_empty() {
-        into.field("Endpoints", "<none>");
+    if array_at(value, "/endpoints").is_empty() {
+        description.field("Endpoints", "<none>");
         return;
     }
-    into.line("Endpoints:");
-    for endpoint in items(value, "/endpoints") {
-        into.line(format!("  - Addresses:\t{}", joined(items(endpoint, "/addresses"))));
-        into.line("    Conditions:");
-        into.line(format!("      Ready:\t{}", endpoint.pointer("/conditions/ready") != Some(&Value::Bool(false))));
-        into.line(format!("    Hostname:\t{}", unset(text(endpoint, "/hostname"))));
+    description.line("Endpoints:");
+    for endpoint in array_at(value, "/endpoints") {
+        description.line(format!("  - Addresses:\t{}", join_or_none(array_at(endpoint, "/addresses"))));
+        description.line("    Conditions:");
+        description
+            .line(format!("      Ready:\t{}", endpoint.pointer("/conditions/ready") != Some(&Value::Bool(false))));
+        description.line(format!("    Hostname:\t{}", or_unset(str_at(endpoint, "/hostname"))));
         if let Some(target) = endpoint.get("targetRef") {
-            into.line(format!("    TargetRef:\t{}/{}", text(target, "/kind"), text(target, "/name")));
+            description.line(format!("    TargetRef:\t{}/{}", str_at(target, "/kind"), str_at(target, "/name")));
         }
-        into.line(format!("    NodeName:\t{}", unset(text(endpoint, "/nodeName"))));
-        into.line(format!("    Zone:\t{}", unset(text(endpoint, "/zone"))));
+        description.line(format!("    NodeName:\t{}", or_unset(str_at(endpoint, "/nodeName"))));
+        description.line(format!("    Zone:\t{}", or_unset(str_at(endpoint, "/zone"))));
     }
 }
 
@@ -77,10 +78,10 @@ mod tests {
         let value = json!({"metadata": {"name": "web", "namespace": "default", "labels": {"m": "x"}}, "subsets": [{
             "addresses": [{"ip": "10.244.0.1"}, {"ip": "10.244.0.2"}], "notReadyAddresses": [{"ip": "10.244.0.3"}],
             "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]}]});
-        let mut into = Description::default();
-        endpoints(&value, &mut into);
+        let mut description = Description::default();
+        describe_endpoints(&value, &mut description);
         assert_eq!(
-            into.render(),
+            description.render(),
             "Name:         web
 Namespace:    default
 Labels:       m=x
@@ -98,10 +99,10 @@ Subsets:
         );
         let value = json!({"metadata": {"name": "web-abc", "namespace": "default"}, "addressType": "IPv4", "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}],
             "endpoints": [{"addresses": ["10.244.0.1"], "conditions": {"ready": true}, "nodeName": "n1", "targetRef": {"kind": "Pod", "name": "p1"}}]});
-        let mut into = Description::default();
-        slice(&value, &mut into);
+        let mut description = Description::default();
+        describe_slice(&value, &mut description);
         assert_eq!(
-            into.render(),
+            description.render(),
             "Name:         web-abc
 Namespace:    default
 Labels:       <none>

@@ -7,15 +7,15 @@ mod hosts;
 use super::events;
 use crate::client::Session;
 use crate::client::failure::Failure;
-use crate::client::fetch::{CHUNK, Filter};
+use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::files::Files;
 use crate::client::kinds::SLICES;
-use crate::client::output::{Shown, items, labels, number, pairs, print, text};
-use crate::client::programmed::laggard;
+use crate::client::output::{DisplayObject, array_at, i64_at, join_labels, print, sorted_pairs, str_at};
+use crate::client::programmed::describe_laggard;
 use crate::client::table::Description;
 use crate::client::table::rows::{programmed, service_endpoints};
 use crate::client::targets::Targets;
-use crate::options::Global;
+use crate::options::GlobalOptions;
 use clap::{ArgAction, Args};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
@@ -23,7 +23,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 /// Maximum width of an annotation, in characters. Longer ones move to their own lines and are truncated.
-const ANNOTATION: usize = 140;
+const MAX_ANNOTATION_WIDTH: usize = 140;
 
 /// Flags of `describe`.
 #[derive(Args, Debug)]
@@ -49,7 +49,7 @@ pub struct DescribeArgs {
 /// # Errors
 /// Fails if the arguments are invalid. Otherwise returns the failures of all objects that could not be read, after
 /// describing the others.
-pub async fn run(global: &Global, args: &DescribeArgs) -> Result<(), Failure> {
+pub async fn run(global: &GlobalOptions, args: &DescribeArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     if targets.is_empty() && args.files.filename.is_empty() {
         return Err(Failure::local(
@@ -64,7 +64,7 @@ pub async fn run(global: &Global, args: &DescribeArgs) -> Result<(), Failure> {
         namespace: if args.all_namespaces { String::new() } else { session.namespace.clone() },
         labels: args.selector.clone().unwrap_or_default(),
         fields: String::new(),
-        chunk: CHUNK,
+        chunk_size: DEFAULT_CHUNK_SIZE,
         ..Filter::default()
     };
     let mut selected = if args.files.filename.is_empty() {
@@ -75,77 +75,80 @@ pub async fn run(global: &Global, args: &DescribeArgs) -> Result<(), Failure> {
     if let ([(resource, name)], [failure]) = (targets.named.as_slice(), selected.failures.as_slice())
         && failure.is_not_found()
     {
-        let all = session.list(resource, &filter).await?;
-        selected.objects =
-            all.into_iter().filter(|one| text(&one.value, "/metadata/name").starts_with(name.as_str())).collect();
+        let candidates = session.list(resource, &filter).await?;
+        selected.objects = candidates
+            .into_iter()
+            .filter(|candidate| str_at(&candidate.value, "/metadata/name").starts_with(name.as_str()))
+            .collect();
         if !selected.objects.is_empty() {
             selected.failures.clear();
         }
     }
     if selected.objects.is_empty() && selected.failures.is_empty() {
-        let nowhere = if args.all_namespaces { String::new() } else { format!(" in {} namespace.", session.namespace) };
-        eprintln!("No resources found{nowhere}");
+        let namespace_suffix =
+            if args.all_namespaces { String::new() } else { format!(" in {} namespace.", session.namespace) };
+        eprintln!("No resources found{namespace_suffix}");
     }
     let mut descriptions = Vec::new();
-    for shown in &selected.objects {
-        descriptions.push(describe(&session, shown, args.show_events).await?.render());
+    for object in &selected.objects {
+        descriptions.push(describe(&session, object, args.show_events).await?.render());
     }
     print(&descriptions.join("\n\n"))?;
-    Failure::all(selected.failures)
+    Failure::combine(selected.failures)
 }
 
-async fn describe(session: &Session, shown: &Shown, with_events: bool) -> Result<Description, Failure> {
-    let value = &shown.value;
-    let mut into = Description::default();
-    match shown.resource.kind {
-        Kind::Service => service(session, value, &mut into).await?,
-        Kind::Pod => hosts::pod(value, &mut into),
-        Kind::Node => hosts::node(session, value, &mut into).await?,
+async fn describe(session: &Session, object: &DisplayObject, with_events: bool) -> Result<Description, Failure> {
+    let value = &object.value;
+    let mut description = Description::default();
+    match object.resource.kind {
+        Kind::Service => describe_service(session, value, &mut description).await?,
+        Kind::Pod => hosts::describe_pod(value, &mut description),
+        Kind::Node => hosts::describe_node(session, value, &mut description).await?,
         Kind::Namespace => {
-            head(value, &mut into);
-            into.field("Status", text(value, "/status/phase"));
+            add_metadata(value, &mut description);
+            description.field("Status", str_at(value, "/status/phase"));
         }
-        Kind::Endpoints => endpoints::endpoints(value, &mut into),
-        Kind::EndpointSlice => endpoints::slice(value, &mut into),
+        Kind::Endpoints => endpoints::describe_endpoints(value, &mut description),
+        Kind::EndpointSlice => endpoints::describe_slice(value, &mut description),
         Kind::Event => {
             return Err(Failure::local("events cannot be described; use `fairlead events`"));
         }
-        _ => head(value, &mut into),
+        _ => add_metadata(value, &mut description),
     }
-    if with_events && shown.resource.kind != Kind::Namespace && shown.resource.is_stored() {
-        let key = Key::new(shown.resource.kind, text(value, "/metadata/namespace"), text(value, "/metadata/name"));
-        let happened = session.events(&key.namespace, Some(&key)).await?;
-        for line in events::described(&happened, Timestamp::now()) {
-            into.line(line);
+    if with_events && object.resource.kind != Kind::Namespace && object.resource.is_stored() {
+        let key = Key::new(object.resource.kind, str_at(value, "/metadata/namespace"), str_at(value, "/metadata/name"));
+        let recent_events = session.events(&key.namespace, Some(&key)).await?;
+        for line in events::describe_lines(&recent_events, Timestamp::now()) {
+            description.line(line);
         }
     }
-    Ok(into)
+    Ok(description)
 }
 
 /// Adds the name, namespace, labels and annotations.
-fn head(value: &Value, into: &mut Description) {
-    into.field("Name", text(value, "/metadata/name"));
-    optional(into, "Namespace", text(value, "/metadata/namespace"));
-    label_lines(value, into);
+fn add_metadata(value: &Value, description: &mut Description) {
+    description.field("Name", str_at(value, "/metadata/name"));
+    add_if_set(description, "Namespace", str_at(value, "/metadata/namespace"));
+    add_labels_and_annotations(value, description);
 }
 
-fn label_lines(value: &Value, into: &mut Description) {
-    into.pairs("Labels", &pairs(value.pointer("/metadata/labels")));
-    let annotations = pairs(value.pointer("/metadata/annotations"));
+fn add_labels_and_annotations(value: &Value, description: &mut Description) {
+    description.pairs("Labels", &sorted_pairs(value.pointer("/metadata/labels")));
+    let annotations = sorted_pairs(value.pointer("/metadata/annotations"));
     if annotations.is_empty() {
-        into.field("Annotations", "<none>");
+        description.field("Annotations", "<none>");
     }
     for (index, (key, text)) in annotations.iter().enumerate() {
         let label = if index == 0 { "Annotations:" } else { "" };
-        if key.chars().count() + text.chars().count() <= ANNOTATION && !text.contains('\n') {
-            into.line(format!("{label}\t{key}: {text}"));
+        if key.chars().count() + text.chars().count() <= MAX_ANNOTATION_WIDTH && !text.contains('\n') {
+            description.line(format!("{label}\t{key}: {text}"));
             continue;
         }
-        into.line(format!("{label}\t{key}:"));
+        description.line(format!("{label}\t{key}:"));
         for line in text.lines() {
-            let cut: String = line.chars().take(ANNOTATION - 2).collect();
-            let more = if cut.len() < line.len() { "..." } else { "" };
-            into.line(format!("\t  {cut}{more}"));
+            let truncated: String = line.chars().take(MAX_ANNOTATION_WIDTH - 2).collect();
+            let ellipsis = if truncated.len() < line.len() { "..." } else { "" };
+            description.line(format!("\t  {truncated}{ellipsis}"));
         }
     }
 }
@@ -154,90 +157,91 @@ fn or_none(text: &str) -> &str {
     if text.is_empty() { "<none>" } else { text }
 }
 
-fn joined(list: &[Value]) -> String {
+fn join_or_none(list: &[Value]) -> String {
     let texts: Vec<&str> = list.iter().filter_map(Value::as_str).collect();
     or_none(&texts.join(",")).to_owned()
 }
 
-async fn service(session: &Session, value: &Value, into: &mut Description) -> Result<(), Failure> {
-    let (namespace, name) = (text(value, "/metadata/namespace"), text(value, "/metadata/name"));
+async fn describe_service(session: &Session, value: &Value, description: &mut Description) -> Result<(), Failure> {
+    let (namespace, name) = (str_at(value, "/metadata/namespace"), str_at(value, "/metadata/name"));
     let filter = Filter {
         namespace: namespace.to_owned(),
         labels: format!("kubernetes.io/service-name={name}"),
         ..Filter::default()
     };
     let slices: Vec<Value> = session.list(&SLICES, &filter).await?.into_iter().map(|slice| slice.value).collect();
-    service_fields(value, &slices, into);
+    add_service_fields(value, &slices, description);
     // A derived EndpointSlice has the revision of the Endpoints that it is rendered from.
-    let revision = |value: &Value| text(value, "/metadata/resourceVersion").parse::<u64>().unwrap_or(0);
+    let revision = |value: &Value| str_at(value, "/metadata/resourceVersion").parse::<u64>().unwrap_or(0);
     let revision = slices.iter().map(revision).max().unwrap_or(0).max(revision(value));
-    into.field(
+    description.field(
         "Programmed",
         match session.servers.status().await {
             Err(_) => "<unknown>".to_owned(),
             Ok(status) => {
-                let late: Vec<String> =
-                    status.nodes.iter().filter(|node| node.acknowledged < revision).map(laggard).collect();
-                let late = if late.is_empty() { String::new() } else { format!(" ({})", late.join("; ")) };
-                format!("{} nodes at rev {revision}{late}", programmed(&status.nodes, revision))
+                let lagging: Vec<String> =
+                    status.nodes.iter().filter(|node| node.acknowledged < revision).map(describe_laggard).collect();
+                let lagging = if lagging.is_empty() { String::new() } else { format!(" ({})", lagging.join("; ")) };
+                format!("{} nodes at rev {revision}{lagging}", programmed(&status.nodes, revision))
             }
         },
     );
     Ok(())
 }
 
-fn service_fields(value: &Value, slices: &[Value], into: &mut Description) {
+fn add_service_fields(value: &Value, slices: &[Value], description: &mut Description) {
     let spec = &value["spec"];
-    head(value, into);
-    into.field("Selector", labels(spec.get("selector")));
-    into.field("Type", text(spec, "/type"));
-    optional(into, "IP Family Policy", text(spec, "/ipFamilyPolicy"));
-    into.field("IP Families", joined(items(spec, "/ipFamilies")));
-    into.field("IP", text(spec, "/clusterIP"));
-    into.field("IPs", joined(items(spec, "/clusterIPs")));
-    if !items(spec, "/externalIPs").is_empty() {
-        into.field("External IPs", joined(items(spec, "/externalIPs")));
+    add_metadata(value, description);
+    description.field("Selector", join_labels(spec.get("selector")));
+    description.field("Type", str_at(spec, "/type"));
+    add_if_set(description, "IP Family Policy", str_at(spec, "/ipFamilyPolicy"));
+    description.field("IP Families", join_or_none(array_at(spec, "/ipFamilies")));
+    description.field("IP", str_at(spec, "/clusterIP"));
+    description.field("IPs", join_or_none(array_at(spec, "/clusterIPs")));
+    if !array_at(spec, "/externalIPs").is_empty() {
+        description.field("External IPs", join_or_none(array_at(spec, "/externalIPs")));
     }
-    optional(into, "Desired LoadBalancer IP", text(spec, "/loadBalancerIP"));
-    optional(into, "External Name", text(spec, "/externalName"));
-    let ingress: Vec<String> = items(value, "/status/loadBalancer/ingress")
+    add_if_set(description, "Desired LoadBalancer IP", str_at(spec, "/loadBalancerIP"));
+    add_if_set(description, "External Name", str_at(spec, "/externalName"));
+    let ingress: Vec<String> = array_at(value, "/status/loadBalancer/ingress")
         .iter()
-        .map(|one| {
-            let place = if text(one, "/ip").is_empty() { text(one, "/hostname") } else { text(one, "/ip") };
-            if text(one, "/ipMode").is_empty() {
-                place.to_owned()
+        .map(|entry| {
+            let address =
+                if str_at(entry, "/ip").is_empty() { str_at(entry, "/hostname") } else { str_at(entry, "/ip") };
+            if str_at(entry, "/ipMode").is_empty() {
+                address.to_owned()
             } else {
-                format!("{place} ({})", text(one, "/ipMode"))
+                format!("{address} ({})", str_at(entry, "/ipMode"))
             }
         })
         .collect();
-    optional(into, "LoadBalancer Ingress", &ingress.join(", "));
-    for port in items(spec, "/ports") {
-        let (name, protocol) = (text(port, "/name"), text(port, "/protocol"));
-        let shown = if name.is_empty() { "<unset>" } else { name };
-        into.line(format!("Port:\t{shown}\t{}/{protocol}", number(port, "/port")));
-        let target = port.get("targetPort").map(crate::client::jsonpath::as_text).unwrap_or_default();
-        into.field("TargetPort", format!("{target}/{protocol}"));
-        if number(port, "/nodePort") != 0 {
-            into.line(format!("NodePort:\t{shown}\t{}/{protocol}", number(port, "/nodePort")));
+    add_if_set(description, "LoadBalancer Ingress", &ingress.join(", "));
+    for port in array_at(spec, "/ports") {
+        let (name, protocol) = (str_at(port, "/name"), str_at(port, "/protocol"));
+        let port_name = if name.is_empty() { "<unset>" } else { name };
+        description.line(format!("Port:\t{port_name}\t{}/{protocol}", i64_at(port, "/port")));
+        let target = port.get("targetPort").map(crate::client::jsonpath::format_result).unwrap_or_default();
+        description.field("TargetPort", format!("{target}/{protocol}"));
+        if i64_at(port, "/nodePort") != 0 {
+            description.line(format!("NodePort:\t{port_name}\t{}/{protocol}", i64_at(port, "/nodePort")));
         }
-        into.field("Endpoints", service_endpoints(slices, name));
+        description.field("Endpoints", service_endpoints(slices, name));
     }
-    into.field("Session Affinity", text(spec, "/sessionAffinity"));
-    optional(into, "External Traffic Policy", text(spec, "/externalTrafficPolicy"));
-    optional(into, "Internal Traffic Policy", text(spec, "/internalTrafficPolicy"));
-    optional(into, "Traffic Distribution", text(spec, "/trafficDistribution"));
-    if number(spec, "/healthCheckNodePort") != 0 {
-        into.field("HealthCheck NodePort", number(spec, "/healthCheckNodePort").to_string());
+    description.field("Session Affinity", str_at(spec, "/sessionAffinity"));
+    add_if_set(description, "External Traffic Policy", str_at(spec, "/externalTrafficPolicy"));
+    add_if_set(description, "Internal Traffic Policy", str_at(spec, "/internalTrafficPolicy"));
+    add_if_set(description, "Traffic Distribution", str_at(spec, "/trafficDistribution"));
+    if i64_at(spec, "/healthCheckNodePort") != 0 {
+        description.field("HealthCheck NodePort", i64_at(spec, "/healthCheckNodePort").to_string());
     }
-    if !items(spec, "/loadBalancerSourceRanges").is_empty() {
-        into.field("LoadBalancer Source Ranges", joined(items(spec, "/loadBalancerSourceRanges")));
+    if !array_at(spec, "/loadBalancerSourceRanges").is_empty() {
+        description.field("LoadBalancer Source Ranges", join_or_none(array_at(spec, "/loadBalancerSourceRanges")));
     }
 }
 
-fn optional(into: &mut Description, label: &str, text: &str) {
+fn add_if_set(description: &mut Description, label: &str, text: &str) {
     if !text.is_empty() {
-        into.field(label, text);
+        description.field(label, text);
     }
 }
 
@@ -257,12 +261,12 @@ mod tests {
             "spec": {"type": "NodePort", "selector": {"app": "web", "tier": "x"}, "clusterIP": "10.96.0.10", "clusterIPs": ["10.96.0.10"],
                 "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "sessionAffinity": "None", "internalTrafficPolicy": "Cluster", "externalTrafficPolicy": "Cluster",
                 "ports": [{"name": "http", "port": 80, "targetPort": 8080, "protocol": "TCP", "nodePort": 30080}, {"name": "dns", "port": 53, "targetPort": "dns", "protocol": "UDP"}]}});
-        let mut into = Description::default();
-        service_fields(&value, &slices, &mut into);
-        into.line("Events:\t<none>");
+        let mut description = Description::default();
+        add_service_fields(&value, &slices, &mut description);
+        description.line("Events:\t<none>");
         let long = "x".repeat(138);
         assert_eq!(
-            into.render(),
+            description.render(),
             format!(
                 "Name:                     web
 Namespace:                default

@@ -36,14 +36,14 @@ fn merges_by_list_and_map_type() {
             json!({"clientIP": {"timeoutSeconds": 1}}),
         ),
     ];
-    for (what, at, live, config, want) in cases {
-        let put = |value: Value| {
-            let (top, field) = at[1..].split_once('/').unwrap();
+    for (case, pointer, live, config, expected) in cases {
+        let service_with = |value: Value| {
+            let (top, field) = pointer[1..].split_once('/').unwrap();
             service(json!({top: {field: value}}))
         };
-        let live = updated(None, put(live), &by("creator"));
-        let object = ok(Some(&live), put(config), &by("me"));
-        assert_eq!(object.pointer(at), Some(&want), "{what}");
+        let live = run_update(None, service_with(live), &as_manager("creator"));
+        let object = apply_ok(Some(&live), service_with(config), &as_manager("me"));
+        assert_eq!(object.pointer(pointer), Some(&expected), "{case}");
     }
 }
 
@@ -52,11 +52,11 @@ fn atomic_values_are_replaced_and_conflict_as_a_whole() {
     for (field, old, new) in
         [("selector", json!({"a": "1"}), json!({"b": "2"})), ("externalIPs", json!(["1.1.1.1"]), json!(["2.2.2.2"]))]
     {
-        let live = ok(None, service(json!({"spec": {field: old}})), &by("one"));
+        let live = apply_ok(None, service(json!({"spec": {field: old}})), &as_manager("one"));
         let config = service(json!({"spec": {field: new.clone()}}));
-        let text = message(applied(Some(&live), &config, &by("two")));
+        let text = error_message(try_apply(Some(&live), &config, &as_manager("two")));
         assert_eq!(text, format!("Apply failed with 1 conflict: conflict with \"one\": .spec.{field}"));
-        let object = ok(Some(&live), config, &by("one"));
+        let object = apply_ok(Some(&live), config, &as_manager("one"));
         assert_eq!(object["spec"][field], new);
     }
 }
@@ -64,29 +64,29 @@ fn atomic_values_are_replaced_and_conflict_as_a_whole() {
 #[test]
 fn released_item_is_removed_with_its_defaulted_fields() {
     let config = |ports: Value| service(json!({"spec": {"ports": ports}}));
-    let mut live = ok(None, config(json!([{"port": 80}, {"port": 81}])), &by("me"));
+    let mut live = apply_ok(None, config(json!([{"port": 80}, {"port": 81}])), &as_manager("me"));
     live["spec"]["ports"][1]["nodePort"] = json!(30000);
-    let object = ok(Some(&live), config(json!([{"port": 80}])), &by("me"));
+    let object = apply_ok(Some(&live), config(json!([{"port": 80}])), &as_manager("me"));
     assert_eq!(object["spec"]["ports"], json!([{"port": 80}]));
 }
 
 #[test]
 fn shared_item_loses_only_released_fields() {
     let config = |port: Value| service(json!({"spec": {"ports": [port]}}));
-    let live = ok(None, config(json!({"port": 80, "name": "a"})), &by("one"));
-    let live = ok(Some(&live), config(json!({"port": 80, "targetPort": "x"})), &by("two"));
-    let object = ok(Some(&live), service(json!({})), &by("one"));
+    let live = apply_ok(None, config(json!({"port": 80, "name": "a"})), &as_manager("one"));
+    let live = apply_ok(Some(&live), config(json!({"port": 80, "targetPort": "x"})), &as_manager("two"));
+    let object = apply_ok(Some(&live), service(json!({})), &as_manager("one"));
     assert_eq!(object["spec"]["ports"], json!([{"port": 80, "targetPort": "x"}]));
 }
 
 #[test]
 fn null_clears_value_and_keeps_ownership() {
-    let live = ok(None, service(json!({"spec": {"type": "A", "clusterIP": "x"}})), &by("me"));
+    let live = apply_ok(None, service(json!({"spec": {"type": "A", "clusterIP": "x"}})), &as_manager("me"));
     let config = service(json!({"metadata": {"creationTimestamp": null}, "spec": {"type": null, "clusterIP": "x"}}));
-    let object = ok(Some(&live), config.clone(), &by("me"));
+    let object = apply_ok(Some(&live), config.clone(), &as_manager("me"));
     assert_eq!(object["spec"], json!({"clusterIP": "x"}));
-    assert_eq!(fields(&object, "me Apply"), json!({"f:spec": {"f:clusterIP": {}, "f:type": {}}}));
-    assert_eq!(ok(Some(&object), config, &By { now: T2, ..by("me") }), object);
+    assert_eq!(fields_owned_by(&object, "me Apply"), json!({"f:spec": {"f:clusterIP": {}, "f:type": {}}}));
+    assert_eq!(apply_ok(Some(&object), config, &WriteContext { now: T2, ..as_manager("me") }), object);
 }
 
 #[test]
@@ -96,59 +96,60 @@ fn null_list_key_is_treated_as_absent() {
         port["protocol"] = protocol;
         service(json!({"spec": {"ports": [port]}}))
     };
-    let live = ok(None, config(json!("TCP")), &by("me"));
-    let object = ok(Some(&live), config(json!(null)), &by("me"));
+    let live = apply_ok(None, config(json!("TCP")), &as_manager("me"));
+    let object = apply_ok(Some(&live), config(json!(null)), &as_manager("me"));
     assert_eq!(object["spec"]["ports"].as_array().map(Vec::len), Some(1));
-    assert_eq!(ok(Some(&object), config(json!(null)), &By { now: T2, ..by("me") }), object);
-    let refused = message(applied(None, &service(json!({"spec": {"ports": [{"port": null}]}})), &by("me")));
-    assert!(refused.contains("omits key field \"port\""), "{refused}");
+    assert_eq!(apply_ok(Some(&object), config(json!(null)), &WriteContext { now: T2, ..as_manager("me") }), object);
+    let error =
+        error_message(try_apply(None, &service(json!({"spec": {"ports": [{"port": null}]}})), &as_manager("me")));
+    assert!(error.contains("omits key field \"port\""), "{error}");
 }
 
 #[test]
 fn null_metadata_is_treated_as_absent() {
-    let first = ok(None, service(json!({"metadata": {"labels": {"l": "test"}}})), &by("me"));
+    let first = apply_ok(None, service(json!({"metadata": {"labels": {"l": "test"}}})), &as_manager("me"));
     for config in [
         json!({"apiVersion": "v1", "metadata": null, "data": {"key": "a"}}),
         json!({"apiVersion": "v1", "data": {"key": "a"}}),
     ] {
-        let once = ok(Some(&first), config.clone(), &by("me"));
-        assert_eq!(ok(Some(&once), config, &By { now: T2, ..by("me") }), once);
+        let once = apply_ok(Some(&first), config.clone(), &as_manager("me"));
+        assert_eq!(apply_ok(Some(&once), config, &WriteContext { now: T2, ..as_manager("me") }), once);
     }
 }
 
 #[test]
 fn server_set_metadata_is_preserved_and_unowned() {
-    let mut live = ok(None, service(json!({"metadata": {"labels": {"a": "1"}}})), &by("me"));
-    let set = [
+    let mut live = apply_ok(None, service(json!({"metadata": {"labels": {"a": "1"}}})), &as_manager("me"));
+    let server_fields = [
         ("uid", json!("u")),
         ("creationTimestamp", json!(T1)),
         ("resourceVersion", json!("7")),
         ("generation", json!(1)),
     ];
-    for (name, value) in &set {
+    for (name, value) in &server_fields {
         live["metadata"][*name] = value.clone();
     }
-    let object = ok(Some(&live), service(json!({"metadata": {"creationTimestamp": null}})), &by("me"));
-    for (name, value) in &set {
+    let object = apply_ok(Some(&live), service(json!({"metadata": {"creationTimestamp": null}})), &as_manager("me"));
+    for (name, value) in &server_fields {
         assert_eq!(object["metadata"][*name], *value);
     }
     assert_eq!(object["metadata"].get("labels"), None);
-    assert_eq!(managers(&object), []);
+    assert_eq!(manager_entries(&object), []);
 }
 
 #[test]
 fn struct_is_removed_with_its_last_owner() {
     let config = |spec: Value| service(json!({"spec": spec}));
     let affinity = json!({"type": "A", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 1}}});
-    let live = ok(None, config(affinity), &by("me"));
-    let object = ok(Some(&live), config(json!({"type": "A"})), &by("me"));
+    let live = apply_ok(None, config(affinity), &as_manager("me"));
+    let object = apply_ok(Some(&live), config(json!({"type": "A"})), &as_manager("me"));
     assert_eq!(object["spec"], json!({"type": "A"}));
     let mut new = live.clone();
     new["spec"]["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"] = json!(2);
-    let taken = updated(Some(&live), new, &by("controller"));
-    let object = ok(Some(&taken), config(json!({"type": "A"})), &by("me"));
-    assert_eq!(object["spec"], taken["spec"]);
-    assert_eq!(managers(&object).len(), 2);
+    let taken_over = run_update(Some(&live), new, &as_manager("controller"));
+    let object = apply_ok(Some(&taken_over), config(json!({"type": "A"})), &as_manager("me"));
+    assert_eq!(object["spec"], taken_over["spec"]);
+    assert_eq!(manager_entries(&object).len(), 2);
 }
 
 #[test]
@@ -156,17 +157,17 @@ fn duplicate_live_items_are_owned_once_and_replaced_by_force() {
     let ports = |ports: Value| service(json!({"spec": {"ports": ports}}));
     let (a, a2, b) =
         (json!({"port": 1, "name": "x"}), json!({"port": 1, "name": "y"}), json!({"port": 2, "name": "z"}));
-    let live = updated(None, ports(json!([a, b])), &by("one"));
-    let live = updated(Some(&live), ports(json!([a, a2, b])), &By { now: T2, ..by("two") });
+    let live = run_update(None, ports(json!([a, b])), &as_manager("one"));
+    let live = run_update(Some(&live), ports(json!([a, a2, b])), &WriteContext { now: T2, ..as_manager("two") });
     let key = |n: u8| format!("k:{{\"port\":{n},\"protocol\":\"TCP\"}}");
-    let of_b = json!({"f:spec": {"f:ports": {".": {}, key(2): {".": {}, "f:name": {}, "f:port": {}}}}});
-    assert_eq!(fields(&live, "one Update"), of_b);
-    assert_eq!(fields(&live, "two Update"), json!({"f:spec": {"f:ports": {key(1): {}}}}));
-    let text = message(applied(Some(&live), &ports(json!([a2])), &by("me")));
+    let fields_of_b = json!({"f:spec": {"f:ports": {".": {}, key(2): {".": {}, "f:name": {}, "f:port": {}}}}});
+    assert_eq!(fields_owned_by(&live, "one Update"), fields_of_b);
+    assert_eq!(fields_owned_by(&live, "two Update"), json!({"f:spec": {"f:ports": {key(1): {}}}}));
+    let text = error_message(try_apply(Some(&live), &ports(json!([a2])), &as_manager("me")));
     let path = r#".spec.ports[port=1,protocol="TCP"]"#;
     assert_eq!(text, format!("Apply failed with 1 conflict: conflict with \"two\" using v1: {path}"));
-    let object = ok(Some(&live), ports(json!([a2])), &By { force: true, ..by("me") });
+    let object = apply_ok(Some(&live), ports(json!([a2])), &WriteContext { force: true, ..as_manager("me") });
     assert_eq!(object["spec"]["ports"], json!([a2, b]));
-    let object = ok(Some(&live), service(json!({"data": {"k": "v"}})), &by("me"));
+    let object = apply_ok(Some(&live), service(json!({"data": {"k": "v"}})), &as_manager("me"));
     assert_eq!(object["spec"]["ports"], json!([a, a2, b]));
 }

@@ -21,41 +21,41 @@ use serde::forward_to_deserialize_any;
 
 use super::super::definitions;
 
-type Seen = RefCell<BTreeMap<String, BTreeSet<BTreeSet<String>>>>;
+type RecordedFields = RefCell<BTreeMap<String, BTreeSet<BTreeSet<String>>>>;
 
 #[derive(Clone, Copy)]
-struct Every<'a>(&'a Seen);
+struct Recorder<'a>(&'a RecordedFields);
 
-struct Fields<'a> {
-    every: Every<'a>,
-    left: Vec<&'a str>,
+struct RecorderMap<'a> {
+    recorder: Recorder<'a>,
+    remaining: Vec<&'a str>,
 }
 
-impl<'de> MapAccess<'de> for Fields<'_> {
+impl<'de> MapAccess<'de> for RecorderMap<'_> {
     type Error = Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Error> {
-        let name = self.left.pop();
+        let name = self.remaining.pop();
         name.map(|name| seed.deserialize(IntoDeserializer::<Error>::into_deserializer(name) as StrDeserializer<'_, _>))
             .transpose()
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        seed.deserialize(self.every)
+        seed.deserialize(self.recorder)
     }
 }
 
-struct Once<'a>(Option<Every<'a>>);
+struct SingleItemSeq<'a>(Option<Recorder<'a>>);
 
-impl<'de> SeqAccess<'de> for Once<'_> {
+impl<'de> SeqAccess<'de> for SingleItemSeq<'_> {
     type Error = Error;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Error> {
-        self.0.take().map(|every| seed.deserialize(every)).transpose()
+        self.0.take().map(|recorder| seed.deserialize(recorder)).transpose()
     }
 }
 
-impl<'de> Deserializer<'de> for Every<'_> {
+impl<'de> Deserializer<'de> for Recorder<'_> {
     type Error = Error;
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -67,8 +67,8 @@ impl<'de> Deserializer<'de> for Every<'_> {
         let set = fields.iter().map(|&field| field.to_owned()).collect();
         self.0.borrow_mut().entry(name.to_owned()).or_default().insert(set);
         // Skip `apiVersion` and `kind`: each type accepts only its own values, not dummy ones.
-        let left = fields.iter().copied().filter(|field| !["apiVersion", "kind"].contains(field)).collect();
-        visitor.visit_map(Fields { every: self, left })
+        let remaining = fields.iter().copied().filter(|field| !["apiVersion", "kind"].contains(field)).collect();
+        visitor.visit_map(RecorderMap { recorder: self, remaining })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -76,11 +76,11 @@ impl<'de> Deserializer<'de> for Every<'_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_seq(Once(Some(self)))
+        visitor.visit_seq(SingleItemSeq(Some(self)))
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        visitor.visit_map(Fields { every: self, left: vec!["key"] })
+        visitor.visit_map(RecorderMap { recorder: self, remaining: vec!["key"] })
     }
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
@@ -109,38 +109,38 @@ impl<'de> Deserializer<'de> for Every<'_> {
     }
 }
 
-fn read<T: DeserializeOwned>(seen: &Seen) {
-    T::deserialize(Every(seen)).unwrap();
+fn record<T: DeserializeOwned>(recorded: &RecordedFields) {
+    T::deserialize(Recorder(recorded)).unwrap();
 }
 
 #[test]
 fn definitions_match_k8s_openapi_fields() {
-    let seen = Seen::default();
-    let all: [fn(&Seen); 16] = [
-        read::<Endpoints>,
-        read::<Event>,
-        read::<Namespace>,
-        read::<Node>,
-        read::<Pod>,
-        read::<Service>,
-        read::<EndpointSlice>,
-        read::<Lease>,
-        read::<IPAddress>,
-        read::<ServiceCIDR>,
-        read::<SelfSubjectReview>,
-        read::<SelfSubjectAccessReview>,
-        read::<SelfSubjectRulesReview>,
-        read::<DeleteOptions>,
-        read::<ListMeta>,
-        read::<Status>,
+    let recorded = RecordedFields::default();
+    let recorders: [fn(&RecordedFields); 16] = [
+        record::<Endpoints>,
+        record::<Event>,
+        record::<Namespace>,
+        record::<Node>,
+        record::<Pod>,
+        record::<Service>,
+        record::<EndpointSlice>,
+        record::<Lease>,
+        record::<IPAddress>,
+        record::<ServiceCIDR>,
+        record::<SelfSubjectReview>,
+        record::<SelfSubjectAccessReview>,
+        record::<SelfSubjectRulesReview>,
+        record::<DeleteOptions>,
+        record::<ListMeta>,
+        record::<Status>,
     ];
-    all.iter().for_each(|one| one(&seen));
-    let mut named = BTreeMap::<String, BTreeSet<BTreeSet<String>>>::new();
+    recorders.iter().for_each(|record_kind| record_kind(&recorded));
+    let mut defined = BTreeMap::<String, BTreeSet<BTreeSet<String>>>::new();
     for (name, schema) in definitions().iter().filter(|(name, _)| !name.ends_with("List")) {
         if let Some(fields) = schema.get("properties").and_then(|fields| fields.as_object()) {
             let short = name.rsplit('.').next().unwrap().to_owned();
-            named.entry(short).or_default().insert(fields.keys().cloned().collect());
+            defined.entry(short).or_default().insert(fields.keys().cloned().collect());
         }
     }
-    assert_eq!(seen.into_inner(), named);
+    assert_eq!(recorded.into_inner(), defined);
 }

@@ -244,156 +244,163 @@ struct Any {
 }
 
 /// Builds a JSON object, omitting empty values because protobuf cannot distinguish them from absent ones.
-fn object<const N: usize>(words: [(&str, Value); N]) -> Map<String, Value> {
-    let empty = |value: &Value| match value {
+fn object<const N: usize>(fields: [(&str, Value); N]) -> Map<String, Value> {
+    let is_empty = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
         Value::String(text) => text.is_empty(),
-        Value::Array(all) => all.is_empty(),
+        Value::Array(items) => items.is_empty(),
         _ => false,
     };
-    words.into_iter().filter(|(_, value)| !empty(value)).map(|(word, value)| (word.to_owned(), value)).collect()
+    fields.into_iter().filter(|(_, value)| !is_empty(value)).map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 fn yaml(any: &Any) -> Value {
     serde_json::from_str(&any.yaml).unwrap()
 }
 
-fn extended(mut words: Map<String, Value>, extensions: &[NamedAny]) -> Value {
-    words.extend(extensions.iter().map(|one| (one.name.clone(), yaml(one.value.as_ref().unwrap()))));
-    Value::Object(words)
+fn with_extensions(mut fields: Map<String, Value>, extensions: &[NamedAny]) -> Value {
+    fields.extend(extensions.iter().map(|entry| (entry.name.clone(), yaml(entry.value.as_ref().unwrap()))));
+    Value::Object(fields)
 }
 
-fn schemas(of: &Schemas) -> Value {
-    let all = of.additional_properties.iter().map(|one| (one.name.clone(), schema(one.value.as_ref().unwrap())));
-    Value::Object(all.collect())
+fn schemas_to_json(message: &Schemas) -> Value {
+    let entries = message
+        .additional_properties
+        .iter()
+        .map(|entry| (entry.name.clone(), schema_to_json(entry.value.as_ref().unwrap())));
+    Value::Object(entries.collect())
 }
 
-fn schema(of: &Schema) -> Value {
-    let only = |all: &ItemsItem| {
-        assert_eq!(all.schema.len(), 1);
-        schema(&all.schema[0])
+fn schema_to_json(message: &Schema) -> Value {
+    let single_item = |items: &ItemsItem| {
+        assert_eq!(items.schema.len(), 1);
+        schema_to_json(&items.schema[0])
     };
-    let words = object([
-        ("$ref", json!(of.reference)),
-        ("format", json!(of.format)),
-        ("description", json!(of.description)),
-        ("required", json!(of.required)),
-        ("additionalProperties", json!(of.additional_properties.as_ref().map(|one| item(one)))),
-        ("type", json!(of.r#type.as_ref().map(|one| one.value.join(",")))),
-        ("items", json!(of.items.as_ref().map(only))),
-        ("properties", json!(of.properties.as_ref().map(schemas))),
+    let fields = object([
+        ("$ref", json!(message.reference)),
+        ("format", json!(message.format)),
+        ("description", json!(message.description)),
+        ("required", json!(message.required)),
+        ("additionalProperties", json!(message.additional_properties.as_ref().map(|inner| schema_item_to_json(inner)))),
+        ("type", json!(message.r#type.as_ref().map(|inner| inner.value.join(",")))),
+        ("items", json!(message.items.as_ref().map(single_item))),
+        ("properties", json!(message.properties.as_ref().map(schemas_to_json))),
     ]);
-    let default = of.default.as_ref().map(|any| ("default".to_owned(), yaml(any)));
-    extended(words.into_iter().chain(default).collect(), &of.vendor_extension)
+    let default = message.default.as_ref().map(|any| ("default".to_owned(), yaml(any)));
+    with_extensions(fields.into_iter().chain(default).collect(), &message.vendor_extension)
 }
 
-fn item(of: &SchemaItem) -> Value {
-    schema(of.schema.as_ref().unwrap())
+fn schema_item_to_json(message: &SchemaItem) -> Value {
+    schema_to_json(message.schema.as_ref().unwrap())
 }
 
-fn parameter(of: &ParametersItem) -> Value {
-    let one = of.parameter.clone().unwrap();
-    let non_body = one.non_body.unwrap_or_default();
-    let all = [one.body.map(body), non_body.query.map(query), non_body.path.map(path)];
-    let mut all = all.into_iter().flatten();
-    let (first, second) = (all.next(), all.next());
+fn parameter_to_json(message: &ParametersItem) -> Value {
+    let inner = message.parameter.clone().unwrap();
+    let non_body = inner.non_body.unwrap_or_default();
+    let variants = [
+        inner.body.map(body_parameter_to_json),
+        non_body.query.map(query_parameter_to_json),
+        non_body.path.map(path_parameter_to_json),
+    ];
+    let mut variants = variants.into_iter().flatten();
+    let (first, second) = (variants.next(), variants.next());
     assert_eq!(second, None, "only one parameter type may be set");
     Value::Object(first.unwrap())
 }
 
-fn body(one: BodyParameter) -> Map<String, Value> {
+fn body_parameter_to_json(message: BodyParameter) -> Map<String, Value> {
     object([
-        ("name", json!(one.name)),
-        ("in", json!(one.r#in)),
-        ("required", json!(one.required)),
-        ("schema", json!(one.schema.as_ref().map(schema))),
+        ("name", json!(message.name)),
+        ("in", json!(message.r#in)),
+        ("required", json!(message.required)),
+        ("schema", json!(message.schema.as_ref().map(schema_to_json))),
     ])
 }
 
-fn query(one: QueryParameter) -> Map<String, Value> {
+fn query_parameter_to_json(message: QueryParameter) -> Map<String, Value> {
     object([
-        ("name", json!(one.name)),
-        ("in", json!(one.r#in)),
-        ("description", json!(one.description)),
-        ("type", json!(one.r#type)),
-        ("uniqueItems", json!(one.unique_items)),
+        ("name", json!(message.name)),
+        ("in", json!(message.r#in)),
+        ("description", json!(message.description)),
+        ("type", json!(message.r#type)),
+        ("uniqueItems", json!(message.unique_items)),
     ])
 }
 
-fn path(one: PathParameter) -> Map<String, Value> {
+fn path_parameter_to_json(message: PathParameter) -> Map<String, Value> {
     object([
-        ("name", json!(one.name)),
-        ("in", json!(one.r#in)),
-        ("required", json!(one.required)),
-        ("description", json!(one.description)),
-        ("type", json!(one.r#type)),
-        ("uniqueItems", json!(one.unique_items)),
+        ("name", json!(message.name)),
+        ("in", json!(message.r#in)),
+        ("required", json!(message.required)),
+        ("description", json!(message.description)),
+        ("type", json!(message.r#type)),
+        ("uniqueItems", json!(message.unique_items)),
     ])
 }
 
-fn operation(of: &Operation) -> Value {
-    let response = |one: &NamedResponseValue| {
-        let said = one.value.as_ref().unwrap().response.as_ref().unwrap();
-        let schema = json!(said.schema.as_ref().map(item));
-        let words = object([("description", json!(said.description)), ("schema", schema)]);
-        (one.name.clone(), Value::Object(words))
+fn operation_to_json(message: &Operation) -> Value {
+    let response = |entry: &NamedResponseValue| {
+        let content = entry.value.as_ref().unwrap().response.as_ref().unwrap();
+        let schema = json!(content.schema.as_ref().map(schema_item_to_json));
+        let fields = object([("description", json!(content.description)), ("schema", schema)]);
+        (entry.name.clone(), Value::Object(fields))
     };
-    let responses: Map<_, _> = of.responses.as_ref().unwrap().response_code.iter().map(response).collect();
-    let words = [
-        ("tags", json!(of.tags)),
-        ("description", json!(of.description)),
-        ("operationId", json!(of.operation_id)),
-        ("consumes", json!(of.consumes)),
-        ("produces", json!(of.produces)),
-        ("parameters", json!(of.parameters.iter().map(parameter).collect::<Vec<_>>())),
+    let responses: Map<_, _> = message.responses.as_ref().unwrap().response_code.iter().map(response).collect();
+    let fields = [
+        ("tags", json!(message.tags)),
+        ("description", json!(message.description)),
+        ("operationId", json!(message.operation_id)),
+        ("consumes", json!(message.consumes)),
+        ("produces", json!(message.produces)),
+        ("parameters", json!(message.parameters.iter().map(parameter_to_json).collect::<Vec<_>>())),
         ("responses", Value::Object(responses)),
     ];
     // An operation has `parameters` even if the list is empty.
-    let mut said: Map<_, _> = words.into_iter().map(|(word, value)| (word.to_owned(), value)).collect();
-    said.retain(|_, value| !value.is_null());
-    extended(said, &of.vendor_extension)
+    let mut content: Map<_, _> = fields.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    content.retain(|_, value| !value.is_null());
+    with_extensions(content, &message.vendor_extension)
 }
 
-fn path_item(of: &PathItem) -> Value {
-    let one = |one: &Option<Operation>| json!(one.as_ref().map(operation));
+fn path_item_to_json(message: &PathItem) -> Value {
+    let method = |method: &Option<Operation>| json!(method.as_ref().map(operation_to_json));
     Value::Object(object([
-        ("get", one(&of.get)),
-        ("put", one(&of.put)),
-        ("post", one(&of.post)),
-        ("delete", one(&of.delete)),
-        ("patch", one(&of.patch)),
-        ("parameters", json!(of.parameters.iter().map(parameter).collect::<Vec<_>>())),
+        ("get", method(&message.get)),
+        ("put", method(&message.put)),
+        ("post", method(&message.post)),
+        ("delete", method(&message.delete)),
+        ("patch", method(&message.patch)),
+        ("parameters", json!(message.parameters.iter().map(parameter_to_json).collect::<Vec<_>>())),
     ]))
 }
 
-fn document(of: &Document) -> Value {
-    let paths = of.paths.iter().flat_map(|paths| &paths.path);
-    let paths = paths.map(|one| (one.name.clone(), path_item(one.value.as_ref().unwrap())));
-    let info = of.info.clone().unwrap_or_default();
+fn document_to_json(message: &Document) -> Value {
+    let paths = message.paths.iter().flat_map(|paths| &paths.path);
+    let paths = paths.map(|entry| (entry.name.clone(), path_item_to_json(entry.value.as_ref().unwrap())));
+    let info = message.info.clone().unwrap_or_default();
     json!({
-        "swagger": of.swagger,
+        "swagger": message.swagger,
         "info": { "title": info.title, "version": info.version },
         "paths": paths.collect::<Map<_, _>>(),
-        "definitions": of.definitions.as_ref().map_or_else(|| json!({}), schemas),
+        "definitions": message.definitions.as_ref().map_or_else(|| json!({}), schemas_to_json),
     })
 }
 
 #[test]
 fn protobuf_matches_json() {
-    let read = Document::decode(v2_protobuf()).unwrap();
-    let (read, written) = (document(&read), v2());
-    for part in ["paths", "definitions"] {
-        for (name, said) in written[part].as_object().unwrap() {
-            assert_eq!(&read[part][name], said, "{name}");
+    let decoded = Document::decode(v2_protobuf()).unwrap();
+    let (decoded, expected) = (document_to_json(&decoded), v2());
+    for section in ["paths", "definitions"] {
+        for (name, value) in expected[section].as_object().unwrap() {
+            assert_eq!(&decoded[section][name], value, "{name}");
         }
     }
-    assert!(read == written, "{} {}", read["swagger"], read["info"]);
+    assert!(decoded == expected, "{} {}", decoded["swagger"], decoded["info"]);
 }
 
 #[test]
 fn definitions_are_sorted_by_name() {
-    let read = Document::decode(v2_protobuf()).unwrap();
-    assert!(read.definitions.unwrap().additional_properties.is_sorted_by(|a, b| a.name < b.name));
+    let decoded = Document::decode(v2_protobuf()).unwrap();
+    assert!(decoded.definitions.unwrap().additional_properties.is_sorted_by(|a, b| a.name < b.name));
 }
 
 /// Generates nested schemas with arbitrary text.
@@ -401,9 +408,10 @@ fn any_schema() -> impl Strategy<Value = Value> {
     let leaf = (".{1,300}", "[a-z]{1,8}").prop_map(|(text, kind)| json!({ "description": text, "type": kind }));
     leaf.prop_recursive(4, 32, 4, |inner| {
         prop_oneof![
-            inner.clone().prop_map(|one| json!({ "type": "array", "items": one, "x-kubernetes-list-type": "set" })),
-            inner.clone().prop_map(|one| json!({ "additionalProperties": one, "default": { "a": [1, null] } })),
-            btree_map(".{0,200}", inner, 0..4).prop_map(|all| json!({ "properties": all, "required": ["a", "b"] })),
+            inner.clone().prop_map(|child| json!({ "type": "array", "items": child, "x-kubernetes-list-type": "set" })),
+            inner.clone().prop_map(|child| json!({ "additionalProperties": child, "default": { "a": [1, null] } })),
+            btree_map(".{0,200}", inner, 0..4)
+                .prop_map(|properties| json!({ "properties": properties, "required": ["a", "b"] })),
         ]
     })
 }
@@ -413,6 +421,6 @@ proptest! {
     fn arbitrary_schemas_round_trip(definitions in btree_map(".{0,20}", any_schema(), 0..4)) {
         let expected = json!({ "swagger": "2.0", "info": { "title": "t", "version": "v" }, "paths": {}, "definitions": definitions });
         let decoded = Document::decode(gnostic::encode(&expected).as_slice()).unwrap();
-        prop_assert_eq!(document(&decoded), expected);
+        prop_assert_eq!(document_to_json(&decoded), expected);
     }
 }

@@ -7,17 +7,17 @@ use serde_json::json;
 use super::super::schema_cursor::Definitions;
 
 mod duplicate_keys;
-mod forms;
-mod laws;
+mod input_validation;
+mod properties;
 mod strategic;
 
 /// Returns a schema with the same kinds of list as `ServiceSpec`, `PodSpec` and `ObjectMeta`.
 pub(super) fn definitions() -> Definitions {
-    let merging = |item: &str, key: &str, more: Value| {
+    let merged_list = |item: &str, key: &str, extra: Value| {
         let mut list = json!({"type": "array", "items": {"$ref": format!("#/definitions/{item}")},
             "x-kubernetes-patch-strategy": "merge", "x-kubernetes-patch-merge-key": key,
             "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]});
-        list.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        list.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
         list
     };
     let scalar = json!({"type": "string"});
@@ -30,13 +30,13 @@ pub(super) fn definitions() -> Definitions {
         "Meta": {"properties": {
             "labels": {"type": "object", "additionalProperties": scalar},
             "finalizers": {"type": "array", "items": scalar, "x-kubernetes-patch-strategy": "merge", "x-kubernetes-list-type": "set"},
-            "ownerReferences": merging("Owner", "uid", json!({}))
+            "ownerReferences": merged_list("Owner", "uid", json!({}))
         }},
         "Owner": {"properties": {"uid": scalar, "name": scalar}},
         "Spec": {"properties": {
-            "ports": merging("Port", "port", json!({"x-kubernetes-list-map-keys": ["port", "protocol"]})),
-            "containers": merging("Container", "name", json!({})),
-            "volumes": merging("Volume", "name", json!({"x-kubernetes-patch-strategy": "merge,retainKeys"})),
+            "ports": merged_list("Port", "port", json!({"x-kubernetes-list-map-keys": ["port", "protocol"]})),
+            "containers": merged_list("Container", "name", json!({})),
+            "volumes": merged_list("Volume", "name", json!({"x-kubernetes-patch-strategy": "merge,retainKeys"})),
             "strategy": {"allOf": [{"$ref": "#/definitions/Strategy"}], "x-kubernetes-patch-strategy": "retainKeys"},
             "whole": {"type": "object", "x-kubernetes-patch-strategy": "replace"},
             "keyless": {"type": "array", "items": {"type": "object"}, "x-kubernetes-patch-strategy": "merge"},
@@ -44,12 +44,12 @@ pub(super) fn definitions() -> Definitions {
         }},
         "Port": {"properties": {"port": {"type": "integer"}, "protocol": scalar, "targetPort": {}, "name": scalar}},
         "Container": {"properties": {"name": scalar, "image": scalar, "args": {"type": "array", "items": scalar},
-            "env": merging("Env", "name", json!({}))}},
+            "env": merged_list("Env", "name", json!({}))}},
         "Env": {"properties": {"name": scalar, "value": scalar}},
         "Volume": {"properties": {"name": scalar, "emptyDir": {"type": "object"}, "hostPath": {"type": "object"}}},
         "Strategy": {"properties": {"type": scalar, "rollingUpdate": {"type": "object"}}},
         "Status": {"properties": {
-            "conditions": merging("Condition", "type", json!({})),
+            "conditions": merged_list("Condition", "type", json!({})),
             "loadBalancer": {"type": "object", "properties": {
                 "ingress": {"type": "array", "items": {"type": "object"}, "x-kubernetes-list-type": "atomic"}}}
         }},
@@ -58,30 +58,30 @@ pub(super) fn definitions() -> Definitions {
     definitions.as_object().unwrap().clone()
 }
 
-fn patched(live: &Value, patch: &Value) -> Result<Value, Refused> {
+fn try_strategic_patch(live: &Value, patch: &Value) -> Result<Value, PatchError> {
     let definitions = definitions();
-    apply(Type::Strategic, live, patch, Place::of(&definitions, "Object"))
+    apply(PatchType::Strategic, live, patch, SchemaCursor::for_definition(&definitions, "Object"))
 }
 
 /// Applies a strategic merge patch under `spec` and returns the resulting `spec`.
-fn spec(live: Value, patch: Value) -> Value {
-    patched(&json!({"spec": live}), &json!({"spec": patch})).unwrap()["spec"].clone()
+fn patch_spec(live: Value, patch: Value) -> Value {
+    try_strategic_patch(&json!({"spec": live}), &json!({"spec": patch})).unwrap()["spec"].clone()
 }
 
-fn spec_refused(live: Value, patch: Value) -> Refused {
-    patched(&json!({"spec": live}), &json!({"spec": patch})).unwrap_err()
+fn patch_spec_error(live: Value, patch: Value) -> PatchError {
+    try_strategic_patch(&json!({"spec": live}), &json!({"spec": patch})).unwrap_err()
 }
 
-fn meta(live: Value, patch: Value) -> Value {
-    patched(&json!({"metadata": live}), &json!({"metadata": patch})).unwrap()["metadata"].clone()
+fn patch_metadata(live: Value, patch: Value) -> Value {
+    try_strategic_patch(&json!({"metadata": live}), &json!({"metadata": patch})).unwrap()["metadata"].clone()
 }
 
-fn ports(live: Value, patch: Value) -> Value {
-    spec(json!({"ports": live}), json!({"ports": patch}))["ports"].clone()
+fn patch_ports(live: Value, patch: Value) -> Value {
+    patch_spec(json!({"ports": live}), json!({"ports": patch}))["ports"].clone()
 }
 
 /// Generates arbitrary JSON from field names and values that are significant to patches.
-pub(super) fn small() -> impl Strategy<Value = Value> {
+pub(super) fn arbitrary_json() -> impl Strategy<Value = Value> {
     let names = prop::sample::select(vec![
         "metadata",
         "spec",
@@ -132,11 +132,11 @@ pub(super) fn small() -> impl Strategy<Value = Value> {
 }
 
 /// Generates list items with distinct values for `key`, in random order.
-fn items(key: &'static str, more: &'static str) -> impl Strategy<Value = Vec<Value>> {
+fn keyed_items(key: &'static str, value_field: &'static str) -> impl Strategy<Value = Vec<Value>> {
     prop::collection::btree_map(0..5_u8, prop::option::of(0..3_u8), 0..5).prop_flat_map(move |items| {
-        let items = items.into_iter().map(|(at, value)| match value {
-            Some(value) => json!({ key: format!("k{at}"), more: value }),
-            None => json!({ key: format!("k{at}") }),
+        let items = items.into_iter().map(|(index, value)| match value {
+            Some(value) => json!({ key: format!("k{index}"), value_field: value }),
+            None => json!({ key: format!("k{index}") }),
         });
         Just(items.collect::<Vec<_>>()).prop_shuffle()
     })
@@ -153,7 +153,7 @@ pub(super) fn document() -> impl Strategy<Value = Value> {
         0..5,
     );
     let finalizers = prop::collection::vec(prop::sample::select(vec!["a", "b", "c", "d"]), 0..4);
-    (ports, items("name", "image"), items("type", "status"), finalizers, 0..3_u8).prop_map(
+    (ports, keyed_items("name", "image"), keyed_items("type", "status"), finalizers, 0..3_u8).prop_map(
         |(ports, containers, conditions, finalizers, label)| {
             json!({"metadata": {"labels": {"a": label, "b": "x"}, "finalizers": finalizers},
                 "spec": {"ports": ports, "containers": containers, "strategy": {"type": label}},

@@ -1,0 +1,211 @@
+//! Released methods that were renamed or had tuple parameters. Each forwards to its successor.
+
+#[doc(hidden)]
+impl crate::probe::pending_reports::PendingReports {
+    pub fn write(&self, report: fairlead_proto::v1::PodReadiness) {
+        Self::record(self, report)
+    }
+    pub fn report_all(&self) {
+        Self::resend_all(self)
+    }
+    pub fn take(&self, limit: usize) -> Vec<fairlead_proto::v1::PodReadiness> {
+        Self::take_unsent(self, limit)
+    }
+}
+
+#[doc(hidden)]
+impl crate::sync::certificate::NodeCertificate {
+    pub fn doubt(&self) {
+        Self::request_rejoin(self)
+    }
+    pub fn learn(&self, servers: Vec<String>) {
+        Self::set_servers(self, servers)
+    }
+    pub fn ends_s(&self) -> u64 {
+        Self::expiry_seconds(self)
+    }
+}
+
+#[doc(hidden)]
+impl crate::reconcile::drift_reports::DriftReports {
+    pub fn note(&self, names: Vec<String>, count: u64) {
+        Self::record(self, names, count)
+    }
+    pub fn put_back(&self, report: fairlead_proto::v1::DriftReport) {
+        Self::requeue(self, report)
+    }
+}
+
+#[doc(hidden)]
+impl crate::kernel::linux::Iptables {
+    pub fn other(
+        names: &crate::plan::iptables::names::ChainNames,
+        namespace: Option<std::path::PathBuf>,
+    ) -> Option<Self> {
+        Self::find_other_flavor(names, namespace)
+    }
+}
+
+#[doc(hidden)]
+impl crate::kernel::linux::Ipvs {
+    pub fn is_here(&self) -> bool {
+        Self::is_installed(self)
+    }
+}
+
+#[doc(hidden)]
+impl<P: crate::plan::plane::Plane> crate::reconcile::Reconciler<P> {
+    pub fn watched(
+        self,
+        read_requests: tokio::sync::mpsc::Receiver<crate::reconcile::consistent_read::ReadRequest<P>>,
+        drift_reports: std::sync::Arc<crate::reconcile::drift_reports::DriftReports>,
+    ) -> Self {
+        Self::with_diagnostics(self, read_requests, drift_reports)
+    }
+    pub fn tells(self, status: std::sync::Arc<crate::reconcile::status::AgentStatus>) -> Self {
+        Self::with_status(self, status)
+    }
+    pub fn audit_every(self, interval: std::time::Duration) -> Self {
+        Self::with_check_interval(self, interval)
+    }
+}
+
+#[doc(hidden)]
+impl crate::view::shared::SharedView {
+    pub fn have(&self) -> (u64, Vec<u8>) {
+        Self::revision_and_digest(self)
+    }
+    pub fn fold(&self, parts: &[fairlead_proto::v1::NodeDelta]) -> Result<(), fairlead_proto::view::FoldError> {
+        Self::apply_update(self, parts)
+    }
+    pub fn announce(&self) -> u64 {
+        Self::publish(self)
+    }
+    pub fn subscribe_own(&self) -> tokio::sync::watch::Receiver<()> {
+        Self::subscribe_local(self)
+    }
+    pub fn look<T>(&self, read: impl FnOnce(&fairlead_proto::view::NodeView) -> T) -> T {
+        Self::with_view::<T>(self, read)
+    }
+}
+
+#[doc(hidden)]
+impl crate::reconcile::status::AgentStatus {
+    pub async fn turns(&self) -> bool {
+        Self::is_alive(self).await
+    }
+    pub fn line(&self) -> String {
+        Self::status_line(self)
+    }
+}
+
+#[doc(hidden)]
+impl crate::view::store::ViewStore {
+    pub fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
+        Self::write_snapshot(self, bytes)
+    }
+}
+
+#[doc(hidden)]
+impl crate::sync::SyncClient {
+    pub fn sharing(
+        self,
+        report: std::sync::Arc<crate::workload::report::WorkloadReporter>,
+        channel: tokio::sync::watch::Sender<Option<tonic::transport::Channel>>,
+    ) -> Self {
+        Self::with_workloads(self, report, channel)
+    }
+    pub fn tells(self, status: std::sync::Arc<crate::reconcile::status::AgentStatus>) -> Self {
+        Self::with_status(self, status)
+    }
+    pub fn book(&self) -> std::sync::Arc<crate::probe::pending_reports::PendingReports> {
+        Self::pod_reports(self)
+    }
+}
+
+#[doc(hidden)]
+impl<P: crate::plan::plane::Plane> crate::reconcile::consistent_read::ActiveReads<P> {
+    pub async fn asked(&mut self) -> crate::reconcile::consistent_read::ReadRequest<P> {
+        Self::next_request(self).await
+    }
+    pub fn executed(&mut self, ops: &[P::Op]) {
+        Self::record_executed(self, ops)
+    }
+    pub fn refused(&mut self) {
+        Self::invalidate_all(self)
+    }
+    pub fn answer(
+        &mut self,
+        request: crate::reconcile::consistent_read::ReadRequest<P>,
+        desired: Option<&crate::plan::compile::Desired<P>>,
+        revision: u64,
+    ) {
+        Self::respond(self, request, desired, revision)
+    }
+}
+
+#[doc(hidden)]
+impl crate::workload::desired::SourceState {
+    pub fn unread(now_ms: u64, is_explicit: bool) -> Self {
+        Self::pending(now_ms, is_explicit)
+    }
+    pub fn off() -> Self {
+        Self::disabled()
+    }
+    pub fn take(&mut self, result: Result<crate::workload::desired::SourceSnapshot, String>, now_ms: u64) {
+        Self::record_scan(self, result, now_ms)
+    }
+    pub fn is_awaited(&self) -> bool {
+        Self::is_pending(self)
+    }
+}
+
+#[doc(hidden)]
+impl crate::workload::desired::DesiredPods {
+    pub fn absent(
+        &self,
+        source: fairlead_proto::model::workload::Source,
+        origin: &str,
+    ) -> crate::workload::desired::AbsenceReason {
+        Self::absence_reason(self, source, origin)
+    }
+}
+
+#[doc(hidden)]
+impl crate::workload::spec::ShortForm {
+    pub fn named(name: String) -> Self {
+        Self::with_name(name)
+    }
+    pub fn form(self) -> Result<crate::workload::spec::WorkloadSpec, String> {
+        Self::into_spec(self)
+    }
+    pub fn take(&mut self, key: &str, value: &str) -> Result<(), String> {
+        Self::set_option(self, key, value)
+    }
+}
+
+#[doc(hidden)]
+impl crate::workload::local::LocalWorkload {
+    pub fn held(&self, run: &str) -> Option<&str> {
+        Self::not_ready_reason(self, run)
+    }
+}
+
+#[doc(hidden)]
+impl crate::workload::report::WorkloadReporter {
+    pub fn tell(&self, desired: &crate::workload::desired::DesiredPods, problems: Vec<String>) -> bool {
+        Self::update(self, desired, problems)
+    }
+    pub fn event(&self) -> Option<String> {
+        Self::pop_event(self)
+    }
+    pub fn put_back(&self, event: String) {
+        Self::requeue_event(self, event)
+    }
+    pub fn again(&self) {
+        Self::resend(self)
+    }
+    pub fn take(&self) -> Option<fairlead_proto::v1::WorkloadReport> {
+        Self::take_unsent(self)
+    }
+}

@@ -1,0 +1,194 @@
+//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//!
+//! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
+//! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
+#![allow(missing_docs, clippy::all)]
+
+pub(crate) mod adapters;
+mod methods;
+
+pub mod book {
+    pub use crate::probe::pending_reports::PendingReports as Book;
+}
+
+pub mod certificate {
+    pub use crate::sync::certificate::{CertificateError as NoCertificate, NodeCertificate as Certificate, renew};
+}
+
+pub mod dataplane {
+    pub use crate::diagnostics::queries::{DataplaneQueries as Dataplane, frontends};
+}
+
+pub mod drift {
+    pub use crate::reconcile::drift_reports::{DriftReports as Drifts, MAX_NAMES as NAMES};
+}
+
+pub mod health {
+    pub use crate::health::health_check_port as check;
+}
+
+pub mod inspect {
+    pub use crate::diagnostics::inspect::{Inspect, Inspector, PacketTraces as Ways};
+}
+
+pub mod kernel {
+    pub use crate::kernel::WatchCallback as Notice;
+
+    pub mod linux {
+        pub use crate::compat::adapters::is_switched_on;
+        pub use crate::kernel::linux::{
+            FlowTuple as Asked, SysctlStatus as Finding, lookup_reply_sources as answering,
+        };
+    }
+}
+
+pub mod privilege {
+    pub use crate::kernel::capabilities::{capabilities, has_capability as has, has_net_admin as may_program};
+}
+
+pub mod probe {
+    pub use crate::probe::ProbeController as Probes;
+}
+
+pub mod reach {
+    pub use crate::compat::adapters::answer;
+
+    pub mod dial {
+        pub use crate::diagnostics::connectivity::dial::run_all as all;
+        pub async fn resolve(
+            address: std::net::SocketAddr,
+            (name, kind): (&str, crate::diagnostics::connectivity::dns::Kind),
+            time_limit: std::time::Duration,
+        ) -> Result<crate::diagnostics::connectivity::dns::Reply, String> {
+            crate::diagnostics::connectivity::dial::query_dns(address, name, kind, time_limit).await
+        }
+    }
+
+    pub mod dns {
+        pub use crate::diagnostics::connectivity::dns::{Kind, PAYLOAD, Record, Reply, question, reply, reverse};
+    }
+
+    pub mod judge {
+        pub use crate::diagnostics::connectivity::evaluate::evaluate as judge;
+    }
+
+    pub mod plan {
+        pub use crate::diagnostics::connectivity::plan::{
+            Attempt, Expectation as Expect, Observation as Seen, Outcome, Responder as By, Task, plan,
+        };
+    }
+}
+
+pub mod reconcile {
+    pub use crate::kernel::DRIFT_CHECK_INTERVAL as AUDIT_EVERY;
+    pub use crate::reconcile::Reconciler as Reconcile;
+    pub use crate::reconcile::status::Progress;
+}
+
+pub mod shared {
+    pub use crate::view::shared::{ClusterFacts, PodChanges, SharedView as Shared};
+}
+
+pub mod standing {
+    pub use crate::reconcile::status::{AgentStatus as Standing, MAX_BUSY_TIME as LONGEST_WORK};
+}
+
+pub mod state {
+    pub use crate::view::store::{
+        SavedState as Loaded, StateError, ViewStore as Store, encode_snapshot as snapshot, is_in_use,
+    };
+}
+
+pub mod sync {
+    pub use crate::sync::{SyncClient as Sync, merge_servers as known};
+}
+
+pub mod tasks {
+    pub use crate::compat::adapters::Tasks;
+    pub use fairlead_proto::tasks::Ended;
+}
+
+pub mod witness {
+    pub use crate::reconcile::consistent_read::{
+        ActiveReads as Witnesses, DesiredSnapshot as Should, KernelReader as Reader, ReadError as Unread,
+        ReadRequest as Ask,
+    };
+}
+
+pub mod workload {
+    pub use crate::workload::{
+        LocalWorkloadsReceiver as Told, ScanResult as Reading, WorkloadContext as Links,
+        WorkloadController as Workloads,
+    };
+
+    pub mod container {
+        pub use crate::compat::adapters::workload;
+        pub use crate::workload::container::PortBinding as Published;
+    }
+
+    pub mod containers {
+        pub use crate::compat::adapters::run;
+    }
+
+    pub mod desired {
+        pub use crate::compat::adapters::desired;
+        pub use crate::workload::desired::{
+            AbsenceReason as Absent, DesiredPod as Wanted, DesiredPods as Desired, MAX_WORKLOADS as MOST,
+            SourceSnapshot as Found, SourceState as Word, SourceStates as Words, UNREADABLE_GRACE_MS as PATIENCE_MS,
+            UnitDetails as Details, UnitStatus as Unit, WorkloadState as State,
+        };
+    }
+
+    pub mod form {
+        pub use crate::workload::spec::{
+            MAX_WORKLOADS_PER_FILE as MOST_IN_FILE, Placement as Place, Port, SHORT_KIND, SHORT_VERSION,
+            ShortForm as Short, WorkloadSpec as Form, build_pod as place, one_line, parse_file as read,
+        };
+    }
+
+    pub mod hold {
+        pub use crate::workload::hold::{HoldContext as Holds, Transition as Turn};
+        pub async fn ask(
+            state_dir: &std::path::Path,
+            (transition, unit): (crate::workload::hold::Transition, &str),
+            timeout: std::time::Duration,
+        ) -> std::io::Result<String> {
+            crate::workload::hold::request_hold(state_dir, transition, unit, timeout).await
+        }
+    }
+
+    pub mod local {
+        pub use crate::workload::local::{LocalWorkload as Local, LocalWorkloads as Locals, local_workloads as locals};
+    }
+
+    pub mod reconcile {
+        pub use crate::workload::reconcile::PodOp as Op;
+        pub fn reconcile(
+            desired: &crate::workload::desired::DesiredPods,
+            current_pods: &std::collections::BTreeMap<fairlead_proto::view::NamespacedName, fairlead_proto::v1::Pod>,
+            (node, marked_uids): (&str, &std::collections::BTreeSet<String>),
+        ) -> crate::workload::reconcile::Plan {
+            crate::workload::reconcile::plan_writes(desired, current_pods, node, marked_uids)
+        }
+    }
+
+    pub mod report {
+        pub use crate::workload::report::{MAX_REPORTED_PROBLEMS as NAMED, WorkloadReporter as Report};
+    }
+
+    pub mod section {
+        pub use crate::workload::unit_section::{
+            Pairs, UnitProperties as Told, parse as read, state, to_workload as workload,
+        };
+    }
+
+    pub mod systemd {
+        pub use crate::workload::systemd::{
+            SERVICE_INTERFACE as SERVICE, SystemdError as Unread, UNIT_INTERFACE as UNIT, UnitListEntry as Listed,
+        };
+    }
+
+    pub mod units {
+        pub use crate::workload::units::PROBE_UNIT_PREFIX as PROBE;
+    }
+}

@@ -1,0 +1,478 @@
+//! Parses workload declarations: a Pod or the short form in a file, and key-value pairs in a unit's section or a
+//! container's labels. Each is converted to a Pod manifest and validated against Kubernetes' schema and rules.
+
+use crate::plan::Family;
+use fairlead_proto::convert;
+use fairlead_proto::manifest;
+use fairlead_proto::model::workload::{self, Source};
+use fairlead_proto::model::{DEFAULT_NAMESPACE, Invalid};
+use fairlead_proto::v1::{Object, Pod, PodIp, PodStatus, object};
+use serde::de::{Deserialize, Deserializer, Error as _};
+use serde_json::{Map, Value, json};
+use sha2::{Digest as _, Sha256};
+use std::net::IpAddr;
+
+/// The `apiVersion` of the short form, in which it is optional.
+pub const SHORT_VERSION: &str = "fairlead.io/v1";
+/// The `kind` of the short form.
+pub const SHORT_KIND: &str = "Workload";
+/// The name of the single container in a pod built from the short form.
+const CONTAINER_NAME: &str = "workload";
+/// The placeholder image of a workload that is not a container. Kubernetes requires an image.
+const PLACEHOLDER_IMAGE: &str = "host";
+/// Maximum number of workloads in one file.
+pub const MAX_WORKLOADS_PER_FILE: usize = 100;
+/// Maximum length of an error message, in bytes.
+const MAX_ERROR_BYTES: usize = 800;
+
+/// A workload as its source declares it. [`build_pod`] adds the node and the workload annotations.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct WorkloadSpec {
+    /// The pod's metadata and spec. The status has only the address, if one was declared.
+    pub pod: Pod,
+    /// The systemd unit whose state the workload follows.
+    pub unit: Option<String>,
+    /// The user that its `exec` probes run as.
+    pub user: Option<String>,
+    /// Whether it was declared in the short form, in which case errors use the short form's field names.
+    pub short: bool,
+    /// The only address family in which its ports are published on the node, if they are not published in both.
+    pub family: Option<Family>,
+}
+
+/// The short form of a workload declaration (`kind: Workload`).
+#[derive(Clone, Debug, Default, serde::Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase", default)]
+pub struct ShortForm {
+    api_version: String,
+    kind: String,
+    /// The pod's name, without the node suffix.
+    pub name: String,
+    /// The pod's namespace; empty means `default`.
+    pub namespace: String,
+    /// The pod's labels, validated with the pod. Defaults to `app: NAME`.
+    labels: Map<String, Value>,
+    /// The pod's annotations, validated with the pod.
+    annotations: Map<String, Value>,
+    /// The ports that the workload listens on.
+    #[serde(deserialize_with = "ports")]
+    pub ports: Vec<Port>,
+    /// The address that the workload listens on, if it is not the node's.
+    pub address: Option<IpAddr>,
+    /// The systemd unit whose state the workload follows.
+    pub systemd: Option<String>,
+    /// The user that its `exec` probes run as.
+    pub user: Option<String>,
+    /// A Kubernetes readiness probe.
+    readiness_probe: Option<Value>,
+    /// A Kubernetes startup probe.
+    startup_probe: Option<Value>,
+    /// How long existing connections continue after the pod starts terminating.
+    pub termination_grace_period_seconds: Option<i64>,
+    /// The image, if the workload is a container.
+    #[serde(skip)]
+    pub image: String,
+    /// The readiness probe in the compact syntax of units and labels, such as `http:/healthz`.
+    #[serde(skip)]
+    probe: String,
+}
+
+/// A port in the short form.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(deny_unknown_fields, rename_all = "camelCase", default)]
+pub struct Port {
+    /// The name by which a Service's `targetPort` can refer to the port.
+    pub name: String,
+    /// The port number that the workload listens on.
+    pub port: u16,
+    /// The host port at which a container's port is published; 0 if the workload listens on `port` directly.
+    #[serde(skip)]
+    pub published: u16,
+    /// The host address that it is published on, if the pod is registered at that address.
+    #[serde(skip)]
+    pub host_ip: Option<IpAddr>,
+    /// `TCP`, `UDP` or `SCTP`; empty means TCP.
+    pub protocol: String,
+}
+
+/// Deserializes a list of ports, each a number or an object.
+fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Error> {
+    let values = Vec::<Value>::deserialize(deserializer)?;
+    let port = |(index, value): (usize, Value)| match value {
+        Value::Number(number) => number
+            .as_u64()
+            .and_then(|number| u16::try_from(number).ok())
+            .map(|port| Port { port, ..Port::default() })
+            .ok_or_else(|| D::Error::custom(format!("ports[{index}]: {number} is not a port number"))),
+        object => serde_json::from_value(object).map_err(|error| D::Error::custom(format!("ports[{index}]: {error}"))),
+    };
+    values.into_iter().enumerate().map(port).collect()
+}
+
+impl ShortForm {
+    /// Creates a short form that has only a name.
+    #[must_use]
+    pub fn with_name(name: String) -> Self {
+        Self { name, ..Self::default() }
+    }
+
+    /// Converts the short form to a [`WorkloadSpec`].
+    ///
+    /// # Errors
+    /// Returns a one-line message if the declaration is invalid.
+    pub fn into_spec(mut self) -> Result<WorkloadSpec, String> {
+        if !matches!(self.api_version.as_str(), "" | SHORT_VERSION) {
+            return Err(format!("apiVersion: must be {SHORT_VERSION} for a {SHORT_KIND}, not {:?}", self.api_version));
+        }
+        if self.name.is_empty() {
+            return Err("name: Required value".to_owned());
+        }
+        if !self.probe.is_empty() {
+            let probe = parse_probe(&self.probe, self.ports.first().map(|port| port.port))?;
+            self.merge_probe(probe);
+        }
+        let pod = decode_pod(&self.manifest()).map_err(|problems| format_short_form_errors(&problems))?;
+        Ok(WorkloadSpec { pod, unit: self.systemd.map(unit_name), user: self.user, short: true, family: None })
+    }
+
+    fn manifest(&self) -> Value {
+        let port = |port: &Port| {
+            let mut map = Map::new();
+            map.insert("containerPort".into(), port.port.into());
+            if port.published != 0 {
+                map.insert("hostPort".into(), port.published.into());
+            }
+            if let Some(address) = port.host_ip {
+                map.insert("hostIP".into(), address.to_string().into());
+            }
+            for (key, value) in [("name", &port.name), ("protocol", &port.protocol)] {
+                if !value.is_empty() {
+                    map.insert(key.into(), value.as_str().into());
+                }
+            }
+            Value::Object(map)
+        };
+        let ports: Vec<Value> = self.ports.iter().map(port).collect();
+        let image = if self.image.is_empty() { PLACEHOLDER_IMAGE } else { &self.image };
+        let mut container = json!({"name": CONTAINER_NAME, "image": image, "ports": ports});
+        if let Some(probe) = &self.readiness_probe {
+            container["readinessProbe"] = probe.clone();
+        }
+        if let Some(probe) = &self.startup_probe {
+            container["startupProbe"] = probe.clone();
+        }
+        let labels = if self.labels.is_empty() { json!({"app": self.name}) } else { json!(self.labels) };
+        let (name, namespace, annotations) = (&self.name, &self.namespace, &self.annotations);
+        let mut pod = json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": name, "namespace": namespace, "labels": labels, "annotations": annotations},
+            "spec": {"containers": [container]},
+        });
+        if let Some(address) = self.address {
+            pod["status"] = json!({"podIP": address.to_string()});
+        }
+        if let Some(seconds) = self.termination_grace_period_seconds {
+            pod["spec"]["terminationGracePeriodSeconds"] = seconds.into();
+        }
+        pod
+    }
+
+    /// Applies one key-value pair from a unit's section or a container's labels. Case and hyphens in the key are
+    /// ignored.
+    ///
+    /// # Errors
+    /// Returns an error if the key is unknown or the value is invalid.
+    pub fn set_option(&mut self, key: &str, value: &str) -> Result<(), String> {
+        let value = value.trim();
+        let invalid = |expected: &str| format!("{key}={value} is invalid: expected {expected}");
+        match key.to_ascii_lowercase().replace('-', "").as_str() {
+            "name" => value.clone_into(&mut self.name),
+            "namespace" => value.clone_into(&mut self.namespace),
+            "label" | "labels" => {
+                for item in split_list(value) {
+                    let (label, value) = item.split_once('=').ok_or_else(|| invalid("NAME=VALUE …"))?;
+                    self.label(label, value);
+                }
+            }
+            "annotation" | "annotations" => {
+                let (annotation, value) = value.split_once('=').ok_or_else(|| invalid("NAME=VALUE"))?;
+                self.annotate(annotation, value);
+            }
+            "port" | "ports" => {
+                for item in split_list(value) {
+                    self.ports.push(parse_port(item).ok_or_else(|| invalid("[NAME=]NUMBER[/PROTOCOL] …"))?);
+                }
+            }
+            "address" => self.address = Some(value.parse().map_err(|_| invalid("an IP address"))?),
+            "user" => self.user = Some(value.to_owned()),
+            "grace" => {
+                self.termination_grace_period_seconds =
+                    Some(parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
+            }
+            "probe" => value.clone_into(&mut self.probe),
+            "probeperiod" => {
+                self.set_probe_field("periodSeconds", parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
+            }
+            "probetimeout" => {
+                self.set_probe_field("timeoutSeconds", parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
+            }
+            "probedelay" => self
+                .set_probe_field("initialDelaySeconds", parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?),
+            "probefailures" => {
+                self.set_probe_field("failureThreshold", parse_seconds(value).ok_or_else(|| invalid("a number"))?)
+            }
+            "probesuccesses" => {
+                self.set_probe_field("successThreshold", parse_seconds(value).ok_or_else(|| invalid("a number"))?)
+            }
+            _ => return Err(format!("{key} is not a known key; valid keys are {KNOWN_KEYS}")),
+        }
+        Ok(())
+    }
+
+    /// Adds a label.
+    pub fn label(&mut self, name: &str, value: &str) {
+        self.labels.insert(name.to_owned(), value.into());
+    }
+
+    /// Adds an annotation.
+    pub fn annotate(&mut self, name: &str, value: &str) {
+        self.annotations.insert(name.to_owned(), value.into());
+    }
+
+    fn merge_probe(&mut self, fields: Value) {
+        let probe = self.readiness_probe.get_or_insert_with(|| json!({}));
+        if let (Some(probe), Value::Object(fields)) = (probe.as_object_mut(), fields) {
+            probe.extend(fields);
+        }
+    }
+
+    fn set_probe_field(&mut self, field: &str, number: i64) {
+        self.merge_probe(json!({field: number}));
+    }
+}
+
+const EXPECTED_SECONDS: &str = "a number of seconds";
+const KNOWN_KEYS: &str = "Name, Namespace, Labels, Annotation, Port, Address, User, Grace, Probe, ProbePeriod, ProbeTimeout, \
+     ProbeDelay, ProbeFailures and ProbeSuccesses";
+
+/// Parses a number of seconds, written as `30` or `30s`, from 0 up to one day.
+fn parse_seconds(text: &str) -> Option<i64> {
+    text.strip_suffix('s').unwrap_or(text).parse().ok().filter(|seconds| (0..=86_400).contains(seconds))
+}
+
+/// Parses all workloads in a file. One invalid document invalidates the whole file.
+///
+/// # Errors
+/// Returns a one-line message if the file is empty or invalid, or has too many documents.
+pub fn parse_file(text: &str) -> Result<Vec<WorkloadSpec>, String> {
+    let documents = manifest::documents(text).map_err(|error| one_line(&error.to_string()))?;
+    if documents.is_empty() {
+        return Err("the file is empty: delete it to remove its workloads".to_owned());
+    }
+    if documents.len() > MAX_WORKLOADS_PER_FILE {
+        return Err(format!(
+            "the file has {} workloads; at most {MAX_WORKLOADS_PER_FILE} are allowed",
+            documents.len()
+        ));
+    }
+    let is_multi_document = documents.len() > 1;
+    let specs = documents.into_iter().enumerate().map(|(index, document)| {
+        let with_index =
+            |error: String| if is_multi_document { format!("document {}: {error}", index + 1) } else { error };
+        parse_document(document).map_err(with_index)
+    });
+    specs.collect()
+}
+
+fn parse_document(document: Value) -> Result<WorkloadSpec, String> {
+    let kind = document.get("kind").and_then(Value::as_str).unwrap_or_default().to_owned();
+    match kind.as_str() {
+        "Pod" => {
+            let user = document.pointer("/spec/securityContext/runAsUser").and_then(Value::as_u64);
+            let pod = decode_pod(&document).map_err(|problems| format_errors(&problems))?;
+            Ok(WorkloadSpec { pod, user: user.map(|id| id.to_string()), ..WorkloadSpec::default() })
+        }
+        SHORT_KIND => parse_short_form(document),
+        "" if document.get("metadata").is_none() => parse_short_form(document),
+        "" => Err("kind: Required value: Pod or Workload".to_owned()),
+        other => Err(format!("kind: {other} is not supported: use Pod or Workload")),
+    }
+}
+
+fn parse_short_form(document: Value) -> Result<WorkloadSpec, String> {
+    serde_json::from_value::<ShortForm>(document).map_err(|error| one_line(&error.to_string()))?.into_spec()
+}
+
+/// Decodes a Pod manifest. Rejects unknown fields and keeps only the addresses from the status. A pod with neither an
+/// address nor a published port gets `hostNetwork`, because Fairlead provides no pod network.
+fn decode_pod(document: &Value) -> Result<Pod, Vec<Invalid>> {
+    let decoded = manifest::decode(document)?;
+    if let Some(path) = decoded.unknown.first() {
+        return Err(vec![Invalid::invalid(path, "", "unknown field")]);
+    }
+    let Some(object::Kind::Pod(mut pod)) = decoded.object.kind else {
+        return Err(vec![Invalid::required("kind", "Pod")]);
+    };
+    let declared_status = pod.status.take().unwrap_or_default();
+    let primary_ip = Some(declared_status.pod_ip.clone()).filter(|ip| !ip.is_empty()).map(|ip| PodIp { ip });
+    let pod_ips =
+        if declared_status.pod_ips.is_empty() { primary_ip.into_iter().collect() } else { declared_status.pod_ips };
+    let spec = pod.spec.get_or_insert_default();
+    let is_published = spec.containers.iter().flat_map(|container| &container.ports).any(|port| port.host_port != 0);
+    spec.host_network |= pod_ips.is_empty() && !is_published;
+    pod.status = Some(PodStatus { pod_ip: declared_status.pod_ip, pod_ips, ..PodStatus::default() });
+    Ok(pod)
+}
+
+/// The node, source and run that identify a workload's pod.
+#[derive(Clone, Copy, Debug)]
+pub struct Placement<'a> {
+    /// The name of this node.
+    pub node: &'a str,
+    /// The source that declares the workload.
+    pub source: Source,
+    /// The name of the file, unit or container that declares the workload.
+    pub origin: &'a str,
+    /// The run ID; empty if the source has none.
+    pub run: &'a str,
+}
+
+/// Builds the pod to write for a workload: appends the node's name, adds the workload annotations, applies Kubernetes'
+/// defaults and validates the result.
+///
+/// # Errors
+/// Returns a one-line message if the pod is invalid.
+pub fn build_pod(workload_spec: &WorkloadSpec, placement: Placement<'_>) -> Result<Pod, String> {
+    let mut pod = workload_spec.pod.clone();
+    let metadata = pod.metadata.get_or_insert_default();
+    if metadata.name.is_empty() {
+        return Err("metadata.name: Required value".to_owned());
+    }
+    let identity = format!("{}/{}", metadata.namespace, metadata.name);
+    metadata.name = format!("{}-{}", metadata.name, placement.node);
+    if metadata.namespace.is_empty() {
+        DEFAULT_NAMESPACE.clone_into(&mut metadata.namespace);
+    }
+    metadata.uid.clear();
+    metadata.revision = 0;
+    let spec = pod.spec.get_or_insert_default();
+    if !spec.node_name.is_empty() && spec.node_name != placement.node {
+        return Err(format!(
+            "spec.nodeName: {:?} does not match this node's name, {:?}",
+            spec.node_name, placement.node
+        ));
+    }
+    placement.node.clone_into(&mut spec.node_name);
+    let mirror = digest(identity.as_bytes());
+    let workload_annotations = [
+        (workload::SOURCE, placement.source.name()),
+        (workload::ORIGIN, placement.origin),
+        (workload::MIRROR, mirror.as_str()),
+        (workload::RUN, placement.run),
+    ];
+    let annotations = &mut pod.metadata.get_or_insert_default().annotations;
+    workload::ANNOTATION_KEYS.iter().for_each(|key| drop(annotations.remove(*key)));
+    let non_empty = workload_annotations.into_iter().filter(|(_, value)| !value.is_empty());
+    annotations.extend(non_empty.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let mut object = Object::from(object::Kind::Pod(pod));
+    convert::default_object(&mut object);
+    // The hash has two parts. A change in the first (spec, status and run ID) replaces the pod; a change in the second
+    // (metadata) updates it. The run ID is included so that a restarted workload does not inherit its old readiness.
+    let rendered = manifest::canonical(manifest::render(&object));
+    let immutable = format!("{}{}{}", rendered["spec"], rendered["status"], placement.run);
+    let hash = format!("{}-{}", digest(immutable.as_bytes()), digest(rendered["metadata"].to_string().as_bytes()));
+    if let Some(metadata) = object.metadata_mut() {
+        metadata.annotations.insert(workload::HASH.to_owned(), hash);
+    }
+    let mut problems = convert::validate_create(&object);
+    problems.extend(convert::validate_new_pod_ips(&object, None));
+    let Some(object::Kind::Pod(pod)) = object.kind else {
+        return Err("the object is not a Pod".to_owned());
+    };
+    problems.extend(convert::probe::validate_startup_probes(&pod));
+    let rejection = workload::rejection_reason(&pod, placement.node);
+    if !problems.is_empty() {
+        return Err(if workload_spec.short { format_short_form_errors(&problems) } else { format_errors(&problems) });
+    }
+    rejection.map_or(Ok(pod), Err)
+}
+
+/// Returns 32 hexadecimal digits that identify `bytes`.
+#[must_use]
+pub fn digest(bytes: &[u8]) -> String {
+    data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)[..16])
+}
+
+/// Appends `.service` to a unit name that lacks it.
+fn unit_name(name: String) -> String {
+    if name.ends_with(".service") { name } else { format!("{name}.service") }
+}
+
+fn split_list(text: &str) -> impl Iterator<Item = &str> {
+    text.split([' ', '\t', ',']).filter(|item| !item.is_empty())
+}
+
+/// Parses `[NAME=]NUMBER[/PROTOCOL]`.
+fn parse_port(text: &str) -> Option<Port> {
+    let (name, rest) = text.split_once('=').unwrap_or(("", text));
+    let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
+    let port = number.parse().ok().filter(|number| *number != 0)?;
+    Some(Port { name: name.to_owned(), port, protocol: protocol.to_ascii_uppercase(), ..Port::default() })
+}
+
+/// Parses `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…` into a Kubernetes probe. The
+/// port defaults to `default_port`.
+fn parse_probe(value: &str, default_port: Option<u16>) -> Result<Value, String> {
+    const SYNTAX: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
+    let (handler, rest) = value.split_once(':').unwrap_or((value, ""));
+    let port = |text: &str| match text.parse::<u16>() {
+        _ if text.is_empty() => default_port
+            .map(Value::from)
+            .ok_or_else(|| format!("Probe={value}: no port is given; add one to the probe or set Port")),
+        Ok(number) => Ok(number.into()),
+        Err(_) => Ok(text.into()),
+    };
+    match handler {
+        "http" | "https" => {
+            let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            let path = if path.is_empty() { "/" } else { path };
+            Ok(json!({"httpGet": {"scheme": handler.to_ascii_uppercase(), "port": port(number)?, "path": path}}))
+        }
+        "tcp" => Ok(json!({"tcpSocket": {"port": port(rest)?}})),
+        "grpc" => {
+            let (number, service) = rest.split_once('/').unwrap_or((rest, ""));
+            Ok(json!({"grpc": {"port": port(number)?, "service": service}}))
+        }
+        "exec" if !rest.trim().is_empty() => {
+            let command = shlex::split(rest).ok_or_else(|| format!("Probe={value}: unterminated quote"))?;
+            Ok(json!({"exec": {"command": command}}))
+        }
+        _ => Err(format!("Probe={value} is invalid: expected {SYNTAX}")),
+    }
+}
+
+fn format_errors(problems: &[Invalid]) -> String {
+    one_line(&problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+}
+
+/// Formats validation errors with the short form's field names.
+fn format_short_form_errors(problems: &[Invalid]) -> String {
+    format_errors(problems)
+        .replace("spec.containers[0].", "")
+        .replace("containerPort", "port")
+        .replace("metadata.", "")
+        .replace("status.podIPs[0]", "address")
+}
+
+/// Collapses whitespace to single spaces and truncates the text to the limit for error messages.
+#[must_use]
+pub fn one_line(text: &str) -> String {
+    let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let end = (0..=MAX_ERROR_BYTES.min(line.len())).rev().find(|end| line.is_char_boundary(*end)).unwrap_or(0);
+    line.truncate(end);
+    line
+}
+
+#[cfg(test)]
+mod tests;

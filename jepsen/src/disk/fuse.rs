@@ -1,0 +1,355 @@
+//! The disk's FUSE interface (see `linux/fuse.h`). The kernel caches nothing, so lost data can never be read again:
+//! files are opened with `FOPEN_DIRECT_IO`, and entries and attributes have a TTL of zero.
+
+use super::state::State;
+use fuser::{
+    Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, RenameFlags,
+    ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite,
+    Request, TimeOrNow, WriteFlags,
+};
+use nix::fcntl::OFlag;
+use nix::sys::stat::{Mode, fchmod, futimens};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{Gid, Uid, fchown};
+use std::ffi::OsStr;
+use std::io;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+const TTL: Duration = Duration::ZERO;
+const GENERATION: Generation = Generation(0);
+/// Maximum name length to report if the backing file system's value is unusable.
+const DEFAULT_NAME_MAX: u32 = 255;
+
+/// The disk's [`State`], with a condition variable that delayed syncs wait on.
+pub struct SharedState {
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+impl SharedState {
+    /// Wraps `state` for sharing between threads.
+    #[must_use]
+    pub fn new(state: State) -> Self {
+        Self { state: Mutex::new(state), changed: Condvar::new() }
+    }
+
+    /// Locks the state, ignoring poisoning: a change and its undo record are made under one lock.
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wakes delayed syncs so that they recheck the faults and the number of power cuts.
+    pub fn wake(&self) {
+        self.changed.notify_all();
+    }
+
+    /// Syncs after a delay. The delay ends early if the fault is cleared, and the sync fails if power is lost
+    /// meanwhile.
+    fn delayed_sync(&self, inode: u64, delay: Duration, power_cuts: u64) -> io::Result<()> {
+        let keep_waiting = |state: &mut State| state.power_cuts == power_cuts && !state.faults.sync_delay.is_zero();
+        let waited = self.changed.wait_timeout_while(self.state(), delay, keep_waiting);
+        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        if state.power_cuts == power_cuts { state.sync(inode) } else { Err(nix::errno::Errno::EIO.into()) }
+    }
+}
+
+/// The [`Filesystem`] implementation.
+pub struct FuseFilesystem(pub Arc<SharedState>);
+
+/// The attributes that a `setattr` request changes.
+#[derive(Default)]
+struct AttributeChanges {
+    mode: Option<u32>,
+    owner: (Option<u32>, Option<u32>),
+    size: Option<u64>,
+    times: (Option<TimeOrNow>, Option<TimeOrNow>),
+}
+
+fn to_timespec(requested: Option<TimeOrNow>) -> TimeSpec {
+    match requested {
+        None => TimeSpec::UTIME_OMIT,
+        Some(TimeOrNow::Now) => TimeSpec::UTIME_NOW,
+        Some(TimeOrNow::SpecificTime(timestamp)) => since_epoch(timestamp),
+    }
+}
+
+fn since_epoch(timestamp: SystemTime) -> TimeSpec {
+    match timestamp.duration_since(UNIX_EPOCH) {
+        Ok(since) => TimeSpec::from_duration(since),
+        Err(before) => {
+            let before = before.duration();
+            let nanos = i64::from(before.subsec_nanos());
+            let seconds = i64::try_from(before.as_secs()).map_or(i64::MIN, |seconds| -seconds);
+            if nanos == 0 { TimeSpec::new(seconds, 0) } else { TimeSpec::new(seconds - 1, 1_000_000_000 - nanos) }
+        }
+    }
+}
+
+fn reply_empty(reply: ReplyEmpty, result: io::Result<()>) {
+    match result {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(error.into()),
+    }
+}
+
+fn reply_entry(reply: ReplyEntry, result: io::Result<FileAttr>) {
+    match result {
+        Ok(attributes) => reply.entry(&TTL, &attributes, GENERATION),
+        Err(error) => reply.error(error.into()),
+    }
+}
+
+impl FuseFilesystem {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state()
+    }
+
+    fn set_attributes(&self, inode: u64, changes: AttributeChanges) -> io::Result<FileAttr> {
+        let mut state = self.state();
+        if let Some(size) = changes.size {
+            state.truncate(inode, size)?;
+        }
+        let node = state.node_for_setattr(inode)?;
+        if let Some(mode) = changes.mode {
+            fchmod(&node.file, Mode::from_bits_truncate(mode))?;
+        }
+        if changes.owner != (None, None) {
+            fchown(&node.file, changes.owner.0.map(Uid::from_raw), changes.owner.1.map(Gid::from_raw))?;
+        }
+        if changes.times.0.is_some() || changes.times.1.is_some() {
+            futimens(&node.file, &to_timespec(changes.times.0), &to_timespec(changes.times.1))?;
+        }
+        state.attributes(inode)
+    }
+
+    /// Syncs an inode and passes the result to `respond`. A delayed sync runs on its own thread, so other requests
+    /// continue.
+    fn sync(&self, inode: u64, respond: impl FnOnce(io::Result<()>) + Send + 'static) {
+        let mut state = self.state();
+        state.counts.syncs += 1;
+        let (delay, power_cuts) = (state.faults.sync_delay, state.power_cuts);
+        if delay.is_zero() {
+            let result = state.sync(inode);
+            drop(state);
+            return respond(result);
+        }
+        drop(state);
+        let shared = self.0.clone();
+        let task = move || respond(shared.delayed_sync(inode, delay, power_cuts));
+        // If the thread cannot be spawned, the reply is dropped, which sends EIO to the kernel.
+        let _ = std::thread::Builder::new().name("sync".to_owned()).spawn(task);
+    }
+}
+
+impl Filesystem for FuseFilesystem {
+    fn lookup(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        reply_entry(reply, self.state().lookup(parent.0, name));
+    }
+
+    fn forget(&self, _request: &Request, ino: INodeNo, nlookup: u64) {
+        self.state().forget(ino.0, nlookup);
+    }
+
+    fn getattr(&self, _request: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        match self.state().attributes(ino.0) {
+            Ok(attributes) => reply.attr(&TTL, &attributes),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn setattr(
+        &self,
+        _request: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        _fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<fuser::BsdFileFlags>,
+        reply: ReplyAttr,
+    ) {
+        match self.set_attributes(ino.0, AttributeChanges { mode, owner: (uid, gid), size, times: (atime, mtime) }) {
+            Ok(attributes) => reply.attr(&TTL, &attributes),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn mkdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, mode: u32, _umask: u32, reply: ReplyEntry) {
+        reply_entry(reply, self.state().mkdir(parent.0, name, mode));
+    }
+
+    fn unlink(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        reply_empty(reply, self.state().unlink(parent.0, name));
+    }
+
+    fn rmdir(&self, _request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        reply_empty(reply, self.state().rmdir(parent.0, name));
+    }
+
+    fn rename(
+        &self,
+        _request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
+            return reply.error(Errno::EINVAL);
+        }
+        let replace = flags.is_empty();
+        reply_empty(reply, self.state().rename((parent.0, name), (newparent.0, newname), replace));
+    }
+
+    fn link(&self, _request: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        reply_entry(reply, self.state().link(ino.0, newparent.0, newname));
+    }
+
+    fn open(&self, _request: &Request, _ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
+    }
+
+    fn create(
+        &self,
+        _request: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _flags: i32,
+        reply: ReplyCreate,
+    ) {
+        match self.state().create(parent.0, name, mode) {
+            Ok(attributes) => {
+                reply.created(&TTL, &attributes, GENERATION, FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
+            }
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn read(
+        &self,
+        _request: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        match self.state().read(ino.0, offset, size as usize) {
+            Ok(bytes) => reply.data(&bytes),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn write(
+        &self,
+        _request: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        _write_flags: WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let flags = OFlag::from_bits_truncate(flags.0);
+        let position = if flags.contains(OFlag::O_APPEND) { None } else { Some(offset) };
+        let written = self.state().write(ino.0, position, data);
+        match written {
+            Ok(written) if flags.contains(OFlag::O_DSYNC) => self.sync(ino.0, move |synced| match synced {
+                Ok(()) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
+                Err(error) => reply.error(error.into()),
+            }),
+            Ok(written) => reply.written(u32::try_from(written).unwrap_or(u32::MAX)),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    /// Closing a file makes nothing durable. ENOSYS stops the kernel from sending further flush requests.
+    fn flush(&self, _request: &Request, _ino: INodeNo, _fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    /// Ignores `datasync`: the file's length is needed to read its content, so both forms persist everything.
+    fn fsync(&self, _request: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.sync(ino.0, move |result| reply_empty(reply, result));
+    }
+
+    fn fsyncdir(&self, _request: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
+        self.sync(ino.0, move |result| reply_empty(reply, result));
+    }
+
+    fn opendir(&self, _request: &Request, ino: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
+        match self.state().open_dir(ino.0) {
+            Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn readdir(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, mut reply: ReplyDirectory) {
+        match self.state().read_dir(fh.0, offset) {
+            Ok(entries) => {
+                for (entry, next) in entries.iter().zip(offset.saturating_add(1)..) {
+                    if reply.add(INodeNo(entry.number), next, entry.kind, &entry.name) {
+                        break;
+                    }
+                }
+                reply.ok();
+            }
+            Err(error) => reply.error(error.into()),
+        }
+    }
+
+    fn releasedir(&self, _request: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        self.state().close_dir(fh.0);
+        reply.ok();
+    }
+
+    fn statfs(&self, _request: &Request, _ino: INodeNo, reply: ReplyStatfs) {
+        let state = self.state();
+        let (stats, stashed_blocks) = match state.statfs() {
+            Ok(stats) => stats,
+            Err(error) => return reply.error(error.into()),
+        };
+        let free_blocks = |blocks: u64| if state.faults.full { 0 } else { blocks.saturating_add(stashed_blocks) };
+        let (free, available) = (free_blocks(stats.blocks_free()), free_blocks(stats.blocks_available()));
+        let (block, fragment) = (stats.block_size(), stats.fragment_size());
+        reply.statfs(
+            stats.blocks(),
+            free,
+            available,
+            stats.files(),
+            stats.files_free(),
+            u32::try_from(block).unwrap_or(4096),
+            u32::try_from(stats.name_max()).unwrap_or(DEFAULT_NAME_MAX),
+            u32::try_from(fragment).unwrap_or(4096),
+        );
+    }
+
+    fn fallocate(
+        &self,
+        _request: &Request,
+        ino: INodeNo,
+        _fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        reply_empty(reply, self.state().allocate(ino.0, offset, length, mode));
+    }
+}

@@ -1,0 +1,32 @@
+//! Checks that a program written against release 0.1.0 still compiles.
+//!
+//! The modules import every exported item by its released path, call every function with its released signature, and
+//! match every public struct and enum. The compiler does the checking. The types that are generated from the `.proto`
+//! files are checked through their descriptors in `cli/tests/it/compatibility.rs`.
+#![allow(unused, non_shorthand_field_patterns, clippy::all)]
+
+#[rustfmt::skip]
+mod agent;
+#[rustfmt::skip]
+mod jepsen;
+#[rustfmt::skip]
+mod proto;
+#[rustfmt::skip]
+mod server;
+
+use fairlead_server::dns::answer::{Query, answer};
+use fairlead_server::dns::zone::Zone;
+use fairlead_server::machine::State;
+use hickory_proto::op::ResponseCode;
+use hickory_proto::rr::RecordType;
+
+#[test]
+fn released_dns_api_answers_from_a_state() {
+    let zone = Zone::new("cluster.local", 5).unwrap();
+    let code = |name: &str| {
+        let query = Query { name: name.parse().unwrap(), kind: RecordType::TXT, turn: 0, server: None };
+        answer(&zone, &State::default(), &query).code
+    };
+    assert_eq!(code("dns-version.cluster.local."), ResponseCode::NoError);
+    assert_eq!(code("web.default.svc.cluster.local."), ResponseCode::NXDomain);
+}

@@ -1,0 +1,84 @@
+//! The registry of node streams on this server, through which nodes can be queried.
+//!
+//! Invariant: only a node's newest stream is registered, and every older stream has been notified that it was replaced.
+
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+
+/// Timeout for a node's response to a data plane query.
+const DATAPLANE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A data plane query and the channel for its response. The query is boxed because even an idle channel allocates 32
+/// slots.
+pub(super) type PendingQuery = (Box<DataplaneQuery>, oneshot::Sender<DataplaneAnswer>);
+
+/// The streams of the nodes connected to this server, by node name.
+#[derive(Default)]
+pub struct StreamRegistry(Mutex<BTreeMap<String, StreamHandle>>);
+
+struct StreamHandle {
+    queries: mpsc::Sender<PendingQuery>,
+    replaced: CancellationToken,
+}
+
+impl StreamRegistry {
+    /// Returns the names of the connected nodes.
+    #[must_use]
+    pub fn connected(&self) -> Vec<String> {
+        self.lock().keys().cloned().collect()
+    }
+
+    /// Queries a node for the rules in its kernel. Returns `None` if it is not connected to this server or does not
+    /// respond in time.
+    pub async fn query_dataplane(&self, node: &str, query: DataplaneQuery) -> Option<DataplaneAnswer> {
+        let queries = self.lock().get(node)?.queries.clone();
+        let (reply, response) = oneshot::channel();
+        queries.send((Box::new(query), reply)).await.ok()?;
+        tokio::time::timeout(DATAPLANE_TIMEOUT, response).await.ok()?.ok()
+    }
+
+    /// Registers a node's stream. Returns a token that is cancelled when a newer stream replaces it, and the receiver
+    /// for queries.
+    pub(super) fn register(&self, node: &str) -> (CancellationToken, mpsc::Receiver<PendingQuery>) {
+        let ((queries, receiver), replaced) = (mpsc::channel(4), CancellationToken::new());
+        let mut streams = self.lock();
+        if let Some(older) = streams.insert(node.to_owned(), StreamHandle { queries, replaced: replaced.clone() }) {
+            older.replaced.cancel();
+        }
+        (replaced, receiver)
+    }
+
+    /// Unregisters a stream unless it was replaced. `on_removed` runs under the lock, before another stream can
+    /// register.
+    pub(super) fn unregister(&self, node: &str, replaced: &CancellationToken, on_removed: impl FnOnce()) {
+        let mut streams = self.lock();
+        if !replaced.is_cancelled() {
+            streams.remove(node);
+            on_removed();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StreamHandle>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_stream_does_not_unregister_newer_one() {
+        let streams = StreamRegistry::default();
+        let (first, second) = (streams.register("n1").0, streams.register("n1").0);
+        streams.unregister("n1", &second, || ());
+        assert!(streams.connected().is_empty());
+        let _third = streams.register("n1");
+        streams.unregister("n1", &first, || panic!("a replaced stream must not remove the node"));
+        assert_eq!(streams.connected(), ["n1"]);
+    }
+}
