@@ -28,6 +28,7 @@ trap cleanup EXIT
 trap 'exit 130' INT TERM
 start() { "${inside[@]}" "$@" > "$work/$((${#pids[@]})).log" 2>&1 & pids+=($!); }
 stop_all() { for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done; for pid in "${pids[@]}"; do wait "$pid" 2>/dev/null || true; done; pids=(); }
+memory() { awk '/^VmRSS/ {rss = $2} /^RssAnon/ {printf "%.1f MiB anonymous, %.1f MiB RSS", $2 / 1024, rss / 1024}' "/proc/$1/status"; }
 wait_for() { for _ in $(seq 100); do "$@" > /dev/null 2>&1 && return 0; sleep 0.1; done; echo "bench: not up: $*" >&2; tail -n 5 "$work"/*.log >&2; return 1; }
 
 # A member of each, by its number.
@@ -126,7 +127,7 @@ for count in $sizes; do
     agent_pid=${pids[-1]}
     wait_for ip netns exec "$netns" "$fairlead" --insecure --server 127.0.0.1:7400 get node bench
     ip netns exec "$netns" "$load" endpoint --server 127.0.0.1:7400 --services "$count" --rounds 20 | sed "s/^/$mode /"
-    echo "$mode $(printf %6d "$count") services: the agent holds $(awk '/^VmRSS/ {printf "%.1f MiB", $2 / 1024}' "/proc/$agent_pid/status")"
+    echo "$mode $(printf %6d "$count") services: the agent holds $(memory "$agent_pid")"
     if [ "$mode" = iptables ]; then
       ip netns exec "$netns" iptables-save > "$work/rules"
       from=$(date +%s%N)
@@ -179,7 +180,7 @@ wait_for "$fairlead" --insecure --server 127.0.0.1:17400 get ns default
 stop_all
 
 echo "== a cluster in one server: memory, disk, and time from a start after kill -9 to the first read"
-held() { awk '/^VmRSS/ {printf "%.0f MiB", $2 / 1024}' "/proc/${pids[-1]}/status"; }
+held() { memory "${pids[-1]}"; }
 for counts in $filled; do
   services=${counts%:*} pods=${counts#*:}
   for what in fairlead etcd; do

@@ -7,8 +7,8 @@ cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 # The unit tests of Jepsen's disk mount a file system, which needs root.
 unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^disk::tests::/)'
-# Not tests: other tests start these two as subprocesses.
-targets=() skip=(--skip subprocess_serves_disk --skip mounts_and_waits) tier="all()"
+# Not tests: other tests start these as subprocesses.
+targets=() skip=(--skip subprocess_serves_disk --skip subprocess_appends_until_killed --skip mounts_and_waits) tier="all()"
 case ${1:-} in
   all) shift ;;
   unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests::) tier=$unit ;;
