@@ -6,6 +6,6 @@ export FUZZ_SECONDS="${1:?seconds for each target}"
 status=0
 for target in "fairlead-server --test fuzz" "fairlead-agent --test fuzz" "fairlead --bins client::fuzz"; do
   # shellcheck disable=SC2086 # words of a command
-  cargo test --locked --package $target -- --nocapture --test-threads 1 | grep -E '^(fuzz|test result|.*panicked)|law' || status=1
+  cargo test --locked --package $target -- --nocapture --test-threads 1 | grep -E '^(fuzz|test result|.*panicked)|property' || status=1
 done
 exit "$status"
