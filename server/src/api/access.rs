@@ -91,12 +91,13 @@ impl AccessService {
     /// sent.
     pub(super) fn audit_and_respond<T>(
         &self,
-        identity: (&Identity, &str),
+        identity: &Identity,
+        rpc: &str,
         target: &str,
         result: Result<T, Status>,
     ) -> Result<Response<T>, Status> {
         if let Some(audit) = &self.audit {
-            audit.record_outcome(identity, target, result.as_ref().map(|_| 0));
+            audit.record_outcome((identity, rpc), target, result.as_ref().map(|_| 0));
         }
         result.map(Response::new)
     }
@@ -233,7 +234,7 @@ impl access_server::Access for AccessService {
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
         let result = self.create_join_token(&id, &request).await;
         self.audit_and_respond(
-            (&identity, "CreateToken"),
+            &identity, "CreateToken",
             &format!("{} token {id}", truncate_for_log(&request.role)),
             result,
         )
@@ -262,7 +263,7 @@ impl access_server::Access for AccessService {
         let identity = caller(&request);
         let id = parse_token_id(&request.get_ref().id);
         let result = self.delete_token_record(id.map(token_key)).await;
-        self.audit_and_respond((&identity, "DeleteToken"), id.unwrap_or("?"), result.map(|()| DeleteTokenResponse {}))
+        self.audit_and_respond(&identity, "DeleteToken", id.unwrap_or("?"), result.map(|()| DeleteTokenResponse {}))
     }
 
     async fn issue_user(&self, request: Request<IssueUserRequest>) -> Result<Response<IssueUserResponse>, Status> {
@@ -270,7 +271,7 @@ impl access_server::Access for AccessService {
         let result = self.issue_user_certificate(request.get_ref()).await;
         let target =
             format!("user {:?} groups {:?}", truncate_for_log(&request.get_ref().name), request.get_ref().groups);
-        self.audit_and_respond((&identity, "IssueUser"), &target, result)
+        self.audit_and_respond(&identity, "IssueUser", &target, result)
     }
 
     async fn create_user_token(
@@ -281,7 +282,7 @@ impl access_server::Access for AccessService {
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
         let result = self.issue_user_token(&identity, &id, &request).await;
         self.audit_and_respond(
-            (&identity, "CreateUserToken"),
+            &identity, "CreateUserToken",
             &format!("{:?} token {id}", truncate_for_log(&request.name)),
             result,
         )
@@ -302,7 +303,7 @@ impl access_server::Access for AccessService {
         let id = parse_token_id(&request.get_ref().id);
         let result = self.delete_token_record(id.map(user_token_key)).await;
         self.audit_and_respond(
-            (&identity, "DeleteUserToken"),
+            &identity, "DeleteUserToken",
             id.unwrap_or("?"),
             result.map(|()| DeleteUserTokenResponse {}),
         )
@@ -318,7 +319,7 @@ impl access_server::Access for AccessService {
             truncate_for_log(&binding.namespace)
         );
         let result = self.bind_subject(&identity, &binding).await;
-        self.audit_and_respond((&identity, "Bind"), &target, result)
+        self.audit_and_respond(&identity, "Bind", &target, result)
     }
 
     async fn unbind(&self, request: Request<UnbindRequest>) -> Result<Response<UnbindResponse>, Status> {
@@ -336,7 +337,7 @@ impl access_server::Access for AccessService {
             Err(denied) => Err(denied),
         };
         let target = format!("{:?} in {:?}", truncate_for_log(&subject), truncate_for_log(&namespace));
-        self.audit_and_respond((&identity, "Unbind"), &target, result.map(|()| UnbindResponse {}))
+        self.audit_and_respond(&identity, "Unbind", &target, result.map(|()| UnbindResponse {}))
     }
 
     async fn list_bindings(
@@ -392,7 +393,7 @@ impl access_server::Access for AccessService {
     ) -> Result<Response<RotateAuthorityResponse>, Status> {
         let identity = caller(&request);
         let result = self.rotate(&request.get_ref().purpose).await;
-        self.audit_and_respond((&identity, "RotateAuthority"), truncate_for_log(&request.get_ref().purpose), result)
+        self.audit_and_respond(&identity, "RotateAuthority", truncate_for_log(&request.get_ref().purpose), result)
     }
 
     async fn retire_authority(
@@ -402,7 +403,7 @@ impl access_server::Access for AccessService {
         let identity = caller(&request);
         let result = self.retire(request.get_ref(), &caller_issuer(&request)).await;
         let target = format!("{} {}", truncate_for_log(&request.get_ref().purpose), request.get_ref().generation);
-        self.audit_and_respond((&identity, "RetireAuthority"), &target, result)
+        self.audit_and_respond(&identity, "RetireAuthority", &target, result)
     }
 }
 

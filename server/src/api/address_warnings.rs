@@ -7,8 +7,8 @@ use fairlead_proto::v1::{Kind, Object, Service};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Returns address conflict warnings for a Service that was just written. `may_see` returns whether the caller may read
-/// a namespace; Services in namespaces that it cannot read are not named.
+/// Returns address conflict warnings for a Service that was just written. `can_read_namespace` returns whether the
+/// caller may read a namespace; Services in namespaces that it cannot read are not named.
 pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(service) = written.as_service() else { return Vec::new() };
     let key = written.key();

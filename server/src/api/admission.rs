@@ -485,7 +485,7 @@ mod tests {
             Object::from(Service { status: Some(status), ..Service::default() })
         };
         let ranges: [IpNet; 1] = ["198.51.100.0/24".parse().unwrap()];
-        let check = |address: &str, live: Option<&str>, (status_only, balancers): (bool, bool)| {
+        let check = |address: &str, live: Option<&str>, status_only: bool, balancers: bool| {
             let put = Put { object: Some(service(address).into()), status_only, ..Put::default() };
             check_external_addresses(
                 &put,
@@ -494,11 +494,11 @@ mod tests {
             )
             .is_ok()
         };
-        assert!(!check("10.0.0.1", None, (false, false)), "a namespace editor must not be able to intercept traffic");
-        assert!(!check("10.0.0.1", Some("10.0.0.2"), (true, false)));
-        assert!(check("10.0.0.1", Some("10.0.0.1"), (true, false)), "existing addresses stay allowed");
-        assert!(check("10.0.0.1", Some("10.0.0.2"), (false, false)), "a normal update does not change the status");
-        assert!(check("198.51.100.7", None, (false, false)) && check("", None, (false, false)));
-        assert!(check("10.0.0.1", None, (false, true)) && check("10.0.0.1", Some("10.0.0.2"), (true, true)));
+        assert!(!check("10.0.0.1", None, false, false), "a namespace editor must not be able to intercept traffic");
+        assert!(!check("10.0.0.1", Some("10.0.0.2"), true, false));
+        assert!(check("10.0.0.1", Some("10.0.0.1"), true, false), "existing addresses stay allowed");
+        assert!(check("10.0.0.1", Some("10.0.0.2"), false, false), "a normal update does not change the status");
+        assert!(check("198.51.100.7", None, false, false) && check("", None, false, false));
+        assert!(check("10.0.0.1", None, false, true) && check("10.0.0.1", Some("10.0.0.2"), true, true));
     }
 }

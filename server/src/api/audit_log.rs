@@ -41,7 +41,7 @@ pub struct Record<'a> {
     pub time: String,
     /// The caller's identity.
     pub identity: Identity,
-    /// The RPC name, as `Service/Method`.
+    /// The RPC's method name, such as `Apply`.
     pub rpc: &'a str,
     /// The object that the request targets, such as `services/default/web`.
     pub object: &'a str,

@@ -74,7 +74,7 @@ impl bootstrap_server::Bootstrap for AccessService {
             truncate_for_log(&request.token_id)
         );
         match self.issue_enrollment(&request).await {
-            Ok(response) => self.audit_and_respond((&identity, "Enroll"), &about, Ok(response)),
+            Ok(response) => self.audit_and_respond(&identity, "Enroll", &about, Ok(response)),
             // Failures are not audited: any caller can attempt to enroll, and could push other records out of the audit
             // log.
             Err(error) => {

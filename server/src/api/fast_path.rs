@@ -125,7 +125,7 @@ impl ObjectsService {
             identity,
             "Apply",
             &admitted.object.key(),
-            pin!(self.merge_and_write(&admitted, (identity, &options))),
+            pin!(self.merge_and_write(&admitted, identity, &options)),
         )
         .await
     }

@@ -27,24 +27,28 @@ impl MembersService {
     /// Applies a membership change and records the result in the audit log.
     async fn apply_change(
         &self,
-        caller_and_rpc: (&Identity, &str),
-        (name, change): (&str, Change),
+        identity: &Identity,
+        rpc: &str,
+        name: &str,
+        change: Change,
     ) -> Result<ManageResponse, Status> {
         let is_undo = matches!(&change, Change::Drain(drain) if drain.undo);
         let target = format!("member {name:?}{}", if is_undo { ", undone" } else { "" });
         let result = self.consensus.manage(change).await.map_err(|error| manage_error_status(&error));
         if let Some(audit) = &self.audit {
-            audit.record_outcome(caller_and_rpc, &target, result.as_ref().map(|_| 0));
+            audit.record_outcome((identity, rpc), &target, result.as_ref().map(|_| 0));
         }
         result
     }
 
     async fn change_member(
         &self,
-        caller_and_rpc: (&Identity, &str),
-        named_change: (&str, Change),
+        identity: &Identity,
+        rpc: &str,
+        name: &str,
+        change: Change,
     ) -> Result<Response<MemberChanged>, Status> {
-        let response = self.apply_change(caller_and_rpc, named_change).await?;
+        let response = self.apply_change(identity, rpc, name, change).await?;
         Ok(Response::new(response.changed.unwrap_or_default()))
     }
 }
@@ -60,7 +64,7 @@ impl members_server::Members for MembersService {
             return Err(Status::permission_denied(format!("{identity} is not allowed to join as {:?}", join.name)));
         }
         let name = join.name.clone();
-        let response = self.apply_change((&identity, "Join"), (&name, Change::Join(join))).await?;
+        let response = self.apply_change(&identity, "Join", &name, Change::Join(join)).await?;
         response
             .joined
             .map(Response::new)
@@ -69,22 +73,22 @@ impl members_server::Members for MembersService {
 
     async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<MemberChanged>, Status> {
         let (identity, promote) = (caller(&request), request.into_inner());
-        self.change_member((&identity, "Promote"), (&promote.name.clone(), Change::Promote(promote))).await
+        self.change_member(&identity, "Promote", &promote.name.clone(), Change::Promote(promote)).await
     }
 
     async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<MemberChanged>, Status> {
         let (identity, remove) = (caller(&request), request.into_inner());
-        self.change_member((&identity, "Remove"), (&remove.name.clone(), Change::Remove(remove))).await
+        self.change_member(&identity, "Remove", &remove.name.clone(), Change::Remove(remove)).await
     }
 
     async fn drain(&self, request: Request<DrainRequest>) -> Result<Response<MemberChanged>, Status> {
         let (identity, drain) = (caller(&request), request.into_inner());
-        self.change_member((&identity, "Drain"), (&drain.name.clone(), Change::Drain(drain))).await
+        self.change_member(&identity, "Drain", &drain.name.clone(), Change::Drain(drain)).await
     }
 
     async fn transfer_leader(&self, request: Request<TransferRequest>) -> Result<Response<MemberChanged>, Status> {
         let (identity, transfer) = (caller(&request), request.into_inner());
-        self.change_member((&identity, "TransferLeader"), (&transfer.name.clone(), Change::Transfer(transfer))).await
+        self.change_member(&identity, "TransferLeader", &transfer.name.clone(), Change::Transfer(transfer)).await
     }
 }
 

@@ -47,9 +47,6 @@ const MERGE_ATTEMPTS: u32 = 16;
 /// How long a request waits for a revision that this server has not reached yet, as in Kubernetes.
 const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The caller and the options of a write.
-type WriteContext<'a> = (&'a Identity, &'a WriteOptions);
-
 /// Implements the `Objects` gRPC service.
 #[derive(Clone)]
 pub struct ObjectsService {
@@ -172,7 +169,7 @@ impl ObjectsService {
         ExternalAddressPolicy { ranges: &self.external_ips, balancers: can_write_cluster_wide }
     }
 
-    async fn write(&self, (identity, options): WriteContext<'_>, command: command::Kind) -> Result<Outcome, Status> {
+    async fn write(&self, identity: &Identity, options: &WriteOptions, command: command::Kind) -> Result<Outcome, Status> {
         if is_service_write(&command) {
             self.gate.pass().await;
         }
@@ -243,9 +240,9 @@ impl ObjectsService {
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
-    async fn put(&self, context: WriteContext<'_>, put: Put, live: Option<&Object>) -> Result<Outcome, Status> {
-        admission::check_external_addresses(&put, live, self.address_policy(context.0)).map_err(admission_failed)?;
-        self.write(context, command::Kind::Put(put)).await
+    async fn put(&self, identity: &Identity, options: &WriteOptions, put: Put, live: Option<&Object>) -> Result<Outcome, Status> {
+        admission::check_external_addresses(&put, live, self.address_policy(identity)).map_err(admission_failed)?;
+        self.write(identity, options, command::Kind::Put(put)).await
     }
 
     /// Waits for a permit to build a list. Lists can render thousands of objects, so only a few run concurrently.
@@ -283,7 +280,7 @@ impl ObjectsService {
     ) -> Result<EncodedObjectResponse, Status> {
         let operation = pin!(async {
             let put = admission::create(admitted, random_values()).map_err(admission_failed)?;
-            let outcome = self.put((identity, options), put, None).await?;
+            let outcome = self.put(identity, options, put, None).await?;
             self.write_response(outcome, admitted, identity)
         });
         self.authorize_and_audit(identity, "Create", &admitted.object.key(), operation).await
@@ -300,13 +297,13 @@ impl ObjectsService {
         options: &WriteOptions,
     ) -> Result<EncodedObjectResponse, Status> {
         let operation = pin!(async {
-            if let Some(outcome) = self.try_update_from_local_state(admitted, (identity, options)).await? {
+            if let Some(outcome) = self.try_update_from_local_state(admitted, identity, options).await? {
                 return self.write_response(outcome, admitted, identity);
             }
             let snapshot = self.read().await?;
             let live = Self::live_object(&snapshot, &admitted.object.key(), 0)?;
             let put = admission::update(admitted, &live, options.status).map_err(admission_failed)?;
-            let outcome = self.put((identity, options), put, Some(&live)).await?;
+            let outcome = self.put(identity, options, put, Some(&live)).await?;
             self.write_response(outcome, admitted, identity)
         });
         self.authorize_and_audit(identity, "Update", &admitted.object.key(), operation).await
@@ -331,7 +328,7 @@ impl ObjectsService {
             grace_period_seconds: request.grace_period_seconds,
         };
         let operation = pin!(async {
-            let outcome = self.write((identity, &options), command::Kind::Delete(delete)).await?;
+            let outcome = self.write(identity, &options, command::Kind::Delete(delete)).await?;
             let result = EncodedObjectResponse::from_outcome(outcome, Vec::new());
             let already_deleted = result.as_ref().is_err_and(|error| error.code() == Code::NotFound) && !conditional;
             let last_version = if already_deleted {
@@ -354,9 +351,9 @@ impl ObjectsService {
     async fn try_update_from_local_state(
         &self,
         admitted: &Admitted,
-        context: WriteContext<'_>,
+        identity: &Identity,
+        options: &WriteOptions,
     ) -> Result<Option<Outcome>, Status> {
-        let options = context.1;
         let Some(live) = self.consensus.local_snapshot().state.get(&admitted.object.key()) else {
             return Ok(None);
         };
@@ -367,11 +364,11 @@ impl ObjectsService {
         let Ok(mut put) = admission::update(admitted, &live, options.status) else {
             return Ok(None);
         };
-        if admission::check_external_addresses(&put, Some(&live), self.address_policy(context.0)).is_err() {
+        if admission::check_external_addresses(&put, Some(&live), self.address_policy(identity)).is_err() {
             return Ok(None);
         }
         put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
-        let outcome = self.write(context, command::Kind::Put(put)).await?;
+        let outcome = self.write(identity, options, command::Kind::Put(put)).await?;
         let was_stale = outcome.rejection.as_ref().is_some_and(|rejection| {
             use fairlead_proto::internal::v1::rejection::Code;
             matches!(rejection.code(), Code::Conflict | Code::NotFound)
@@ -403,9 +400,9 @@ impl ObjectsService {
     pub(super) async fn merge_and_write(
         &self,
         admitted: &Admitted,
-        context: WriteContext<'_>,
+        identity: &Identity,
+        options: &WriteOptions,
     ) -> Result<EncodedObjectResponse, Status> {
-        let options = context.1;
         let key = admitted.object.key();
         let conditional = admitted.object.metadata().revision != 0;
         let mut snapshot = self.consensus.local_snapshot();
@@ -413,7 +410,7 @@ impl ObjectsService {
             let live = snapshot.state.get(&key);
             let checked =
                 admission::apply(admitted, live.as_deref(), random_values(), options.status).and_then(|merged| {
-                    admission::check_external_addresses(&merged.0, live.as_deref(), self.address_policy(context.0))?;
+                    admission::check_external_addresses(&merged.0, live.as_deref(), self.address_policy(identity))?;
                     Ok(merged)
                 });
             let (put, effect) = match checked {
@@ -425,7 +422,7 @@ impl ObjectsService {
                 }
                 Err(reason) => return Err(admission_failed(reason)),
             };
-            let outcome = self.write(context, command::Kind::Put(put)).await?;
+            let outcome = self.write(identity, options, command::Kind::Put(put)).await?;
             let raced = outcome.rejection.as_ref().is_some_and(|rejection| {
                 use fairlead_proto::internal::v1::rejection::Code;
                 match rejection.code() {
@@ -436,7 +433,7 @@ impl ObjectsService {
                 }
             });
             if !raced || attempt + 1 == MERGE_ATTEMPTS {
-                return self.write_response(outcome, admitted, context.0);
+                return self.write_response(outcome, admitted, identity);
             }
             snapshot = self.read().await?;
         }

@@ -1,7 +1,7 @@
 //! The `Workloads` gRPC service, through which an agent writes objects for its own node.
 //!
-//! A node has no role. It may only write Pods that are bound to it and carry its workload [`WorkloadAnnotations`], and record Events
-//! about itself.
+//! A node has no role. It may only write Pods that are bound to it and carry its [`WorkloadAnnotations`], and record
+//! Events about itself.
 
 use crate::api::admission::{self, Admitted, RandomValues};
 use crate::api::audit_log::Audit;
@@ -88,7 +88,7 @@ impl WorkloadsService {
             return outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?);
         }
         let key = admitted.object.key();
-        if let Some(live) = self.get_local(&key).filter(|live| check_ownership(live, (&node, &uid)).is_ok()) {
+        if let Some(live) = self.get_local(&key).filter(|live| check_ownership(live, &node, &uid).is_ok()) {
             let outcome = self.propose(&node, update_command(&admitted, &live)?).await?;
             let was_stale = outcome.rejection.as_ref().is_some_and(|rejected| {
                 matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound)
@@ -98,7 +98,7 @@ impl WorkloadsService {
             }
         }
         let live = self.get_latest(&key).await?;
-        check_ownership(&live, (&node, &uid))?;
+        check_ownership(&live, &node, &uid)?;
         outcome_to_response(self.propose(&node, update_command(&admitted, &live)?).await?)
     }
 
@@ -107,11 +107,10 @@ impl WorkloadsService {
         if request.uid.is_empty() {
             return Err(status::bad_request("the pod's UID is required to delete it"));
         }
-        let owner = (request.node.as_str(), request.uid.as_str());
         // The local copy proves ownership only if it has the UID that the delete command requires. Otherwise check the
         // latest state.
-        if self.get_local(&key).is_none_or(|live| check_ownership(&live, owner).is_err()) {
-            check_ownership(&*self.get_latest(&key).await?, owner)?;
+        if self.get_local(&key).is_none_or(|live| check_ownership(&live, &request.node, &request.uid).is_err()) {
+            check_ownership(&*self.get_latest(&key).await?, &request.node, &request.uid)?;
         }
         let delete = Delete {
             key: Some(key.to_wire()),
@@ -203,7 +202,7 @@ fn check_node_identity(identity: &Identity, node: &str) -> Result<(), Status> {
 }
 
 /// Checks that the Pod is one of the node's workloads and has the expected UID.
-fn check_ownership(live: &Object, (node, uid): (&str, &str)) -> Result<(), Status> {
+fn check_ownership(live: &Object, node: &str, uid: &str) -> Result<(), Status> {
     let key = live.key();
     if live.as_pod().and_then(|pod| WorkloadAnnotations::from_pod(pod, node)).is_none() {
         return Err(forbidden(format!("{key} is not a workload of node {node:?}")));

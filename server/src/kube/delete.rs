@@ -85,18 +85,18 @@ impl RestApi {
 fn build_delete_request(context: &WriteRequest<'_>, key: &Key, options: &Value) -> Result<DeleteRequest, Failure> {
     let type_error =
         |field: &str, expected: &str| Failure::bad_request(format!("DeleteOptions: {field} must be {expected}"));
-    let lookup = |pointer: &str| options.pointer(pointer).filter(|lookup| !lookup.is_null());
+    let lookup = |pointer: &str| options.pointer(pointer).filter(|value| !value.is_null());
     // Reject malformed options instead of ignoring them: dropping a precondition would change what gets deleted.
     let string_at = |pointer: &str| match lookup(pointer) {
         None => Ok(String::new()),
-        Some(Value::String(string_at)) => Ok(string_at.clone()),
+        Some(Value::String(text)) => Ok(text.clone()),
         Some(_) => Err(type_error(pointer, "a string")),
     };
     let is_object_or_null = options.is_object() || options.is_null();
     if !is_object_or_null || !["", "DeleteOptions"].contains(&string_at("/kind")?.as_str()) {
         return Err(type_error("the body", "an object of kind DeleteOptions"));
     }
-    if lookup("/preconditions").is_some_and(|lookup| !lookup.is_object()) {
+    if lookup("/preconditions").is_some_and(|value| !value.is_object()) {
         return Err(type_error("/preconditions", "an object"));
     }
     let grace = match lookup("/gracePeriodSeconds") {

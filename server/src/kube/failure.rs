@@ -207,8 +207,8 @@ fn status_cause(problem: &FieldProblem) -> Value {
 #[must_use]
 pub fn not_found(resource: &kinds::Kind, name: &str) -> Failure {
     let (group, plural) = (resource.group, resource.plural);
-    let message = format!("{} {name:?} not found", qualified_name((group, plural)));
-    with_object_details((group, plural), name, Failure::new(404, "NotFound", message))
+    let message = format!("{} {name:?} not found", qualified_name(group, plural));
+    with_object_details(group, plural, name, Failure::new(404, "NotFound", message))
 }
 
 /// Describes a denied action in the wording of apiserver's `forbiddenMessage`. `location` is the API group and
@@ -224,18 +224,19 @@ pub fn forbidden_message(identity: &Identity, verb: &str, resource: &str, locati
 /// Creates a 403 failure. `resource` is the API group and plural; `name` is empty for a collection.
 #[must_use]
 pub fn forbidden(resource: (&str, &str), name: &str, reason: &str) -> Failure {
+    let (group, plural) = resource;
     let quoted_name = if name.is_empty() { String::new() } else { format!(" {name:?}") };
-    let message = format!("{}{quoted_name} is forbidden: {reason}", qualified_name(resource));
-    with_object_details(resource, name, Failure::new(403, "Forbidden", message))
+    let message = format!("{}{quoted_name} is forbidden: {reason}", qualified_name(group, plural));
+    with_object_details(group, plural, name, Failure::new(403, "Forbidden", message))
 }
 
 /// Returns a resource's group-qualified name, such as `endpointslices.discovery.k8s.io`.
-fn qualified_name((group, plural): (&str, &str)) -> String {
+fn qualified_name(group: &str, plural: &str) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
 
 /// Adds the affected object's name, group and resource to the details of `failure`.
-fn with_object_details((group, plural): (&str, &str), name: &str, mut failure: Failure) -> Failure {
+fn with_object_details(group: &str, plural: &str, name: &str, mut failure: Failure) -> Failure {
     for (field, value) in [("name", name), ("group", group), ("kind", plural)] {
         if !value.is_empty() {
             failure.details.insert(field.into(), value.into());

@@ -3,9 +3,12 @@
 //! implemented in `api`.
 //!
 //! A request is parsed (`request`), its effective identity is resolved (`impersonate`), and it is dispatched to `read`,
-//! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`]. The supporting modules are
-//! pure: `view` (maps resources to stored objects), `table`, `accept`, `patch`, `fields` (server-side apply),
-//! `openapi`, `discovery` and `protobuf`.
+//! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`] or a [`Failure`]. `body` decodes
+//! request bodies, `view` maps resources to stored objects, `leases` and `service_cidrs` synthesize the resources that
+//! are not stored, `derived` handles writes to derived objects, and `render_cache` shares serialized objects.
+//!
+//! Content negotiation, tables, patches, server-side apply, OpenAPI, discovery and protobuf decoding are implemented in
+//! the [`fairlead_kube`] crate.
 
 pub mod body;
 pub mod failure;

@@ -234,7 +234,7 @@ impl ViewSelector {
         Ok(Self { bases: Vec::new(), ..Self::parse(View::Slices, "", selectors)? })
     }
 
-    /// Restricts the selection to objects written after `revision` (see [`crate::api::history::since`]).
+    /// Restricts the selection to objects written after `revision` (see [`crate::api::history::hidden_through`]).
     pub fn set_since(&mut self, revision: u64) {
         self.bases.iter_mut().for_each(|selection| selection.since = revision);
     }
