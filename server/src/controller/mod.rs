@@ -1,7 +1,8 @@
-//! Controllers that run only on the leader.
+//! Background controllers that keep the replicated state up to date.
 //!
-//! They expire node leases, check that the members' states are consistent, raise the machine version, delete old Events
-//! and maintain the `kubernetes` Service.
+//! On the leader, they expire node leases, check that the members' states are consistent, raise the machine version,
+//! delete old Events and maintain the `kubernetes` Service. Only [`overlaps`] runs on every member, because it inspects
+//! the member's own host.
 
 pub mod apiservers;
 pub mod consistency_check;

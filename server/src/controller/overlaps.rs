@@ -103,7 +103,8 @@ fn log(found: &Result<Vec<HostNetwork>, String>, service_cidr: &str) {
     }
 }
 
-/// Returns once the state has these overlaps, which may need a leader and a higher machine version.
+/// Proposes `overlaps` until the replicated state contains them. This may wait for a leader and for a higher machine
+/// version.
 async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
     let id = consensus.status().id;
     let is_stored = |state: &State| state.member(id).map_or(overlaps.is_empty(), |member| member.overlaps == overlaps);
@@ -120,7 +121,8 @@ async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
     }
 }
 
-/// Never returns if Raft stops first: another task reports that and stops the server.
+/// Waits until the local state satisfies `predicate`. Never returns if Raft stops first: another task reports that and
+/// stops the server.
 async fn wait_for(consensus: &Consensus, predicate: impl Fn(&State) -> bool) {
     let stopped = consensus.subscribe().wait_for(|snapshot| predicate(&snapshot.state)).await.is_err();
     if stopped {

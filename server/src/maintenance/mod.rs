@@ -1,4 +1,5 @@
-//! Storage maintenance that runs on every member: quota and disk space checks, and scheduled [`backups`].
+//! Maintenance tasks that run on every member: scheduled [`backups`], renewal of its [`certificates`], and [`quota`]
+//! and disk space checks.
 
 pub mod backups;
 pub mod certificates;

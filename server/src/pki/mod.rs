@@ -1,4 +1,4 @@
-//! The cluster's CAs, each member's certificates, and caller identities.
+//! The cluster's CAs, each member's certificate files, and caller identities.
 //!
 //! There are two CAs, so that no node or user certificate is accepted on the peer port. The `peer` CA secures traffic
 //! between members. The `client` CA signs the certificates of nodes, users and the servers' client-facing ports. Both

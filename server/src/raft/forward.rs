@@ -296,7 +296,8 @@ fn encode_decision(id: u64, result: Result<(Outcome, u64), ProposeError>) -> Dec
 /// Serves a forwarding stream on the leader: proposes each entry and streams back the decisions.
 pub(crate) fn serve_stream(
     service: &PeerService,
-    (caller, requests): (Identity, Streaming<ForwardRequest>),
+caller: Identity,
+requests: Streaming<ForwardRequest>,
 ) -> impl Stream<Item = Result<ForwardResponse, Status>> + use<> {
     let (response_tx, responses) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
     tokio::spawn(receive_proposals(service.clone(), caller, requests, response_tx));
@@ -386,8 +387,8 @@ mod tests {
         let (_queue, queue_rx) = mpsc::channel(1);
         let body = RequestBody { queue: queue_rx, in_flight: Arc::default(), header: PeerHeader::default() };
         let propose = || {
-            let (reply, committed_rx) = oneshot::channel();
-            (QueuedProposal { logged: EncodedEntry::from(Entry::default()), reply }, committed_rx)
+            let (reply, reply_rx) = oneshot::channel();
+            (QueuedProposal { logged: EncodedEntry::from(Entry::default()), reply }, reply_rx)
         };
         let (sent, unanswered_rx) = propose();
         let (committed, committed_rx) = propose();

@@ -13,7 +13,7 @@ pub(super) struct ApplyProgress(Option<(u64, Instant)>);
 
 impl ApplyProgress {
     /// Returns `false` if committed entries are pending and `applied` has not advanced for [`APPLY_STALL_TIMEOUT`].
-    fn check_progress(&mut self, (committed, applied): (u64, u64), now: Instant) -> bool {
+    fn check_progress(&mut self, committed: u64, applied: u64, now: Instant) -> bool {
         match self.0 {
             _ if applied >= committed => {
                 self.0 = None;
@@ -37,7 +37,7 @@ impl Consensus {
         let Ok(committed) = committed else { return false };
         let applied = self.inner.published.borrow().index;
         let mut progress = self.inner.apply_progress.lock().unwrap_or_else(PoisonError::into_inner);
-        progress.check_progress((committed, applied), Instant::now())
+        progress.check_progress(committed, applied, Instant::now())
     }
 }
 
@@ -49,12 +49,13 @@ mod tests {
     fn detects_stalled_apply() {
         let start = Instant::now();
         let mut progress = ApplyProgress::default();
-        let mut check_at =
-            |seconds: u64, indices| progress.check_progress(indices, start + Duration::from_secs(seconds));
-        assert!(check_at(0, (7, 7)));
-        assert!(check_at(10, (9, 7)) && check_at(600, (9, 7)), "a slow step is not a stall");
-        assert!(check_at(605, (12, 8)) && check_at(1_200, (12, 8)), "progress resets the timer");
-        assert!(!check_at(1_206, (900, 8)), "commits without applies are a stall");
-        assert!(check_at(1_210, (900, 900)) && check_at(1_220, (901, 900)) && check_at(1_230, (901, 900)));
+let mut check_at = |seconds: u64, committed: u64, applied: u64| {
+progress.check_progress(committed, applied, start + Duration::from_secs(seconds))
+};
+assert!(check_at(0, 7, 7));
+assert!(check_at(10, 9, 7) && check_at(600, 9, 7), "a slow step is not a stall");
+assert!(check_at(605, 12, 8) && check_at(1_200, 12, 8), "progress resets the timer");
+assert!(!check_at(1_206, 900, 8), "commits without applies are a stall");
+assert!(check_at(1_210, 900, 900) && check_at(1_220, 901, 900) && check_at(1_230, 901, 900));
     }
 }

@@ -1,7 +1,8 @@
 //! Raft consensus: member startup, write proposals routed to the leader, and linearizable reads on any member.
 //!
-//! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `types` and `network`
-//! adapt openraft, and `service` implements the peer API. Only this module and `storage` depend on openraft.
+//! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `config` and
+//! `network` adapt openraft, and `service` implements the peer API. Only this module and `storage`, which defines the
+//! Raft type parameters, depend on openraft.
 
 mod config;
 mod drained;

@@ -288,7 +288,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        Ok(Response::new(Box::pin(forward::serve_stream(self, split_request(request)))))
+let (caller, requests) = split_request(request);
+Ok(Response::new(Box::pin(forward::serve_stream(self, caller, requests))))
     }
 
     async fn read_index(

@@ -232,16 +232,14 @@ impl Consensus {
         let (read_queue, queue) = ReadQueue::new();
         let (leader_tx, leader) = watch::channel(None);
         let failure = watch::Sender::new(None);
-        let senders = (leader_tx, failure.clone());
-        tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), senders, cancel.clone()));
+tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), leader_tx, failure.clone(), cancel.clone()));
         let failure_tx = failure.clone();
         tokio::spawn(async move {
             if let Ok(reason) = storage_failure.wait_for(Option::is_some).await {
                 failure_tx.send_replace(reason.as_ref().map(|reason| format!("storage failed: {reason}")));
             }
         });
-        let (watches, removal_tx) = ((snapshots.clone(), leader.clone()), failure.clone());
-        tokio::spawn(stop_if_removed(id, peers.clone(), watches, removal_tx, cancel.clone()));
+tokio::spawn(stop_if_removed(id, peers.clone(), snapshots.clone(), leader.clone(), failure.clone(), cancel.clone()));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
         let inner = Inner {
             name: config.name.clone(),
@@ -427,7 +425,8 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
 async fn watch_raft_metrics(
     raft: super::Raft,
     peers: Arc<Peers>,
-    (leader, failure): (watch::Sender<Option<u64>>, watch::Sender<Option<String>>),
+leader: watch::Sender<Option<u64>>,
+failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
 ) {
     use openraft::async_runtime::WatchReceiver as _;
@@ -478,14 +477,12 @@ fn log_leader_change(leader: Option<u64>, peers: &Peers) {
     tracing::info!(leader = %id, "leader elected: {name}");
 }
 
-/// Receivers for the published state and the current leader.
-type ClusterWatches = (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Option<u64>>);
-
 /// Stops this member once its own log or a peer reports that it was removed.
 async fn stop_if_removed(
     own_id: u64,
     peers: Arc<Peers>,
-    (mut snapshots, leader): ClusterWatches,
+mut snapshots: watch::Receiver<Arc<Snapshot>>,
+leader: watch::Receiver<Option<u64>>,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
 ) {

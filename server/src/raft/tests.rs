@@ -304,8 +304,8 @@ async fn only_unsent_writes_are_reported_as_not_proposed() {
     });
     let broken = forwarder(&address);
     for _ in 0..2 {
-        let broken = broken.propose(leader, entry.clone()).await;
-        assert!(matches!(broken, Err(ProposeError::Unknown(_))), "{broken:?}");
+        let result = broken.propose(leader, entry.clone()).await;
+assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
     }
 }
 

@@ -69,7 +69,7 @@ pub fn recover(path: &Path, dry_run: bool) -> Result<RecoveryReport, OpenError> 
         .chain([state.membership.membership().clone()])
         .find_map(|membership| {
             let known: Vec<_> = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
-            let own_address = known.iter().find(|(known, _)| *known == id).map(|(_, node)| node.clone())?;
+            let own_address = known.iter().find(|(node_id, _)| *node_id == id).map(|(_, node)| node.clone())?;
             Some((known, own_address))
         })
         .ok_or_else(|| damaged(format!("{name} is not a member according to its own state and log")))?;

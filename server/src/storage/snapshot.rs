@@ -301,8 +301,8 @@ fn record_writes(generation: u64, kind: Kind) -> Vec<Write> {
             let single_write = |write: wire::SessionWrite| {
                 let key = keys::session_write(generation, &session.client, write.sequence);
                 let client = session.client.clone();
-                let single_write = Session { client, writes: vec![write], ..Session::default() };
-                put(key, single_write.encode_to_vec())
+                let record = Session { client, writes: vec![write], ..Session::default() };
+                put(key, record.encode_to_vec())
             };
             std::iter::once(header).chain(session_writes.into_iter().map(single_write)).collect()
         }

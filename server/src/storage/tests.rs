@@ -72,6 +72,7 @@ async fn log_indexes(log: &mut LogStore) -> Vec<u64> {
     entries.iter().map(|entry| entry.log_id.index).collect()
 }
 
+/// Returns the published state's revision, digest and applied log index.
 fn digest(machine: &StateMachine) -> (u64, String, u64) {
     let published = machine.subscribe().0.borrow().clone();
     let state = &published.snapshot.state;

@@ -78,11 +78,10 @@ impl RevisionDelta {
     pub(crate) fn new(snapshot: &Snapshot, revision: u64) -> Option<Self> {
         let changed = changed_since(snapshot, revision)?;
         let shared = shared_delta(&snapshot.state, &changed);
-        Some(Self::from_changes(&snapshot.state, revision, (shared, &changed)))
+        Some(Self::from_changes(&snapshot.state, revision, shared, &changed))
     }
 
-    pub(super) fn from_changes(state: &State, from: u64, inputs: (SharedDelta, &PreviousObjects)) -> Self {
-        let (shared, changed) = inputs;
+pub(super) fn from_changes(state: &State, from: u64, shared: SharedDelta, changed: &PreviousObjects) -> Self {
         let mut delta = NodeDelta { from: Some(from), to: state.revision(), ..NodeDelta::default() };
         // A replaced item needs no removal, because the upsert overwrites it.
         let replaced: BTreeSet<_> = shared.services.iter().map(|item| (&item.namespace, &item.name)).collect();
@@ -285,13 +284,13 @@ pub(super) fn shared_delta(state: &State, changed: &PreviousObjects) -> SharedDe
         }
     }
     for name in names {
-        service_delta(&mut delta, state, (&name, changed));
+        service_delta(&mut delta, state, &name, changed);
     }
     delta
 }
 
-fn service_delta(delta: &mut SharedDelta, state: &State, inputs: (&NamespacedName, &PreviousObjects)) {
-    let (name, changed) = inputs;
+/// Adds the changes to one Service and its endpoints to `delta`.
+fn service_delta(delta: &mut SharedDelta, state: &State, name: &NamespacedName, changed: &PreviousObjects) {
     let before = |kind: Kind| {
         let key = Key::new(kind, &name.namespace, &name.name);
         match changed.get(&key) {

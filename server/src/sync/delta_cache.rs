@@ -89,7 +89,7 @@ impl DeltaCache {
             }
         }
         let pod_digests = advance_pods(self.pod_digests.clone(), &next.state, &changed);
-        let revision_delta = RevisionDelta::from_changes(&next.state, from, (delta, &changed));
+        let revision_delta = RevisionDelta::from_changes(&next.state, from, delta, &changed);
         let deltas = Mutex::new(BTreeMap::from([(from, Arc::new(revision_delta))]));
         // Do not wait for a shared view that is still being built.
         let shared_view = self.shared_view.try_lock().ok().and_then(|shared_view| shared_view.clone());
@@ -105,8 +105,8 @@ impl DeltaCache {
     #[must_use]
     pub fn digest(&self, node: &str) -> Vec<u8> {
         let mut digest = self.shared_digest;
-        if let Some(pod_digests) = self.pod_digests.get(node) {
-            digest.add_all(*pod_digests);
+        if let Some(pods_digest) = self.pod_digests.get(node) {
+            digest.add_all(*pods_digest);
         }
         digest.to_bytes()
     }

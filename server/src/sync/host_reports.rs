@@ -1,4 +1,4 @@
-//! Proposes the latest host report of one stream until the state has it.
+//! Proposes the latest host report of one node stream until the replicated state contains it.
 //!
 //! Only the latest report is kept, and it is compared with the state instead of being proposed once. That covers failed
 //! proposals, leader changes, a machine version that rises later, and a client that overwrites the Node's status.
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Reports that one stream may commit without delay.
+/// Number of reports that one stream may commit before the rate limit delays it.
 const BURST: u32 = 10;
 /// Interval at which the rate limit allows one more report.
 const REFILL: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ pub(super) struct HostReports {
 }
 
 impl HostReports {
-    /// `stream` is the UID of the stream's `NodeUp` command.
+    /// Creates the report handler for `node`. `stream` is the UID of the stream's `NodeUp` command.
     pub(super) fn new(shared: Arc<Sessions>, node: String, stream: String) -> Self {
         let has_report =
             shared.consensus.local_snapshot().state.node(&node).is_some_and(|node| !node.host_report.is_empty());

@@ -91,7 +91,7 @@ async fn interrupted_install_leaves_old_or_new_state() {
 
 #[tokio::test]
 async fn slow_build_does_not_replace_newer_snapshot() {
-    let (_from, built) = build_snapshot(30).await;
+    let (_source, built) = build_snapshot(30).await;
     let mut target = TestStorage::with_entries(5).await;
     let mut builder = target.storage().machine.get_snapshot_builder().await;
     let received = transfer_snapshot(&built, &mut target).await;
@@ -131,7 +131,7 @@ async fn rejects_snapshot_corrupted_at_any_offset() {
 
 #[tokio::test]
 async fn discards_corrupt_or_incomplete_transfers() {
-    let (_from, built) = build_snapshot(5).await;
+    let (_source, built) = build_snapshot(5).await;
     let mut node = TestStorage::new();
     let mut incoming = node.storage().snapshots.receive().await.unwrap();
     incoming.write(&built.snapshot.read_chunk(0, 100).unwrap()).await.unwrap();
