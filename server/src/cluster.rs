@@ -18,8 +18,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Maximum interval between full reports to the leader, so that a missing heartbeat is the node's fault and not this
-/// server's.
+/// Maximum interval between full reports to the leader. It is short so that the leader does not mistake this server's
+/// delay for a node's missed heartbeat.
 const FULL_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reports, so that many acknowledgements are batched into one.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);

@@ -154,7 +154,7 @@ async fn serve(
         turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
     };
     let api = rest_api_router(&objects, &consensus, &nodes, &serving);
-    let routes = grpc_routes(objects, access, members, maintenance, &consensus, (&nodes, &sessions)).await?;
+    let routes = grpc_routes(objects, access, members, maintenance, &consensus, &nodes, &sessions).await?;
     let routes =
         TraceLayer { begins: true }.layer(Guard::new(consensus.clone(), tls_context.audit.clone()).layer(routes));
     let clients = connections(listeners.grpc, tls_context.security());
@@ -274,7 +274,7 @@ fn spawn_maintenance(
     space
 }
 
-/// Starts the task that stores this host's overlaps with the Service range.
+/// Spawns the task that records which of this host's networks overlap a Service range.
 fn spawn_overlaps(
     tasks: &mut Tasks,
     options: &RunOptions,
@@ -472,9 +472,9 @@ async fn grpc_routes(
     members: MembersService,
     maintenance: MaintenanceService,
     consensus: &Consensus,
-    nodes: (&Arc<Nodes>, &Arc<Sessions>),
+    nodes: &Arc<Nodes>,
+    sessions: &Arc<Sessions>,
 ) -> Result<FastPathService, ServerError> {
-    let (nodes, sessions) = nodes;
     let cluster = ClusterService::new(consensus.clone(), nodes.clone(), sessions.clone());
     let sync = NodeSyncService(sessions.clone());
     let (health, health_service) = tonic_health::server::health_reporter();

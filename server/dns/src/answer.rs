@@ -1,4 +1,4 @@
-//! Answers a query for the cluster zone, or a reverse lookup of a ClusterIP, as a pure function of one [`State`].
+//! Answers a query for the cluster zone, or a reverse lookup of a ClusterIP, as a pure function of a [`ZoneSource`].
 //!
 //! Invariants:
 //! - Every name and record type has an answer.

@@ -1,5 +1,6 @@
 //! The authoritative DNS server for the cluster zone and for reverse lookups of ClusterIPs.
 //!
+//! - `source` defines [`ZoneSource`], the cluster state that answers are computed from.
 //! - `zone` and `reverse` parse names.
 //! - `answer` looks a name up in the state, using `backends` for the data of one Service.
 //! - `message` decodes requests and encodes responses.

@@ -137,7 +137,7 @@ async fn serve_udp(socket: UdpSocket, responder: Arc<Responder>) -> io::Result<(
             let origin = Origin { client, protocol: Protocol::Udp, server };
             match responder.receive(bytes, origin) {
                 Received::Ignore => {}
-                Received::Reply(reply) => send_reply(&socket, &reply, (client, server)).await,
+                Received::Reply(reply) => send_reply(&socket, &reply, client, server).await,
                 Received::Question(question) => batch.push((*question, (client, server))),
             }
         }
@@ -147,21 +147,22 @@ async fn serve_udp(socket: UdpSocket, responder: Arc<Responder>) -> io::Result<(
         let (questions, paths): (Vec<Question>, Vec<_>) = batch.into_iter().unzip();
         let count = u32::try_from(questions.len()).unwrap_or(u32::MAX);
         let Ok(permit) = pending.clone().try_acquire_many_owned(count) else {
-            for (reply, path) in responder.reject_overloaded(&questions).iter().zip(paths) {
-                send_reply(&socket, reply, path).await;
+            for (reply, (client, server)) in responder.reject_overloaded(&questions).iter().zip(paths) {
+                send_reply(&socket, reply, client, server).await;
             }
             continue;
         };
         let (socket, responder) = (socket.clone(), responder.clone());
         reply_tasks.spawn(async move {
-            for (reply, path) in responder.answer_batch(&questions).await.iter().zip(paths) {
-                send_reply(&socket, reply, path).await;
+            for (reply, (client, server)) in responder.answer_batch(&questions).await.iter().zip(paths) {
+                send_reply(&socket, reply, client, server).await;
             }
             drop(permit);
         });
     }
 }
 
+/// A received datagram: its payload, the client's address and the local address that received it.
 type Datagram = (Vec<u8>, SocketAddr, Option<IpAddr>);
 
 /// Receives up to [`MAX_BATCH`] queued datagrams, skipping invalid datagrams and ICMP errors.
@@ -224,7 +225,7 @@ fn local_address(message: &ControlMessageOwned) -> Option<IpAddr> {
 }
 
 /// Sends a reply from the address that received the query. On failure the reply is dropped, which UDP permits.
-async fn send_reply(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, Option<IpAddr>)) {
+async fn send_reply(socket: &UdpSocket, reply: &[u8], client: SocketAddr, server: Option<IpAddr>) {
     let sent = socket.async_io(Interest::WRITABLE, || {
         let to = SockaddrStorage::from(client);
         let slices = [IoSlice::new(reply)];

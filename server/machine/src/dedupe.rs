@@ -3,10 +3,10 @@
 //! Each client has a session in the state that caches its recent outcomes. Sessions are bounded and are evicted by log
 //! position, never by a clock.
 //!
-//! Invariant: an entry whose request ID was already executed is not executed again. It gets the original outcome, or
-//! `EXIT_UNKNOWN_OUTCOME` if that was evicted. A rejected entry does not count as executed, so its retry is evaluated
-//! afresh. The invariant requires distinguishing a client's first request from a request of an evicted session.
-//! `RequestId.since` does that; without it, only a sequence number above 1 identifies an evicted session.
+//! Invariant: an entry whose request ID was already executed is not executed again. It gets the original outcome, or an
+//! `UnknownOutcome` rejection if that was evicted. A rejected entry does not count as executed, so its retry is
+//! evaluated afresh. The invariant requires distinguishing a client's first request from a request of an evicted
+//! session. `RequestId.since` does that; without it, only a sequence number above 1 identifies an evicted session.
 
 use crate::{State, TouchedRecords, outcome};
 use fairlead_proto::internal::v1::Outcome;

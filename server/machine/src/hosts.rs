@@ -1,7 +1,7 @@
 //! Host reports in the Node object: the stored report, and the conditions and addresses that it adds to the status.
 //!
-//! INVARIANT: a stored report lists none of the node's primary addresses (those of its Hello). The primary addresses are
-//! therefore the `InternalIP`s that the report does not list.
+//! Invariant: a stored report lists none of the node's primary addresses (those in its agent's `Hello` message). The
+//! primary addresses are therefore the `InternalIP`s that the report does not list.
 
 use crate::conflicts::set_condition;
 use crate::transaction::Transaction;
@@ -38,7 +38,7 @@ pub fn is_stored(state: &State, node: &str, report: &HostReport) -> bool {
     state.node(node).is_some_and(|node| with_report(node, report.clone(), "") == *node)
 }
 
-/// Returns the addresses of the node's latest Hello.
+/// Returns the node's primary addresses: those in its agent's latest `Hello` message.
 pub(super) fn primary_addresses(node: &Node) -> Vec<String> {
     let secondary = host::stored_report(node).addresses;
     let entries = node.status.iter().flat_map(|status| &status.addresses);

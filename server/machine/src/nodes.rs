@@ -65,8 +65,8 @@ pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> Com
     let key = Key::new(Kind::Node, "", &expire.node);
     if let Some(mut node) = txn.state.peek(&key).and_then(|object| object.as_node()).cloned() {
         let status = node.status.get_or_insert_default();
-        let unknown = ("Ready", "Unknown", "NodeStatusUnknown", "the node's agent stopped renewing its lease");
-        set_condition(&mut status.conditions, condition(unknown, &now));
+        let message = "the node's agent stopped renewing its lease";
+        set_condition(&mut status.conditions, condition("Ready", "Unknown", "NodeStatusUnknown", message, &now));
         txn.write(node.into());
     }
     if mutant::is_on(Mutant::DeadNodeServes) {
@@ -80,7 +80,7 @@ pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> Com
             continue;
         }
         let message = format!("node {:?} is silent: its pods are not known to be ready", expire.node);
-        set_condition(&mut status.conditions, condition(("Ready", "False", "NodeLost", &message), &now));
+        set_condition(&mut status.conditions, condition("Ready", "False", "NodeLost", &message, &now));
         txn.write(pod.into());
     }
     CommandResult::effect(WriteEffect::Configured)
@@ -137,7 +137,7 @@ fn report_pod(txn: &mut Transaction<'_>, pod: &Pod, reported: &ReportedPod, host
     let ready = if reported.ready && !reported.terminated { "True" } else { "False" };
     let message = truncate_message(&reported.message);
     for name in ["ContainersReady", "Ready"] {
-        set_condition(&mut status.conditions, condition((name, ready, &reported.reason, message), &now));
+        set_condition(&mut status.conditions, condition(name, ready, &reported.reason, message, &now));
     }
     txn.write(pod.into()).is_some()
 }
@@ -159,7 +159,7 @@ fn finish_termination(txn: &mut Transaction<'_>, mut pod: Pod, now: &str) -> boo
         metadata.deletion_grace_period_seconds = Some(0);
     }
     let status = pod.status.get_or_insert_default();
-    set_condition(&mut status.conditions, condition(("Ready", "False", "PodTerminated", ""), now));
+    set_condition(&mut status.conditions, condition("Ready", "False", "PodTerminated", "", now));
     let object = pod.into();
     if removable(txn.state, &object) == Removable::Now {
         txn.remove(&object.key()).is_some()
@@ -215,7 +215,7 @@ fn update_node(node: &mut Node, command: &NodeUp, now: &str) {
     let status = node.status.get_or_insert_default();
     set_condition(
         &mut status.conditions,
-        condition(("Ready", "True", "AgentReady", "the node's agent renews its lease"), now),
+        condition("Ready", "True", "AgentReady", "the node's agent renews its lease", now),
     );
 }
 
@@ -233,7 +233,7 @@ fn open_lease(txn: &mut Transaction<'_>, command: &NodeUp) -> bool {
     changed
 }
 
-fn condition((name, status, reason, message): (&str, &str, &str, &str), now: &str) -> Condition {
+fn condition(name: &str, status: &str, reason: &str, message: &str, now: &str) -> Condition {
     Condition {
         r#type: name.to_owned(),
         status: status.to_owned(),

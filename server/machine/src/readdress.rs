@@ -50,7 +50,8 @@ fn with_new_addresses(pod: &Pod, lost: &[IpAddr], new: &[IpAddr]) -> Option<Pod>
     Some(pod)
 }
 
-/// A pod follows its node if it uses the host's network or a host port, unless a `hostIP` binds it to the address.
+/// Returns true if the pod uses the host network or a host port, and no `hostIP` binds it to `address`. Such a pod
+/// moves with its node.
 fn listens_on_any_address(pod: &Pod, address: IpAddr) -> bool {
     let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
     (host_network || derive::host_ports(pod).next().is_some()) && !derive::is_published_at(pod, address)

@@ -20,10 +20,10 @@ pub(super) enum Host {
     Server(String, u64),
 }
 
-/// The entries of one host: a description for each network and resolver flag.
+/// The networks that one host uses, with their descriptions. The flag in the key is [`Reservation::resolver`].
 pub(super) type Networks = BTreeMap<(IpNet, bool), String>;
 
-/// The entries of all hosts, by network, resolver flag and host.
+/// The networks of all hosts, with their descriptions, keyed by network, [`Reservation::resolver`] and host.
 #[derive(Clone, Debug)]
 pub(super) struct Reservations(Map<(IpNet, bool, Host), String>);
 

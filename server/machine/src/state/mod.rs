@@ -183,7 +183,7 @@ impl State {
     /// Returns a reference to a Node or Namespace. Must not be called for other kinds, which are stored encoded.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<&ObjectRef> {
-        debug_assert!(is_stored_decoded(key.kind), "{key} is not kept decoded");
+        debug_assert!(is_stored_decoded(key.kind), "{key} is not stored decoded");
         self.decoded_objects.get(key)
     }
 
@@ -226,21 +226,21 @@ impl State {
         namespace: &str,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
-        let query = (kind, namespace, after);
-        let packed = scan(&self.packed_objects, query).map(|(key, packed)| (key, StoredObject::Packed(packed)));
-        scan(&self.decoded_objects, query).map(|(key, object)| (key, StoredObject::Whole(object))).chain(packed)
+        let packed = scan(&self.packed_objects, kind, namespace, after);
+        let packed = packed.map(|(key, packed)| (key, StoredObject::Packed(packed)));
+        let decoded = scan(&self.decoded_objects, kind, namespace, after);
+        decoded.map(|(key, object)| (key, StoredObject::Whole(object))).chain(packed)
     }
 
     /// Returns all nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> + '_ {
-        scan(&self.decoded_objects, (Kind::Node, "", None)).filter_map(|(_, object)| object.as_node())
+        scan(&self.decoded_objects, Kind::Node, "", None).filter_map(|(_, object)| object.as_node())
     }
 
     /// Returns the number of objects of a kind.
     #[must_use]
     pub fn count_of(&self, kind: Kind) -> usize {
-        let query = (kind, "", None);
-        scan(&self.decoded_objects, query).count() + scan(&self.packed_objects, query).count()
+        scan(&self.decoded_objects, kind, "", None).count() + scan(&self.packed_objects, kind, "", None).count()
     }
 
     /// Returns a superset of the pods that match a Service's selector. Pods that cannot match are skipped without being
@@ -445,8 +445,8 @@ impl State {
     pub(super) fn is_empty_namespace(&self, namespace: &str) -> bool {
         let namespaced = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced());
         namespaced.into_iter().all(|kind| {
-            let query = (kind, namespace, None);
-            scan(&self.decoded_objects, query).next().is_none() && scan(&self.packed_objects, query).next().is_none()
+            scan(&self.decoded_objects, kind, namespace, None).next().is_none()
+                && scan(&self.packed_objects, kind, namespace, None).next().is_none()
         })
     }
 
@@ -494,7 +494,9 @@ impl State {
 /// all namespaces.
 fn scan<'a, T>(
     map: &'a Map<Key, T>,
-    (kind, namespace, after): (Kind, &str, Option<&Key>),
+    kind: Kind,
+    namespace: &str,
+    after: Option<&Key>,
 ) -> impl Iterator<Item = (&'a Key, &'a T)> + use<'a, T> {
     let first = Key { kind, namespace: namespace.to_owned(), name: String::new() };
     let start = match after {

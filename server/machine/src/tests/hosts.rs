@@ -136,7 +136,7 @@ fn clients_can_neither_write_nor_drop_a_report() {
 }
 
 #[test]
-fn version_8_behaves_as_before() {
+fn version_8_ignores_host_networks() {
     let mut world = cluster("10.96.0.0/28", 8);
     assert_eq!(world.expect_rejection(report("n1", overlapping(&["10.96.0.0/29"]))).0, Code::Unsupported);
     assert_eq!(

@@ -86,8 +86,8 @@ pub async fn run_server(
     let (connection_limit, tracker) = (ConnectionLimit::new(limits.connections), TaskTracker::new());
     loop {
         let next = async { Some((connections.next().await?, connection_limit.acquire().await)) };
-        let Some(Some(admitted)) = cancel.run_until_cancelled(next).await else { break };
-        tracker.spawn(serve_connection(admitted, services.clone(), limits, cancel.clone()));
+        let Some(Some((connection, slot))) = cancel.run_until_cancelled(next).await else { break };
+        tracker.spawn(serve_connection(connection, slot, services.clone(), limits, cancel.clone()));
     }
     drop((connections, services));
     tracker.close();
@@ -95,7 +95,8 @@ pub async fn run_server(
 }
 
 async fn serve_connection(
-    (connection, slot): (Connection, ConnectionSlot),
+    connection: Connection,
+    slot: ConnectionSlot,
     mut services: impl Services,
     limits: Limits,
     cancel: CancellationToken,
