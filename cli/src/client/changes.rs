@@ -11,15 +11,15 @@ const MAX_VALUE_CHARS: usize = 80;
 /// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path.
 pub fn diff_manifests(old: &Value, new: &Value) -> Vec<String> {
     let mut differences = Vec::new();
-    diff_values(String::new(), (Some(old), Some(new)), &mut differences);
+    diff_values(String::new(), Some(old), Some(new), &mut differences);
     differences
 }
 
-fn diff_values(path: String, pair: (Option<&Value>, Option<&Value>), differences: &mut Vec<String>) {
-    if pair.0 == pair.1 || IGNORED_PATHS.contains(&path.as_str()) {
+fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differences: &mut Vec<String>) {
+    if old == new || IGNORED_PATHS.contains(&path.as_str()) {
         return;
     }
-    match pair {
+    match (old, new) {
         (Some(Value::Object(old)), Some(Value::Object(new))) => diff_fields(&path, old, new, differences),
         // Report an added or removed map key by key, so that the first label looks like any other. Report a list item
         // as a whole.
@@ -27,7 +27,7 @@ fn diff_values(path: String, pair: (Option<&Value>, Option<&Value>), differences
         (None, Some(Value::Object(new))) if !path.ends_with(']') => diff_fields(&path, &Map::new(), new, differences),
         (Some(Value::Array(old)), Some(Value::Array(new))) => {
             for index in 0..old.len().max(new.len()) {
-                diff_values(format!("{path}[{index}]"), (old.get(index), new.get(index)), differences);
+                diff_values(format!("{path}[{index}]"), old.get(index), new.get(index), differences);
             }
         }
         (old, new) => differences.push(format!("{path}: {} → {}", abbreviate(old), abbreviate(new))),
@@ -45,7 +45,7 @@ fn diff_fields(path: &str, old: &Map<String, Value>, new: &Map<String, Value>, d
             (false, true) => format!("{path}[{name:?}]"),
             (false, false) => format!("{path}.{name}"),
         };
-        diff_values(child_path, (old.get(name), new.get(name)), differences);
+        diff_values(child_path, old.get(name), new.get(name), differences);
     }
 }
 

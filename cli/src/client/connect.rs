@@ -61,7 +61,7 @@ pub struct ServerPool {
 impl ServerPool {
     /// Creates a pool that tries `addresses` in order. `timeout` limits each request, including retries; zero means no
     /// limit.
-    pub fn new(addresses: &[String], (transport, token): (Transport, Option<UserToken>), timeout: Duration) -> Self {
+    pub fn new(addresses: &[String], transport: Transport, token: Option<UserToken>, timeout: Duration) -> Self {
         Self {
             addresses: addresses.to_vec(),
             interceptor: MetadataInterceptor::new(&transport, token.as_ref()),
@@ -96,7 +96,7 @@ impl ServerPool {
         Self {
             interceptor: self.interceptor.clone(),
             certificate_expired_at: self.certificate_expired_at,
-            ..Self::new(&[address.to_owned()], (self.transport.clone(), None), timeout)
+            ..Self::new(&[address.to_owned()], self.transport.clone(), None, timeout)
         }
     }
 

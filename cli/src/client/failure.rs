@@ -27,8 +27,8 @@ pub enum Failure {
     UnknownOutcome(String),
     /// No server was available. The message is printed without a prefix.
     Connection(String),
-    /// An error detected by the CLI itself, such as bad usage, an unreadable file or a timeout. Printed after `error:
-    /// `.
+    /// An error detected by the CLI itself, such as bad usage, an unreadable file or a timeout. It is printed with the
+    /// prefix `error:`.
     Local(String),
     /// A message that is printed verbatim.
     Plain(String),

@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn identifies_valid_documents_and_rejects_others() {
         let session = Session {
-            servers: ServerPool::new(&[], Default::default(), Default::default()),
+            servers: ServerPool::new(&[], Default::default(), None, Default::default()),
             namespace: "team".into(),
             namespace_given: true,
         };

@@ -109,7 +109,7 @@ impl Resource {
     /// Checks that objects of this type can be written.
     ///
     /// # Errors
-    /// The type is read-only.
+    /// Fails for events, which are read-only.
     pub fn must_be_stored(&'static self) -> Result<&'static Self, Failure> {
         if self.is_stored() {
             return Ok(self);

@@ -190,7 +190,7 @@ impl GlobalOptions {
             }
         };
         let request_timeout = self.request_timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
-        let servers = ServerPool::new(&target.servers, (transport, target.token), request_timeout)
+        let servers = ServerPool::new(&target.servers, transport, target.token, request_timeout)
             .with_expired_certificate(expired_at);
         Ok(Session { servers, namespace: target.namespace, namespace_given: target.namespace_given })
     }

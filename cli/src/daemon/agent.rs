@@ -166,7 +166,7 @@ async fn run_hold(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs a subcommand, or the agent until a signal stops it. Stopping removes no rule.
+/// Runs a subcommand, or the agent until a signal stops it. The kernel rules stay in place after the agent stops.
 pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()> {
     let file: AgentArgs = match global.settings_file() {
         explicit_path if args.command.is_some() => {

@@ -193,7 +193,7 @@ fn status_line(consensus: &Consensus) -> String {
     let name = |id| consensus.members().into_iter().find(|member| member.id == id).map(|member| member.name);
     let role = match raft.leader {
         _ if consensus.is_rejoining() => "recovering data from the other members".to_owned(),
-        Some(id) if id == raft.id => format!("leads, of {} voters", raft.voters.len()),
+        Some(id) if id == raft.id => format!("leader of {} voters", raft.voters.len()),
         Some(id) => format!("follows {}", name(id).unwrap_or_else(|| id.to_string())),
         None => format!("no leader: waiting for a majority of {} voters", raft.voters.len()),
     };
@@ -259,7 +259,7 @@ fn build_config(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_s
 
 fn storage_limits(args: &ServerArgs, file: &ServerArgs) -> Limits {
     let defaults = Limits::default();
-    let bytes = |mib: Option<u64>, defaults: u64| mib.map_or(defaults, |mib| mib.saturating_mul(1024 * 1024));
+    let bytes = |mib: Option<u64>, default: u64| mib.map_or(default, |mib| mib.saturating_mul(1024 * 1024));
     Limits {
         quota: bytes(args.quota_mib.or(file.quota_mib), defaults.quota),
         min_free: bytes(args.min_free_mib.or(file.min_free_mib), defaults.min_free),

@@ -1,18 +1,18 @@
-//! Spans of time as people type them (Go's `1h30m`, kubectl's bare seconds) and as kubectl's AGE column shows them.
+//! Parses durations in Go's syntax (`1h30m`) and formats them as kubectl's AGE column does.
 //!
-//! Pure: now is an argument.
+//! Pure: the current time is an argument.
 
 use fairlead_kube::table;
 use jiff::Timestamp;
 use std::time::Duration;
 
-/// Longest span taken at its word, seconds: a hundred years.
+/// The longest accepted duration, in seconds: 100 years.
 const LONGEST: f64 = 100.0 * 365.0 * 86_400.0;
 
-/// "300ms", "1.5h", "2h45m", "-1s" or "0" as seconds.
+/// Parses a duration such as `300ms`, `1.5h`, `2h45m`, `-1s` or `0` into seconds.
 ///
 /// # Errors
-/// What is wrong, as Go's time.ParseDuration says it.
+/// Fails if `text` is malformed or longer than 100 years. The messages follow Go's `time.ParseDuration`.
 pub fn parse_seconds(text: &str) -> Result<f64, String> {
     let invalid = || format!("invalid duration {text:?}");
     let (sign, mut rest) = match text.strip_prefix(['-', '+']) {
@@ -48,19 +48,19 @@ pub fn parse_seconds(text: &str) -> Result<f64, String> {
     if total > LONGEST { Err(invalid()) } else { Ok(sign * total) }
 }
 
-/// A span that can't be negative, for flags.
+/// Parses a non-negative duration.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if [`parse_seconds`] does, or if the duration is negative.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let seconds = parse_seconds(text)?;
     Duration::try_from_secs_f64(seconds).map_err(|_| format!("invalid duration {text:?}: must not be negative"))
 }
 
-/// A request's time-out: kubectl also takes bare seconds.
+/// Parses a timeout. As in kubectl, an integer without a unit means seconds.
 ///
 /// # Errors
-/// kubectl's sentence.
+/// Returns kubectl's message for an invalid timeout.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse::<u32>() {
         return Ok(Duration::from_secs(seconds.into()));
@@ -70,10 +70,10 @@ pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A flag's wait: 0 = look once, negative = a week (kubectl's rules).
+/// Parses how long to wait, with kubectl's rules: zero means checking once, and a negative value means one week.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Fails if [`parse_seconds`] does.
 pub fn parse_wait(text: &str) -> Result<Duration, String> {
     let seconds = parse_seconds(text)?;
     let week = Duration::from_secs(7 * 86_400);
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_are_kubernetes() {
+    fn formats_durations_like_kubernetes() {
         const M: i64 = 60;
         const H: i64 = 3600;
         const D: i64 = 24 * H;
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_column_needs_a_time() {
+    fn age_of_invalid_timestamp_is_unknown() {
         let now = "2026-01-01T00:05:00Z".parse().unwrap();
         assert_eq!(age("2026-01-01T00:00:00Z", now), "5m");
         assert_eq!(age("", now), "<unknown>");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_typed_as_in_go() {
+    fn parses_go_duration_syntax() {
         for (text, expect) in [
             ("1s", 1.0),
             ("2h45m", 9900.0),

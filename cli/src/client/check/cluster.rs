@@ -79,7 +79,7 @@ pub fn evaluate(cluster: &ClusterFacts) -> Vec<Section> {
 fn check_servers(cluster: &ClusterFacts) -> Vec<Finding> {
     let members = &cluster.status.members;
     let highest_index = members.iter().map(|member| member.applied_index).max().unwrap_or(0);
-    let mut findings: Vec<Finding> = members.iter().map(|member| self::healthy_member(member, highest_index)).collect();
+    let mut findings: Vec<Finding> = members.iter().map(|member| check_member(member, highest_index)).collect();
     findings.push(check_leader(members));
     findings.extend(check_quorum(members));
     findings.extend(check_digests(cluster));
@@ -87,7 +87,7 @@ fn check_servers(cluster: &ClusterFacts) -> Vec<Finding> {
     findings
 }
 
-fn healthy_member(member: &MemberStatus, highest_index: u64) -> Finding {
+fn check_member(member: &MemberStatus, highest_index: u64) -> Finding {
     let MemberStatus { name, error, applied_index, .. } = member;
     if !error.is_empty() && member.grpc_address.is_empty() && !member.voter {
         // This server is not part of the Raft membership.
@@ -259,14 +259,14 @@ fn check_certificates(cluster: &ClusterFacts) -> Vec<Finding> {
             }
         }
     }
-    let nodes = cluster.status.nodes.iter().filter(|node_certificate| node_certificate.certificate_ends_s > 0);
-    let node_certificate = |node_certificate: &NodeProgress| CertificateValidity {
-        subject: format!("node {}", node_certificate.name),
+    let nodes = cluster.status.nodes.iter().filter(|node| node.certificate_ends_s > 0);
+    let node_certificate = |node: &NodeProgress| CertificateValidity {
+        subject: format!("node {}", node.name),
         is_ca: false,
         not_before_s: 0,
-        not_after_s: i64::try_from(node_certificate.certificate_ends_s).unwrap_or(i64::MAX),
+        not_after_s: i64::try_from(node.certificate_ends_s).unwrap_or(i64::MAX),
     };
-    findings.extend(nodes.map(|item| check_expiry(&node_certificate(item), now)));
+    findings.extend(nodes.map(|node| check_expiry(&node_certificate(node), now)));
     if findings.is_empty() {
         findings.push(Finding::note("no certificates: the cluster runs without TLS (--insecure)"));
     }

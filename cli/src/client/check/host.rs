@@ -489,7 +489,7 @@ fn check_clock(host: &HostFacts) -> Vec<Finding> {
         }
     }];
     match &host.skews {
-        Ok(skews) => findings.extend(skews.iter().map(|skew| self::check_skew("this host's clock", skew))),
+        Ok(skews) => findings.extend(skews.iter().map(|skew| check_skew("this host's clock", skew))),
         Err(error) => findings.push(Finding::note(format!("the clock was not compared with any server: {error}"))),
     }
     findings

@@ -102,7 +102,7 @@ impl Evaluator {
                 }
                 Ok(output)
             }
-            Step::Filter(left, condition) => self.apply_filter((left, condition.as_ref()), input),
+            Step::Filter(left, condition) => self.apply_filter(left, condition.as_ref(), input),
             Step::Literal(value @ Value::String(_)) => Ok(vec![Cow::Owned(value.clone())]),
             Step::Literal(value) => Ok(input.iter().map(|_| Cow::Owned(value.clone())).collect()),
         }
@@ -128,7 +128,7 @@ impl Evaluator {
 
     fn apply_filter<'v>(
         &mut self,
-        predicate: (&[Step], Option<&(Op, Vec<Step>)>),
+        left: &[Step], comparison: Option<&(Op, Vec<Step>)>,
         input: Results<'v>,
     ) -> Result<Results<'v>, String> {
         let mut output = Vec::new();
@@ -137,7 +137,7 @@ impl Evaluator {
                 return Err(format!("{} is not array or slice and cannot be filtered", format_result(value)));
             };
             for element in list {
-                if self.matches_filter(predicate, element)? {
+                if self.matches_filter(left, comparison, element)? {
                     output.push(Cow::Borrowed(element));
                 }
             }
@@ -147,11 +147,11 @@ impl Evaluator {
 
     fn matches_filter(
         &mut self,
-        predicate: (&[Step], Option<&(Op, Vec<Step>)>),
+        left: &[Step], comparison: Option<&(Op, Vec<Step>)>,
         value: &Value,
     ) -> Result<bool, String> {
-        let left_values = self.apply_steps(predicate.0, vec![Cow::Borrowed(value)]);
-        let Some((operator, right)) = predicate.1 else {
+        let left_values = self.apply_steps(left, vec![Cow::Borrowed(value)]);
+        let Some((operator, right)) = comparison else {
             return Ok(left_values.is_ok_and(|values| !values.is_empty()));
         };
         let left_values = left_values?;

@@ -18,7 +18,7 @@ pub struct CreateArgs {
     #[command(flatten)]
     write: WriteArgs,
     #[command(subcommand)]
-    what: Option<CreateTarget>,
+    target: Option<CreateTarget>,
 }
 
 /// The objects that `create` can build from flags.
@@ -100,7 +100,7 @@ pub struct ReplaceArgs {
 /// # Errors
 /// Fails if the flags are invalid. Otherwise returns the failures of all objects that could not be created.
 pub async fn run(global: &GlobalOptions, args: CreateArgs) -> Result<(), Failure> {
-    let (documents, write) = match args.what {
+    let (documents, write) = match args.target {
         None => (args.files.documents("create")?, args.write),
         Some(CreateTarget::Namespace { name, write }) => (
             vec![generated_document(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}}))],

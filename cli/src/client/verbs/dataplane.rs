@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 /// Subcommands of `dataplane`.
 #[derive(Debug, Subcommand)]
 pub enum DataplaneVerb {
-    /// List each node's frontends with their desired backends and the state of the kernel
+    /// List each node's frontends (Service addresses and ports), their desired backends, and whether the kernel matches
     List(ListArgs),
     /// Show where the nodes' kernel rules have drifted from the desired state; exits with 1 if they differ
     Diff(DiffArgs),

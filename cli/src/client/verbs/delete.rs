@@ -89,7 +89,7 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
     let mut failures = selected.failures;
     let mut terminating = Vec::new();
     for object in &selected.objects {
-        match delete_object(&session, args, (object, grace)).await {
+        match delete_object(&session, args, object, grace).await {
             Ok(uid) => terminating.extend(uid.map(|uid| (object, uid))),
             Err(failure) if failure.is_not_found() && (has_selector || args.ignore_not_found) => {}
             Err(failure) => failures.push(failure),
@@ -99,7 +99,7 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
         let deadline =
             Instant::now() + if args.timeout.is_zero() { Duration::from_secs(7 * 86_400) } else { args.timeout };
         for (object, uid) in terminating {
-            if let Err(failure) = wait_for_deletion(&session, (object, &uid), deadline).await {
+            if let Err(failure) = wait_for_deletion(&session, object, &uid, deadline).await {
                 failures.push(failure);
             }
         }
@@ -111,10 +111,9 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
 async fn delete_object(
     session: &Session,
     args: &DeleteArgs,
-    target_and_grace: (&DisplayObject, Option<i64>),
+    target: &DisplayObject, grace: Option<i64>,
 ) -> Result<Option<String>, Failure> {
-    let (target, grace) = target_and_grace;
-    let mut terminating_uid = None;
+let mut terminating_uid = None;
     if args.dry_run != DryRun::Client {
         let resource = target.resource.must_be_stored()?;
         let key = Key::new(
@@ -161,10 +160,9 @@ fn deleted_message(object: &DisplayObject, args: &DeleteArgs, grace: Option<i64>
 /// Waits until the object with this UID is gone. A new object with the same name does not delay it.
 async fn wait_for_deletion(
     session: &Session,
-    target_and_uid: (&DisplayObject, &str),
+    target: &DisplayObject, uid: &str,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let (target, uid) = target_and_uid;
     let filter = Filter { namespace: str_at(&target.value, "/metadata/namespace").to_owned(), ..Filter::default() };
     let mut watch = Watch::new(session, target.resource, &filter, str_at(&target.value, "/metadata/name"));
     let deleted =

@@ -1,8 +1,8 @@
 //! The `drain` command: stops new connections to pods, or to all pods on a node. Open connections continue until the
 //! grace period ends. The command returns once every node has programmed the change.
 //!
-//! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags, a
-//! silent node may still use old rules, or a Service has no other endpoint, it names the cause and exits with 1.
+//! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags or
+//! has stopped sending heartbeats, or a Service has no other endpoint, it names the cause and exits with 1.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -28,7 +28,7 @@ pub struct DrainArgs {
     /// Pods or nodes to drain: pod NAME…, node NAME…, pod/NAME or node/NAME
     #[arg(value_name = "KIND NAME", required = true)]
     targets: Vec<String>,
-    /// How long open connections may continue before the pods are deleted, such as 30s or 5m; at least 1s is used
+    /// How long open connections may continue before the pods are deleted, such as 30s or 5m; less than 1s counts as 1s
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     grace: Duration,
     /// Maximum time to wait for all nodes to program the change; 0 checks once, and a negative value waits up to a week

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub struct EventsArgs {
     /// Show only the events of this object
     #[arg(long = "for", value_name = "KIND/NAME")]
-    of: Option<String>,
+    object: Option<String>,
     /// Show only these event types, comma-separated: Normal, Warning
     #[arg(long, value_delimiter = ',')]
     types: Vec<String>,
@@ -48,7 +48,7 @@ pub struct EventsArgs {
 pub async fn run(global: &GlobalOptions, args: &EventsArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
-    let key = args.of.as_deref().map(|text| parse_object_key(text, &session.namespace)).transpose()?;
+    let key = args.object.as_deref().map(|text| parse_object_key(text, &session.namespace)).transpose()?;
     let namespace = match &key {
         Some(key) => key.namespace.clone(),
         None if args.all_namespaces => String::new(),

@@ -103,7 +103,7 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
         session.servers = session.servers.with_stale_reads();
     }
     if args.watch || args.watch_only {
-        return watch::run((global, &session), &targets, args, &format).await;
+        return watch::run(global, &session, &targets, args, &format).await;
     }
     let mut selected = if args.files.filename.is_empty() {
         session.select(&targets, &args.filter(&session)).await?
@@ -117,8 +117,8 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
         sort::by_path(path, &mut selected.objects)?;
     }
     let single_object = targets.named.len() == 1;
-    let print_outcome = args.print(&session, (&format, single_object), &selected).await;
-    print_outcome.and_then(|()| Failure::combine(selected.failures))
+    let print_result = args.print(&session, &format, single_object, &selected).await;
+    print_result.and_then(|()| Failure::combine(selected.failures))
 }
 
 impl GetArgs {
@@ -133,8 +133,7 @@ impl GetArgs {
         }
     }
 
-    async fn print(&self, session: &Session, output: (&Format, bool), selected: &Selection) -> Result<(), Failure> {
-        let (format, single_object) = output;
+async fn print(&self, session: &Session, format: &Format, single_object: bool, selected: &Selection) -> Result<(), Failure> {
         let Format::Table { wide } = *format else {
             if single_object && selected.objects.is_empty() {
                 return Ok(());

@@ -113,7 +113,7 @@ pub async fn run(global: &GlobalOptions, args: &LabelArgs, map: MetadataMap) -> 
     };
     let mut failures = selected.failures;
     for object in selected.objects {
-        if let Err(failure) = edit_object(&session, (args, map, &edit), &object).await {
+        if let Err(failure) = edit_object(&session, args, map, &edit, &object).await {
             failures.push(failure);
         }
     }
@@ -122,10 +122,9 @@ pub async fn run(global: &GlobalOptions, args: &LabelArgs, map: MetadataMap) -> 
 
 async fn edit_object(
     session: &Session,
-    operation: (&LabelArgs, MetadataMap, &Edit),
+    args: &LabelArgs, map: MetadataMap, edit: &Edit,
     target: &DisplayObject,
 ) -> Result<(), Failure> {
-    let (args, map, edit) = operation;
     let key = Key::new(
         target.resource.kind,
         str_at(&target.value, "/metadata/namespace"),

@@ -100,18 +100,17 @@ impl<'a> Watch<'a> {
 /// # Errors
 /// Fails if more than one resource type or name is given, or if the watch fails.
 pub async fn run(
-    context: (&GlobalOptions, &Session),
+    global: &GlobalOptions, session: &Session,
     targets: &Targets,
     args: &GetArgs,
     format: &Format,
 ) -> Result<(), Failure> {
-    let (global, session) = context;
     let too_many_targets = Failure::local("you may only specify a single resource type");
     let Some(resource) = targets.single_resource().filter(|_| targets.named.len() < 2) else {
         return Err(too_many_targets);
     };
     let name = targets.named.first().map_or("", |(_, name)| name.as_str());
-    let printing = print_changes(session, (resource, name), args, format);
+    let printing = print_changes(session, resource, name, args, format);
     match global.request_timeout.filter(|limit| !limit.is_zero()) {
         // An explicit --request-timeout limits the whole watch. Reaching it is not an error.
         Some(limit) => tokio::time::timeout(limit, printing).await.unwrap_or(Ok(())),
@@ -121,11 +120,10 @@ pub async fn run(
 
 async fn print_changes(
     session: &Session,
-    target: (&'static Resource, &str),
+    resource: &'static Resource, name: &str,
     args: &GetArgs,
     format: &Format,
 ) -> Result<(), Failure> {
-    let (resource, name) = target;
     if resource.kind == Kind::Event {
         return Err(Failure::local("events cannot be watched with `get`; use `fairlead events -w`"));
     }

@@ -136,7 +136,7 @@ pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<()> {
         return server.await?.context("server");
     }
     let dataplane = set_up_dataplane(&args).await?;
-    let result = run(&args, &data_dir, &dataplane, (start_time, &cancel)).await;
+    let result = run(&args, &data_dir, &dataplane, start_time, &cancel).await;
     cancel.cancel();
     let exit_result = server.await?;
     if let Some(netns) = dataplane.netns {
@@ -151,9 +151,8 @@ async fn run(
     args: &DevArgs,
     data_dir: &Path,
     dataplane: &DevDataplane,
-    lifecycle: (Instant, &CancellationToken),
+    start_time: Instant, cancel: &CancellationToken,
 ) -> anyhow::Result<()> {
-    let (start_time, cancel) = lifecycle;
     let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, dataplane), cancel.clone()));
     let config = data_dir.join("client.yaml");
     client::write_client_config(&config, &[args.listen_grpc.to_string()])?;
