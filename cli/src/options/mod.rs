@@ -34,7 +34,7 @@ pub struct GlobalOptions {
     /// and agent, the file with the join token
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Namespace for this command [default: the context's namespace, else default]
+    /// Namespace for this command
     #[arg(short, long, global = true)]
     pub namespace: Option<String>,
     /// Timeout for each request, including retries; 0 disables it [default: 30s]
