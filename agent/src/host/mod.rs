@@ -54,7 +54,7 @@ pub struct Options {
     pub(crate) manage_firewall: bool,
     pub(crate) manage_network: bool,
     pub(crate) is_ipvs: bool,
-    /// IPVS mode enables forwarding for a pod network, which has to be routed in any case.
+    /// Whether IPVS mode runs with a pod network. That has to be routed in any case, so forwarding is enabled.
     pub(crate) routes_pods: bool,
     pub(crate) follows_node_ip: bool,
     pub(crate) other_node_ip: Option<IpAddr>,

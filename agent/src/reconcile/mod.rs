@@ -74,7 +74,7 @@ pub struct Reconciler<P: Plane> {
     recheck_needed: bool,
     ramps: SlowStartTracker,
     releases: ReleasedEndpoints,
-    /// Origin of the millisecond timestamps in `ramps` and `releases`.
+    /// Origin of the millisecond timestamps in `slow_starts` and `releases`.
     epoch: Instant,
     /// When `desired` was last compiled, in milliseconds since `epoch`.
     compiled_at_ms: u64,

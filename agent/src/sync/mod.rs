@@ -123,8 +123,9 @@ pub struct SyncClient {
     /// Shares the current connection with other tasks. `None` while disconnected.
     channel: watch::Sender<Option<Channel>>,
     status: Arc<AgentStatus>,
-    /// The node's primary address, if it can change, and the host's conditions.
+    /// The node's primary address. A change makes the stream reconnect.
     node_ip: watch::Receiver<IpAddr>,
+    /// The host's conditions, which are sent to the server whenever they change.
     host: watch::Receiver<HostReport>,
     /// Whether the last snapshot was saved, so that only changes of this state are logged.
     last_save_ok: bool,

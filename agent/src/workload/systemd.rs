@@ -99,13 +99,12 @@ impl Systemd {
         tokio::time::timeout(CALL_TIMEOUT, connect(bus)).await.unwrap_or(Err(SystemdError::Slow))
     }
 
-    async fn call<B, A>(&self, object: (&str, &str), method: &str, body: &B) -> Result<A, SystemdError>
+    async fn call<B, A>(&self, path: &str, interface: &str, method: &str, body: &B) -> Result<A, SystemdError>
     where
         B: serde::Serialize + zbus::zvariant::DynamicType + Sync,
         A: serde::de::DeserializeOwned + zbus::zvariant::Type,
     {
-        let (path, interface) = object;
-        let call = self.connection.call_method(self.destination, path, Some(interface), method, body);
+let call = self.connection.call_method(self.destination, path, Some(interface), method, body);
         let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| SystemdError::Slow)??;
         Ok(reply.body().deserialize()?)
     }
@@ -116,7 +115,7 @@ impl Systemd {
     /// # Errors
     /// Returns an error if the call fails or times out.
     pub async fn property(&self, path: &str, property: (&str, &str)) -> Result<Option<OwnedValue>, SystemdError> {
-        optional(self.call((path, PROPERTIES_INTERFACE), "Get", &property).await)
+        optional(self.call(path, PROPERTIES_INTERFACE, "Get", &property).await)
     }
 
     /// Lists the service units that systemd has in memory.
@@ -125,7 +124,7 @@ impl Systemd {
     /// Returns an error if the call fails or times out.
     pub async fn services(&self) -> Result<Vec<UnitListEntry>, SystemdError> {
         let (states, patterns): ([&str; 0], [&str; 1]) = ([], ["*.service"]);
-        self.call((MANAGER_PATH, MANAGER_INTERFACE), "ListUnitsByPatterns", &(states.as_slice(), patterns.as_slice()))
+        self.call(MANAGER_PATH, MANAGER_INTERFACE, "ListUnitsByPatterns", &(states.as_slice(), patterns.as_slice()))
             .await
     }
 
@@ -135,7 +134,7 @@ impl Systemd {
     /// Returns an error if the call fails or times out.
     pub async fn has_file(&self, unit: &str) -> Result<bool, SystemdError> {
         let state: Option<String> =
-            optional(self.call((MANAGER_PATH, MANAGER_INTERFACE), "GetUnitFileState", &(unit,)).await)?;
+            optional(self.call(MANAGER_PATH, MANAGER_INTERFACE, "GetUnitFileState", &(unit,)).await)?;
         Ok(state.is_some())
     }
 
@@ -149,7 +148,7 @@ impl Systemd {
         properties: Vec<(&'static str, Value<'_>)>,
     ) -> Result<OwnedObjectPath, SystemdError> {
         let auxiliary_units: Vec<(&str, Vec<(&str, Value<'_>)>)> = Vec::new();
-        self.call((MANAGER_PATH, MANAGER_INTERFACE), "StartTransientUnit", &(unit, "fail", properties, auxiliary_units))
+        self.call(MANAGER_PATH, MANAGER_INTERFACE, "StartTransientUnit", &(unit, "fail", properties, auxiliary_units))
             .await
     }
 
@@ -188,7 +187,7 @@ impl Systemd {
     /// Calls `Subscribe`, without which systemd sends few signals. Ignores method errors, because subscribing twice
     /// causes a harmless one.
     async fn subscribe(&self) -> Result<(), SystemdError> {
-        match self.call::<_, ()>((MANAGER_PATH, MANAGER_INTERFACE), "Subscribe", &()).await {
+        match self.call::<_, ()>(MANAGER_PATH, MANAGER_INTERFACE, "Subscribe", &()).await {
             Err(SystemdError::Bus(zbus::Error::MethodError(..))) => Ok(()),
             subscribed => subscribed,
         }

@@ -54,12 +54,12 @@ pub fn run_all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Ob
     let dials = dials.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let queries = run_selected(attempts, is_dns_query).map_err(|error| error.to_string())?;
     // Each phase returns no result for the attempts of the other phase, so merge the two.
-    let result = dials.into_iter().zip(queries).map(|(dial, query)| match dial.0 {
+    let results = dials.into_iter().zip(queries).map(|(dial, query)| match dial.0 {
         TaskResult::NotRun => query,
         _ => dial,
     });
-    let result: Vec<(TaskResult, u64)> = result.collect();
-    let flows: Vec<FlowTuple> = result.iter().flat_map(|(result, _)| flows(result)).collect();
+let results: Vec<(TaskResult, u64)> = results.collect();
+    let flows: Vec<FlowTuple> = results.iter().flat_map(|(result, _)| flows(result)).collect();
     let reply_sources = in_namespace(namespace, || lookup_reply_sources(&flows)).map_err(|error| error.to_string())?;
     let mut reply_sources = reply_sources.ok().map(Vec::into_iter);
     let mut attribute = |dialed: DialResult| {
@@ -75,7 +75,7 @@ pub fn run_all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Ob
         };
         (dialed.outcome, responder)
     };
-    let observed = result.into_iter().map(|(result, took_us)| {
+    let observed = results.into_iter().map(|(result, took_us)| {
         let observed = match result {
             TaskResult::Single(dialed) => {
                 let (outcome, responder) = attribute(dialed);

@@ -55,16 +55,16 @@ pub(super) fn format_endpoints(endpoints: &BTreeSet<SocketAddr>) -> String {
 }
 
 fn evaluate_dial(protocol: Protocol, expect: &Expectation, outcome: &Outcome, responder: Responder) -> Verdict {
-    use Verdict::{Failed, Ok as Fine};
+    use Verdict::{Failed, Ok as Passed};
     match (expect, outcome) {
         (_, Outcome::Failed(reason)) => Failed(reason.clone()),
         (Expectation::Refused, Outcome::Refused | Outcome::Stopped) => {
-            Fine("refused, as expected without endpoints".to_owned())
+            Passed("refused, as expected without endpoints".to_owned())
         }
         (Expectation::Lost, Outcome::Silent | Outcome::Stopped) => {
-            Fine("dropped, as the traffic policy requires".to_owned())
+            Passed("dropped, as the traffic policy requires".to_owned())
         }
-        (Expectation::Answered, Outcome::Answered) => Fine("answered".to_owned()),
+        (Expectation::Answered, Outcome::Answered) => Passed("answered".to_owned()),
         // A UDP server does not have to respond.
         (Expectation::Answered, Outcome::Silent) if protocol == Protocol::Udp => {
             Verdict::Skipped("no response; this node cannot see which endpoint received the datagram".to_owned())
@@ -101,15 +101,15 @@ fn evaluate_endpoint(
     outcome: &Outcome,
     responder: Responder,
 ) -> Verdict {
-    use Verdict::{Failed, Ok as Fine};
+    use Verdict::{Failed, Ok as Passed};
     if let Responder::Endpoint(endpoint) = responder
         && !endpoints.contains(&endpoint)
     {
         return Failed(format!("forwarded to {endpoint}; expected {}", format_endpoints(endpoints)));
     }
     match (outcome, responder) {
-        (Outcome::Answered, Responder::Endpoint(endpoint)) => Fine(format!("answered by {endpoint}")),
-        (Outcome::Answered, Responder::Unknown) => Fine("answered".to_owned()),
+        (Outcome::Answered, Responder::Endpoint(endpoint)) => Passed(format!("answered by {endpoint}")),
+        (Outcome::Answered, Responder::Unknown) => Passed("answered".to_owned()),
         (Outcome::Answered, Responder::Nobody) => {
             Failed(format!("answered, but no rule translated the address; expected {}", format_endpoints(endpoints)))
         }
@@ -128,7 +128,7 @@ fn evaluate_endpoint(
             format_endpoints(endpoints)
         )),
         (Outcome::Silent, Responder::Endpoint(endpoint)) if protocol == Protocol::Udp => {
-            Fine(format!("sent to {endpoint}, which did not respond"))
+            Passed(format!("sent to {endpoint}, which did not respond"))
         }
         (Outcome::Silent, Responder::Endpoint(endpoint)) => Failed(format!("no response from {endpoint}")),
         (Outcome::Silent, Responder::Unknown) if protocol == Protocol::Udp => {

@@ -7,7 +7,7 @@ use crate::plan::host::ACCEPT_CHAIN;
 use crate::plan::iptables::rule::service_flow_match;
 use std::fmt::Write as _;
 
-/// The built-in chains that can jump to it.
+/// The built-in chains that can jump to the accept chain.
 pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
 
 /// Returns the input for `iptables-restore --noflush`; empty if nothing has to change.

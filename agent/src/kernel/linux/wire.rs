@@ -88,7 +88,7 @@ impl NetlinkSocket {
             let mut bytes = Vec::with_capacity(MAX_BATCH.0);
             for (index, request) in requests[sent..sent + count].iter().enumerate() {
                 let flags = if index + 1 == count { request.flags | ACK } else { request.flags };
-                self.put_message(&mut bytes, (request.kind, flags), &request.body);
+                self.put_message(&mut bytes, request.kind, flags, &request.body);
             }
             self.send(&bytes)?;
             self.receive_acks(first, self.sequence, |index, error| failures.push((sent + index, error)))?;
@@ -99,25 +99,25 @@ impl NetlinkSocket {
 
     /// Sends one request and returns the messages that precede its acknowledgement.
     pub(super) fn request(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
-        Ok(self.exchange((request.kind, request.flags | ACK), &request.body)?.0)
+        Ok(self.exchange(request.kind, request.flags | ACK, &request.body)?.0)
     }
 
     /// Returns every message of a dump. An interrupted dump is repeated.
     pub(super) fn dump(&mut self, kind: u16, body: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
-        dump::retry(|| self.exchange((kind, DUMP), body))
+        dump::retry(|| self.exchange(kind, DUMP, body))
     }
 
     /// Sends a request. Returns the messages of the response, and whether it was interrupted.
-    fn exchange(&mut self, header: (u16, u16), body: &[u8]) -> io::Result<(Vec<Message>, bool)> {
+    fn exchange(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<(Vec<Message>, bool)> {
         let mut bytes = Vec::new();
-        self.put_message(&mut bytes, header, body);
+        self.put_message(&mut bytes, kind, flags, body);
         self.send(&bytes)?;
         let mut responses = Vec::new();
         let interrupted = dump::receive(&self.socket, |kind, body| responses.push((kind, body.to_vec())))?;
         Ok((responses, interrupted))
     }
 
-    fn put_message(&mut self, out: &mut Vec<u8>, (kind, flags): (u16, u16), body: &[u8]) {
+    fn put_message(&mut self, out: &mut Vec<u8>, kind: u16, flags: u16, body: &[u8]) {
         self.sequence = self.sequence.wrapping_add(1);
         let length = u32::try_from(HEADER_BYTES + body.len()).unwrap_or(u32::MAX);
         out.extend_from_slice(&length.to_ne_bytes());

@@ -291,7 +291,7 @@ impl Worker {
         if flow_count > 0 {
             for ((family, _), group) in group_into_dumps(requests, flow_count) {
                 let filter = Filter::common(group.iter().map(|request| &request.flows));
-                deleted += self.scan_family(&mut table, family, (&RequestIndex::new(group.into_iter()), filter))?;
+                deleted += self.scan_family(&mut table, family, &RequestIndex::new(group.into_iter()), filter)?;
             }
         }
         self.table = Some(table);
@@ -302,9 +302,9 @@ impl Worker {
         &self,
         table: &mut Table,
         family: Family,
-        selection: (&RequestIndex<'_>, Filter),
-    ) -> io::Result<usize> {
-        let (index, filter) = selection;
+index: &RequestIndex<'_>,
+filter: Filter,
+) -> io::Result<usize> {
         table.delete_where(family, filter, |mut entries, delete| {
             entries.retain(|entry| index.matching(&entry.flow).next().is_some());
             if entries.is_empty() {

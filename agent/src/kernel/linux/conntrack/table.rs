@@ -192,7 +192,7 @@ impl Table {
     pub(super) fn count(&mut self) -> io::Result<u32> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut request = Vec::new();
-        put_message(&mut request, (STATISTICS, REQUEST, self.sequence), (0, 0), |_| {});
+        put_message(&mut request, STATISTICS, REQUEST, self.sequence, 0, 0, |_| {});
         send(&self.request_socket, &request)?;
         let (bytes, _) = self.request_socket.recv_from_full()?;
         for (kind, body) in messages(&bytes) {
@@ -212,7 +212,7 @@ impl Table {
         self.sequence = self.sequence.wrapping_add(1);
         let family = Family::from_ip(flow.to.ip());
         let mut request = Vec::new();
-        put_message(&mut request, (GET, REQUEST, self.sequence), (family_number(family), 0), |out| {
+        put_message(&mut request, GET, REQUEST, self.sequence, family_number(family), 0, |out| {
             put_nested(out, TUPLE_ORIGINAL, |out| {
                 put_nested(out, TUPLE_IP, |out| {
                     put_ip(out, family, true, flow.from.ip());
@@ -251,7 +251,7 @@ impl Table {
         self.sequence = self.sequence.wrapping_add(1);
         let dump = self.sequence;
         let mut request = Vec::new();
-        put_message(&mut request, (GET, REQUEST | DUMP, dump), (family_number(family), 0), |out| {
+        put_message(&mut request, GET, REQUEST | DUMP, dump, family_number(family), 0, |out| {
             filter.write(family, out)
         });
         send(&self.dump_socket, &request)?;
@@ -290,7 +290,7 @@ fn delete(socket: &Socket, sequence: &mut u32, family: Family, stale: &[Entry<'_
         for (index, entry) in group.iter().enumerate() {
             *sequence = sequence.wrapping_add(1);
             let flags = if index + 1 == group.len() { REQUEST | ACK } else { REQUEST };
-            put_message(&mut batch, (DELETE, flags, *sequence), (family_number(family), 0), |out| {
+            put_message(&mut batch, DELETE, flags, *sequence, family_number(family), 0, |out| {
                 put_attribute(out, TUPLE_ORIGINAL | NESTED, entry.tuple);
                 put_attribute(out, ID, entry.id);
             });

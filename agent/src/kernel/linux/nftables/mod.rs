@@ -76,7 +76,7 @@ impl Nftables {
     /// Returns [`KernelError`] if `nft` is missing or rejects the rules.
     pub fn check(&self) -> Result<(), KernelError> {
         // Replace any existing table in the trial run: it may number its classes differently, which would conflict with
-        // the sample.
+        // the feature probe's rules.
         let replace = |family| std::iter::once(Op::DropTable { family }).chain(feature_probe_ops(family));
         let ops: Vec<Op> = Family::ALL.into_iter().flat_map(replace).collect();
         self.nft(&["--check", "--file", "-"], &text::render_create_script(&ops)).map(|_| ())

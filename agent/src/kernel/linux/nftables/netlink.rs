@@ -106,7 +106,7 @@ impl NftSocket {
             return Ok(());
         }
         let mut batch = Vec::with_capacity(edits.len() * 64 + 256);
-        self.put_message(&mut batch, (BATCH_BEGIN, REQUEST), (0, SUBSYSTEM), |_| {});
+        self.put_message(&mut batch, BATCH_BEGIN, REQUEST, 0, SUBSYSTEM, |_| {});
         let mut rest = edits;
         while let Some(first) = rest.first() {
             let mut size = 0;
@@ -118,14 +118,14 @@ impl NftSocket {
             let (group, remaining) = rest.split_at(count);
             rest = remaining;
             let ack_flag = if rest.is_empty() { ACK } else { 0 };
-            let kind = if first.remove {
+            let (kind, flags) = if first.remove {
                 (DELETE_ELEMENT, REQUEST | ack_flag)
             } else {
                 (NEW_ELEMENT, REQUEST | CREATE | ack_flag)
             };
-            self.put_message(&mut batch, kind, (family_number(family), 0), |out| put_elements(out, group));
+            self.put_message(&mut batch, kind, flags, family_number(family), 0, |out| put_elements(out, group));
         }
-        self.put_message(&mut batch, (BATCH_END, REQUEST), (0, SUBSYSTEM), |_| {});
+        self.put_message(&mut batch, BATCH_END, REQUEST, 0, SUBSYSTEM, |_| {});
         let ack_sequence = self.sequence - 1;
         self.send(&batch)?;
         self.receive_ack(ack_sequence)
@@ -163,7 +163,7 @@ impl NftSocket {
     /// Sends a dump request. `names` become its first attributes: the table, and then the set.
     fn request_dump(&mut self, family: Family, kind: u16, names: &[&str]) -> io::Result<()> {
         let mut request = Vec::new();
-        self.put_message(&mut request, (kind, REQUEST | DUMP), (family_number(family), 0), |out| {
+        self.put_message(&mut request, kind, REQUEST | DUMP, family_number(family), 0, |out| {
             (1..).zip(names).for_each(|(attribute, name)| put_string(out, attribute, name));
         });
         self.send(&request)
@@ -172,12 +172,14 @@ impl NftSocket {
     fn put_message(
         &mut self,
         out: &mut Vec<u8>,
-        (kind, flags): (u16, u16),
-        (family, resource): (u8, u16),
+kind: u16,
+flags: u16,
+family: u8,
+resource: u16,
         body: impl FnOnce(&mut Vec<u8>),
     ) {
         self.sequence = self.sequence.wrapping_add(1);
-        put_message(out, (kind, flags, self.sequence), (family, resource), body);
+        put_message(out, kind, flags, self.sequence, family, resource, body);
     }
 
     fn send(&self, bytes: &[u8]) -> io::Result<()> {
@@ -309,8 +311,11 @@ pub fn family_number(family: Family) -> u8 {
 /// Appends an nfnetlink message with the given header fields. `body` writes its attributes.
 pub fn put_message(
     out: &mut Vec<u8>,
-    (kind, flags, sequence): (u16, u16, u32),
-    (family, resource): (u8, u16),
+kind: u16,
+flags: u16,
+sequence: u32,
+family: u8,
+resource: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
