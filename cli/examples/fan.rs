@@ -121,7 +121,7 @@ fn read_usage(pid: u32) -> anyhow::Result<Usage> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let rss = status
         .lines()
-        .find_map(|connection| connection.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
+        .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
     Ok(Usage { cpu: Duration::from_millis((ticks(11)? + ticks(12)?) * 10), rss_kib: rss.context("VmRSS")? })
 }
 
@@ -386,9 +386,9 @@ async fn measure_nodes(server: &str, pid: u32, count: usize, rounds: u64, stream
     let mut tasks = tokio::task::JoinSet::new();
     for index in 0..count {
         let (connection, delivery_tx) = (connections[index % connections.len()].clone(), delivery_tx.clone());
-        let counts = (opened.clone(), bytes.clone());
+        let (node_opened, node_bytes) = (opened.clone(), bytes.clone());
         wait_for_open_slot(&opened, index).await?;
-        tasks.spawn(async move { simulate_node(connection, index, &delivery_tx, counts).await });
+        tasks.spawn(async move { simulate_node(connection, index, &delivery_tx, &node_opened, &node_bytes).await });
     }
     wait_until_open(&opened, count, &mut tasks).await?;
     // Let the writes of the Node objects, which the new streams cause, settle.
@@ -434,7 +434,8 @@ async fn simulate_node(
     connection: Connection,
     index: usize,
     delivery_tx: &DeliverySender,
-    (opened, bytes): (Arc<AtomicU64>, Arc<AtomicU64>),
+opened: &AtomicU64,
+bytes: &AtomicU64,
 ) -> anyhow::Result<()> {
     let hello = Hello {
         node_name: format!("fan-{index}"),

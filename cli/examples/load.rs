@@ -106,7 +106,7 @@ async fn main() -> anyhow::Result<()> {
     match Args::parse().what {
         Command::Load { on, op, servers, clients, seconds } => {
             for count in clients {
-                measure_load((on, op), &servers, count, Duration::from_secs(seconds)).await?;
+                measure_load(on, op, &servers, count, Duration::from_secs(seconds)).await?;
             }
             Ok(())
         }
@@ -115,7 +115,7 @@ async fn main() -> anyhow::Result<()> {
         }
         Command::Failover { on, servers, pids, planned } => measure_failover(on, &servers, &pids, planned).await,
         Command::Endpoint { server, services, rounds, pod, node } => {
-            measure_endpoint_change(&server, (services, rounds), pod, &node).await
+            measure_endpoint_change(&server, services, rounds, pod, &node).await
         }
     }
 }
@@ -124,12 +124,12 @@ async fn main() -> anyhow::Result<()> {
 const RESPONSE_BYTES: u32 = 800;
 
 async fn measure_load(
-    workload: (Store, Op),
-    servers: &[String],
-    clients: usize,
-    duration: Duration,
+store: Store,
+op: Op,
+servers: &[String],
+clients: usize,
+duration: Duration,
 ) -> anyhow::Result<()> {
-    let (store, op) = workload;
     ensure!(!servers.is_empty(), "no servers");
     // Share connections as a client library would: at least one per server, with up to 64 clients each.
     let mut channels = Vec::new();
@@ -157,12 +157,11 @@ async fn measure_load(
         latencies.extend(task.await??);
     }
     let elapsed = started.elapsed();
-    print_results(store, op, clients, (latencies, elapsed));
+    print_results(store, op, clients, latencies, elapsed);
     Ok(())
 }
 
-fn print_results(store: Store, op: Op, clients: usize, measured: (Vec<Duration>, Duration)) {
-    let (mut latencies, elapsed) = measured;
+fn print_results(store: Store, op: Op, clients: usize, mut latencies: Vec<Duration>, elapsed: Duration) {
     latencies.sort_unstable();
     let percentile = |fraction: f64| {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
@@ -356,11 +355,11 @@ fn start_pod_listener(address: SocketAddr) -> anyhow::Result<()> {
 
 async fn measure_endpoint_change(
     server: &str,
-    size: (usize, usize),
-    address: SocketAddr,
-    node: &str,
+services: usize,
+rounds: usize,
+address: SocketAddr,
+node: &str,
 ) -> anyhow::Result<()> {
-    let (services, rounds) = size;
     start_pod_listener(address)?;
     let channel = Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?;
     let objects = ObjectsClient::new(channel.clone());

@@ -62,8 +62,8 @@ enum Store {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let Args { what, on, server } = Args::parse();
-    match what {
+    let Args { what: command, on, server } = Args::parse();
+    match command {
         Command::Fill { services, pods } => fill(on, &server, services, pods).await,
         Command::Ready { pods } => wait_ready(on, &server, pods).await,
     }

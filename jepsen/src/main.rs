@@ -107,7 +107,7 @@ fn main() -> anyhow::Result<ExitCode> {
             let (program, store) = prepare(&fairlead, &store)?;
             test_mutants(&chosen, &MutantConfig { program, store, seconds, seed, runs })
         }
-        Command::Run(runs) => run_scenarios(runs),
+        Command::Run(args) => run_scenarios(args),
     }
 }
 

@@ -222,8 +222,8 @@ async fn run_lane(
     }
 }
 
-/// Keeps the load running without faults until the operator workload has drained one more node and failed and recovered
-/// another.
+/// Keeps the load running without faults until the operator workload has replaced one more pod and run one more node
+/// failure and recovery.
 async fn wait_for_operator(context: &RunContext, operator: JoinHandle<()>) -> Verdict {
     context.mark_faults_ended();
     if tokio::time::timeout(OPERATOR_TIMEOUT, operator).await.is_ok() {

@@ -33,12 +33,12 @@ impl Host {
         let state = dir.path().join("state");
         std::fs::create_dir(&state).unwrap();
         std::os::unix::fs::chown(&state, USER.parse().ok(), USER.parse().ok()).unwrap();
-        let line = |line: &str| {
+        let run_line = |line: &str| {
             let mut words = line.split(' ');
             let output = Command::new(words.next().unwrap()).args(words).output().unwrap();
             assert!(output.status.success(), "{line}: {}", text(&output.stderr));
         };
-        line(&format!("ip netns add {netns}"));
+        run_line(&format!("ip netns add {netns}"));
         for foreign in [
             "ip link set lo up",
             "ip addr add 192.0.2.77/32 dev lo",
@@ -55,7 +55,7 @@ impl Host {
             "ip6tables -t filter -N FOREIGN",
             "ip6tables -t mangle -N FOREIGN",
         ] {
-            line(&format!("ip netns exec {netns} {foreign}"));
+            run_line(&format!("ip netns exec {netns} {foreign}"));
         }
         let server = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new("ip");

@@ -188,7 +188,7 @@ fn combined_output(output: &Output) -> String {
 }
 
 #[test]
-fn a_rolling_replacement_under_load_fails_no_request() {
+fn rolling_replacement_under_load_fails_no_request() {
     const PODS: u8 = 4;
     let net = Net::build("z");
     // Widen the port range to delay source port reuse.

@@ -35,7 +35,7 @@ fn kubectl_path() -> PathBuf {
 }
 
 /// Runs kubectl in the pod's network namespace, with [`VIP`] as its only server.
-fn kubectl_in_pod(net: &Net, (program, config): (&Path, &Path), arguments: &[&str]) -> Output {
+fn kubectl_in_pod(net: &Net, program: &Path, config: &Path, arguments: &[&str]) -> Output {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &net.name("pod1")]).arg(program).arg("--kubeconfig").arg(config);
     run(command.args(["--server", VIP, "--request-timeout", "10s"]).args(arguments), "")
@@ -59,9 +59,9 @@ fn wait_until_programmed(cluster: &Cluster, agent: &Process) {
 }
 
 /// Asserts that ten consecutive API requests from the pod succeed.
-fn assert_api_reachable(net: &Net, client: (&Path, &Path)) {
+fn assert_api_reachable(net: &Net, program: &Path, config: &Path) {
     for round in 0..10 {
-        let output = kubectl_in_pod(net, client, &["get", "namespaces", "-o", "name"]);
+        let output = kubectl_in_pod(net, program, config, &["get", "namespaces", "-o", "name"]);
         let combined = format!("{}{}", text(&output.stdout), text(&output.stderr));
         assert!(output.status.success() && combined.contains("namespace/default"), "round {round}: {combined}");
     }
@@ -85,14 +85,13 @@ fn pod_reaches_api_despite_server_failures() {
 
     let (program, config) = (kubectl_path(), cluster.dir.path().join("kubeconfig"));
     cluster.ok(&["kubeconfig", "--url", VIP, "--output", config.to_str().unwrap()], "");
-    let client = (program.as_path(), config.as_path());
-    assert_api_reachable(&net, client);
+assert_api_reachable(&net, &program, &config);
     // The server certificate is valid for each DNS name that in-cluster clients use.
     for name in ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"] {
-        let output = kubectl_in_pod(&net, client, &["--tls-server-name", name, "get", "--raw", "/version"]);
+        let output = kubectl_in_pod(&net, &program, &config, &["--tls-server-name", name, "get", "--raw", "/version"]);
         assert!(output.status.success(), "{name}: {}", text(&output.stderr));
     }
-    let created = kubectl_in_pod(&net, client, &["create", "namespace", "made-in-a-pod"]);
+    let created = kubectl_in_pod(&net, &program, &config, &["create", "namespace", "made-in-a-pod"]);
     assert!(created.status.success(), "{}", text(&created.stderr));
 
     // A server that loses contact with the quorum is removed from the endpoints until it reconnects.
@@ -103,7 +102,7 @@ fn pod_reaches_api_despite_server_failures() {
         (service_endpoints(&cluster) == https_addresses(&cluster, &[leader, other])).then_some(())
     });
     wait_until_programmed(&cluster, &agent);
-    assert_api_reachable(&net, client);
+    assert_api_reachable(&net, &program, &config);
     cluster.servers[paused].as_ref().unwrap().signal(Signal::SIGCONT);
     eventually("the resumed server is added back", || {
         (service_endpoints(&cluster) == https_addresses(&cluster, &[0, 1, 2])).then_some(())
@@ -115,7 +114,7 @@ fn pod_reaches_api_despite_server_failures() {
         (service_endpoints(&cluster) == https_addresses(&cluster, &[paused, other])).then_some(())
     });
     wait_until_programmed(&cluster, &agent);
-    assert_api_reachable(&net, client);
+    assert_api_reachable(&net, &program, &config);
 
     // A deleted Service is recreated with the same ClusterIP.
     cluster.ok(&["delete", "svc", "kubernetes"], "");

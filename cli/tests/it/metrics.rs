@@ -126,7 +126,7 @@ fn processes_export_exactly_the_declared_metrics() {
         let unset: Vec<_> = gauges.filter(|metric| !exported.contains_key(metric.name)).collect();
         assert!(unset.is_empty(), "never set: {unset:?}");
     }
-    let is_unlabelled_counter = |name: &&Metric| name.kind == MetricKind::Counter && !name.labelled;
+    let is_unlabelled_counter = |metric: &&Metric| metric.kind == MetricKind::Counter && !metric.labelled;
     for (text, table) in [(&server, SERVER), (&agent, AGENT)] {
         let absent: Vec<_> = table
             .iter()

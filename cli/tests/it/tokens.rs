@@ -56,7 +56,7 @@ fn cli_with_token(cluster: &Cluster, index: usize, token: &UserToken) -> Command
 
 /// Builds a curl command for `path` on server `index`. The Authorization header is passed in a file, to keep it off the
 /// command line.
-fn curl(cluster: &Cluster, (index, path): (usize, &str), authorization: &str) -> Command {
+fn curl(cluster: &Cluster, index: usize, path: &str, authorization: &str) -> Command {
     let mut command = Command::new("curl");
     command.args(["-sS", "-m", "30", "--cacert"]).arg(cluster.data_dir(index).join("pki/client-ca.pem"));
     if !authorization.is_empty() {
@@ -72,8 +72,8 @@ fn curl(cluster: &Cluster, (index, path): (usize, &str), authorization: &str) ->
 }
 
 /// Sends a GET with the given Authorization header, and returns the status code and body.
-fn https_get(cluster: &Cluster, target: (usize, &str), authorization: &str) -> (u16, String) {
-    let output = run(curl(cluster, target, authorization).args(["-w", "\n%{http_code}"]), "");
+fn https_get(cluster: &Cluster, index: usize, path: &str, authorization: &str) -> (u16, String) {
+    let output = run(curl(cluster, index, path, authorization).args(["-w", "\n%{http_code}"]), "");
     let printed = text(&output.stdout);
     let (body, code) = printed.rsplit_once('\n').unwrap_or_else(|| panic!("{}", text(&output.stderr)));
     (code.parse().unwrap(), body.to_owned())
@@ -132,16 +132,16 @@ fn token_authenticates_on_every_server_and_never_leaks() {
             run(cli_with_token(&cluster, index, &token).args(["apply", "-n", "team", "-f", "-"]), &service("more"));
         assert!(combined_output(&rejected).contains("user:bob has no role editor"), "{}", combined_output(&rejected));
         // HTTPS, without a certificate.
-        let (code, body) = https_get(&cluster, (index, SERVICES), &bearer(&token));
+        let (code, body) = https_get(&cluster, index, SERVICES, &bearer(&token));
         assert!(code == 200 && body.contains("\"web\""), "{code} {body}");
-        assert_eq!(https_get(&cluster, (index, "/api/v1/namespaces/default/services"), &bearer(&token)).0, 403);
-        assert_eq!(https_get(&cluster, (index, "/apis"), &bearer(&token)).0, 200);
+        assert_eq!(https_get(&cluster, index, "/api/v1/namespaces/default/services", &bearer(&token)).0, 403);
+        assert_eq!(https_get(&cluster, index, "/apis", &bearer(&token)).0, 200);
         // Anonymous callers and invalid tokens.
-        assert_eq!(https_get(&cluster, (index, SERVICES), "").0, 401);
-        assert_eq!(https_get(&cluster, (index, "/version"), "").0, 200);
+        assert_eq!(https_get(&cluster, index, SERVICES, "").0, 401);
+        assert_eq!(https_get(&cluster, index, "/version", "").0, 200);
         for invalid in [&format!("Bearer {UNKNOWN_TOKEN}"), "Bearer hunter2", "Bearer eyJhbGciOiJub25lIn0.e30."] {
             for path in [SERVICES, "/apis", "/version"] {
-                let (code, body) = https_get(&cluster, (index, path), invalid);
+                let (code, body) = https_get(&cluster, index, path, invalid);
                 let status: Value = serde_json::from_str(&body).unwrap_or_default();
                 assert_eq!(
                     (code, &status["reason"], &status["message"]),
@@ -151,10 +151,10 @@ fn token_authenticates_on_every_server_and_never_leaks() {
             }
         }
         let wrong_secret = UserToken { id: token.id.clone(), secret: "00".repeat(16) };
-        assert_eq!(https_get(&cluster, (index, SERVICES), &bearer(&wrong_secret)).0, 401);
+        assert_eq!(https_get(&cluster, index, SERVICES, &bearer(&wrong_secret)).0, 401);
         let rejected = run(cli_with_token(&cluster, index, &wrong_secret).args(["get", "svc", "-n", "team"]), "");
         assert!(combined_output(&rejected).contains("the bearer token is not valid"), "{}", combined_output(&rejected));
-        assert_eq!(https_get(&cluster, (index, "/livez"), "Bearer hunter2").0, 200);
+        assert_eq!(https_get(&cluster, index, "/livez", "Bearer hunter2").0, 200);
     }
     // A client certificate takes precedence over a token.
     let admin: Value =
@@ -165,7 +165,7 @@ fn token_authenticates_on_every_server_and_never_leaks() {
     };
     let (certificate, key) = (decoded("client-certificate-data"), decoded("client-key-data"));
     for authorization in ["Bearer hunter2", &bearer(&token)] {
-        let mut command = curl(&cluster, (0, "/api/v1/namespaces/default/services"), authorization);
+        let mut command = curl(&cluster, 0, "/api/v1/namespaces/default/services", authorization);
         let output = run(command.arg("--cert").arg(&certificate).arg("--key").arg(&key), "");
         assert!(text(&output.stdout).contains("ServiceList"), "{}", combined_output(&output));
     }
@@ -191,12 +191,12 @@ fn token_authenticates_on_every_server_and_never_leaks() {
     cluster.servers[leader].as_mut().unwrap().kill_9();
     for index in (0..3).filter(|index| *index != leader) {
         eventually("the remaining servers accept the token", || {
-            (https_get(&cluster, (index, SERVICES), &bearer(&token)).0 == 200).then_some(())
+            (https_get(&cluster, index, SERVICES, &bearer(&token)).0 == 200).then_some(())
         });
     }
     cluster.start_server(leader);
     eventually("the restarted server accepts the token", || {
-        (https_get(&cluster, (leader, SERVICES), &bearer(&token)).0 == 200).then_some(())
+        (https_get(&cluster, leader, SERVICES, &bearer(&token)).0 == 200).then_some(())
     });
     // If the full token is passed as an ID, the error does not echo the secret.
     let with_full_token = cluster.run(&["user", "token", "delete", &token.to_string()], "");
@@ -280,7 +280,7 @@ impl Watch {
 }
 
 fn start_watches(cluster: &Cluster, index: usize, token: &UserToken) -> [Watch; 2] {
-    let mut https = curl(cluster, (index, &format!("{SERVICES}?watch=1")), &bearer(token));
+    let mut https = curl(cluster, index, &format!("{SERVICES}?watch=1"), &bearer(token));
     https.args(["-N", "-m", "120"]);
     let mut grpc = cli_with_token(cluster, index, token);
     grpc.args(["get", "svc", "-n", "team", "-w", "-o", "name"]);
@@ -303,7 +303,7 @@ fn revoked_or_expired_token_is_rejected_on_every_server() {
     delete_token(&cluster, &token);
     // Revocation takes effect immediately on every server.
     for index in 0..3 {
-        assert_eq!(https_get(&cluster, (index, SERVICES), &bearer(&token)).0, 401);
+        assert_eq!(https_get(&cluster, index, SERVICES, &bearer(&token)).0, 401);
         let rejected = run(cli_with_token(&cluster, index, &token).args(["get", "svc", "-n", "team"]), "");
         assert!(combined_output(&rejected).contains("the bearer token is not valid"), "{}", combined_output(&rejected));
     }
@@ -336,7 +336,7 @@ fn revoked_or_expired_token_is_rejected_on_every_server() {
         let printed = watch.wait_for_exit();
         assert!(printed.contains("Unauthorized") || printed.contains("not valid"), "{printed}");
     }
-    assert_eq!(https_get(&cluster, (2, SERVICES), &bearer(&short_lived)).0, 401);
+    assert_eq!(https_get(&cluster, 2, SERVICES, &bearer(&short_lived)).0, 401);
     let list = cluster.ok(&["user", "token", "list"], "");
     assert!(list.lines().any(|line| line.contains(&short_lived.id) && line.contains("<expired>")), "{list}");
     for ttl in ["0", "1ms", "8761h"] {
@@ -353,12 +353,12 @@ fn lagging_server_rejects_revoked_token() {
         let token = create_token(&cluster, &["bob"]);
         let lagging = (cluster.leader() + 1) % 3;
         eventually("the follower accepts the token", || {
-            (https_get(&cluster, (lagging, SERVICES), &bearer(&token)).0 == 200).then_some(())
+            (https_get(&cluster, lagging, SERVICES, &bearer(&token)).0 == 200).then_some(())
         });
         let server = cluster.servers[lagging].as_ref().unwrap();
         server.signal(nix::sys::signal::Signal::SIGSTOP);
         // Start the request while the server is paused, so that it arrives before the revocation does.
-        let mut request = curl(&cluster, (lagging, SERVICES), &bearer(&token));
+        let mut request = curl(&cluster, lagging, SERVICES, &bearer(&token));
         let request = request.args(["-w", "\n%{http_code}"]).stdout(Stdio::piped()).spawn().unwrap();
         let others: Vec<String> = (0..3).filter(|index| *index != lagging).map(|index| cluster.grpc(index)).collect();
         let deleted =
@@ -379,9 +379,9 @@ fn token_authentication_is_unavailable_without_quorum() {
     for index in (0..3).filter(|index| *index != survivor) {
         cluster.servers[index].as_mut().unwrap().kill_9();
     }
-    let (code, body) = https_get(&cluster, (survivor, SERVICES), &bearer(&token));
+    let (code, body) = https_get(&cluster, survivor, SERVICES, &bearer(&token));
     assert!(code == 503 && body.contains("no quorum"), "{code} {body}");
-    assert_eq!(https_get(&cluster, (survivor, SERVICES), "Bearer hunter2").0, 401);
+    assert_eq!(https_get(&cluster, survivor, SERVICES, "Bearer hunter2").0, 401);
     let status = run(cluster.cli().args(["--server", &cluster.grpc(survivor), "member", "list"]), "");
     assert!(status.status.success(), "certificates must still work: {}", combined_output(&status));
 }
@@ -458,9 +458,9 @@ fn tokens_survive_backup_and_restore() {
     new.start_server(0);
     eventually("the restored cluster accepts the token", || {
         new.data_dir(0).join("pki/client-ca.pem").exists().then_some(())?;
-        let output = run(&mut curl(&new, (0, SERVICES), &bearer(&token)), "");
+        let output = run(&mut curl(&new, 0, SERVICES, &bearer(&token)), "");
         text(&output.stdout).contains("\"web\"").then_some(())
     });
     delete_token(&new, &token);
-    assert_eq!(https_get(&new, (0, SERVICES), &bearer(&token)).0, 401);
+    assert_eq!(https_get(&new, 0, SERVICES, &bearer(&token)).0, 401);
 }

@@ -132,6 +132,7 @@ struct Cursor {
 /// A choice point that the search can backtrack to.
 struct Frame {
     cursor: Cursor,
+    /// Length of the search's trail at this point.
     trail: usize,
     choices: Vec<u32>,
 }
@@ -159,6 +160,7 @@ struct Search<'a> {
     /// Per state: the number of unplaced reads, and of unplaced required CAS operations, that observed it.
     reads: Vec<u32>,
     cas: Vec<u32>,
+    /// IDs of the placed operations, in order. Backtracking undoes its tail.
     trail: Vec<u32>,
     frames: Vec<Frame>,
     /// The (placed set, state) pairs that failed or are being tried, each with the fewest spare writes used to reach

@@ -1,6 +1,6 @@
 //! Exhaustively checked models of two protocols: [`watch`] (list, watch and resume) and [`allocate`] (address
-//! allocation with retries). They share no code with the servers. Each names the functions that it mirrors, and must be
-//! updated when those change.
+//! allocation with retries). They share no code with the servers. Each describes the server logic that it mirrors, and
+//! must be updated when that logic changes.
 //!
 //! Invariant: the correct model has no counterexample within its bounds, and every [`allocate::Mistake`] and
 //! [`watch::Mistake`] has one. This exposes properties that could never fail.

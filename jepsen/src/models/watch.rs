@@ -2,7 +2,7 @@
 //! install snapshots, and lose applied state (but not the log) in crashes.
 //!
 //! It mirrors the server's event history (append, lookup and restore), watch delivery and selector filtering, the
-//! `WatchModel` RPC, ReadIndex rounds, and snapshot installation and publication.
+//! `Watch` RPC, ReadIndex rounds, and snapshot installation and publication.
 //!
 //! Consensus is assumed: the log only grows. A revision is a position in the log, so entries that change nothing are
 //! omitted. A list is a single response. A write counts as acknowledged once any server has applied it.

@@ -122,6 +122,7 @@ struct Progress {
     recovery_ms: AtomicU64,
 }
 
+/// Values of [`Progress::phase`] after setup, in order.
 const INJECTING: u8 = 1;
 const HEALING: u8 = 2;
 const HEALED: u8 = 3;

@@ -60,7 +60,7 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8, pr
 async fn read(worker: &mut Worker, program: &Path, key: &str) -> Option<(Value, u64)> {
     let called = worker.stage.now();
     let path = format!("/api/v1/namespaces/{NAMESPACE}/services?fieldSelector=metadata.name%3D{key}");
-    let answer = match run_kubectl(worker, program, (&["get", "--raw", &path], "")).await {
+    let answer = match run_kubectl(worker, program, &["get", "--raw", &path], "").await {
         Ok(list) => {
             let value = list.pointer("/items/0").and_then(register_value);
             resource_version(&list)
@@ -87,7 +87,7 @@ async fn apply(worker: &mut Worker, program: &Path, key: &str) {
     if worker.random.chance(50) {
         args.extend(["--server-side", "--force-conflicts"]);
     }
-    let answer = to_write_answer(run_kubectl(worker, program, (&args, &manifest.to_string())).await);
+    let answer = to_write_answer(run_kubectl(worker, program, &args, &manifest.to_string()).await);
     worker.record(Call::Write(key.to_owned(), value), called, answer).await;
 }
 
@@ -99,7 +99,7 @@ async fn annotate(worker: &mut Worker, program: &Path, key: &str, expected: Opti
         (format!("{VALUE_ANNOTATION}={to}"), expected.map(|(_, revision)| format!("--resource-version={revision}")));
     let mut args = vec!["annotate", "--overwrite", "-n", NAMESPACE, "-o", "json", "service", key, &annotation];
     args.extend(version.as_deref());
-    let answer = to_write_answer(run_kubectl(worker, program, (&args, "")).await);
+    let answer = to_write_answer(run_kubectl(worker, program, &args, "").await);
     let key = key.to_owned();
     let call = expected.map_or(Call::Write(key.clone(), to), |(from, revision)| Call::Cas { key, from, revision, to });
     worker.record(call, called, answer).await;
@@ -127,9 +127,10 @@ fn to_write_answer(result: Result<serde_json::Value, CallError>) -> Answer {
 async fn run_kubectl(
     worker: &Worker,
     program: &Path,
-    invocation: (&[&str], &str),
+args: &[&str],
+input: &str,
 ) -> Result<serde_json::Value, CallError> {
-    match tokio::time::timeout(KUBECTL_TIMEOUT, execute(program, &worker.stage.cluster, worker.client.host, invocation))
+    match tokio::time::timeout(KUBECTL_TIMEOUT, execute(program, &worker.stage.cluster, worker.client.host, args, input))
         .await
     {
         Ok(Ok(result)) => {
@@ -155,7 +156,8 @@ async fn execute(
     program: &Path,
     cluster: &Cluster,
     host: Host,
-    (args, input): (&[&str], &str),
+args: &[&str],
+input: &str,
 ) -> anyhow::Result<Result<serde_json::Value, CallError>> {
     let mut command = tokio::process::Command::new(program);
     command.args(["--server", &server_url(cluster, host), "--request-timeout=3s"]).args(args);

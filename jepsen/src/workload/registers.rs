@@ -65,7 +65,7 @@ async fn write(worker: &mut Worker, key: &str) {
     let called = worker.stage.now();
     let object = build_service(NAMESPACE, key, &value.to_string(), true);
     let answer = match worker.client.update(object.into(), None).await {
-        Ok(answer) => write_answer(&answer),
+        Ok(response) => write_answer(&response),
         Err(failure) => failure.into(),
     };
     worker.record(Call::Write(key.to_owned(), value), called, answer).await;
@@ -80,7 +80,7 @@ async fn cas(worker: &mut Worker, key: &str) {
         metadata.revision = revision;
     }
     let answer = match worker.client.update(object.into(), None).await {
-        Ok(answer) => write_answer(&answer),
+        Ok(response) => write_answer(&response),
         Err(failure) => failure.into(),
     };
     worker.record(Call::Cas { key: key.to_owned(), from, revision, to }, called, answer).await;

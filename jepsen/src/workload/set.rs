@@ -40,7 +40,7 @@ async fn add(worker: &mut Worker, value: u64) -> bool {
     let called = worker.stage.now();
     let object = build_service(NAMESPACE, &format!("m{value}"), &value.to_string(), true);
     let answer = match worker.client.create(object.into(), None).await {
-        Ok(answer) => write_answer(&answer),
+        Ok(response) => write_answer(&response),
         Err(failure) => failure.into(),
     };
     let added = matches!(answer, Answer::Done { .. });
@@ -51,7 +51,7 @@ async fn add(worker: &mut Worker, value: u64) -> bool {
 async fn remove(worker: &mut Worker, value: u64) {
     let called = worker.stage.now();
     let answer = match worker.client.delete((NAMESPACE, &format!("m{value}")), None).await {
-        Ok(answer) => Answer::Done { revision: answer.revision },
+        Ok(response) => Answer::Done { revision: response.revision },
         Err(failure) => failure.into(),
     };
     worker.record(Call::Remove(value), called, answer).await;

@@ -19,7 +19,7 @@ fn read(process: u32, time: (u64, u64), value: Option<(u64, u64)>, revision: u64
 }
 
 fn cas(process: u32, time: (u64, u64), from: u64, revision: u64, to: u64, answer: Answer) -> Operation {
-    op(process, time, Call::Cas { key: "x".to_owned(), from, revision: revision, to }, answer)
+    op(process, time, Call::Cas { key: "x".to_owned(), from, revision, to }, answer)
 }
 
 #[test]

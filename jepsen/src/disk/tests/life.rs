@@ -148,7 +148,7 @@ fn unmounts_on_panic_with_files_open() {
 
 /// Entry point of a subprocess that mounts a disk and waits to be killed. Does nothing when run as an ordinary test.
 #[test]
-fn mounts_and_waits() {
+fn subprocess_mounts_and_waits() {
     if let Some(paths) = subprocess_paths() {
         let disk = mount(&paths[0]);
         println!("\nacknowledged {}", disk.child.id());
@@ -168,7 +168,7 @@ impl Drop for UnmountGuard<'_> {
 #[test]
 fn killing_harness_unmounts_its_disk() {
     let dir = tempfile::tempdir_in(TMPFS_DIR).unwrap();
-    let mut harness = subprocess("life::mounts_and_waits", &[dir.path()]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut harness = subprocess("life::subprocess_mounts_and_waits", &[dir.path()]).stdout(Stdio::piped()).spawn().unwrap();
     let process = next_acknowledged(&mut BufReader::new(harness.stdout.take().unwrap()));
     let mount_point = dir.path().join("at");
     let _guard = UnmountGuard(&mount_point);
