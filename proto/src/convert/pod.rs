@@ -92,7 +92,7 @@ pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
                 // Init containers run sequentially, so host ports can conflict only within one container.
                 ports = HostPorts::default();
             }
-            validate_ports(&field, (container, spec.host_network), &mut ports, problems);
+            validate_ports(&field, container, spec.host_network, &mut ports, problems);
         }
     }
     validate_addresses(pod, problems);
@@ -131,12 +131,11 @@ fn validate_container(
 #[derive(Default)]
 struct HostPorts(BTreeSet<(String, String, i32)>);
 
-fn validate_ports(field: &str, args: (&Container, bool), host_ports: &mut HostPorts, problems: &mut Vec<Invalid>) {
-    let (container, host_network) = args;
+fn validate_ports(field: &str, container: &Container, host_network: bool, host_ports: &mut HostPorts, problems: &mut Vec<Invalid>) {
     let mut names_seen = BTreeSet::new();
     for (index, port) in container.ports.iter().enumerate() {
         let field = format!("{field}.ports[{index}]");
-        validate_port(&field, (port, host_network), problems);
+        validate_port(&field, port, host_network, problems);
         if !port.name.is_empty() {
             let name_field = format!("{field}.name");
             let details = names::port_name_problems(&port.name);
@@ -153,8 +152,7 @@ fn validate_ports(field: &str, args: (&Container, bool), host_ports: &mut HostPo
     }
 }
 
-fn validate_port(field: &str, args: (&ContainerPort, bool), problems: &mut Vec<Invalid>) {
-    let (port, host_network) = args;
+fn validate_port(field: &str, port: &ContainerPort, host_network: bool, problems: &mut Vec<Invalid>) {
     let in_range = |port: i32| (1..=65_535).contains(&port);
     const PORT_RANGE_ERROR: &str = "must be between 1 and 65535, inclusive";
     if port.container_port == 0 {

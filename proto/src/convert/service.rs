@@ -153,7 +153,7 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     let (mut names_seen, mut ports_seen, mut node_ports_seen) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in spec.ports.iter().enumerate() {
         let field = format_args!("spec.ports[{index}]");
-        validate_port(field, (port, spec), problems);
+        validate_port(field, port, spec, problems);
         if !port.name.is_empty() && !names_seen.insert(&port.name) {
             problems.push(Invalid::duplicate(format!("{field}.name"), &port.name));
         }
@@ -168,8 +168,7 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
 }
 
-fn validate_port(field: std::fmt::Arguments<'_>, args: (&ServicePort, &ServiceSpec), problems: &mut Vec<Invalid>) {
-    let (port, spec) = args;
+fn validate_port(field: std::fmt::Arguments<'_>, port: &ServicePort, spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     if port.name.is_empty() {
         if spec.ports.len() > 1 {
             problems.push(Invalid::required(format!("{field}.name"), ""));

@@ -1,34 +1,34 @@
-//! Server-side three-way merge: what was applied last, what is live, what the manifest says now.
+//! Three-way merge of the last applied manifest, the live object and the new manifest.
 //!
-//! A field that the last manifest had and this one hasn't goes; what the manifest says counts; the rest of what is live
-//! stays. Lists of objects merge by Kubernetes' keys where its schema has them, lists of texts with a merge strategy as
-//! sets, and every other list is replaced. Laws: applying twice is applying once; a manifest without changes changes
-//! nothing that others set.
+//! A field that the last applied manifest had and the new one omits is removed. Fields in the new manifest take
+//! precedence, and all other live fields are kept. Lists of objects are merged by their Kubernetes merge keys, scalar
+//! lists with the merge strategy are merged as sets, and all other lists are replaced.
+//!
+//! Invariants: the merge is idempotent, and reapplying an unchanged manifest preserves the fields that other clients
+//! added.
 
 use crate::manifest::merge_keys::{self, Merge};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// The merged manifest.
+/// Merges `manifest` into `live`, removing the fields that `last_applied` has and `manifest` omits.
 #[must_use]
 pub fn three_way(last_applied: Option<&Value>, live: &Value, manifest: &Value) -> Value {
-    merge("", last_applied.unwrap_or(&Value::Null), (live, manifest))
+    merge("", last_applied.unwrap_or(&Value::Null), live, manifest)
 }
 
-fn merge(path: &str, last: &Value, of: (&Value, &Value)) -> Value {
-    let (live, manifest) = of;
+fn merge(path: &str, last: &Value, live: &Value, manifest: &Value) -> Value {
     match (live, manifest) {
-        (Value::Object(live), Value::Object(manifest)) => objects(path, last.as_object(), (live, manifest)),
-        (Value::Array(live), Value::Array(manifest)) => arrays(path, last.as_array(), (live, manifest)),
+        (Value::Object(live), Value::Object(manifest)) => objects(path, last.as_object(), live, manifest),
+        (Value::Array(live), Value::Array(manifest)) => arrays(path, last.as_array(), live, manifest),
         _ => manifest.clone(),
     }
 }
 
-fn objects(path: &str, last: Option<&Map<String, Value>>, of: (&Map<String, Value>, &Map<String, Value>)) -> Value {
-    let (live, manifest) = of;
+fn objects(path: &str, last: Option<&Map<String, Value>>, live: &Map<String, Value>, manifest: &Map<String, Value>) -> Value {
     let mut merged = live.clone();
     for key in last.into_iter().flat_map(Map::keys) {
-        // Identity is never taken away by leaving it out.
+        // The fields that identify the object are kept even if the manifest omits them.
         let identity = path.is_empty() && (key == "apiVersion" || key == "kind" || key == "metadata");
         if !identity && !manifest.contains_key(key) {
             merged.remove(key);
@@ -42,7 +42,7 @@ fn objects(path: &str, last: Option<&Map<String, Value>>, of: (&Map<String, Valu
         let inner = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
         let last = last.and_then(|last| last.get(key)).unwrap_or(&Value::Null);
         let new = match live.get(key) {
-            Some(live) => merge(&inner, last, (live, value)),
+            Some(live) => merge(&inner, last, live, value),
             None => value.clone(),
         };
         merged.insert(key.clone(), new);
@@ -50,31 +50,30 @@ fn objects(path: &str, last: Option<&Map<String, Value>>, of: (&Map<String, Valu
     Value::Object(merged)
 }
 
-fn arrays(path: &str, last: Option<&Vec<Value>>, of: (&Vec<Value>, &Vec<Value>)) -> Value {
-    let (live, manifest) = of;
+fn arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value]) -> Value {
     match merge_keys::at_path(path) {
-        Some(Merge::Merged(keys) | Merge::Retained(keys)) => keyed(path, last, (live, manifest, keys)),
-        Some(Merge::AtomicMerged(key)) => keyed(path, last, (live, manifest, &[key])),
+        Some(Merge::Merged(keys) | Merge::Retained(keys)) => keyed(path, last, live, manifest, keys),
+        Some(Merge::AtomicMerged(key)) => keyed(path, last, live, manifest, &[key]),
         Some(Merge::MergedSet) => {
             let dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
             let kept = live.iter().filter(|value| !dropped(value));
             let added = manifest.iter().filter(|value| !live.contains(value));
             kept.chain(added).cloned().collect()
         }
-        _ => Value::Array(manifest.clone()),
+        _ => Value::Array(manifest.to_vec()),
     }
 }
 
-/// Elements in the manifest's order, then the live ones that the manifest never had. Linear in the lists.
-fn keyed(path: &str, last: Option<&Vec<Value>>, of: (&Vec<Value>, &Vec<Value>, &[&str])) -> Value {
-    let (live, manifest, keys) = of;
+/// Merges a list whose elements are identified by `keys`, in O(n log n). The result has the manifest's elements in
+/// order, followed by the live elements that are in neither the new nor the last applied manifest.
+fn keyed(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value], keys: &[&str]) -> Value {
     let (ours, theirs) = (by_name(manifest, keys), by_name(live, keys));
     let last = last.map(|last| by_name(last, keys)).unwrap_or_default();
     let mut merged = Vec::new();
     for element in manifest {
         let wanted = name(element, keys);
         merged.push(match theirs.get(&wanted) {
-            Some(live) => merge(path, last.get(&wanted).copied().unwrap_or(&Value::Null), (live, element)),
+            Some(live) => merge(path, last.get(&wanted).copied().unwrap_or(&Value::Null), live, element),
             None => element.clone(),
         });
     }
@@ -86,12 +85,12 @@ fn keyed(path: &str, last: Option<&Vec<Value>>, of: (&Vec<Value>, &Vec<Value>, &
     Value::Array(merged)
 }
 
-/// The first element of each name.
+/// Indexes a list by [`element_key`]. If several elements have the same key, the first one wins.
 fn by_name<'a>(list: &'a [Value], keys: &[&str]) -> BTreeMap<String, &'a Value> {
     list.iter().rev().map(|element| (name(element, keys), element)).collect()
 }
 
-/// What names an element, as JSON; an absent protocol is TCP, as everywhere in Kubernetes.
+/// Returns the values of an element's key fields, as JSON text. An absent protocol is TCP, as in Kubernetes.
 fn name(element: &Value, keys: &[&str]) -> String {
     let part = |key: &&str| match element.get(*key) {
         None | Some(Value::Null) if *key == "protocol" => Value::from("TCP"),
@@ -107,7 +106,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_the_manifest_dropped_goes_and_what_others_set_stays() {
+    fn removes_omitted_fields_and_keeps_fields_set_by_others() {
         let last = json!({"metadata": {"labels": {"a": "1", "b": "2"}}, "spec": {"type": "ClusterIP"}});
         let live = json!({"metadata": {"uid": "u", "labels": {"a": "1", "b": "2", "theirs": "x"}}, "spec": {"type": "ClusterIP", "clusterIP": "10.96.0.9"}});
         let now = json!({"metadata": {"labels": {"a": "3"}}});
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_merge_by_number_and_protocol_and_keep_what_was_allocated() {
+    fn merges_ports_by_number_and_protocol_and_keeps_node_ports() {
         let last = json!({"spec": {"ports": [{"port": 80}, {"port": 53, "protocol": "UDP"}]}});
         let live = json!({"spec": {"ports": [
             {"port": 80, "protocol": "TCP", "nodePort": 30080, "targetPort": 80}, {"port": 53, "protocol": "UDP", "nodePort": 30053}]}});
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_merge_deeply_and_other_lists_are_replaced() {
+    fn merges_containers_recursively_and_replaces_atomic_lists() {
         let live =
             json!({"spec": {"containers": [{"name": "a", "args": ["x"], "env": [{"name": "K", "value": "1"}]}]}});
         let now = json!({"spec": {"containers": [{"name": "a", "args": ["y"], "env": [{"name": "L", "value": "2"}]}]}});
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_merge_by_the_keys_of_the_shared_table() {
+    fn merges_lists_by_keys_from_strategy_table() {
         let pod = |gate: &str, device: &str| json!({"spec": {"schedulingGates": [{"name": gate}], "containers": [{"name": "a", "volumeDevices": [{"devicePath": device}]}]}});
         let merged = three_way(None, &pod("theirs", "/dev/a"), &pod("ours", "/dev/b"));
         assert_eq!(merged["spec"]["schedulingGates"], json!([{"name": "ours"}, {"name": "theirs"}]));
@@ -161,9 +160,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn applied_twice_is_applied_once(last in value(), live in value(), now in value()) {
-            let once = three_way(Some(&last), &live, &now);
-            prop_assert_eq!(three_way(Some(&now), &once, &now), once);
+fn merge_is_idempotent(last in value(), live in value(), manifest in value()) {
+let once = three_way(Some(&last), &live, &manifest);
+prop_assert_eq!(three_way(Some(&manifest), &once, &manifest), once);
         }
     }
 }

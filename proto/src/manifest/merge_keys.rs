@@ -1,7 +1,7 @@
 //! How each list and map of the Kubernetes kinds is merged. `apply` in the CLI and over gRPC, strategic merge patches and
 //! server-side apply all use this table.
 //!
-//! The facts are the markers in Kubernetes 1.37's `types.go` files: `+listType`, `+listMapKey`, `+structType`,
+//! The rows come from the markers in Kubernetes 1.37's `types.go` files: `+listType`, `+listMapKey`, `+structType`,
 //! `+mapType`, `+patchStrategy` and `+patchMergeKey`. Tests in `fairlead-kube` check that every row names an existing
 //! list or map, and that every list has a row.
 

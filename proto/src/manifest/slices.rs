@@ -47,7 +47,7 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
         let chunks: Vec<&[&Endpoint]> =
             if endpoints.is_empty() { vec![&[]] } else { endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).collect() };
         for (number, chunk) in chunks.into_iter().enumerate() {
-            slices.push(render_slice(record, (family, ports), (number, chunk)));
+            slices.push(render_slice(record, family, ports, number, chunk));
         }
     }
     slices
@@ -60,8 +60,7 @@ fn skips_mirroring(record: &Endpoints) -> bool {
     !record.derived && labels.and_then(|labels| labels.get(SKIP_MIRROR)).is_some_and(|value| value == "true")
 }
 
-fn render_slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])) -> Value {
-    let ((family, ports), (number, endpoints)) = (group, part);
+fn render_slice(record: &Endpoints, family: &str, ports: &[Port], number: usize, endpoints: &[&Endpoint]) -> Value {
     let metadata = record.metadata.clone().unwrap_or_default();
     let seed = format!("{}/{}/{family}/{ports:?}/{number}", metadata.namespace, metadata.name);
     let mut labels = metadata.labels.clone();

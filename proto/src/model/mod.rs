@@ -1,4 +1,5 @@
-//! The validated vocabulary: keys, revisions, problems. What a wire message may still get wrong, a model type can't.
+//! The object model shared by all components: object keys, validation errors, the table of kinds, selectors,
+//! annotations, host reports and workloads.
 
 pub mod annotations;
 pub mod host;
@@ -14,10 +15,10 @@ pub use object::ObjectRef;
 use crate::v1::{FieldProblem, Kind, ObjectKey};
 use std::fmt;
 
-/// Namespace of a manifest that names none.
+/// The namespace of a manifest that does not specify one.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
-/// Identity of an object; orders by kind, namespace, name, which is the order of lists.
+/// The identity of an object. Keys are ordered by kind, namespace and name, which is also the order of list results.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     /// Kind of the object.
@@ -29,25 +30,25 @@ pub struct Key {
 }
 
 impl Key {
-    /// Makes a key; `namespace` is dropped for cluster-scoped kinds.
+    /// Creates a key. `namespace` is ignored for cluster-scoped kinds.
     pub fn new(kind: Kind, namespace: impl Into<String>, name: impl Into<String>) -> Self {
         let namespace = if kind.is_namespaced() { namespace.into() } else { String::new() };
         Self { kind, namespace, name: name.into() }
     }
 
-    /// The wire form.
+    /// Converts the key to its protobuf message.
     #[must_use]
     pub fn to_wire(&self) -> ObjectKey {
         ObjectKey { kind: self.kind as i32, namespace: self.namespace.clone(), name: self.name.clone() }
     }
 
-    /// From the wire form; an unknown kind becomes `Unspecified`.
+    /// Converts a protobuf key. An unknown kind becomes [`Kind::Unspecified`].
     #[must_use]
     pub fn from_wire(key: &ObjectKey) -> Self {
         Self::new(key.kind(), key.namespace.clone(), key.name.clone())
     }
 
-    /// "namespace/name", or "name" for cluster-scoped kinds.
+    /// Returns `namespace/name`, or only the name for cluster-scoped kinds.
     #[must_use]
     pub fn path(&self) -> String {
         if self.namespace.is_empty() { self.name.clone() } else { format!("{}/{}", self.namespace, self.name) }
@@ -62,30 +63,31 @@ impl fmt::Display for Key {
 
 const OF_TYPE: &str = "FieldValueTypeInvalid";
 
-/// A problem with one field of what a user gave; all of an object's problems are reported at once.
+/// A validation error for one field, like Kubernetes' `field.Error`. Validation reports all of an object's errors at
+/// once.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invalid {
-    /// JSON path as Kubernetes writes it, e.g. `spec.ports[0].port`.
+    /// The field's path in Kubernetes notation, such as `spec.ports[0].port`.
     pub field: String,
-    /// Kubernetes' cause reason, e.g. `FieldValueInvalid`.
+    /// Kubernetes' cause reason, such as `FieldValueInvalid`.
     pub reason: &'static str,
-    /// Kubernetes' text, e.g. `Invalid value: 0: must be between 1 and 65535, inclusive`.
+    /// Kubernetes' message, such as `Invalid value: 0: must be between 1 and 65535, inclusive`.
     pub message: String,
 }
 
 impl Invalid {
-    /// `Required value` or `Required value: detail`.
+    /// Creates the error `Required value`, followed by `detail` unless it is empty.
     pub fn required(field: impl Into<String>, detail: &str) -> Self {
         Self::with(field, "FieldValueRequired", "Required value", detail)
     }
 
-    #[allow(clippy::self_named_constructors, reason = "Kubernetes' name of this very problem")]
-    /// `Invalid value: <value>: detail`; strings are quoted as Go's %q does.
+    #[allow(clippy::self_named_constructors, reason = "Kubernetes calls this error `field.Invalid`")]
+    /// Creates the error `Invalid value: <value>: <detail>`. A string value is quoted, as by Go's `%q`.
     pub fn invalid(field: impl Into<String>, value: impl Into<Shown>, detail: &str) -> Self {
         Self::with(field, "FieldValueInvalid", &format!("Invalid value: {}", value.into().0), detail)
     }
 
-    /// `Unsupported value: "x": supported values: "a", "b"`.
+    /// Creates the error `Unsupported value: "x": supported values: "a", "b"`.
     pub fn not_supported(field: impl Into<String>, value: &str, supported: &[&str]) -> Self {
         let list = supported.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(", ");
         Self::with(
@@ -96,33 +98,33 @@ impl Invalid {
         )
     }
 
-    /// `Duplicate value: <value>`.
+    /// Creates the error `Duplicate value: <value>`.
     pub fn duplicate(field: impl Into<String>, value: impl Into<Shown>) -> Self {
         Self::with(field, "FieldValueDuplicate", &format!("Duplicate value: {}", value.into().0), "")
     }
 
-    /// `Forbidden: detail`.
+    /// Creates the error `Forbidden: <detail>`.
     pub fn forbidden(field: impl Into<String>, detail: &str) -> Self {
         Self::with(field, "FieldValueForbidden", "Forbidden", detail)
     }
 
-    /// `Too long: may not be more than <max> bytes`.
+    /// Creates the error `Too long: may not be more than <max> bytes`.
     pub fn too_long(field: impl Into<String>, max: usize) -> Self {
         Self::with(field, "FieldValueTooLong", "Too long", &format!("may not be more than {max} bytes"))
     }
 
-    /// `Too many: <count>: must have at most <max> items`.
+    /// Creates the error `Too many: <count>: must have at most <max> items`.
     pub fn too_many(field: impl Into<String>, count: usize, max: usize) -> Self {
         let head = format!("Too many: {count}");
         Self::with(field, "FieldValueTooMany", &head, &format!("must have at most {max} items"))
     }
 
-    /// A value of another type than the field's.
+    /// Creates the error `Invalid value: <detail>` for a value that has the wrong type.
     pub fn of_type(field: impl Into<String>, why: &str) -> Self {
         Self::with(field, OF_TYPE, "Invalid value", why)
     }
 
-    /// True of a value of another type than the field's.
+    /// Returns whether the error is about a value that has the wrong type.
     #[must_use]
     pub fn is_of_type(&self) -> bool {
         self.reason == OF_TYPE
@@ -133,7 +135,7 @@ impl Invalid {
         Self { field: field.into(), reason, message }
     }
 
-    /// The wire form.
+    /// Converts the error to its protobuf message.
     #[must_use]
     pub fn to_wire(&self) -> FieldProblem {
         FieldProblem { field: self.field.clone(), reason: self.reason.to_owned(), message: self.message.clone() }
@@ -146,7 +148,7 @@ impl fmt::Display for Invalid {
     }
 }
 
-/// A value as an error message shows it.
+/// A value formatted for a validation error: strings are quoted and numbers are not.
 pub struct Shown(pub String);
 impl From<&str> for Shown {
     fn from(value: &str) -> Self {

@@ -240,7 +240,7 @@ pub(super) fn merge(live: &Value, config: &Value, cursor: Option<SchemaCursor<'_
         (Shape::AssociativeList(item_cursor, keys), Value::Array(live), Value::Array(config)) => {
             match (item_elements(live, item_cursor, &keys), item_elements(config, item_cursor, &keys)) {
                 (Some(live_elements), Some(config_elements)) => {
-                    Value::Array(merge_items((&live_elements, live), (&config_elements, config), item_cursor))
+                    Value::Array(merge_items(&live_elements, live, &config_elements, config, item_cursor))
                 }
                 _ => Value::Array(config.clone()),
             }
@@ -254,28 +254,30 @@ pub(super) fn merge(live: &Value, config: &Value, cursor: Option<SchemaCursor<'_
 /// Items in both lists follow the configuration's order. An item found only in the live list stays ahead of the shared
 /// item that it preceded.
 fn merge_items(
-    live: (&[PathElement], &[Value]),
-    config: (&[PathElement], &[Value]),
+live_elements: &[PathElement],
+live_items: &[Value],
+config_elements: &[PathElement],
+config_items: &[Value],
     item_cursor: SchemaCursor<'_>,
 ) -> Vec<Value> {
-    let configured: BTreeSet<&PathElement> = config.0.iter().collect();
+    let configured: BTreeSet<&PathElement> = config_elements.iter().collect();
     let mut live_by_element: BTreeMap<&PathElement, Vec<(usize, &Value)>> = BTreeMap::new();
-    for (index, (element, value)) in live.0.iter().zip(live.1).enumerate() {
+    for (index, (element, value)) in live_elements.iter().zip(live_items).enumerate() {
         live_by_element.entry(element).or_default().push((index, value));
     }
     let first_live_index = |element: &PathElement| {
         live_by_element.get(element).and_then(|occurrences| occurrences.first()).map(|(index, _)| *index)
     };
     // For each configuration item, the live index of the next shared item.
-    let mut next_shared = Vec::with_capacity(config.0.len());
-    for element in config.0.iter().rev() {
+    let mut next_shared = Vec::with_capacity(config_elements.len());
+    for element in config_elements.iter().rev() {
         next_shared.push(first_live_index(element).or_else(|| next_shared.last().copied().flatten()));
     }
     let mut merged = Vec::new();
-    let mut remaining_live = live.0.iter().zip(live.1).enumerate().peekable();
-    for ((element, value), next_shared) in config.0.iter().zip(config.1).zip(next_shared.into_iter().rev()) {
-        let position = remaining_live.peek().map_or(live.0.len(), |(index, _)| *index);
-        let until = next_shared.filter(|next_shared| *next_shared >= position).unwrap_or(live.0.len());
+    let mut remaining_live = live_elements.iter().zip(live_items).enumerate().peekable();
+    for ((element, value), next_shared) in config_elements.iter().zip(config_items).zip(next_shared.into_iter().rev()) {
+        let position = remaining_live.peek().map_or(live_elements.len(), |(index, _)| *index);
+        let until = next_shared.filter(|next_shared| *next_shared >= position).unwrap_or(live_elements.len());
         while let Some((_, (old, live_item))) = remaining_live.next_if(|(index, _)| *index < until) {
             if !configured.contains(old) {
                 merged.push(live_item.clone());

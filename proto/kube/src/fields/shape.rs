@@ -188,16 +188,16 @@ const MAX_ERRORS: usize = 20;
 /// scalar of the wrong type is left for the decoder of the merged object to reject.
 pub(super) fn validation_errors(value: &Value, cursor: SchemaCursor<'_>) -> Vec<String> {
     let mut errors = Vec::new();
-    validate_value(value, cursor, &mut (FieldPath::default(), &mut errors));
+    validate_value(value, cursor, &mut FieldPath::default(), &mut errors);
     errors
 }
 
-/// Records an error. `state` holds the current path and the errors found so far.
-fn push_error(state: &mut (FieldPath, &mut Vec<String>), text: &str) {
-    if state.1.len() < MAX_ERRORS {
-        let path = state.0.to_string();
-        state.1.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
-    }
+/// Records an error at `path`, unless [`MAX_ERRORS`] have been recorded already.
+fn push_error(path: &FieldPath, errors: &mut Vec<String>, text: &str) {
+if errors.len() < MAX_ERRORS {
+let path = path.to_string();
+errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
+}
 }
 
 /// Returns the first 64 characters of a value's JSON, for error messages.
@@ -205,32 +205,32 @@ fn abbreviate(value: &Value) -> String {
     value.to_string().chars().take(64).collect()
 }
 
-fn validate_value(value: &Value, cursor: SchemaCursor<'_>, state: &mut (FieldPath, &mut Vec<String>)) {
+fn validate_value(value: &Value, cursor: SchemaCursor<'_>, path: &mut FieldPath, errors: &mut Vec<String>) {
     let kind = cursor.keyword("type").and_then(Value::as_str).unwrap_or_default();
     if has_fields(cursor) {
         match value {
             Value::Null => {}
             Value::Object(fields) => {
                 for (name, field) in fields {
-                    state.0.0.push(PathElement::field(name));
+                    path.0.push(PathElement::field(name));
                     match cursor.field(name) {
-                        Some(child_cursor) => validate_value(field, child_cursor, state),
+                        Some(child_cursor) => validate_value(field, child_cursor, path, errors),
                         None if allows_unknown_fields(cursor) => {}
-                        None => push_error(state, "field not declared in schema"),
+                        None => push_error(path, errors, "field not declared in schema"),
                     }
-                    state.0.0.pop();
+                    path.0.pop();
                 }
             }
-            other => push_error(state, &format!("expected map, got {}", abbreviate(other))),
+            other => push_error(path, errors, &format!("expected map, got {}", abbreviate(other))),
         }
     } else if let Some(item_cursor) = cursor.item() {
         match value {
             Value::Null => {}
-            Value::Array(items) => validate_items(items, cursor, item_cursor, state),
-            other => push_error(state, &format!("expected list, got {}", abbreviate(other))),
+            Value::Array(items) => validate_items(items, cursor, item_cursor, path, errors),
+            other => push_error(path, errors, &format!("expected list, got {}", abbreviate(other))),
         }
     } else if ["string", "integer", "number", "boolean"].contains(&kind) && (value.is_object() || value.is_array()) {
-        push_error(state, &format!("expected {kind}, got {}", abbreviate(value)));
+        push_error(path, errors, &format!("expected {kind}, got {}", abbreviate(value)));
     }
 }
 
@@ -243,7 +243,7 @@ fn validate_items(
     items: &[Value],
     list_cursor: SchemaCursor<'_>,
     item_cursor: SchemaCursor<'_>,
-    state: &mut (FieldPath, &mut Vec<String>),
+    path: &mut FieldPath, errors: &mut Vec<String>,
 ) {
     let keys = match list_cursor.list_type() {
         ListType::Atomic => None,
@@ -256,15 +256,15 @@ fn validate_items(
             None => PathElement::Index(index),
             Some(Ok(element)) => element,
             Some(Err(text)) => {
-                push_error(state, &format!("element {index}: {text}"));
+                push_error(path, errors, &format!("element {index}: {text}"));
                 return;
             }
         };
         if !seen.insert(element.clone()) {
-            push_error(state, &format!("duplicate entries for key {element}"));
+            push_error(path, errors, &format!("duplicate entries for key {element}"));
         }
-        state.0.0.push(element);
-        validate_value(value, item_cursor, state);
-        state.0.0.pop();
+        path.0.push(element);
+        validate_value(value, item_cursor, path, errors);
+        path.0.pop();
     }
 }

@@ -451,9 +451,9 @@ proptest! {
 
     #[test]
     fn truncated_endpoints_count_adds_up(count in 0usize..40, ports in 1usize..4) {
-        let addresses: Value = (0..count).map(|at| json!({"ip": at.to_string()})).collect();
-        let ports_of: Value = (0..ports).map(|at| json!({"port": at})).collect();
-        let shown = cells(TableKind::Endpoints, json!({"subsets": [{"addresses": addresses, "ports": ports_of}]})).remove(0);
+let addresses: Value = (0..count).map(|index| json!({"ip": index.to_string()})).collect();
+let port_list: Value = (0..ports).map(|index| json!({"port": index})).collect();
+        let shown = cells(TableKind::Endpoints, json!({"subsets": [{"addresses": addresses, "ports": port_list}]})).remove(0);
         let (named, more) = shown.split_once(" + ").unwrap_or((&shown, "0 "));
         let named = named.split(',').filter(|item| !item.is_empty()).count();
         let more: usize = more.split(' ').next().unwrap().parse().unwrap();

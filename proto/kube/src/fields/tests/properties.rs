@@ -176,8 +176,8 @@ proptest! {
     }
 
     #[test]
-    fn apply_is_idempotent(live in config(), config in config(), force in any::<bool>(), made in any::<bool>()) {
-        let live = made.then(|| run_update(None, live, &as_manager("other")));
+    fn apply_is_idempotent(live in config(), config in config(), force in any::<bool>(), exists in any::<bool>()) {
+        let live = exists.then(|| run_update(None, live, &as_manager("other")));
         if let Ok(once) = try_apply(live.as_ref(), &config, &WriteContext { force, ..as_manager("me") }) {
             prop_assert_eq!(try_apply(Some(&once), &config, &WriteContext { now: T2, force: false, ..as_manager("me") }).unwrap(), once);
         }
@@ -252,15 +252,15 @@ proptest! {
 
     #[test]
     fn arbitrary_json_never_panics(live in arbitrary_object(), other in arbitrary_object(), force in any::<bool>(), kubectl in any::<bool>()) {
-        let by = WriteContext { force, ..as_manager(if kubectl { "kubectl" } else { "me" }) };
-        if let Ok(object) = try_apply(Some(&live), &other, &by) {
+        let context = WriteContext { force, ..as_manager(if kubectl { "kubectl" } else { "me" }) };
+        if let Ok(object) = try_apply(Some(&live), &other, &context) {
             prop_assert!(ManagedFields::from_object(&object).is_ok());
-            let again = try_apply(Some(&object), &other, &WriteContext { now: T2, force: false, ..by });
-            prop_assert_eq!(again.unwrap(), object);
+            let reapplied = try_apply(Some(&object), &other, &WriteContext { now: T2, force: false, ..context });
+            prop_assert_eq!(reapplied.unwrap(), object);
         }
-        let _ = try_apply(None, &other, &by);
-        let _ = run_update(None, other.clone(), &by);
-        let _ = run_update(Some(&live), other, &by);
+        let _ = try_apply(None, &other, &context);
+        let _ = run_update(None, other.clone(), &context);
+        let _ = run_update(Some(&live), other, &context);
     }
 
     #[test]
