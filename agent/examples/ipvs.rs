@@ -2,7 +2,7 @@
 //! user-mode kernel of `deploy/vm`, where only the ratios are meaningful. It prints results and enforces no thresholds.
 //!
 //! Usage:
-//! - `ipvs SIZES PEERS` measures each of the comma-separated Service counts, and `ipvsadm` up to `PEERS` Services.
+//! - `ipvs SIZES LIMIT` measures each of the comma-separated Service counts, and `ipvsadm` for counts up to `LIMIT`.
 //! - `ipvs changes SIZE FOLDER HOSTS` measures incremental changes. `HOSTS` instances run concurrently, each with its
 //!   own size and kernel. They synchronize through files in `FOLDER` and write their results there.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a benchmark may panic on failure")]

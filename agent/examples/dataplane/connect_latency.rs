@@ -76,9 +76,9 @@ pub fn measure(sizes: &[u32]) {
         micros[0]
     );
     for ((size, _), latency) in hosts.iter().zip(&micros).skip(1) {
-        let (overhead, times) = (latency - micros[0], latency / micros[1]);
+        let (overhead, ratio) = (latency - micros[0], latency / micros[1]);
         println!(
-            "  {size:>6} services {latency:.1} µs: {overhead:+.1} µs, {times:.2} times that of {} services",
+            "  {size:>6} services {latency:.1} µs: {overhead:+.1} µs, {ratio:.2} times that of {} services",
             sizes[0]
         );
     }

@@ -1,5 +1,5 @@
-//! The facts about a host's network that its rules depend on. `fairlead_agent::host` derives them; the default describes a host with
-//! one interface that forwards packets and uses no address of a Service range.
+//! The facts about a host's network that its rules depend on. `fairlead_agent::host` derives them. The default
+//! describes a host with one interface that forwards packets and uses no address of a Service range.
 
 use crate::Family;
 use crate::published::PublishedPorts;
@@ -40,9 +40,10 @@ pub struct HostFacts {
 pub struct TransitGuard {
     /// Address family.
     pub family: Family,
-    /// Incoming interfaces that it applies to; `None` means all.
+    /// The incoming interfaces that the restriction applies to; `None` means all.
     pub interfaces: Option<Vec<String>>,
-    /// Bridges. With `br_netfilter`, frames between two ports of a bridge pass the forward hook, and they are not transit.
+    /// Bridges whose port-to-port traffic is allowed. With `br_netfilter` it passes the forward hook, although it is
+    /// not routed.
     pub bridges: Vec<String>,
 }
 
@@ -54,7 +55,7 @@ impl HostFacts {
             || (!serves_dns && self.resolvers.contains(&cluster_ip))
     }
 
-    /// The guard of a family, if it needs one.
+    /// Returns the transit guard of `family`, if it needs one.
     #[must_use]
     pub fn transit_guard(&self, family: Family) -> Option<&TransitGuard> {
         self.transit_guards.iter().find(|guard| guard.family == family)

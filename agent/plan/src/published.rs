@@ -1,7 +1,7 @@
 //! Ports that a container engine publishes on the host.
 //!
-//! The kernel translates a connection's destination only once. A Service rule that led to the host's port would therefore
-//! never reach the engine's own rule, so on the container's node the Service leads to the container itself.
+//! The kernel translates a connection's destination only once, so a Service rule that targeted the host's port would
+//! bypass the engine's own rule. On the container's node, the Service therefore targets the container directly.
 
 use crate::Family;
 use crate::service::Protocol;

@@ -156,8 +156,8 @@ mod tests {
         recorder.record_step(RuleLocation { rule: "-j Z", ..location }, "jumps to Z", 0.5);
         recorder.record_step(location, "jumps to Y", 0.25);
         let destination: SocketAddr = "10.96.0.1:80".parse().unwrap();
-        recorder.record_outcome(TraceOutcome::Reaches { destination: destination, masqueraded: false }, 0.5);
-        recorder.record_outcome(TraceOutcome::Reaches { destination: destination, masqueraded: true }, 0.25);
+        recorder.record_outcome(TraceOutcome::Reaches { destination, masqueraded: false }, 0.5);
+        recorder.record_outcome(TraceOutcome::Reaches { destination, masqueraded: true }, 0.25);
         recorder.record_outcome(TraceOutcome::Dropped, 0.25);
         let trace = recorder.finish();
         assert_eq!(trace.steps.iter().map(|step| step.share).collect::<Vec<_>>(), [0.5, 0.5]);

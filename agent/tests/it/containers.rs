@@ -2,12 +2,12 @@
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, RawQuery, State as Shared};
+use axum::extract::{Path, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use fairlead_agent::workload::ScanResult;
-use fairlead_agent::workload::containers::watch_containers as run;
+use fairlead_agent::workload::containers::watch_containers;
 use fairlead_agent::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use fairlead_agent::workload::sockets::Socket;
 use fairlead_proto::model::workload::Source;
@@ -37,7 +37,7 @@ struct EngineState {
 
 type Engine = Arc<EngineState>;
 
-async fn list_containers(Shared(engine): Shared<Engine>, RawQuery(query): RawQuery) -> Response {
+async fn list_containers(State(engine): State<Engine>, RawQuery(query): RawQuery) -> Response {
     if *engine.failing.lock().unwrap() {
         let body = json!({"message": "a container is in a state that nobody knows"}).to_string();
         return (StatusCode::INTERNAL_SERVER_ERROR, body).into_response();
@@ -47,7 +47,7 @@ async fn list_containers(Shared(engine): Shared<Engine>, RawQuery(query): RawQue
     Value::from(summaries).to_string().into_response()
 }
 
-async fn inspect_container(Shared(engine): Shared<Engine>, Path(id): Path<String>) -> Response {
+async fn inspect_container(State(engine): State<Engine>, Path(id): Path<String>) -> Response {
     let containers = engine.containers.lock().unwrap();
     match containers.iter().find(|(summary, _)| summary["Id"] == id) {
         Some((_, inspected)) => inspected.to_string().into_response(),
@@ -55,7 +55,7 @@ async fn inspect_container(Shared(engine): Shared<Engine>, Path(id): Path<String
     }
 }
 
-async fn stream_events(Shared(engine): Shared<Engine>) -> Response {
+async fn stream_events(State(engine): State<Engine>) -> Response {
     let lines = BroadcastStream::new(engine.events.subscribe()).filter_map(Result::ok);
     Body::from_stream(lines.map(|line| Ok::<_, std::convert::Infallible>(line + "\n"))).into_response()
 }
@@ -74,7 +74,7 @@ fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
     let router = Router::new()
         .route("/containers/json", get(list_containers))
         .route("/containers/{id}/json", get(inspect_container))
-        .route("/info", get(|Shared(engine): Shared<Engine>| async move { engine.info.to_string() }))
+        .route("/info", get(|State(engine): State<Engine>| async move { engine.info.to_string() }))
         .route("/events", get(stream_events))
         .with_state(engine.clone());
     let listener = UnixListener::bind(socket).unwrap();
@@ -104,7 +104,7 @@ fn container(id: &str, labels: &Value, state: &str, start_time: &str) -> (Value,
     (summary, inspected)
 }
 
-/// Receives the readings that the workload source produces.
+/// Receives the workload source's readings, one [`ScanResult`] per scan.
 struct ReadingStream(mpsc::Receiver<ScanResult>);
 
 /// Each method discards readings until one matches, and panics after 20 s.
@@ -147,7 +147,7 @@ async fn follows_container_events_and_reports_engine_failures() {
     };
     let (sender, receiver) = mpsc::channel(16);
     let follower =
-        tokio::spawn(run(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
+        tokio::spawn(watch_containers(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
     let mut readings = ReadingStream(receiver);
     assert!(readings.wait_for("an error about the missing socket", Result::err).await.contains("docker.sock"));
     let server = serve(&engine, &socket);
@@ -203,7 +203,7 @@ async fn follows_container_events_and_reports_engine_failures() {
     std::fs::remove_file(&socket).unwrap();
     readings.wait_for("an error after the socket is removed", Result::err).await;
     set_containers(&[]);
-    let _served = serve(&engine, &socket);
+    let _server = serve(&engine, &socket);
     let found = readings.wait_for("a reading after the engine returns", Result::ok).await;
     assert_eq!(
         (found.workloads.len(), found.alive.map(|alive| alive.len())),
@@ -233,7 +233,7 @@ fn podman_container(number: u8, labels: &Value, state: &str, health: &str) -> (V
 fn follow_engine(engine: &Engine, dir: &tempfile::TempDir) -> (ReadingStream, JoinSet<()>) {
     let path = dir.path().join("api");
     let (mut tasks, (sender, receiver)) = (serve(engine, &path), mpsc::channel(16));
-    tasks.spawn(run(Socket { source: Source::Podman, path, scope: String::new() }, sender));
+    tasks.spawn(watch_containers(Socket { source: Source::Podman, path, scope: String::new() }, sender));
     (ReadingStream(receiver), tasks)
 }
 

@@ -361,7 +361,7 @@ fn sctp_associations<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
     let send = || {
         let destination: SocketAddr = "10.96.0.10:0".parse().unwrap();
         client
-            .send_to(&requests::sctp_packet((40_000, 54), 0, &requests::init_chunk(1, &[])), &destination.into())
+            .send_to(&requests::sctp_packet(40_000, 54, 0, &requests::init_chunk(1, &[])), &destination.into())
             .unwrap();
         let received = |socket: &Socket| {
             let mut buffer = [0; 128];

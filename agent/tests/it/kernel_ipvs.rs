@@ -179,12 +179,12 @@ fn leaves_foreign_state_untouched() {
         let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
         for _ in 0..2 {
             log_step("program and clean up");
-            let plane = start(&net, &services);
+            let programmed = start(&net, &services);
             let current = dump(&net);
             let missing: Vec<_> = before.iter().filter(|line| !current.contains(line)).collect();
             assert!(missing.is_empty() && current.len() > before.len(), "{missing:?}");
-            assert_eq!(plane.kernel.observe().unwrap().foreign.len(), 3);
-            drop(plane);
+            assert_eq!(programmed.kernel.observe().unwrap().foreign.len(), 3);
+            drop(programmed);
             kernel(&net).clean().unwrap();
             assert_eq!(dump(&net), before);
             assert!(!kernel(&net).is_installed());

@@ -69,7 +69,8 @@ fn restart_changes_nothing() {
     assert!(before == plane.kernel.observe().unwrap(), "a restart must not change the kernel");
 }
 
-/// Otherwise a restarted agent would fail to start or, in automatic mode, switch to another data plane.
+/// If an existing table failed the support check, a restarted agent would not start or, in automatic mode, would switch
+/// to another data plane.
 #[test]
 fn support_check_passes_with_existing_table() {
     let net = Net::build("y");

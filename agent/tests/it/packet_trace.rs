@@ -60,8 +60,8 @@ fn trace_both_planes(
     combined
 }
 
-/// Uses the model, because no test kernel has both. nftables tables are added and removed in one transaction, whereas
-/// IPVS state changes one operation at a time.
+/// Uses the in-memory model, because no test kernel has both IPVS and nftables. nftables tables are added and removed
+/// in one transaction, whereas IPVS state changes one operation at a time.
 #[test]
 fn contract_holds_throughout_switch_between_ipvs_and_nftables() {
     let services = view(&crate::common::traced_contract::services());
@@ -82,7 +82,7 @@ fn contract_holds_throughout_switch_between_ipvs_and_nftables() {
         (intact.clone(), fairlead_agent::plan::ipvs::diff::cleanup(&intact)),
     ] {
         let mut current: <IpvsPlane as Plane>::Observed = initial;
-        // Operations of equal rank may run in any order, so check a state halfway through each group.
+        // Operations with the same `execution_order` may run in any order, so check halfway through each group.
         for same_rank in ops.chunk_by(|op, next| op.execution_order() == next.execution_order()) {
             let (first, second) = same_rank.split_at(same_rank.len().div_ceil(2));
             fairlead_agent::kernel::ipvs_model::execute(&mut current, first).unwrap();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
-/// Receives the readings that the workload source produces.
+/// Receives the workload source's readings, one [`ScanResult`] per scan.
 struct ReadingStream(mpsc::Receiver<ScanResult>);
 
 impl ReadingStream {

@@ -16,7 +16,7 @@ const MAX_CHAIN_NAME_BYTES: usize = 28;
 /// The length of the hash in a chain name.
 const HASH_CHARS: usize = 16;
 /// The maximum prefix length that leaves space for `-SVC-` and the hash.
-const PREFIX_CHARS: usize = MAX_CHAIN_NAME_BYTES - HASH_CHARS - "-SVC-".len();
+const MAX_PREFIX_CHARS: usize = MAX_CHAIN_NAME_BYTES - HASH_CHARS - "-SVC-".len();
 
 const FIXED_SUFFIXES: [&str; 10] = [
     "SERVICES",
@@ -34,7 +34,7 @@ const HASHED_KINDS: [&str; 5] = ["SVC", "SVL", "EXT", "FW", "SEP"];
 
 /// The error returned for an invalid chain prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("chain prefix {0:?} must be 1 to {PREFIX_CHARS} capital letters or digits, starting with a letter")]
+#[error("chain prefix {0:?} must be 1 to {MAX_PREFIX_CHARS} capital letters or digits, starting with a letter")]
 pub struct InvalidPrefix(pub String);
 
 /// Generates the iptables chain names for one prefix.
@@ -59,7 +59,7 @@ impl ChainNames {
     pub fn new(prefix: &str) -> Result<Self, InvalidPrefix> {
         let valid_chars = prefix.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
         let starts_with_letter = prefix.bytes().next().is_some_and(|byte| byte.is_ascii_uppercase());
-        if valid_chars && starts_with_letter && prefix.len() <= PREFIX_CHARS {
+        if valid_chars && starts_with_letter && prefix.len() <= MAX_PREFIX_CHARS {
             Ok(Self { prefix: prefix.to_owned() })
         } else {
             Err(InvalidPrefix(prefix.to_owned()))

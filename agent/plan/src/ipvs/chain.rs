@@ -236,7 +236,8 @@ fn unallocated_rules(family: Family, facts: &NodeFacts) -> impl Iterator<Item = 
 
 fn postrouting_rules(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     let mut rules = vec![
-        // Other programs use the masquerade bit of the packet mark too, and a host may connect to its own endpoint directly.
+        // Other programs use the masquerade bit of the packet mark too, and a host may connect to its own endpoint
+        // directly.
         rule(&[Match::NotIpvs], Target::Return),
         // Hairpin traffic: a pod that reaches itself through a Service must not see its own address as the source.
         rule(&[Match::In(Set::Hairpin, MATCH_DST_PORT_SRC)], Target::Masquerade),

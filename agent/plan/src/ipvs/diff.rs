@@ -112,8 +112,8 @@ pub fn drain(observed: &IpvsState, active_frontends: impl Iterator<Item = Fronte
         IpvsState { servers: observed.servers.clone(), families: observed.families.clone(), ..IpvsState::default() };
     removed.servers.retain(|at, _| !retained.contains(at));
     let deleted = removed.servers.keys().map(|at| Op::Delete { at: *at });
-    // With weight 0, IPVS rejects any new connection that the now active data plane does not take, as for a deleted
-    // Service.
+    // The new data plane translates new connections first. Any that still reach IPVS, such as those to a deleted
+    // Service, are rejected because of the zero weights.
     let zero_weights = observed.servers.iter().filter(|(at, _)| retained.contains(*at)).flat_map(|(at, server)| {
         let weighted = server.reals.iter().filter(|(_, weight)| **weight > 0);
         weighted.map(|(address, _)| Op::Real { at: *at, address: *address, weight: 0, is_new: false })

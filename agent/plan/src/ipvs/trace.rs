@@ -69,14 +69,14 @@ impl Tracer<'_> {
         let is_local_source = is_local(self.facts, self.packet.source);
         let has_local_route = self.observed.routes.keys().any(|net| net.contains(&destination.ip()));
         let is_local_destination = is_local(self.facts, destination.ip()) || has_local_route;
-        let mut state = PacketState { destination: destination, mark: 0, is_service_flow: false, probability: 1.0 };
+        let mut state = PacketState { destination, mark: 0, is_service_flow: false, probability: 1.0 };
         let first_hook = if is_local_source { "OUTPUT" } else { "PREROUTING" };
         let mut hooks = vec![(Table::Mangle, first_hook), (Table::Nat, first_hook)];
         if !is_local_source {
             hooks.push((Table::Filter, if is_local_destination { "INPUT" } else { "FORWARD" }));
         }
-        for hook in hooks {
-            if let Verdict::End(end) = self.run_hook(hook, &mut state) {
+        for (table, hook) in hooks {
+            if let Verdict::End(end) = self.run_hook(table, hook, &mut state) {
                 return self.recorder.record_outcome(end, state.probability);
             }
         }
@@ -88,7 +88,7 @@ impl Tracer<'_> {
             return self.select_real_server(id, server, state);
         }
         // IPVS sees locally generated packets before the filter table does.
-        if is_local_source && let Verdict::End(end) = self.run_hook((Table::Filter, "OUTPUT"), &mut state) {
+        if is_local_source && let Verdict::End(end) = self.run_hook(Table::Filter, "OUTPUT", &mut state) {
             return self.recorder.record_outcome(end, state.probability);
         }
         self.run_postrouting(state);
@@ -123,7 +123,7 @@ impl Tracer<'_> {
     }
 
     fn run_postrouting(&mut self, mut state: PacketState) {
-        let end = match self.run_hook((Table::Nat, "POSTROUTING"), &mut state) {
+        let end = match self.run_hook(Table::Nat, "POSTROUTING", &mut state) {
             Verdict::End(end) => end,
             verdict => TraceOutcome::Reaches {
                 destination: state.destination,
@@ -133,8 +133,8 @@ impl Tracer<'_> {
         self.recorder.record_outcome(end, state.probability);
     }
 
-    /// Evaluates those of Fairlead's chains for a hook whose jumps are installed.
-    fn run_hook(&mut self, (table, hook): (Table, &'static str), state: &mut PacketState) -> Verdict {
+    /// Evaluates the Fairlead chains that `hook` jumps to in `table`, skipping those whose jump is not installed.
+    fn run_hook(&mut self, table: Table, hook: &'static str, state: &mut PacketState) -> Verdict {
         let observed = self.observed;
         let installed_jumps = observed
             .families

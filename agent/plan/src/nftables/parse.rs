@@ -143,8 +143,8 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         }
         ["iifname", name, "oifname", other, rest @ ..] if name == other => (Statement::Interface(true), rest),
         ["iifname", _, rest @ ..] => (Statement::Interface(false), rest),
-        ["fib", side, "type", "!=", "local", rest @ ..] => (Statement::Local(self::parse_side(side)?, true), rest),
-        ["fib", side, "type", "local", rest @ ..] => (Statement::Local(self::parse_side(side)?, false), rest),
+        ["fib", side, "type", "!=", "local", rest @ ..] => (Statement::Local(parse_side(side)?, true), rest),
+        ["fib", side, "type", "local", rest @ ..] => (Statement::Local(parse_side(side)?, false), rest),
         ["meta", "priority", "&", "fff0:0", "!=", "none", rest @ ..] => (Statement::HasClass, rest),
         ["meta", "priority", "set", "none", rest @ ..] => (Statement::Clear, rest),
         ["meta", "priority", "set", rest @ ..] => {

@@ -95,7 +95,7 @@ impl<'a> BaseChain<'a> {
             "policy drop;" => true,
             _ => return None,
         };
-        Some(Self { kind, hook, priority: self::parse_priority(priority)?, drops_by_default, chain })
+        Some(Self { kind, hook, priority: parse_priority(priority)?, drops_by_default, chain })
     }
 }
 

@@ -90,7 +90,7 @@ fn request_sctp(destination: SocketAddr, timeout: Duration) -> std::io::Result<S
     let mut socket = sctp_socket(if destination.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 });
     // A connected socket receives ICMP errors and filters out packets from other peers.
     socket.connect(&SockAddr::from(SocketAddr::new(destination.ip(), 0)))?;
-    ignore_permission_denied(socket.send(&sctp_packet((source_port, destination.port()), 0, &init_chunk(1, &[]))))?;
+    ignore_permission_denied(socket.send(&sctp_packet(source_port, destination.port(), 0, &init_chunk(1, &[]))))?;
     let deadline = Instant::now() + timeout;
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -135,11 +135,11 @@ fn respond_to_inits(socket: Socket, pod: &str) {
         if sctp.len() < 32 || sctp[2..4] != pod_port(Protocol::Sctp).to_be_bytes() || sctp[12] != 1 {
             continue;
         }
-        let ports = (pod_port(Protocol::Sctp), u16::from_be_bytes([sctp[0], sctp[1]]));
+let peer_port = u16::from_be_bytes([sctp[0], sctp[1]]);
         let tag = u32::from_be_bytes([sctp[16], sctp[17], sctp[18], sctp[19]]);
         let text = format!("{pod} {}", peer.ip().to_canonical());
-        let _ =
-            socket.send_to(&sctp_packet(ports, tag, &init_chunk(2, text.as_bytes())), SocketAddr::new(peer.ip(), 0));
+let packet = sctp_packet(pod_port(Protocol::Sctp), peer_port, tag, &init_chunk(2, text.as_bytes()));
+let _ = socket.send_to(&packet, SocketAddr::new(peer.ip(), 0));
     }
 }
 
@@ -170,7 +170,7 @@ pub fn init_chunk(kind: u8, cookie: &[u8]) -> Vec<u8> {
 }
 
 /// Builds an SCTP packet from its ports, verification tag and one chunk.
-pub fn sctp_packet((source_port, destination_port): (u16, u16), tag: u32, chunk: &[u8]) -> Vec<u8> {
+pub fn sctp_packet(source_port: u16, destination_port: u16, tag: u32, chunk: &[u8]) -> Vec<u8> {
     let mut packet = [source_port.to_be_bytes(), destination_port.to_be_bytes()].concat();
     packet.extend(tag.to_be_bytes());
     packet.extend([0; 4]);
