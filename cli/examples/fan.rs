@@ -119,9 +119,7 @@ fn read_usage(pid: u32) -> anyhow::Result<Usage> {
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).context("stat");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let rss = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
+    let rss = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
     Ok(Usage { cpu: Duration::from_millis((ticks(11)? + ticks(12)?) * 10), rss_kib: rss.context("VmRSS")? })
 }
 
@@ -434,8 +432,8 @@ async fn simulate_node(
     connection: Connection,
     index: usize,
     delivery_tx: &DeliverySender,
-opened: &AtomicU64,
-bytes: &AtomicU64,
+    opened: &AtomicU64,
+    bytes: &AtomicU64,
 ) -> anyhow::Result<()> {
     let hello = Hello {
         node_name: format!("fan-{index}"),

@@ -124,11 +124,11 @@ async fn main() -> anyhow::Result<()> {
 const RESPONSE_BYTES: u32 = 800;
 
 async fn measure_load(
-store: Store,
-op: Op,
-servers: &[String],
-clients: usize,
-duration: Duration,
+    store: Store,
+    op: Op,
+    servers: &[String],
+    clients: usize,
+    duration: Duration,
 ) -> anyhow::Result<()> {
     ensure!(!servers.is_empty(), "no servers");
     // Share connections as a client library would: at least one per server, with up to 64 clients each.
@@ -355,10 +355,10 @@ fn start_pod_listener(address: SocketAddr) -> anyhow::Result<()> {
 
 async fn measure_endpoint_change(
     server: &str,
-services: usize,
-rounds: usize,
-address: SocketAddr,
-node: &str,
+    services: usize,
+    rounds: usize,
+    address: SocketAddr,
+    node: &str,
 ) -> anyhow::Result<()> {
     start_pod_listener(address)?;
     let channel = Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?;

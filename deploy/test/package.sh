@@ -134,7 +134,7 @@ expect "it starts" inside systemctl start fairlead-server
 expect "DNS is on port 53 as soon as it is up" sh_in "ss -Hlntu 'sport = :53' | awk '{print \$1}' | sort -u | xargs | grep -qx 'tcp udp'"
 expect "it runs as fairlead" sh_in 'ps -o user= -p $(systemctl show -p MainPID --value fairlead-server) | grep -qx fairlead'
 expect "with CAP_NET_BIND_SERVICE and nothing else" sh_in 'grep -qx "CapEff:.0*400" /proc/$(systemctl show -p MainPID --value fairlead-server)/status'
-until_true "it leads" 60 sh_in 'systemctl show -p StatusText --value fairlead-server | grep "leads, of 1 voters"'
+until_true "it leads" 60 sh_in 'systemctl show -p StatusText --value fairlead-server | grep "leader of 1 voters"'
 until_true "its administrator is let in" 60 admin get namespaces
 until_true "DNS answers those outside" 60 bash -c "ip netns exec $out dig +short +time=1 +tries=1 @$host -t SOA cluster.local | grep -q ."
 until_true "a backup is made" 180 sh_in 'ls /var/lib/fairlead/backups | grep -q .'

@@ -42,8 +42,11 @@ pub enum Outcome {
 impl Report {
     /// Builds the report of a finished run.
     #[must_use]
-    pub fn new(plan: &Plan, context: &RunContext, results: (Vec<FaultRecord>, Vec<(&'static str, Verdict)>)) -> Self {
-        let (faults, checks) = results;
+    pub fn new(
+        plan: &Plan,
+        context: &RunContext,
+        (faults, checks): (Vec<FaultRecord>, Vec<(&'static str, Verdict)>),
+    ) -> Self {
         let history = lock(&context.history);
         let (done, refused, unknown) = count_outcomes(&history);
         let sessions = lock(&context.watched);

@@ -159,10 +159,10 @@ async fn serve(
         TraceLayer { begins: true }.layer(Guard::new(consensus.clone(), tls_context.audit.clone()).layer(routes));
     let clients = connections(listeners.grpc, tls_context.security());
     tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
-    let https = tls_context.http_listener(listeners.https, config.listen_https)?;
+    let https = tls_context.http_listener("https", listeners.https, config.listen_https)?;
     tasks.spawn("https", http::run_server(https, api, serving.clone()));
     let metrics = metrics_router(&config, &tls_context, &consensus, &nodes);
-    let listener = tls_context.http_listener(listeners.metrics, config.listen_metrics)?;
+    let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics)?;
     tasks.spawn("metrics", http::run_server(listener, (metrics, Limits::METRICS), serving.clone()));
     if let Some(keeper) = &tls_context.keeper {
         tasks.spawn_infallible("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
@@ -189,10 +189,13 @@ fn spawn_sessions(
     let mut sessions = Sessions::new(consensus.clone(), writer.clone(), cache_rx, serving.clone());
     let cache_updater =
         cache_updater::run_updater(consensus.subscribe(), cache_tx, sessions.wanted.clone(), serving.clone());
-    tasks.spawn_infallible("stamp", cache_updater);
+    tasks.spawn_infallible("delta cache", cache_updater);
     sessions.server.clone_from(&config.name);
     sessions.cluster_domain.clone_from(&config.cluster_domain);
-    tasks.spawn_infallible("reach", quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()));
+    tasks.spawn_infallible(
+        "quorum check",
+        quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()),
+    );
     Arc::new(sessions)
 }
 
@@ -206,7 +209,10 @@ fn spawn_controllers(
 ) {
     let lease_inputs = (nodes.cluster.clone(), nodes.alarms.clone());
     tasks.spawn_infallible("lease", lease::run(consensus.clone(), writer.clone(), lease_inputs, serving.clone()));
-    tasks.spawn_infallible("audit", consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
+    tasks.spawn_infallible(
+        "consistency check",
+        consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()),
+    );
     tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_infallible("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
@@ -332,12 +338,13 @@ impl TlsContext {
         self.keeper.as_ref().map_or(Security::Plain, |keeper| keeper.security(Purpose::Client))
     }
 
-    fn http_listener(&self, listener: ListenSocket, address: SocketAddr) -> Result<HttpListener, ServerError> {
-        HttpListener::new(listener, self.security()).map_err(|error| ServerError::Listen {
-            face: "metrics",
-            address,
-            error,
-        })
+    fn http_listener(
+        &self,
+        name: &'static str,
+        listener: ListenSocket,
+        address: SocketAddr,
+    ) -> Result<HttpListener, ServerError> {
+        HttpListener::new(listener, self.security()).map_err(|error| ServerError::Listen { face: name, address, error })
     }
 }
 

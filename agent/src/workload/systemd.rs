@@ -104,7 +104,7 @@ impl Systemd {
         B: serde::Serialize + zbus::zvariant::DynamicType + Sync,
         A: serde::de::DeserializeOwned + zbus::zvariant::Type,
     {
-let call = self.connection.call_method(self.destination, path, Some(interface), method, body);
+        let call = self.connection.call_method(self.destination, path, Some(interface), method, body);
         let reply = tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| SystemdError::Slow)??;
         Ok(reply.body().deserialize()?)
     }

@@ -146,8 +146,10 @@ async fn follows_container_events_and_reports_engine_failures() {
         let _ = engine.events.send(event.to_string());
     };
     let (sender, receiver) = mpsc::channel(16);
-    let follower =
-        tokio::spawn(watch_containers(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
+    let follower = tokio::spawn(watch_containers(
+        Socket { source: Source::Docker, path: socket.clone(), scope: String::new() },
+        sender,
+    ));
     let mut readings = ReadingStream(receiver);
     assert!(readings.wait_for("an error about the missing socket", Result::err).await.contains("docker.sock"));
     let server = serve(&engine, &socket);

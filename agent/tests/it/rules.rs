@@ -73,7 +73,7 @@ fn nginx() -> (ServiceItem, Vec<Endpoint>) {
 }
 
 #[test]
-fn the_tutorials_service_renders_as_kube_proxys() {
+fn tutorial_service_matches_kube_proxy_rules() {
     let desired = compile(&view(&[nginx()]), &facts("node1"));
     let ops = diff(&Tables::default().observed, &desired, DiffStyle::Edit);
     insta::assert_snapshot!(restore::render(&ops, Family::V4));

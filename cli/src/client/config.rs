@@ -12,7 +12,8 @@ use data_encoding::BASE64;
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::token::UserToken;
 use serde::Deserialize;
-use serde_json::{Value, json}; use serde_saphyr::Error as YamlError;
+use serde_json::{Value, json};
+use serde_saphyr::Error as YamlError;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
@@ -351,13 +352,13 @@ pub fn read_value(path: &Path) -> Result<Value, Failure> {
     if text.len() as u64 > MAX_CONFIG_BYTES {
         return Err(invalid_config_error(path, "the file is larger than 1 MiB"));
     }
-let value: Value = serde_saphyr::from_str(&text).map_err(|error| {
-if exceeds_parser_limit(&error) {
-invalid_config_error(path, "the YAML is too large or too deeply nested, or uses too many aliases")
-} else {
-invalid_config_error(path, &error.to_string())
-}
-})?;
+    let value: Value = serde_saphyr::from_str(&text).map_err(|error| {
+        if exceeds_parser_limit(&error) {
+            invalid_config_error(path, "the YAML is too large or too deeply nested, or uses too many aliases")
+        } else {
+            invalid_config_error(path, &error.to_string())
+        }
+    })?;
     match value {
         Value::Null => Ok(json!({})),
         Value::Object(_) => Ok(value),
@@ -367,11 +368,13 @@ invalid_config_error(path, &error.to_string())
 
 /// Returns true if the YAML parser stopped at one of its limits, which it would describe in internal terms.
 fn exceeds_parser_limit(error: &YamlError) -> bool {
-match error {
-YamlError::WithSnippet { error, .. } | YamlError::AliasError { error, .. } => exceeds_parser_limit(error),
-YamlError::Budget { .. } | YamlError::AliasReplayLimitExceeded { .. } | YamlError::AliasReplayStackDepthExceeded { .. } => true,
-_ => false,
-}
+    match error {
+        YamlError::WithSnippet { error, .. } | YamlError::AliasError { error, .. } => exceeds_parser_limit(error),
+        YamlError::Budget { .. }
+        | YamlError::AliasReplayLimitExceeded { .. }
+        | YamlError::AliasReplayStackDepthExceeded { .. } => true,
+        _ => false,
+    }
 }
 
 fn invalid_config_error(path: &Path, problem: &str) -> Failure {
@@ -580,10 +583,10 @@ mod tests {
         std::fs::write(&path, "- 1\n").unwrap();
         assert!(read(&path).unwrap_err().text().contains("not a mapping"));
         std::fs::write(&path, "a: [\n").unwrap();
-assert!(read(&path).is_err());
-std::fs::write(&path, format!("a: {}{}\n", "[".repeat(70), "]".repeat(70))).unwrap();
-let message = read(&path).unwrap_err().text();
-assert!(message.contains("too deeply nested") && !message.contains("budget"), "{message}");
+        assert!(read(&path).is_err());
+        std::fs::write(&path, format!("a: {}{}\n", "[".repeat(70), "]".repeat(70))).unwrap();
+        let message = read(&path).unwrap_err().text();
+        assert!(message.contains("too deeply nested") && !message.contains("budget"), "{message}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
     }
 }

@@ -99,7 +99,8 @@ pub fn load_token(text: Option<&str>, file: Option<&Path>) -> anyhow::Result<Opt
 /// # Errors
 /// Fails if `text` is malformed or shorter than one second.
 pub fn parse_duration_setting(text: &str) -> anyhow::Result<Duration> {
-    let parsed = crate::options::duration::parse_timeout(text).map_err(|_| anyhow::anyhow!("invalid duration {text:?}: expected a value such as 90s, 30m or 720h"))?;
+    let parsed = crate::options::duration::parse_timeout(text)
+        .map_err(|_| anyhow::anyhow!("invalid duration {text:?}: expected a value such as 90s, 30m or 720h"))?;
     anyhow::ensure!(parsed >= Duration::from_secs(1), "{text:?} is too short: the minimum is 1s");
     Ok(parsed)
 }

@@ -85,7 +85,7 @@ fn pod_reaches_api_despite_server_failures() {
 
     let (program, config) = (kubectl_path(), cluster.dir.path().join("kubeconfig"));
     cluster.ok(&["kubeconfig", "--url", VIP, "--output", config.to_str().unwrap()], "");
-assert_api_reachable(&net, &program, &config);
+    assert_api_reachable(&net, &program, &config);
     // The server certificate is valid for each DNS name that in-cluster clients use.
     for name in ["kubernetes", "kubernetes.default", "kubernetes.default.svc", "kubernetes.default.svc.cluster.local"] {
         let output = kubectl_in_pod(&net, &program, &config, &["--tls-server-name", name, "get", "--raw", "/version"]);

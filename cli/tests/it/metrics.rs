@@ -21,7 +21,7 @@ fn kind_name(kind: MetricKind) -> &'static str {
 fn render_table(title: &str, metrics: &[Metric]) -> String {
     let rows =
         metrics.iter().map(|metric| format!("| `{}` | {} | {} |\n", metric.name, kind_name(metric.kind), metric.help));
-    format!("## {title}\n\n| name | kind | what it says |\n|---|---|---|\n{}", rows.collect::<String>())
+    format!("## {title}\n\n| Name | Type | Description |\n|---|---|---|\n{}", rows.collect::<String>())
 }
 
 #[test]

@@ -277,10 +277,10 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
     }
     // These panels show conditions that do not occur in this test.
     let expected_empty =
-        ["Alarms in force", "Agents behind", "A look through conntrack", "Calls that failed", "Watches open"];
+        ["Active alarms", "Revision lag by agent", "Conntrack scan duration", "gRPC errors", "Open watches"];
     let unexpected: Vec<_> = empty_panels
         .iter()
-        .filter(|title| !expected_empty.contains(&title.as_str()) && !title.starts_with("Kubernetes'"))
+        .filter(|title| !expected_empty.contains(&title.as_str()) && !title.starts_with("Kubernetes API"))
         .collect();
     assert!(unexpected.is_empty(), "panels without data: {unexpected:?}");
     let rules = eventually("all rules were evaluated", || {

@@ -179,8 +179,8 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let systemd = runtime.block_on(Systemd::start(&daemon, facts));
     let change = |active: &str, invocation: u8| {
-let update = |unit: &mut UnitState| (unit.active, unit.invocation) = (active.to_owned(), invocation);
-runtime.block_on(systemd.update_unit("web.service", update));
+        let update = |unit: &mut UnitState| (unit.active, unit.invocation) = (active.to_owned(), invocation);
+        runtime.block_on(systemd.update_unit("web.service", update));
     };
     let mut host = Host::start(&["--systemd", &daemon.address()]);
     let state_dir = host.cluster.dir.path().join("agent");

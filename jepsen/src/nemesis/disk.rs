@@ -131,8 +131,8 @@ fn largest_data_file(directory: &Path) -> anyhow::Result<PathBuf> {
     let mut pending = vec![directory.to_owned()];
     while let Some(directory) = pending.pop() {
         for dir_entry in fs::read_dir(&directory)? {
-let dir_entry = dir_entry?;
-let (metadata, path) = (dir_entry.metadata()?, dir_entry.path());
+            let dir_entry = dir_entry?;
+            let (metadata, path) = (dir_entry.metadata()?, dir_entry.path());
             if metadata.is_dir() {
                 pending.push(path);
             } else if path.extension().is_some_and(|extension| extension == "log" || extension == "sst") {

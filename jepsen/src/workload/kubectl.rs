@@ -127,11 +127,14 @@ fn to_write_answer(result: Result<serde_json::Value, CallError>) -> Answer {
 async fn run_kubectl(
     worker: &Worker,
     program: &Path,
-args: &[&str],
-input: &str,
+    args: &[&str],
+    input: &str,
 ) -> Result<serde_json::Value, CallError> {
-    match tokio::time::timeout(KUBECTL_TIMEOUT, execute(program, &worker.stage.cluster, worker.client.host, args, input))
-        .await
+    match tokio::time::timeout(
+        KUBECTL_TIMEOUT,
+        execute(program, &worker.stage.cluster, worker.client.host, args, input),
+    )
+    .await
     {
         Ok(Ok(result)) => {
             worker.stage.kubectl.fetch_add(u64::from(result.is_ok()), Ordering::Relaxed);
@@ -156,8 +159,8 @@ async fn execute(
     program: &Path,
     cluster: &Cluster,
     host: Host,
-args: &[&str],
-input: &str,
+    args: &[&str],
+    input: &str,
 ) -> anyhow::Result<Result<serde_json::Value, CallError>> {
     let mut command = tokio::process::Command::new(program);
     command.args(["--server", &server_url(cluster, host), "--request-timeout=3s"]).args(args);

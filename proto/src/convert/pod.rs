@@ -131,7 +131,13 @@ fn validate_container(
 #[derive(Default)]
 struct HostPorts(BTreeSet<(String, String, i32)>);
 
-fn validate_ports(field: &str, container: &Container, host_network: bool, host_ports: &mut HostPorts, problems: &mut Vec<Invalid>) {
+fn validate_ports(
+    field: &str,
+    container: &Container,
+    host_network: bool,
+    host_ports: &mut HostPorts,
+    problems: &mut Vec<Invalid>,
+) {
     let mut names_seen = BTreeSet::new();
     for (index, port) in container.ports.iter().enumerate() {
         let field = format!("{field}.ports[{index}]");

@@ -25,7 +25,12 @@ fn merge(path: &str, last: &Value, live: &Value, manifest: &Value) -> Value {
     }
 }
 
-fn objects(path: &str, last: Option<&Map<String, Value>>, live: &Map<String, Value>, manifest: &Map<String, Value>) -> Value {
+fn objects(
+    path: &str,
+    last: Option<&Map<String, Value>>,
+    live: &Map<String, Value>,
+    manifest: &Map<String, Value>,
+) -> Value {
     let mut merged = live.clone();
     for key in last.into_iter().flat_map(Map::keys) {
         // The fields that identify the object are kept even if the manifest omits them.
@@ -159,10 +164,10 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-fn merge_is_idempotent(last in value(), live in value(), manifest in value()) {
-let once = three_way(Some(&last), &live, &manifest);
-prop_assert_eq!(three_way(Some(&manifest), &once, &manifest), once);
+            #[test]
+    fn merge_is_idempotent(last in value(), live in value(), manifest in value()) {
+    let once = three_way(Some(&last), &live, &manifest);
+    prop_assert_eq!(three_way(Some(&manifest), &once, &manifest), once);
+            }
         }
-    }
 }

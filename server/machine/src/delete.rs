@@ -159,8 +159,13 @@ fn marked_for_deletion(txn: &Transaction<'_>, current: &ObjectRef, grace: Option
     object
 }
 
-/// The kinds that are deleted after Pods and Services when their namespace is deleted.
-const REMAINING_KINDS: [Kind; 3] = [Kind::EndpointSlice, Kind::Endpoints, Kind::Event];
+/// Returns the kinds that are deleted after Pods and Services when their namespace is deleted.
+fn remaining_kinds() -> impl Iterator<Item = Kind> {
+    // The order decides the revisions of the deletions, so it must not change. Kinds that are added later come last.
+    const ORDER: [Kind; 5] = [Kind::Pod, Kind::Service, Kind::EndpointSlice, Kind::Endpoints, Kind::Event];
+    let later = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced() && !ORDER.contains(kind));
+    ORDER.into_iter().skip(2).chain(later)
+}
 
 /// Deletes all objects in a namespace. The namespace itself is removed with the last of them.
 fn delete_namespace(txn: &mut Transaction<'_>, current: &ObjectRef) -> CommandResult {
@@ -184,7 +189,7 @@ fn delete_namespace(txn: &mut Transaction<'_>, current: &ObjectRef) -> CommandRe
     let is_generated =
         |object: &ObjectRef| object.as_endpoints().is_some_and(|record| record.derived || record.from_slices);
     let remaining: Vec<ObjectRef> =
-        REMAINING_KINDS.into_iter().flat_map(|kind| txn.state.list(kind, &name).collect::<Vec<_>>()).collect();
+        remaining_kinds().flat_map(|kind| txn.state.list(kind, &name).collect::<Vec<_>>()).collect();
     for object in remaining.iter().filter(|object| !is_generated(object)) {
         remove_or_mark(txn, object, None);
     }
@@ -197,10 +202,10 @@ fn delete_namespace(txn: &mut Transaction<'_>, current: &ObjectRef) -> CommandRe
     }
 }
 
-/// Returns true if an object of [`REMAINING_KINDS`] has finalizers. Endpoints that belong to a Service do not count,
+/// Returns true if an object of [`remaining_kinds`] has finalizers. Endpoints that belong to a Service do not count,
 /// because they are removed with it.
 fn has_remaining_finalizers(txn: &Transaction<'_>, namespace: &str) -> bool {
-    REMAINING_KINDS.into_iter().flat_map(|kind| txn.state.list(kind, namespace)).any(|object| {
+    remaining_kinds().flat_map(|kind| txn.state.list(kind, namespace)).any(|object| {
         let service = Key::new(Kind::Service, namespace, &object.metadata().name);
         let removed_with_service = object.as_endpoints().is_some() && txn.state.has(&service);
         !object.metadata().finalizers.is_empty() && !removed_with_service

@@ -234,7 +234,8 @@ impl access_server::Access for AccessService {
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
         let result = self.create_join_token(&id, &request).await;
         self.audit_and_respond(
-            &identity, "CreateToken",
+            &identity,
+            "CreateToken",
             &format!("{} token {id}", truncate_for_log(&request.role)),
             result,
         )
@@ -282,7 +283,8 @@ impl access_server::Access for AccessService {
         let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
         let result = self.issue_user_token(&identity, &id, &request).await;
         self.audit_and_respond(
-            &identity, "CreateUserToken",
+            &identity,
+            "CreateUserToken",
             &format!("{:?} token {id}", truncate_for_log(&request.name)),
             result,
         )
@@ -303,7 +305,8 @@ impl access_server::Access for AccessService {
         let id = parse_token_id(&request.get_ref().id);
         let result = self.delete_token_record(id.map(user_token_key)).await;
         self.audit_and_respond(
-            &identity, "DeleteUserToken",
+            &identity,
+            "DeleteUserToken",
             id.unwrap_or("?"),
             result.map(|()| DeleteUserTokenResponse {}),
         )

@@ -130,8 +130,8 @@ impl ObjectsService {
     ///
     /// # Errors
     /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-    pub fn authorize(&self, identity: &Identity, action: (Verb, &Key)) -> Result<(), Status> {
-        authz::authorize_object(&self.consensus.local_snapshot().state, identity, action)
+    pub fn authorize(&self, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
+        authz::authorize_object(&self.consensus.local_snapshot().state, identity, (verb, key))
     }
 
     /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
@@ -169,7 +169,12 @@ impl ObjectsService {
         ExternalAddressPolicy { ranges: &self.external_ips, balancers: can_write_cluster_wide }
     }
 
-    async fn write(&self, identity: &Identity, options: &WriteOptions, command: command::Kind) -> Result<Outcome, Status> {
+    async fn write(
+        &self,
+        identity: &Identity,
+        options: &WriteOptions,
+        command: command::Kind,
+    ) -> Result<Outcome, Status> {
         if is_service_write(&command) {
             self.gate.pass().await;
         }
@@ -240,7 +245,13 @@ impl ObjectsService {
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
-    async fn put(&self, identity: &Identity, options: &WriteOptions, put: Put, live: Option<&Object>) -> Result<Outcome, Status> {
+    async fn put(
+        &self,
+        identity: &Identity,
+        options: &WriteOptions,
+        put: Put,
+        live: Option<&Object>,
+    ) -> Result<Outcome, Status> {
         admission::check_external_addresses(&put, live, self.address_policy(identity)).map_err(admission_failed)?;
         self.write(identity, options, command::Kind::Put(put)).await
     }

@@ -94,7 +94,7 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
                      again as a new one"
             );
             alarms.set("divergence", Some(message));
-            let reason = "its digest is not theirs";
+            let reason = "its state digest differs from the majority's";
             if member == own_id {
                 consensus.fence(index, reason);
                 return;

@@ -74,10 +74,9 @@ pub fn evaluate_leases(
 pub async fn run(
     consensus: Consensus,
     writer: Proposer,
-    nodes: (Arc<ProgressTable>, Arc<alarms::Alarms>),
+    (progress, alarms): (Arc<ProgressTable>, Arc<alarms::Alarms>),
     cancel: CancellationToken,
 ) {
-    let (progress, alarms) = nodes;
     let mut leader_since: Option<Instant> = None;
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);

@@ -296,8 +296,8 @@ fn encode_decision(id: u64, result: Result<(Outcome, u64), ProposeError>) -> Dec
 /// Serves a forwarding stream on the leader: proposes each entry and streams back the decisions.
 pub(crate) fn serve_stream(
     service: &PeerService,
-caller: Identity,
-requests: Streaming<ForwardRequest>,
+    caller: Identity,
+    requests: Streaming<ForwardRequest>,
 ) -> impl Stream<Item = Result<ForwardResponse, Status>> + use<> {
     let (response_tx, responses) = mpsc::channel(RESPONSE_QUEUE_CAPACITY);
     tokio::spawn(receive_proposals(service.clone(), caller, requests, response_tx));

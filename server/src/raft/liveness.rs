@@ -49,13 +49,13 @@ mod tests {
     fn detects_stalled_apply() {
         let start = Instant::now();
         let mut progress = ApplyProgress::default();
-let mut check_at = |seconds: u64, committed: u64, applied: u64| {
-progress.check_progress(committed, applied, start + Duration::from_secs(seconds))
-};
-assert!(check_at(0, 7, 7));
-assert!(check_at(10, 9, 7) && check_at(600, 9, 7), "a slow step is not a stall");
-assert!(check_at(605, 12, 8) && check_at(1_200, 12, 8), "progress resets the timer");
-assert!(!check_at(1_206, 900, 8), "commits without applies are a stall");
-assert!(check_at(1_210, 900, 900) && check_at(1_220, 901, 900) && check_at(1_230, 901, 900));
+        let mut check_at = |seconds: u64, committed: u64, applied: u64| {
+            progress.check_progress(committed, applied, start + Duration::from_secs(seconds))
+        };
+        assert!(check_at(0, 7, 7));
+        assert!(check_at(10, 9, 7) && check_at(600, 9, 7), "a slow step is not a stall");
+        assert!(check_at(605, 12, 8) && check_at(1_200, 12, 8), "progress resets the timer");
+        assert!(!check_at(1_206, 900, 8), "commits without applies are a stall");
+        assert!(check_at(1_210, 900, 900) && check_at(1_220, 901, 900) && check_at(1_230, 901, 900));
     }
 }

@@ -288,8 +288,8 @@ impl peer_server::Peer for PeerService {
         &self,
         request: Request<Streaming<wire::ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-let (caller, requests) = split_request(request);
-Ok(Response::new(Box::pin(forward::serve_stream(self, caller, requests))))
+        let (caller, requests) = split_request(request);
+        Ok(Response::new(Box::pin(forward::serve_stream(self, caller, requests))))
     }
 
     async fn read_index(

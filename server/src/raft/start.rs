@@ -232,14 +232,21 @@ impl Consensus {
         let (read_queue, queue) = ReadQueue::new();
         let (leader_tx, leader) = watch::channel(None);
         let failure = watch::Sender::new(None);
-tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), leader_tx, failure.clone(), cancel.clone()));
+        tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), leader_tx, failure.clone(), cancel.clone()));
         let failure_tx = failure.clone();
         tokio::spawn(async move {
             if let Ok(reason) = storage_failure.wait_for(Option::is_some).await {
                 failure_tx.send_replace(reason.as_ref().map(|reason| format!("storage failed: {reason}")));
             }
         });
-tokio::spawn(stop_if_removed(id, peers.clone(), snapshots.clone(), leader.clone(), failure.clone(), cancel.clone()));
+        tokio::spawn(stop_if_removed(
+            id,
+            peers.clone(),
+            snapshots.clone(),
+            leader.clone(),
+            failure.clone(),
+            cancel.clone(),
+        ));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
         let inner = Inner {
             name: config.name.clone(),
@@ -425,8 +432,8 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
 async fn watch_raft_metrics(
     raft: super::Raft,
     peers: Arc<Peers>,
-leader: watch::Sender<Option<u64>>,
-failure: watch::Sender<Option<String>>,
+    leader: watch::Sender<Option<u64>>,
+    failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
 ) {
     use openraft::async_runtime::WatchReceiver as _;
@@ -481,8 +488,8 @@ fn log_leader_change(leader: Option<u64>, peers: &Peers) {
 async fn stop_if_removed(
     own_id: u64,
     peers: Arc<Peers>,
-mut snapshots: watch::Receiver<Arc<Snapshot>>,
-leader: watch::Receiver<Option<u64>>,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    leader: watch::Receiver<Option<u64>>,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
 ) {

@@ -305,7 +305,7 @@ async fn only_unsent_writes_are_reported_as_not_proposed() {
     let broken = forwarder(&address);
     for _ in 0..2 {
         let result = broken.propose(leader, entry.clone()).await;
-assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
+        assert!(matches!(result, Err(ProposeError::Unknown(_))), "{result:?}");
     }
 }
 

@@ -81,7 +81,7 @@ impl RevisionDelta {
         Some(Self::from_changes(&snapshot.state, revision, shared, &changed))
     }
 
-pub(super) fn from_changes(state: &State, from: u64, shared: SharedDelta, changed: &PreviousObjects) -> Self {
+    pub(super) fn from_changes(state: &State, from: u64, shared: SharedDelta, changed: &PreviousObjects) -> Self {
         let mut delta = NodeDelta { from: Some(from), to: state.revision(), ..NodeDelta::default() };
         // A replaced item needs no removal, because the upsert overwrites it.
         let replaced: BTreeSet<_> = shared.services.iter().map(|item| (&item.namespace, &item.name)).collect();

@@ -108,8 +108,8 @@ pub fn cleanup(observed: &Observed, names: &ChainNames) -> Vec<Op> {
     for family in Family::ALL {
         let old = observed_bindings(observed, family, names);
         // Without this, UDP and SCTP flows would still be translated by their conntrack entries.
-let stale = flows::stale_flows(&old, &Bindings::new(), (family, &NodeFacts::default()));
-ops.extend(stale.into_iter().map(Op::Forget));
+        let stale = flows::stale_flows(&old, &Bindings::new(), (family, &NodeFacts::default()));
+        ops.extend(stale.into_iter().map(Op::Forget));
     }
     ops
 }

@@ -58,7 +58,7 @@ pub fn run_all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Ob
         TaskResult::NotRun => query,
         _ => dial,
     });
-let results: Vec<(TaskResult, u64)> = results.collect();
+    let results: Vec<(TaskResult, u64)> = results.collect();
     let flows: Vec<FlowTuple> = results.iter().flat_map(|(result, _)| flows(result)).collect();
     let reply_sources = in_namespace(namespace, || lookup_reply_sources(&flows)).map_err(|error| error.to_string())?;
     let mut reply_sources = reply_sources.ok().map(Vec::into_iter);

@@ -135,11 +135,11 @@ fn respond_to_inits(socket: Socket, pod: &str) {
         if sctp.len() < 32 || sctp[2..4] != pod_port(Protocol::Sctp).to_be_bytes() || sctp[12] != 1 {
             continue;
         }
-let peer_port = u16::from_be_bytes([sctp[0], sctp[1]]);
+        let peer_port = u16::from_be_bytes([sctp[0], sctp[1]]);
         let tag = u32::from_be_bytes([sctp[16], sctp[17], sctp[18], sctp[19]]);
         let text = format!("{pod} {}", peer.ip().to_canonical());
-let packet = sctp_packet(pod_port(Protocol::Sctp), peer_port, tag, &init_chunk(2, text.as_bytes()));
-let _ = socket.send_to(&packet, SocketAddr::new(peer.ip(), 0));
+        let packet = sctp_packet(pod_port(Protocol::Sctp), peer_port, tag, &init_chunk(2, text.as_bytes()));
+        let _ = socket.send_to(&packet, SocketAddr::new(peer.ip(), 0));
     }
 }
 

@@ -128,7 +128,8 @@ impl Evaluator {
 
     fn apply_filter<'v>(
         &mut self,
-        left: &[Step], comparison: Option<&(Op, Vec<Step>)>,
+        left: &[Step],
+        comparison: Option<&(Op, Vec<Step>)>,
         input: Results<'v>,
     ) -> Result<Results<'v>, String> {
         let mut output = Vec::new();
@@ -147,7 +148,8 @@ impl Evaluator {
 
     fn matches_filter(
         &mut self,
-        left: &[Step], comparison: Option<&(Op, Vec<Step>)>,
+        left: &[Step],
+        comparison: Option<&(Op, Vec<Step>)>,
         value: &Value,
     ) -> Result<bool, String> {
         let left_values = self.apply_steps(left, vec![Cow::Borrowed(value)]);

@@ -111,9 +111,10 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
 async fn delete_object(
     session: &Session,
     args: &DeleteArgs,
-    target: &DisplayObject, grace: Option<i64>,
+    target: &DisplayObject,
+    grace: Option<i64>,
 ) -> Result<Option<String>, Failure> {
-let mut terminating_uid = None;
+    let mut terminating_uid = None;
     if args.dry_run != DryRun::Client {
         let resource = target.resource.must_be_stored()?;
         let key = Key::new(
@@ -160,7 +161,8 @@ fn deleted_message(object: &DisplayObject, args: &DeleteArgs, grace: Option<i64>
 /// Waits until the object with this UID is gone. A new object with the same name does not delay it.
 async fn wait_for_deletion(
     session: &Session,
-    target: &DisplayObject, uid: &str,
+    target: &DisplayObject,
+    uid: &str,
     deadline: Instant,
 ) -> Result<(), Failure> {
     let filter = Filter { namespace: str_at(&target.value, "/metadata/namespace").to_owned(), ..Filter::default() };

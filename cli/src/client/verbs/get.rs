@@ -133,7 +133,13 @@ impl GetArgs {
         }
     }
 
-async fn print(&self, session: &Session, format: &Format, single_object: bool, selected: &Selection) -> Result<(), Failure> {
+    async fn print(
+        &self,
+        session: &Session,
+        format: &Format,
+        single_object: bool,
+        selected: &Selection,
+    ) -> Result<(), Failure> {
         let Format::Table { wide } = *format else {
             if single_object && selected.objects.is_empty() {
                 return Ok(());

@@ -122,7 +122,9 @@ pub async fn run(global: &GlobalOptions, args: &LabelArgs, map: MetadataMap) -> 
 
 async fn edit_object(
     session: &Session,
-    args: &LabelArgs, map: MetadataMap, edit: &Edit,
+    args: &LabelArgs,
+    map: MetadataMap,
+    edit: &Edit,
     target: &DisplayObject,
 ) -> Result<(), Failure> {
     let key = Key::new(

@@ -100,7 +100,8 @@ impl<'a> Watch<'a> {
 /// # Errors
 /// Fails if more than one resource type or name is given, or if the watch fails.
 pub async fn run(
-    global: &GlobalOptions, session: &Session,
+    global: &GlobalOptions,
+    session: &Session,
     targets: &Targets,
     args: &GetArgs,
     format: &Format,
@@ -120,7 +121,8 @@ pub async fn run(
 
 async fn print_changes(
     session: &Session,
-    resource: &'static Resource, name: &str,
+    resource: &'static Resource,
+    name: &str,
     args: &GetArgs,
     format: &Format,
 ) -> Result<(), Failure> {

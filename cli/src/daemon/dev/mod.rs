@@ -151,7 +151,8 @@ async fn run(
     args: &DevArgs,
     data_dir: &Path,
     dataplane: &DevDataplane,
-    start_time: Instant, cancel: &CancellationToken,
+    start_time: Instant,
+    cancel: &CancellationToken,
 ) -> anyhow::Result<()> {
     let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, dataplane), cancel.clone()));
     let config = data_dir.join("client.yaml");

@@ -168,7 +168,8 @@ impl Drop for UnmountGuard<'_> {
 #[test]
 fn killing_harness_unmounts_its_disk() {
     let dir = tempfile::tempdir_in(TMPFS_DIR).unwrap();
-    let mut harness = subprocess("life::subprocess_mounts_and_waits", &[dir.path()]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut harness =
+        subprocess("life::subprocess_mounts_and_waits", &[dir.path()]).stdout(Stdio::piped()).spawn().unwrap();
     let process = next_acknowledged(&mut BufReader::new(harness.stdout.take().unwrap()));
     let mount_point = dir.path().join("at");
     let _guard = UnmountGuard(&mount_point);

@@ -254,10 +254,10 @@ pub(super) fn merge(live: &Value, config: &Value, cursor: Option<SchemaCursor<'_
 /// Items in both lists follow the configuration's order. An item found only in the live list stays ahead of the shared
 /// item that it preceded.
 fn merge_items(
-live_elements: &[PathElement],
-live_items: &[Value],
-config_elements: &[PathElement],
-config_items: &[Value],
+    live_elements: &[PathElement],
+    live_items: &[Value],
+    config_elements: &[PathElement],
+    config_items: &[Value],
     item_cursor: SchemaCursor<'_>,
 ) -> Vec<Value> {
     let configured: BTreeSet<&PathElement> = config_elements.iter().collect();

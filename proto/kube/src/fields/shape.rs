@@ -194,10 +194,10 @@ pub(super) fn validation_errors(value: &Value, cursor: SchemaCursor<'_>) -> Vec<
 
 /// Records an error at `path`, unless [`MAX_ERRORS`] have been recorded already.
 fn push_error(path: &FieldPath, errors: &mut Vec<String>, text: &str) {
-if errors.len() < MAX_ERRORS {
-let path = path.to_string();
-errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
-}
+    if errors.len() < MAX_ERRORS {
+        let path = path.to_string();
+        errors.push(if path.is_empty() { text.to_owned() } else { format!("{path}: {text}") });
+    }
 }
 
 /// Returns the first 64 characters of a value's JSON, for error messages.
@@ -243,7 +243,8 @@ fn validate_items(
     items: &[Value],
     list_cursor: SchemaCursor<'_>,
     item_cursor: SchemaCursor<'_>,
-    path: &mut FieldPath, errors: &mut Vec<String>,
+    path: &mut FieldPath,
+    errors: &mut Vec<String>,
 ) {
     let keys = match list_cursor.list_type() {
         ListType::Atomic => None,

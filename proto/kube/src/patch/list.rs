@@ -277,8 +277,8 @@ impl<'a> IndexedList<'a> {
     /// Returns the index of the item that a patch item merges into, or `None` if the patch item is new.
     fn find(&self, key: &Key, item: &Map<String, Value>) -> Option<usize> {
         let first = self.by_merge_key.get(key).copied()?;
-if let Some(index) = self.keys.full_key(item).and_then(|full_key| self.by_full_key.get(&full_key)) {
-return Some(*index);
+        if let Some(index) = self.keys.full_key(item).and_then(|full_key| self.by_full_key.get(&full_key)) {
+            return Some(*index);
         }
         let keys_differ = self.items.get(first).is_some_and(|(_, first)| self.keys.keys_differ(first, item));
         Some(first).filter(|_| !(keys_differ && self.claimed.contains(&first)))

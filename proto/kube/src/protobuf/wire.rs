@@ -23,8 +23,8 @@ pub(super) struct WireReader<'a> {
 const TRUNCATED: &str = "unexpected end of input";
 
 impl<'a> WireReader<'a> {
-pub(super) fn new(bytes: &'a [u8]) -> Self {
-Self { remaining: bytes }
+    pub(super) fn new(bytes: &'a [u8]) -> Self {
+        Self { remaining: bytes }
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -1,8 +1,68 @@
-//! Table column definitions. Names, types and priorities match Kubernetes. Clients show priority 1 columns only with
-//! `-o wide`.
+//! The table of each kind: its columns, and the function that fills a row.
+//!
+//! Names, types and priorities match Kubernetes. Clients show priority 1 columns only with `-o wide`.
 
-use crate::table::TableKind;
+use crate::table::{event, network, node, pod};
+use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
+
+/// The kind of object that a table displays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum TableKind {
+    /// Namespaces.
+    Namespace,
+    /// Nodes.
+    Node,
+    /// Pods.
+    Pod,
+    /// Services.
+    Service,
+    /// Legacy v1 Endpoints.
+    Endpoints,
+    /// Events.
+    Event,
+    /// EndpointSlices.
+    EndpointSlice,
+    /// Leases.
+    Lease,
+    /// ServiceCIDRs.
+    ServiceCidr,
+    /// IPAddresses.
+    IpAddress,
+}
+
+impl TableKind {
+    /// Returns the table that shows objects of a stored kind.
+    #[must_use]
+    pub fn stored(kind: Kind) -> Self {
+        match kind {
+            Kind::Namespace | Kind::Unspecified => Self::Namespace,
+            Kind::Node => Self::Node,
+            Kind::Pod => Self::Pod,
+            Kind::Service => Self::Service,
+            Kind::Endpoints => Self::Endpoints,
+            Kind::Event => Self::Event,
+            Kind::EndpointSlice => Self::EndpointSlice,
+        }
+    }
+}
+
+/// Returns the cells of an object's row, one for each column.
+#[must_use]
+pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
+    match kind {
+        TableKind::Namespace => node::namespace_cells(object, now),
+        TableKind::Node => node::node_cells(object, now),
+        TableKind::Pod => pod::pod_cells(object, now),
+        TableKind::Service => network::service_cells(object, now),
+        TableKind::Endpoints => network::endpoints_cells(object, now),
+        TableKind::Event => event::event_cells(object, now),
+        TableKind::EndpointSlice => network::endpoint_slice_cells(object, now),
+        TableKind::Lease => node::lease_cells(object, now),
+        TableKind::ServiceCidr => network::service_cidr_cells(object, now),
+        TableKind::IpAddress => network::ip_address_cells(object, now),
+    }
+}
 
 /// Defines a column that is always shown.
 const fn narrow(name: &'static str, description: &'static str) -> Column {

@@ -13,53 +13,11 @@ mod node;
 mod pod;
 
 use crate::accept::MetaVersion;
-use fairlead_proto::v1::Kind;
 use serde_json::{Map, Value, json};
 
 pub use age::{format_age, human_duration};
-pub use columns::{Column, column_definitions, column_list};
+pub use columns::{Column, TableKind, column_definitions, column_list, row_cells};
 pub use node::format_roles;
-
-/// The kind of object that a table displays.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum TableKind {
-    /// Namespaces.
-    Namespace,
-    /// Nodes.
-    Node,
-    /// Pods.
-    Pod,
-    /// Services.
-    Service,
-    /// Legacy v1 Endpoints.
-    Endpoints,
-    /// Events.
-    Event,
-    /// EndpointSlices.
-    EndpointSlice,
-    /// Leases.
-    Lease,
-    /// ServiceCIDRs.
-    ServiceCidr,
-    /// IPAddresses.
-    IpAddress,
-}
-
-impl TableKind {
-    /// Returns the table that shows objects of a stored kind.
-    #[must_use]
-    pub fn stored(kind: Kind) -> Self {
-        match kind {
-            Kind::Namespace | Kind::Unspecified => Self::Namespace,
-            Kind::Node => Self::Node,
-            Kind::Pod => Self::Pod,
-            Kind::Service => Self::Service,
-            Kind::Endpoints => Self::Endpoints,
-            Kind::Event => Self::Event,
-            Kind::EndpointSlice => Self::EndpointSlice,
-        }
-    }
-}
 
 /// How much of its object each row includes in addition to the cells (the `includeObject` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -142,23 +100,6 @@ pub fn render_row(
     };
     fields.insert("object".to_owned(), included);
     Value::Object(fields)
-}
-
-/// Returns the cells of an object's row, one for each column.
-#[must_use]
-pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
-    match kind {
-        TableKind::Namespace => node::namespace_cells(object, now),
-        TableKind::Node => node::node_cells(object, now),
-        TableKind::Pod => pod::pod_cells(object, now),
-        TableKind::Service => network::service_cells(object, now),
-        TableKind::Endpoints => network::endpoints_cells(object, now),
-        TableKind::Event => event::event_cells(object, now),
-        TableKind::EndpointSlice => network::endpoint_slice_cells(object, now),
-        TableKind::Lease => node::lease_cells(object, now),
-        TableKind::ServiceCidr => network::service_cidr_cells(object, now),
-        TableKind::IpAddress => network::ip_address_cells(object, now),
-    }
 }
 
 /// Returns an object's metadata as `PartialObjectMetadata`.

@@ -302,9 +302,9 @@ impl Worker {
         &self,
         table: &mut Table,
         family: Family,
-index: &RequestIndex<'_>,
-filter: Filter,
-) -> io::Result<usize> {
+        index: &RequestIndex<'_>,
+        filter: Filter,
+    ) -> io::Result<usize> {
         table.delete_where(family, filter, |mut entries, delete| {
             entries.retain(|entry| index.matching(&entry.flow).next().is_some());
             if entries.is_empty() {

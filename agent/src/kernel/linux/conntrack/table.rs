@@ -251,9 +251,7 @@ impl Table {
         self.sequence = self.sequence.wrapping_add(1);
         let dump = self.sequence;
         let mut request = Vec::new();
-        put_message(&mut request, GET, REQUEST | DUMP, dump, family_number(family), 0, |out| {
-            filter.write(family, out)
-        });
+        put_message(&mut request, GET, REQUEST | DUMP, dump, family_number(family), 0, |out| filter.write(family, out));
         send(&self.dump_socket, &request)?;
         let mut count = 0;
         // The kernel sizes a dump's datagrams by the largest receive buffer that it has seen.

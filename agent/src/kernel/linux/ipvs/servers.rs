@@ -191,9 +191,9 @@ pub(super) fn parse_real_servers(text: &str) -> Vec<RealServerEntry> {
             (Some(protocol @ ("TCP" | "UDP" | "SCTP" | "FWM")), _) => {
                 current_virtual = words.next().map(|address_or_mark| (protocol, address_or_mark))
             }
-(Some("->"), Some((protocol, address_or_mark))) => {
-entries.extend(parse_real_server(protocol, address_or_mark, words))
-}
+            (Some("->"), Some((protocol, address_or_mark))) => {
+                entries.extend(parse_real_server(protocol, address_or_mark, words))
+            }
             _ => {}
         }
     }
@@ -201,8 +201,8 @@ entries.extend(parse_real_server(protocol, address_or_mark, words))
 }
 
 fn parse_real_server<'a>(
-protocol: &str,
-address_or_mark: &str,
+    protocol: &str,
+    address_or_mark: &str,
     mut words: impl Iterator<Item = &'a str>,
 ) -> Option<RealServerEntry> {
     let address = parse_hex_address(words.next()?)?;

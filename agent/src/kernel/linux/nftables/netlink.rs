@@ -172,10 +172,10 @@ impl NftSocket {
     fn put_message(
         &mut self,
         out: &mut Vec<u8>,
-kind: u16,
-flags: u16,
-family: u8,
-resource: u16,
+        kind: u16,
+        flags: u16,
+        family: u8,
+        resource: u16,
         body: impl FnOnce(&mut Vec<u8>),
     ) {
         self.sequence = self.sequence.wrapping_add(1);
@@ -311,11 +311,11 @@ pub fn family_number(family: Family) -> u8 {
 /// Appends an nfnetlink message with the given header fields. `body` writes its attributes.
 pub fn put_message(
     out: &mut Vec<u8>,
-kind: u16,
-flags: u16,
-sequence: u32,
-family: u8,
-resource: u16,
+    kind: u16,
+    flags: u16,
+    sequence: u32,
+    family: u8,
+    resource: u16,
     body: impl FnOnce(&mut Vec<u8>),
 ) {
     let start = out.len();
