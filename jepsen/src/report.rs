@@ -42,10 +42,11 @@ pub enum Outcome {
 impl Report {
     /// Builds the report of a finished run.
     #[must_use]
-    pub fn new(
+    pub fn from_parts(
         plan: &Plan,
         context: &RunContext,
-        (faults, checks): (Vec<FaultRecord>, Vec<(&'static str, Verdict)>),
+        faults: Vec<FaultRecord>,
+        checks: Vec<(&'static str, Verdict)>,
     ) -> Self {
         let history = lock(&context.history);
         let (done, refused, unknown) = count_outcomes(&history);

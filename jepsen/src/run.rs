@@ -97,7 +97,7 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     checks.push(("convergence", converged));
     checks.push(("kernels", dataplanes));
     checks.push(("coverage", check_coverage(plan, &faults)));
-    let report = Report::new(plan, context, (faults, checks));
+    let report = Report::from_parts(plan, context, faults, checks);
     report.save(dir, &lock(&context.history))?;
     Ok(report)
 }

@@ -120,7 +120,7 @@ impl Nodes {
             peer.board(request).await.ok().map(tonic::Response::into_inner)
         };
         match tokio::time::timeout(LEADER_TIMEOUT, fetch).await {
-            Ok(Some(board)) => NodeOverview { nodes: board.nodes, alarms: board.alarms, known: true },
+            Ok(Some(response)) => NodeOverview { nodes: response.nodes, alarms: response.alarms, known: true },
             _ => NodeOverview {
                 nodes: self.progress(&self.local),
                 alarms: vec![
@@ -131,11 +131,11 @@ impl Nodes {
         }
     }
 
-    fn progress(&self, board: &ProgressTable) -> Vec<NodeProgress> {
+    fn progress(&self, table: &ProgressTable) -> Vec<NodeProgress> {
         let snapshot = self.consensus.local_snapshot();
         let nodes: BTreeMap<String, bool> =
             snapshot.state.leases().map(|lease| (lease.node.clone(), !lease.expired)).collect();
-        board.progress(&nodes, snapshot.state.revision())
+        table.progress(&nodes, snapshot.state.revision())
     }
 
     /// Reports the progress of this server's nodes to the leader until cancelled.

@@ -91,7 +91,7 @@ pub const METRICS: &[Metric] = &[
 ];
 
 /// Sets the gauges to their current values.
-pub fn update_gauges(consensus: &Consensus, nodes: &Nodes, limits: Limits, keeper: Option<&MemberCertificates>) {
+pub fn update_gauges(consensus: &Consensus, nodes: &Nodes, limits: Limits, certificates: Option<&MemberCertificates>) {
     let status = consensus.status();
     let snapshot = consensus.local_snapshot();
     let state = &snapshot.state;
@@ -125,13 +125,13 @@ pub fn update_gauges(consensus: &Consensus, nodes: &Nodes, limits: Limits, keepe
     for name in ALARMS {
         metrics::gauge!("fairlead_alarm_in_force", "alarm" => *name).set(flag(alarms.contains(name)));
     }
-    update_certificate_gauges(state, keeper);
+    update_certificate_gauges(state, certificates);
 }
 
 /// Sets the expiry gauges of this member's certificate and of the signing CA, for each [`Purpose`].
-fn update_certificate_gauges(state: &State, keeper: Option<&MemberCertificates>) {
+fn update_certificate_gauges(state: &State, certificates: Option<&MemberCertificates>) {
     for purpose in Purpose::ALL {
-        let member_pem = keeper.map(|keeper| keeper.credentials(purpose).certificate);
+        let member_pem = certificates.map(|certificates| certificates.credentials(purpose).certificate);
         let ca = authorities(state, purpose).pop().map(|ca| ca.certificate_pem);
         for (label, pem) in [(purpose.name().to_owned(), member_pem), (format!("{}-authority", purpose.name()), ca)] {
             if let Some(not_after) = pem.and_then(|pem| tls::not_after(&pem)) {

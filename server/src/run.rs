@@ -124,24 +124,24 @@ async fn serve(
         () = cancel.cancelled() => return Ok(()),
     };
     let _ = dns_consensus.set(consensus.clone());
-    let writer = Proposer::new(consensus.clone());
-    let sessions = spawn_sessions(&mut tasks, &config, &consensus, &writer, &serving);
+    let proposer = Proposer::new(consensus.clone());
+    let sessions = spawn_sessions(&mut tasks, &config, &consensus, &proposer, &serving);
     let mut nodes = Nodes::new(consensus.clone(), sessions.board.clone());
     nodes.addresses = listeners.addresses(&config, &grpc_address);
     let nodes = Arc::new(nodes);
     tls_context.audit.iter().for_each(|audit| audit.set_alarms(&config.name, nodes.own.clone()));
     peer_api.initialize(nodes.clone(), sessions.clone());
     tasks.spawn_infallible("report", nodes.clone().run_reporter(serving.clone()));
-    spawn_controllers(&mut tasks, &consensus, &writer, &nodes, &serving);
+    spawn_controllers(&mut tasks, &consensus, &proposer, &nodes, &serving);
     tasks.spawn("storage", watch_for_failure(consensus.clone(), serving.clone()));
-    let objects = ObjectsService::new(consensus.clone(), writer.clone(), serving.clone());
+    let objects = ObjectsService::new(consensus.clone(), proposer.clone(), serving.clone());
     let objects = objects.with_external_ips(config.external_ip_cidrs.clone()).with_audit_log(tls_context.audit.clone());
     let objects = objects.with_quota(spawn_maintenance(&mut tasks, &config, &consensus, &nodes, &serving));
     let objects = objects.with_startup_gate(spawn_overlaps(&mut tasks, &options, &consensus, &serving));
     let access = AccessService {
         consensus: consensus.clone(),
-        writer: writer.clone(),
-        keeper: tls_context.keeper.clone(),
+        writer: proposer.clone(),
+        keeper: tls_context.certificates.clone(),
         audit: tls_context.audit.clone(),
         nodes: nodes.clone(),
     };
@@ -153,19 +153,22 @@ async fn serve(
         render: metrics_renderer(&config, &tls_context, &consensus, &nodes),
         turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
     };
-    let api = rest_api_router(&objects, &consensus, &nodes, &serving);
+    let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
     let routes = grpc_routes(objects, access, members, maintenance, &consensus, &nodes, &sessions).await?;
     let routes =
         TraceLayer { begins: true }.layer(Guard::new(consensus.clone(), tls_context.audit.clone()).layer(routes));
     let clients = connections(listeners.grpc, tls_context.security());
     tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
     let https = tls_context.http_listener("https", listeners.https, config.listen_https)?;
-    tasks.spawn("https", http::run_server(https, api, serving.clone()));
+    tasks.spawn("https", http::run_server(https, api_router, api_limits, serving.clone()));
     let metrics = metrics_router(&config, &tls_context, &consensus, &nodes);
     let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics)?;
-    tasks.spawn("metrics", http::run_server(listener, (metrics, Limits::METRICS), serving.clone()));
-    if let Some(keeper) = &tls_context.keeper {
-        tasks.spawn_infallible("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
+    tasks.spawn("metrics", http::run_server(listener, metrics, Limits::METRICS, serving.clone()));
+    if let Some(certificates) = &tls_context.certificates {
+        tasks.spawn_infallible(
+            "certificates",
+            certificates.clone().run(consensus.clone(), proposer.clone(), serving.clone()),
+        );
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
     let _ = started.map(|started| started.send(consensus.clone()));
@@ -182,11 +185,11 @@ fn spawn_sessions(
     tasks: &mut Tasks,
     config: &Config,
     consensus: &Consensus,
-    writer: &Proposer,
+    proposer: &Proposer,
     serving: &CancellationToken,
 ) -> Arc<Sessions> {
     let (cache_tx, cache_rx) = watch::channel(None);
-    let mut sessions = Sessions::new(consensus.clone(), writer.clone(), cache_rx, serving.clone());
+    let mut sessions = Sessions::new(consensus.clone(), proposer.clone(), cache_rx, serving.clone());
     let cache_updater =
         cache_updater::run_updater(consensus.subscribe(), cache_tx, sessions.wanted.clone(), serving.clone());
     tasks.spawn_infallible("delta cache", cache_updater);
@@ -203,23 +206,31 @@ fn spawn_sessions(
 fn spawn_controllers(
     tasks: &mut Tasks,
     consensus: &Consensus,
-    writer: &Proposer,
+    proposer: &Proposer,
     nodes: &Arc<Nodes>,
     serving: &CancellationToken,
 ) {
-    let lease_inputs = (nodes.cluster.clone(), nodes.alarms.clone());
-    tasks.spawn_infallible("lease", lease::run(consensus.clone(), writer.clone(), lease_inputs, serving.clone()));
+    tasks.spawn_infallible(
+        "lease",
+        lease::expire_leases(
+            consensus.clone(),
+            proposer.clone(),
+            nodes.cluster.clone(),
+            nodes.alarms.clone(),
+            serving.clone(),
+        ),
+    );
     tasks.spawn_infallible(
         "consistency check",
         consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()),
     );
     tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
-    tasks.spawn_infallible("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
+    tasks.spawn_infallible("events", events::run(consensus.clone(), proposer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
     let local_status = move || own_status(&status_consensus, &status_nodes);
     tasks.spawn_infallible(
         "apiservers",
-        apiservers::run(consensus.clone(), writer.clone(), local_status, serving.clone()),
+        apiservers::run(consensus.clone(), proposer.clone(), local_status, serving.clone()),
     );
 }
 
@@ -230,7 +241,7 @@ fn rest_api_router(
     nodes: &Arc<Nodes>,
     serving: &CancellationToken,
 ) -> (axum::Router, Limits) {
-    let kube = RestApi::new(objects.clone(), (consensus.clone(), nodes.clone()), serving.clone());
+    let kube = RestApi::from_parts(objects.clone(), consensus.clone(), nodes.clone(), serving.clone());
     (http::health(consensus.clone()).merge(kube.router()), Limits::REST_API)
 }
 
@@ -255,9 +266,9 @@ fn metrics_renderer(
     nodes: &Arc<Nodes>,
 ) -> RenderMetrics {
     let (render, consensus, nodes) = (config.render_metrics.clone(), consensus.clone(), nodes.clone());
-    let (limits, keeper) = (config.limits, tls_context.keeper.clone());
+    let (limits, certificates) = (config.limits, tls_context.certificates.clone());
     Arc::new(move || {
-        metrics::update_gauges(&consensus, &nodes, limits, keeper.as_deref());
+        metrics::update_gauges(&consensus, &nodes, limits, certificates.as_deref());
         render()
     })
 }
@@ -270,14 +281,16 @@ fn spawn_maintenance(
     nodes: &Nodes,
     serving: &CancellationToken,
 ) -> QuotaGate {
-    let space = QuotaGate::default();
-    let outputs = (space.clone(), nodes.own.clone());
-    tasks.spawn_infallible("space", quota::monitor(consensus.clone(), config.limits, outputs, serving.clone()));
+    let quota_gate = QuotaGate::default();
+    tasks.spawn_infallible(
+        "quota",
+        quota::monitor(consensus.clone(), config.limits, quota_gate.clone(), nodes.own.clone(), serving.clone()),
+    );
     if let Some(schedule) = config.backups.clone() {
         let backup_task = backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
         tasks.spawn_infallible("backups", backup_task);
     }
-    space
+    quota_gate
 }
 
 /// Spawns the task that records which of this host's networks overlap a Service range.
@@ -296,7 +309,7 @@ fn spawn_overlaps(
 /// The certificates and the audit log. Both are `None` on a plaintext server.
 #[derive(Default)]
 struct TlsContext {
-    keeper: Option<Arc<MemberCertificates>>,
+    certificates: Option<Arc<MemberCertificates>>,
     audit: Option<Arc<Audit>>,
 }
 
@@ -313,7 +326,7 @@ impl TlsContext {
             alone: config.initial_cluster.len() == 1 && config.join.is_none(),
             grpc_address: consensus.grpc_address.clone(),
         };
-        let keeper = match (&config.join, &tls.token) {
+        let certificates = match (&config.join, &tls.token) {
             (Some(server), Some(token)) if !MemberCertificates::exists_in(&config.data_dir)? => {
                 let credentials = enroll::enroll_server(server, token, &config.name, &pki.names).await?;
                 MemberCertificates::from_enrollment(pki, credentials)?
@@ -326,16 +339,16 @@ impl TlsContext {
             }
             _ => MemberCertificates::open(pki)?,
         };
-        let keeper = Arc::new(keeper);
-        consensus.security = keeper.security(Purpose::Peer);
-        consensus.transport = keeper.peers.clone();
+        let certificates = Arc::new(certificates);
+        consensus.security = certificates.security(Purpose::Peer);
+        consensus.transport = certificates.peers.clone();
         let log = tls.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log"));
         let audit = Audit::open(&log).map_err(ServerError::Audit)?;
-        Ok(Self { keeper: Some(keeper), audit: Some(Arc::new(audit)) })
+        Ok(Self { certificates: Some(certificates), audit: Some(Arc::new(audit)) })
     }
 
     fn security(&self) -> Security {
-        self.keeper.as_ref().map_or(Security::Plain, |keeper| keeper.security(Purpose::Client))
+        self.certificates.as_ref().map_or(Security::Plain, |certificates| certificates.security(Purpose::Client))
     }
 
     fn http_listener(
@@ -385,9 +398,9 @@ async fn load_or_join(
         nonce: joined.nonce.clone(),
         machine_version: MACHINE_VERSION,
     };
-    let transport = match &tls_context.keeper {
-        Some(keeper) => {
-            Transport::tls(tls::client_config(&keeper.credentials(Purpose::Client)).map_err(PkiError::from)?)
+    let transport = match &tls_context.certificates {
+        Some(certificates) => {
+            Transport::tls(tls::client_config(&certificates.credentials(Purpose::Client)).map_err(PkiError::from)?)
         }
         None => Transport::plain(),
     };

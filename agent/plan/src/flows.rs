@@ -133,7 +133,7 @@ pub fn add_bindings<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item =
 ///
 /// `old` may be derived from the kernel's rules, in which case it can lack draining endpoints.
 #[must_use]
-pub fn stale_flows(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<FlowSelector> {
+pub fn stale_flows(old: &Bindings, new: &Bindings, family: Family, facts: &NodeFacts) -> Vec<FlowSelector> {
     let empty = FrontendEndpoints::default();
     let mut stale = Vec::new();
     let frontends: BTreeSet<_> = old.keys().chain(new.keys()).copied().collect();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     fn describe_stale(old: &[PortPlan], new: &[PortPlan]) -> Vec<String> {
-        describe(&stale_flows(&bindings(old), &bindings(new), (Family::V4, &facts())))
+        describe(&stale_flows(&bindings(old), &bindings(new), Family::V4, &facts()))
     }
 
     #[test]

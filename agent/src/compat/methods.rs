@@ -54,6 +54,18 @@ impl crate::kernel::linux::Ipvs {
 }
 
 #[doc(hidden)]
+impl crate::probe::ProbeController {
+    pub fn new(
+        shared: std::sync::Arc<crate::view::shared::SharedView>,
+        reports: std::sync::Arc<crate::probe::pending_reports::PendingReports>,
+        node_ip: std::net::IpAddr,
+        (locals_receiver, bus): (crate::workload::LocalWorkloadsReceiver, crate::workload::systemd::Bus),
+    ) -> Self {
+        Self::from_parts(shared, reports, node_ip, locals_receiver, bus)
+    }
+}
+
+#[doc(hidden)]
 impl<P: crate::plan::plane::Plane> crate::reconcile::Reconciler<P> {
     pub fn watched(
         self,
@@ -108,6 +120,14 @@ impl crate::view::store::ViewStore {
 
 #[doc(hidden)]
 impl crate::sync::SyncClient {
+    pub fn new(
+        (greeting, certificate): (crate::sync::Greeting, std::sync::Arc<crate::sync::certificate::NodeCertificate>),
+        shared: std::sync::Arc<crate::view::shared::SharedView>,
+        dataplane: std::sync::Arc<crate::diagnostics::queries::DataplaneQueries>,
+        (store, cluster): (crate::view::store::ViewStore, fairlead_proto::v1::Welcome),
+    ) -> Self {
+        Self::from_parts(greeting, certificate, shared, dataplane, store, cluster)
+    }
     pub fn sharing(
         self,
         report: std::sync::Arc<crate::workload::report::WorkloadReporter>,

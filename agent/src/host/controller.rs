@@ -122,7 +122,7 @@ impl HostController {
         self.settings_are_stale = true;
         self.cluster = (facts.service_cidrs.clone(), facts.servers.clone());
         let before = facts.clone();
-        self.derive(facts);
+        self.derive_facts(facts);
         let with_old_published = HostFacts { published: before.host.published.clone(), ..facts.host.clone() };
         if facts.node_ips != before.node_ips || with_old_published != before.host {
             Invalidated::Everything
@@ -133,7 +133,7 @@ impl HostController {
         }
     }
 
-    fn derive(&mut self, facts: &mut NodeFacts) {
+    fn derive_facts(&mut self, facts: &mut NodeFacts) {
         self.read_inputs();
         let network = self.network.clone();
         let by_name = self.inputs.servers.borrow_and_update().clone();
@@ -237,8 +237,8 @@ impl HostController {
         let shared = outputs.firewall.borrow();
         let usage = &shared.0;
         let (may_change, has_own_routes) = (options.manage_network, options.is_ipvs);
-        let needs = SettingsContext { network, facts, usage, families: &self.families, may_change, has_own_routes };
-        let applied = in_namespace(options.namespace.as_deref(), || needs.apply(record, &mut save));
+        let settings = SettingsContext { network, facts, usage, families: &self.families, may_change, has_own_routes };
+        let applied = in_namespace(options.namespace.as_deref(), || settings.apply(record, &mut save));
         let mut host_conditions =
             applied.inspect_err(|error| tracing::error!(%error, "cannot apply host settings")).unwrap_or_default();
         host_conditions.push(conditions::service_range(&self.overlaps, &usage.conflicts));

@@ -73,14 +73,15 @@ impl Forwarding {
         let interfaces = match family {
             Family::V4 if self.ipv4_all => return None,
             Family::V4 => {
-                let names = self.ipv4_disabled.union(&enabled.ipv4).filter(|name| is_plain(name));
+                let names = self.ipv4_disabled.union(&enabled.ipv4).filter(|name| is_rule_safe_name(name));
                 Some(Some(names.cloned().collect::<Vec<_>>()).filter(|names| !names.is_empty())?)
             }
             Family::V6 if self.ipv6_all && !enabled.ipv6 => return None,
             Family::V6 if network.addresses.iter().all(|address| address.net.addr().is_ipv4()) => return None,
             Family::V6 => None,
         };
-        let bridges = network.interfaces.values().filter(|interface| interface.is_bridge && is_plain(&interface.name));
+        let bridges =
+            network.interfaces.values().filter(|interface| interface.is_bridge && is_rule_safe_name(&interface.name));
         Some(TransitGuard { family, interfaces, bridges: bridges.map(|bridge| bridge.name.clone()).collect() })
     }
 }
@@ -136,7 +137,7 @@ fn set_ipv6(enabled: bool, network: &Network) -> io::Result<()> {
 }
 
 /// Returns whether an interface name can appear in a rule unquoted and contains no wildcard.
-fn is_plain(name: &str) -> bool {
+fn is_rule_safe_name(name: &str) -> bool {
     !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
 }
 

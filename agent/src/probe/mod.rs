@@ -51,14 +51,15 @@ impl ProbeController {
     /// [`LocalWorkloadsReceiver`] supplies the workloads declared on this host, and `exec` probes reach systemd over
     /// `bus`.
     #[must_use]
-    pub fn new(
+    pub fn from_parts(
         shared: Arc<SharedView>,
         reports: Arc<PendingReports>,
         node_ip: IpAddr,
-        (locals_receiver, bus): (LocalWorkloadsReceiver, Bus),
+        locals_receiver: LocalWorkloadsReceiver,
+        bus: Bus,
     ) -> Self {
         let node_ip = watch::channel(node_ip).1;
-        let context = ProbeContext { book: reports, runner: Arc::new(ExecRunner::new(bus)) };
+        let context = ProbeContext { reports, runner: Arc::new(ExecRunner::new(bus)) };
         // The saved view has the address of the previous run, in case it changed while the agent was stopped.
         let saved_ip = shared.with_view(registered_addresses).first().copied();
         let addresses = NodeAddresses::new(saved_ip.unwrap_or_else(|| *node_ip.borrow()));
@@ -152,12 +153,12 @@ impl ProbeController {
         };
         let local = self.locals.get(name);
         let config = ProbeConfig::new(pod, &self.addresses, local);
-        match self.probers.get_mut(name).filter(|prober| prober.face == config) {
+        match self.probers.get_mut(name).filter(|prober| prober.config == config) {
             Some(prober) => prober.observe_deletion(pod),
             None => {
                 // If only the configuration changed and the UID is the same, carry the readiness over.
                 let last_ready =
-                    self.probers.get(name).filter(|old| old.face.uid == config.uid).and_then(PodProber::ready);
+                    self.probers.get(name).filter(|old| old.config.uid == config.uid).and_then(PodProber::ready);
                 // Drop the old prober first, so that it cannot overwrite the new one's reports.
                 self.probers.remove(name);
                 let prober = PodProber::spawn(pod, config, last_ready, delay, local, &self.context);
@@ -168,7 +169,7 @@ impl ProbeController {
 
     fn remove_pod(&mut self, name: &NamespacedName) {
         self.probers.remove(name);
-        self.context.book.remove(name);
+        self.context.reports.remove(name);
     }
 }
 
@@ -214,7 +215,7 @@ mod tests {
         let (address, node_ip) = watch::channel(IpAddr::from([192, 0, 2, 2]));
         let locals_receiver = watch::channel(Some(Arc::default())).1;
         let initial_ip = *node_ip.borrow();
-        let probes = ProbeController::new(shared, reports.clone(), initial_ip, (locals_receiver, Bus::Off))
+        let probes = ProbeController::from_parts(shared, reports.clone(), initial_ip, locals_receiver, Bus::Off)
             .with_node_ip_updates(node_ip);
         let task = tokio::spawn(probes.run(None, CancellationToken::new()));
         assert_eq!(next_address(&reports).await, "192.0.2.2");

@@ -66,7 +66,7 @@ impl ProbeConfig {
 #[derive(Clone)]
 pub struct ProbeContext {
     /// The queue of pod reports to send to the servers.
-    pub book: Arc<PendingReports>,
+    pub reports: Arc<PendingReports>,
     /// Runs the commands of `exec` probes.
     pub runner: Arc<ExecRunner>,
 }
@@ -74,7 +74,7 @@ pub struct ProbeContext {
 /// The probe workers of one pod. Dropping it stops them.
 pub struct PodProber {
     /// The configuration that the prober was started with.
-    pub face: ProbeConfig,
+    pub config: ProbeConfig,
     reporter: Arc<PodReporter>,
     workers: JoinSet<()>,
     is_terminating: bool,
@@ -108,7 +108,7 @@ impl PodProber {
             .collect();
         let states = containers.iter().map(|candidate| ContainerState::new(&candidate.name, initially_ready)).collect();
         let reporter = Arc::new(PodReporter {
-            reports: context.book.clone(),
+            reports: context.reports.clone(),
             inner: Mutex::new(ReporterState {
                 template,
                 containers: states,
@@ -138,7 +138,7 @@ impl PodProber {
         if !initially_ready || has_no_probes(&reporter) {
             reporter.report();
         }
-        let mut prober = Self { face: config, reporter, workers, is_terminating: false };
+        let mut prober = Self { config, reporter, workers, is_terminating: false };
         prober.observe_deletion(pod);
         prober
     }
@@ -151,7 +151,7 @@ impl PodProber {
             return;
         }
         self.is_terminating = true;
-        let spec_seconds = self.face.spec.termination_grace_period_seconds;
+        let spec_seconds = self.config.spec.termination_grace_period_seconds;
         let seconds = metadata
             .and_then(|metadata| metadata.deletion_grace_period_seconds)
             .or(spec_seconds)
@@ -167,7 +167,7 @@ impl PodProber {
 
     /// Updates the reason why the local workload keeps the pod not ready, and reports the pod if it changed.
     pub fn update_not_ready_reason(&self, local: Option<&LocalWorkload>) {
-        let not_ready_reason = self.face.not_ready_reason(local);
+        let not_ready_reason = self.config.not_ready_reason(local);
         let mut inner = self.reporter.lock();
         if inner.not_ready_reason == not_ready_reason {
             return;
@@ -405,7 +405,7 @@ mod tests {
     fn start_prober(pod: &Pod, local: Option<&LocalWorkload>) -> (PodProber, Arc<PendingReports>) {
         let reports = Arc::new(PendingReports::default());
         let context = ProbeContext {
-            book: reports.clone(),
+            reports: reports.clone(),
             runner: Arc::new(ExecRunner::new(crate::workload::systemd::Bus::Off)),
         };
         let config = ProbeConfig::new(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local);

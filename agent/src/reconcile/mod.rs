@@ -72,7 +72,7 @@ pub struct Reconciler<P: Plane> {
     last_read_error: Option<String>,
     /// Whether another drift check is needed soon, for example after an external change since the last one started.
     recheck_needed: bool,
-    ramps: SlowStartTracker,
+    slow_starts: SlowStartTracker,
     releases: ReleasedEndpoints,
     /// Origin of the millisecond timestamps in `slow_starts` and `releases`.
     epoch: Instant,
@@ -131,7 +131,7 @@ impl<P: Plane> Reconciler<P> {
             cooldown_until: Instant::now(),
             last_read_error: None,
             recheck_needed: false,
-            ramps: SlowStartTracker::default(),
+            slow_starts: SlowStartTracker::default(),
             releases: ReleasedEndpoints::default(),
             epoch: Instant::now(),
             compiled_at_ms: 0,
@@ -292,7 +292,7 @@ impl<P: Plane> Reconciler<P> {
         let zone_changed = touched.nodes && compile::node_zone(view, &self.facts) != desired.zone;
         let recompile_all = is_first || touched.all || zone_changed || invalidated == Invalidated::Everything;
         let now = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut due = self.ramps.changed_between(self.compiled_at_ms, now);
+        let mut due = self.slow_starts.changed_between(self.compiled_at_ms, now);
         self.releases.record(&touched.released, now);
         due.append(&mut self.releases.expire(now));
         self.compiled_at_ms = now;
@@ -303,7 +303,7 @@ impl<P: Plane> Reconciler<P> {
             host.note_services(view, (!recompile_all).then_some(&touched.services), &self.facts);
         }
         if recompile_all {
-            self.ramps.retain(|name| view.services.contains_key(name));
+            self.slow_starts.retain(|name| view.services.contains_key(name));
             self.releases.retain(|name| view.services.contains_key(name));
         }
         // Visit only the changed Services, so that the cost does not grow with the view.
@@ -311,22 +311,22 @@ impl<P: Plane> Reconciler<P> {
             touched.services.iter().chain(recompile_all.then(|| view.services.keys()).into_iter().flatten());
         for name in changed_services {
             let service = view.services.get(name);
-            self.ramps.observe(name, service, now);
+            self.slow_starts.observe(name, service, now);
             if service.is_none() {
                 self.releases.remove(name);
             }
         }
-        let pace: ServiceAdjuster<'_> =
-            &|name, service| self.releases.add_to_service(name, self.ramps.apply_weights(name, service, now));
+        let adjust_service: ServiceAdjuster<'_> =
+            &|name, service| self.releases.add_to_service(name, self.slow_starts.apply_weights(name, service, now));
         let services_to_update = || touched.services.union(&due).cloned().collect();
         let KernelUpdate { ops, complete } = match (self.in_sync, recompile_all) {
-            (true, true) => desired.update_all_with(view, pace),
-            (true, false) => desired.update_with(view, &services_to_update(), pace),
-            (false, true) => desired.update_all_without_ops(view, pace),
-            (false, false) => desired.update_without_ops(view, &services_to_update(), pace),
+            (true, true) => desired.update_all_with(view, adjust_service),
+            (true, false) => desired.update_with(view, &services_to_update(), adjust_service),
+            (false, true) => desired.update_all_without_ops(view, adjust_service),
+            (false, false) => desired.update_without_ops(view, &services_to_update(), adjust_service),
         };
         self.in_sync &= complete;
-        let next = self.ramps.next_step_at(now).into_iter().chain(self.releases.next_expiry()).min();
+        let next = self.slow_starts.next_step_at(now).into_iter().chain(self.releases.next_expiry()).min();
         self.recompile_at = next.map(|next| self.epoch + Duration::from_millis(next));
         (is_first || revision_changed || !complete || !ops.is_empty()).then_some(ops)
     }

@@ -160,29 +160,21 @@ impl Startup {
         });
         let certificate = Arc::new(NodeCertificate::open(&config)?);
         let greeting = build_greeting(&config, mode, node_ip);
-        let saved_state = (store, loaded.cluster);
         let mut tasks = Tasks::new(cancel.clone());
+        let host_options = host_options(&config, &options, mode == "ipvs");
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
-            _ => {
-                Host::start(
-                    host_options(&config, &options, mode == "ipvs"),
-                    &config.servers,
-                    node_ip,
-                    &mut tasks,
-                    &cancel,
-                )
-                .await?
-            }
+            _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
-        let sync = SyncClient::new((greeting, certificate.clone()), shared.clone(), dataplane, saved_state)
-            .with_status(status.clone());
+        let sync =
+            SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
+                .with_status(status.clone());
         let sync = sync.with_host(host.node_ip.clone(), host.report);
         let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
         let (sync, local_workloads) =
             start_workload_discovery(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        let probes = ProbeController::new(shared.clone(), sync.pod_reports(), node_ip, (local_workloads, bus))
+        let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
             .with_node_ip_updates(host.node_ip);
         let reconcile = Reconciler::new(shared, kernel, facts, progress)
             .with_diagnostics(read_rx, drift_reports)
@@ -222,9 +214,9 @@ fn start_workload_discovery(
     let (locals, locals_rx) = watch::channel(None);
     let (channel, channel_rx) = watch::channel(None);
     let report: Arc<WorkloadReporter> = Arc::default();
-    let holds = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
-    tasks.spawn_infallible("hold", hold::serve(config.state_dir.join(hold::SOCKET), holds, cancel.clone()));
-    let links = WorkloadContext {
+    let hold_context = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
+    tasks.spawn_infallible("hold", hold::serve(config.state_dir.join(hold::SOCKET), hold_context, cancel.clone()));
+    let context = WorkloadContext {
         node: config.node_name.clone(),
         shared: shared.clone(),
         channel: channel_rx,
@@ -232,7 +224,7 @@ fn start_workload_discovery(
         report: report.clone(),
         published,
     };
-    let workloads = WorkloadController::new(settings, links).map_err(AgentError::Config)?;
+    let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
     tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
     Ok((sync.with_workloads(report, channel), locals_rx))
 }

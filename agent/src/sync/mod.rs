@@ -134,11 +134,13 @@ pub struct SyncClient {
 impl SyncClient {
     /// Creates the task. `cluster` holds the cluster's settings as saved in `store`.
     #[must_use]
-    pub fn new(
-        (greeting, certificate): (Greeting, Arc<NodeCertificate>),
+    pub fn from_parts(
+        greeting: Greeting,
+        certificate: Arc<NodeCertificate>,
         shared: Arc<SharedView>,
         dataplane: Arc<DataplaneQueries>,
-        (store, cluster): (ViewStore, Welcome),
+        store: ViewStore,
+        cluster: Welcome,
     ) -> Self {
         let progress = dataplane.progress.clone();
         Self {

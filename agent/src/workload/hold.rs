@@ -65,7 +65,9 @@ impl Transition {
     fn is_done(self, pod: Option<&Pod>, local: &LocalWorkload) -> bool {
         let metadata = pod.and_then(|pod| pod.metadata.as_ref());
         let is_marked = metadata.is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
-        let run = metadata.and_then(|metadata| WorkloadAnnotations::parse(&metadata.annotations)).map(|mark| mark.run);
+        let run = metadata
+            .and_then(|metadata| WorkloadAnnotations::parse(&metadata.annotations))
+            .map(|annotations| annotations.run);
         let conditions = pod.and_then(|pod| pod.status.as_ref()).map(|status| status.conditions.as_slice());
         let is_ready = conditions
             .unwrap_or_default()

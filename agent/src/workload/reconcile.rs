@@ -74,7 +74,7 @@ pub fn plan_writes(
     let mut retained_counts: BTreeMap<_, usize> = BTreeMap::new();
     for (name, pod) in current_pods {
         let desired_pod = desired.pods.get(name);
-        let Some(mark) = WorkloadAnnotations::from_pod(pod, node) else {
+        let Some(annotations) = WorkloadAnnotations::from_pod(pod, node) else {
             plan.problems.extend(
                 desired_pod
                     .filter(|desired_pod| is_running(desired_pod))
@@ -83,11 +83,11 @@ pub fn plan_writes(
             continue;
         };
         let op = match desired_pod {
-            Some(desired_pod) => op_for_existing(pod, mark, marked_uids, desired_pod),
+            Some(desired_pod) => op_for_existing(pod, annotations, marked_uids, desired_pod),
             None => {
-                let reason = desired.absence_reason(mark.source, mark.origin);
+                let reason = desired.absence_reason(annotations.source, annotations.origin);
                 if reason == AbsenceReason::Unknown {
-                    *retained_counts.entry(mark.source).or_default() += 1;
+                    *retained_counts.entry(annotations.source).or_default() += 1;
                 }
                 op_for_orphan(pod, reason)
             }
@@ -130,7 +130,7 @@ fn name_conflict(name: &NamespacedName, desired_pod: &DesiredPod) -> Problem {
 /// Returns the write, if any, that brings an existing workload pod to its desired state.
 fn op_for_existing(
     pod: &Pod,
-    mark: WorkloadAnnotations<'_>,
+    annotations: WorkloadAnnotations<'_>,
     marked_uids: &BTreeSet<String>,
     desired_pod: &DesiredPod,
 ) -> Option<PodOp> {
@@ -142,14 +142,18 @@ fn op_for_existing(
         WorkloadState::Stopping => Some(mark_for_deletion(pod)),
         // Another client deleted this run's pod. Let the grace period end; the pod is recreated if the workload is
         // still running then.
-        WorkloadState::Running(_) if terminating && mark.run == desired_pod.run && !marked_uids.contains(&uid) => None,
+        WorkloadState::Running(_)
+            if terminating && annotations.run == desired_pod.run && !marked_uids.contains(&uid) =>
+        {
+            None
+        }
         WorkloadState::Running(_) if terminating => Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() }),
         WorkloadState::Running(_) => {
             let hash = config_hash(&desired_pod.pod);
             let immutable_part = |hash: &str| hash.split_once('-').map(|(immutable, _)| immutable.to_owned());
-            if mark.hash == hash {
+            if annotations.hash == hash {
                 None
-            } else if immutable_part(mark.hash) == immutable_part(&hash) {
+            } else if immutable_part(annotations.hash) == immutable_part(&hash) {
                 Some(PodOp::Update { uid, pod: desired_pod.pod.clone() })
             } else {
                 Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() })

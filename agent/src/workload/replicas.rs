@@ -29,7 +29,7 @@ impl Owners {
             .iter()
             .filter_map(|(name, pod)| {
                 WorkloadAnnotations::from_pod(pod, node)
-                    .map(|mark| (name.clone(), (mark.source, mark.origin.to_owned())))
+                    .map(|annotations| (name.clone(), (annotations.source, annotations.origin.to_owned())))
             })
             .collect();
         let with_pod: BTreeSet<(Source, String)> = owners.values().cloned().collect();

@@ -32,17 +32,17 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn start(audit_interval: Duration) -> Self {
+    async fn start(check_interval: Duration) -> Self {
         let shared = Arc::new(SharedView::new(NodeView::default(), (&facts("node1")).into()));
         let kernel = Arc::new(FakeKernel::default());
         let (sender, progress) = watch::channel(Progress::default());
         let cancel = CancellationToken::new();
         let (request_sender, request_receiver) = mpsc::channel(4);
         let drifts: Arc<DriftReports> = Arc::default();
-        let reconcile = Reconciler::new(shared.clone(), kernel.clone(), facts("node1"), sender);
+        let reconciler = Reconciler::new(shared.clone(), kernel.clone(), facts("node1"), sender);
         tokio::spawn(
-            reconcile
-                .with_check_interval(audit_interval)
+            reconciler
+                .with_check_interval(check_interval)
                 .with_diagnostics(request_receiver, drifts.clone())
                 .run(cancel.clone()),
         );

@@ -196,11 +196,11 @@ fn leaves_foreign_state_untouched() {
             web(&[1, 2]),
             (service("other", "10.96.0.20", &["80/TCP"]), vec![endpoint("10.244.1.2", "node1", &["8080/TCP"])]),
         ];
-        let plane = kernel(&net);
+        let ipvs = kernel(&net);
         let desired = crate::common::compile_ipvs(&services);
         for _ in 0..2 {
-            let ops = IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit);
-            let error = plane.execute(&ops).unwrap_err().to_string();
+            let ops = IpvsPlane::diff(&ipvs.observe().unwrap(), &desired, DiffStyle::Edit);
+            let error = ipvs.execute(&ops).unwrap_err().to_string();
             assert!(error.contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
             assert!(run_on_node(&net, "ipvsadm -Sn").contains("-A -t 10.96.0.10:80 -s sed\n"));
             assert_eq!(
@@ -210,16 +210,16 @@ fn leaves_foreign_state_untouched() {
             );
         }
         run_on_node(&net, "ipvsadm -D -t 10.96.0.10:80");
-        plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap();
+        ipvs.execute(&IpvsPlane::diff(&ipvs.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap();
         assert_eq!(net.count_responses("pod1", "10.96.0.10:80", 4).len(), 2);
         log_step("foreign virtual server created after the last read");
-        plane.clean().unwrap();
-        let outdated = plane.observe().unwrap();
+        ipvs.clean().unwrap();
+        let outdated = ipvs.observe().unwrap();
         run_on_node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
-        assert!(plane.execute(&IpvsPlane::diff(&outdated, &desired, DiffStyle::Edit)).is_err());
-        let error = plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap_err();
+        assert!(ipvs.execute(&IpvsPlane::diff(&outdated, &desired, DiffStyle::Edit)).is_err());
+        let error = ipvs.execute(&IpvsPlane::diff(&ipvs.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap_err();
         assert!(error.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
-        plane.clean().unwrap();
+        ipvs.clean().unwrap();
         assert_eq!(
             run_on_node(&net, "ipvsadm -Sn").matches("-A -t").count(),
             2,
@@ -229,9 +229,9 @@ fn leaves_foreign_state_untouched() {
         log_step("unavailable scheduler");
         let virtual_server = VirtualServerId::Address(Protocol::Tcp, "10.96.0.30:80".parse().unwrap());
         let balance = SchedulerConfig { scheduler: "nosuch".into(), flags: 0, persistence: 0 };
-        let error = plane.execute(&[Op::Add { at: virtual_server, balance }]).unwrap_err().to_string();
+        let error = ipvs.execute(&[Op::Add { at: virtual_server, balance }]).unwrap_err().to_string();
         assert!(error.contains("no scheduler nosuch") && error.contains("10.96.0.30:80"), "{error}");
-        plane.clean().unwrap();
+        ipvs.clean().unwrap();
     });
 }
 

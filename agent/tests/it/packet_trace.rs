@@ -83,8 +83,8 @@ fn contract_holds_throughout_switch_between_ipvs_and_nftables() {
     ] {
         let mut current: <IpvsPlane as Plane>::Observed = initial;
         // Operations with the same `execution_order` may run in any order, so check halfway through each group.
-        for same_rank in ops.chunk_by(|op, next| op.execution_order() == next.execution_order()) {
-            let (first, second) = same_rank.split_at(same_rank.len().div_ceil(2));
+        for group in ops.chunk_by(|op, next| op.execution_order() == next.execution_order()) {
+            let (first, second) = group.split_at(group.len().div_ceil(2));
             fairlead_agent::kernel::ipvs_model::execute(&mut current, first).unwrap();
             assert_contract(&nftables, &current, &format!("after {}", first.last().unwrap()));
             fairlead_agent::kernel::ipvs_model::execute(&mut current, second).unwrap();

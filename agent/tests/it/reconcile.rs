@@ -26,15 +26,15 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn start(kernel: FakeKernel, audit_interval: Duration) -> Self {
+    fn start(kernel: FakeKernel, check_interval: Duration) -> Self {
         let shared = Arc::new(SharedView::new(NodeView::default(), (&facts("node1")).into()));
         let kernel = Arc::new(kernel);
         let (sender, progress) = watch::channel(Progress::default());
         let cancel = CancellationToken::new();
         let status: Arc<AgentStatus> = Arc::default();
-        let reconcile =
-            Reconciler::new(shared.clone(), kernel.clone(), facts("node1"), sender).with_check_interval(audit_interval);
-        tokio::spawn(reconcile.with_status(status.clone()).run(cancel.clone()));
+        let reconciler =
+            Reconciler::new(shared.clone(), kernel.clone(), facts("node1"), sender).with_check_interval(check_interval);
+        tokio::spawn(reconciler.with_status(status.clone()).run(cancel.clone()));
         Self { shared, kernel, progress, status, cancel }
     }
 

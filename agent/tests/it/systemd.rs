@@ -58,19 +58,19 @@ async fn follows_unit_states_and_reports_lost_bus() {
     let dropin = write_file("10.conf", "[X-Fairlead]\nLabels=app=shop\nProbe=http:/up\n");
     let plain = write_file("plain.service", "[Service]\nExecStart=/bin/x\n");
     let invalid = write_file("wrong.service", "[X-Fairlead]\nPrt=1\n");
-    let fact = |files: &[&PathBuf]| UnitState {
+    let unit_state = |files: &[&PathBuf]| UnitState {
         active: "active".into(),
         invocation: 1,
         files: files.iter().map(|path| (*path).clone()).collect(),
         user: "www".into(),
     };
-    let facts: SharedUnits = Arc::default();
-    facts.lock().unwrap().extend([
-        ("web.service".to_owned(), fact(&[&web, &dropin])),
-        ("plain.service".to_owned(), fact(&[&plain])),
-        ("wrong.service".to_owned(), fact(&[&invalid])),
+    let units: SharedUnits = Arc::default();
+    units.lock().unwrap().extend([
+        ("web.service".to_owned(), unit_state(&[&web, &dropin])),
+        ("plain.service".to_owned(), unit_state(&[&plain])),
+        ("wrong.service".to_owned(), unit_state(&[&invalid])),
     ]);
-    let systemd = Systemd::start(&daemon, facts.clone()).await;
+    let systemd = Systemd::start(&daemon, units.clone()).await;
     let (names_sender, names) = watch::channel(BTreeSet::new());
     let (sender, receiver) = mpsc::channel(16);
     let follower = tokio::spawn(run(Bus::At(daemon.address()), names, sender));
@@ -89,12 +89,14 @@ async fn follows_unit_states_and_reports_lost_bus() {
 
     // A restart. Each state change arrives as a signal, long before the next full reading.
     let started = Instant::now();
-    systemd.update_unit("web.service", |fact| fact.active = "deactivating".into()).await;
+    systemd.update_unit("web.service", |unit_state| unit_state.active = "deactivating".into()).await;
     readings.wait_for_state("web.service", WorkloadState::Stopping).await;
     println!("observed the deactivating state after {:?}", started.elapsed());
-    systemd.update_unit("web.service", |fact| fact.active = "inactive".into()).await;
+    systemd.update_unit("web.service", |unit_state| unit_state.active = "inactive".into()).await;
     readings.wait_for_state("web.service", WorkloadState::Stopped).await;
-    systemd.update_unit("web.service", |fact| (fact.active, fact.invocation) = ("active".into(), 2)).await;
+    systemd
+        .update_unit("web.service", |unit_state| (unit_state.active, unit_state.invocation) = ("active".into(), 2))
+        .await;
     assert_eq!(
         readings.wait_for_state("web.service", WorkloadState::Running(None)).await,
         "02".repeat(16),
@@ -112,14 +114,14 @@ async fn follows_unit_states_and_reports_lost_bus() {
         })
         .await;
     assert!(user == "www" && missing.contains("there is none"), "{user}: {missing}");
-    let instance = fact(&[&web]);
-    systemd.update_unit("web@2.service", |fact| *fact = instance).await;
+    let instance = unit_state(&[&web]);
+    systemd.update_unit("web@2.service", |unit_state| *unit_state = instance).await;
     readings.wait_for_state("web@2.service", WorkloadState::Running(None)).await;
     std::fs::write(&invalid, "[X-Fairlead]\nPort=1\n").unwrap();
     systemd.signal(ROOT, MANAGER, "Reloading", &(false,)).await;
     readings.wait_for_state("wrong.service", WorkloadState::Running(None)).await;
     // A unit that systemd unloads is no longer listed.
-    facts.lock().unwrap().remove("web@2.service");
+    units.lock().unwrap().remove("web@2.service");
     systemd.signal(ROOT, MANAGER, "UnitRemoved", &("web@2.service", unit_path("web@2.service"))).await;
     let is_removed = |found: &Result<SourceSnapshot, String>| {
         let found = found.as_ref().ok()?;
@@ -130,9 +132,9 @@ async fn follows_unit_states_and_reports_lost_bus() {
     // Readings fail while the bus is down, and recover when it returns.
     daemon.stop();
     readings.wait_for("an error about the missing bus", |found| found.as_ref().err().cloned()).await;
-    facts.lock().unwrap().get_mut("web.service").unwrap().active = "failed".into();
+    units.lock().unwrap().get_mut("web.service").unwrap().active = "failed".into();
     daemon.restart();
-    let _systemd = Systemd::start(&daemon, facts).await;
+    let _systemd = Systemd::start(&daemon, units).await;
     readings.wait_for_state("web.service", WorkloadState::Stopped).await;
     drop(readings);
     tokio::time::timeout(Duration::from_secs(10), follower).await.unwrap().unwrap();

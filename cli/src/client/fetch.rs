@@ -214,7 +214,7 @@ impl Session {
             namespaces.dedup();
             let namespace = if let [only] = namespaces.as_slice() { (*only).to_owned() } else { String::new() };
             let filter = Filter { namespace, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-            for object in self.list_stored(Resource::of(Kind::Endpoints), &filter).await? {
+            for object in self.list_stored(Resource::from_kind(Kind::Endpoints), &filter).await? {
                 let Some(record) = object.as_endpoints() else { continue };
                 let metadata = object.metadata();
                 let ready = record.endpoints.iter().filter(|endpoint| endpoint.ready).count();

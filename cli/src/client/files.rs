@@ -145,7 +145,7 @@ impl Document {
                 return Err(Failure::local(format!("unable to decode {:?}: Object '{field}' is missing", self.source)));
             }
         }
-        let resource = manifest::kind_by_name(kind).map(Resource::of);
+        let resource = manifest::kind_by_name(kind).map(Resource::from_kind);
         let Some(resource) = resource.filter(|resource| resource.api_version() == version) else {
             return Err(Failure::Plain(format!(
                 "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {kind:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, and EndpointSlice in discovery.k8s.io/v1",

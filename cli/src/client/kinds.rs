@@ -67,7 +67,7 @@ impl Resource {
     }
 
     /// Returns the resource type of a stored kind.
-    pub fn of(kind: Kind) -> &'static Self {
+    pub fn from_kind(kind: Kind) -> &'static Self {
         ALL.iter().find(|resource| resource.kind == kind).unwrap_or(&EVENTS)
     }
 
@@ -144,8 +144,8 @@ mod tests {
             "error: the server doesn't have a resource type \"Deploy\""
         );
         for kind in Kind::ALL {
-            assert_eq!(Resource::of(kind).kind, kind);
-            assert_eq!(Resource::of(kind).must_be_stored().is_ok(), kind != Kind::Event, "{kind:?}");
+            assert_eq!(Resource::from_kind(kind).kind, kind);
+            assert_eq!(Resource::from_kind(kind).must_be_stored().is_ok(), kind != Kind::Event, "{kind:?}");
         }
         assert_eq!(SLICES.prefix(), "endpointslice.discovery.k8s.io");
     }

@@ -223,7 +223,7 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
             .route("/metrics", axum::routing::get(move || async move { render() }))
             .route("/livez", axum::routing::get(|| async { "ok\n" }));
         let listener = HttpListener::new(listener, Security::Plain)?;
-        tokio::spawn(fairlead_server::http::run_server(listener, (router, Limits::METRICS), cancel.clone()));
+        tokio::spawn(fairlead_server::http::run_server(listener, router, Limits::METRICS, cancel.clone()));
     }
     let result = fairlead_agent::run_with(config, options, cancel).await.context("agent");
     telemetry.shutdown().await;

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use std::time::Duration;
 
 /// The longest accepted duration, in seconds: 100 years.
-const LONGEST: f64 = 100.0 * 365.0 * 86_400.0;
+const MAX_SECONDS: f64 = 100.0 * 365.0 * 86_400.0;
 
 /// Parses a duration such as `300ms`, `1.5h`, `2h45m`, `-1s` or `0` into seconds.
 ///
@@ -28,12 +28,12 @@ pub fn parse_seconds(text: &str) -> Result<f64, String> {
     }
     let mut total = 0.0;
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        rest = &rest[digits..];
-        let letters = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
+        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let number: f64 = rest[..number_len].parse().map_err(|_| invalid())?;
+        rest = &rest[number_len..];
+        let unit_len = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
         total += number
-            * match &rest[..letters] {
+            * match &rest[..unit_len] {
                 "" => return Err(format!("missing unit in duration {text:?}")),
                 "ns" => 1e-9,
                 "us" | "µs" | "μs" => 1e-6,
@@ -43,9 +43,9 @@ pub fn parse_seconds(text: &str) -> Result<f64, String> {
                 "h" => 3600.0,
                 unit => return Err(format!("unknown unit {unit:?} in duration {text:?}")),
             };
-        rest = &rest[letters..];
+        rest = &rest[unit_len..];
     }
-    if total > LONGEST { Err(invalid()) } else { Ok(sign * total) }
+    if total > MAX_SECONDS { Err(invalid()) } else { Ok(sign * total) }
 }
 
 /// Parses a non-negative duration.
@@ -128,8 +128,8 @@ mod tests {
             (7 * Y + 364 * D, "7y364d"),
             (8 * Y + 3 * D, "8y"),
         ];
-        for (seconds, expect) in table {
-            assert_eq!(format_millis(seconds * 1000), expect, "{seconds}");
+        for (seconds, expected) in table {
+            assert_eq!(format_millis(seconds * 1000), expected, "{seconds}");
         }
     }
 
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn parses_go_duration_syntax() {
-        for (text, expect) in [
+        for (text, expected) in [
             ("1s", 1.0),
             ("2h45m", 9900.0),
             ("1.5h", 5400.0),
@@ -152,9 +152,9 @@ mod tests {
             ("-1s", -1.0),
             ("+2m", 120.0),
         ] {
-            assert!((parse_seconds(text).unwrap() - expect).abs() < 1e-9, "{text}");
+            assert!((parse_seconds(text).unwrap() - expected).abs() < 1e-9, "{text}");
         }
-        for (text, says) in [
+        for (text, expected_error) in [
             ("5", "missing unit"),
             ("", "invalid"),
             ("x", "invalid"),
@@ -162,7 +162,7 @@ mod tests {
             ("1..s", "invalid"),
             ("9999999999999h", "invalid"),
         ] {
-            assert!(parse_seconds(text).unwrap_err().contains(says), "{text}");
+            assert!(parse_seconds(text).unwrap_err().contains(expected_error), "{text}");
         }
         assert_eq!(parse_timeout("7"), Ok(Duration::from_secs(7)));
         assert!(parse_timeout("xx").unwrap_err().starts_with("Invalid timeout value"));

@@ -175,9 +175,9 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
     let daemon = Daemon::start();
     let file = crate::common::write(daemon.dir.path(), "web.service", "[Service]\n[X-Fairlead]\nPort=http=8080\n");
     let web = UnitState { active: "active".into(), invocation: 1, files: vec![file], user: "www".into() };
-    let facts: SharedUnits = Arc::new(Mutex::new([("web.service".to_owned(), web)].into()));
+    let units: SharedUnits = Arc::new(Mutex::new([("web.service".to_owned(), web)].into()));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let systemd = runtime.block_on(Systemd::start(&daemon, facts));
+    let systemd = runtime.block_on(Systemd::start(&daemon, units));
     let change = |active: &str, invocation: u8| {
         let update = |unit: &mut UnitState| (unit.active, unit.invocation) = (active.to_owned(), invocation);
         runtime.block_on(systemd.update_unit("web.service", update));
@@ -194,9 +194,14 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
 
     change("deactivating", 1);
     let started = Instant::now();
-    let held = run(&mut hold("web.service", &[]), "");
+    let hold_output = run(&mut hold("web.service", &[]), "");
     println!("held for {:?}", started.elapsed());
-    assert_eq!((text(&held.stdout).trim(), held.status.success()), ("held: 1 pods", true), "{held:?}\n{}", host.log());
+    assert_eq!(
+        (text(&hold_output.stdout).trim(), hold_output.status.success()),
+        ("held: 1 pods", true),
+        "{hold_output:?}\n{}",
+        host.log()
+    );
     assert!(host.pod("web-n1").is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()));
     change("inactive", 1);
     host.wait_gone("web-n1");

@@ -79,6 +79,13 @@ impl crate::random::Random {
 
 #[doc(hidden)]
 impl crate::report::Report {
+    pub fn new(
+        plan: &crate::scenario::Plan,
+        context: &crate::workload::RunContext,
+        (faults, checks): (Vec<crate::nemesis::FaultRecord>, Vec<(&'static str, crate::history::Verdict)>),
+    ) -> Self {
+        Self::from_parts(plan, context, faults, checks)
+    }
     pub fn broken(&self) -> Vec<String> {
         Self::violations(self)
     }

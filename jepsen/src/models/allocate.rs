@@ -96,12 +96,12 @@ impl Client {
     /// Handles a response as the CLI does. A rejection after a retry counts as unknown, and an unknown outcome starts a
     /// new session at the then current revision.
     fn record_outcome(&mut self, outcome: Outcome, mistake: Option<Mistake>) {
-        let in_doubt = self.attempts > 1 && mistake != Some(Mistake::RefusalTrusted);
+        let in_doubt = self.attempts > 1 && mistake != Some(Mistake::RejectionTrusted);
         self.attempts = 0;
         if outcome == Outcome::Unknown {
             self.epoch += 1;
             self.since = None;
-            if mistake == Some(Mistake::UnknownAsRefused) {
+            if mistake == Some(Mistake::UnknownAsRejected) {
                 return;
             }
         }
@@ -184,7 +184,7 @@ impl AllocationModel {
         if respond {
             let client = state.clients.get_mut(usize::from(request.session.0))?;
             let is_waiting = client.attempts > 0 && client.epoch == request.session.1;
-            let suppress_response = is_cached && self.has_mistake(Mistake::RecallNotAnswered);
+            let suppress_response = is_cached && self.has_mistake(Mistake::CachedOutcomeNotSent);
             if suppress_response || !is_waiting || client.outcomes.len() != usize::from(request.op_index) {
                 return None;
             }
@@ -441,14 +441,14 @@ mod tests {
             (Mistake::FloorNotInSnapshot, create_delete_race(1), AT_MOST_ONCE),
             (Mistake::AllocatorNotInSnapshot, pool_exhaustion(), UNIQUE_ADDRESSES),
             (Mistake::FloorNotChecked, create_delete_race(1), AT_MOST_ONCE),
-            (Mistake::ForgottenNotChecked, session_eviction(), AT_MOST_ONCE),
-            (Mistake::FreshCountsAsForgotten, no_op_write(), NEW_SESSIONS_SERVED),
+            (Mistake::EvictedSequenceNotChecked, session_eviction(), AT_MOST_ONCE),
+            (Mistake::NewSessionCountsAsEvicted, no_op_write(), NEW_SESSIONS_SERVED),
             (Mistake::FloorNotIncluded, no_op_write(), TRUTHFUL_OUTCOMES),
             (Mistake::SinceNotSent, create_delete_race(1), AT_MOST_ONCE),
             (Mistake::EvictedByClock, create_delete_race(2), MEMBERS_AGREE),
             (Mistake::RetryAsNew, create_delete_race(2), AT_MOST_ONCE),
-            (Mistake::UnknownAsRefused, create_delete_race(1), AT_MOST_ONCE),
-            (Mistake::RefusalTrusted, duplicate_create(), TRUTHFUL_OUTCOMES),
+            (Mistake::UnknownAsRejected, create_delete_race(1), AT_MOST_ONCE),
+            (Mistake::RejectionTrusted, duplicate_create(), TRUTHFUL_OUTCOMES),
             (Mistake::FreedAtRequest, single_address(), UNIQUE_ADDRESSES),
             (Mistake::AllocatedAtRequest, single_address(), UNIQUE_ADDRESSES),
             (Mistake::RejectedKeepsAddress, duplicate_create(), NO_LEAKED_ADDRESSES),
@@ -463,7 +463,7 @@ mod tests {
 
     #[test]
     fn unanswered_retry_blocks_client_forever() {
-        let broken = AllocationModel { mistake: Some(Mistake::RecallNotAnswered), ..create_delete_race(2) };
+        let broken = AllocationModel { mistake: Some(Mistake::CachedOutcomeNotSent), ..create_delete_race(2) };
         let (_, dead_end) = explore(&broken, all_finished, is_fault_free);
         assert!(dead_end.is_some());
     }

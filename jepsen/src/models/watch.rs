@@ -62,20 +62,20 @@ impl WatchModel {
         self.mistake == Some(mistake)
     }
 
-    fn selection(&self, watcher: usize) -> Selector {
+    fn selector(&self, watcher: usize) -> Selector {
         self.watchers.get(watcher).copied().unwrap_or(Selector::All)
     }
 
     /// Returns the event that a change produces for a watcher, or `None` if its selector filters the change out.
     fn visible_event(&self, state: &ModelState, watcher: usize, revision: u8) -> Option<Message> {
-        let selection = self.selection(watcher);
+        let selector = self.selector(watcher);
         let (Op::Put(key, _) | Op::Delete(key)) = *state.log.get(usize::from(revision) - 1)?;
         let (before, after) = (*state.objects_at(revision - 1).get(key)?, *state.objects_at(revision).get(key)?);
-        let (old, new) = (before.filter(|old| selection.matches(*old)), after.filter(|new| selection.matches(*new)));
+        let (old, new) = (before.filter(|old| selector.matches(*old)), after.filter(|new| selector.matches(*new)));
         if new.is_none()
             && (old.is_none()
-                || self.has_mistake(Mistake::DeletesForgotten) && after.is_none()
-                || self.has_mistake(Mistake::LeavingForgotten) && after.is_some())
+                || self.has_mistake(Mistake::DeletesNotSent) && after.is_none()
+                || self.has_mistake(Mistake::SelectorExitNotSent) && after.is_some())
         {
             return None;
         }
@@ -149,7 +149,7 @@ impl WatchModel {
         let Phase::Listing { server, acked, index } = state.watchers.get(id)?.phase else { return None };
         let revision =
             state.published(server).map(|snapshot| snapshot.revision).filter(|revision| *revision >= index)?;
-        let view = self.selection(id).filter(state.objects_at(revision));
+        let view = self.selector(id).filter(state.objects_at(revision));
         let watcher = state.watchers.get_mut(id)?;
         *watcher = Watcher { revision, view, phase: Phase::Disconnected, listed_stale: revision < acked };
         Some(())
@@ -298,7 +298,7 @@ impl Model for WatchModel {
                     .watchers
                     .iter()
                     .enumerate()
-                    .all(|(id, watcher)| watcher.view == model.selection(id).filter(state.objects_at(watcher.revision)))
+                    .all(|(id, watcher)| watcher.view == model.selector(id).filter(state.objects_at(watcher.revision)))
             }),
             Property::always(ORDERED_EVENTS, |_, state: &ModelState| state.watchers.iter().all(Watcher::in_order)),
             Property::always(LINEARIZABLE_LIST, |_, state: &ModelState| {
@@ -406,8 +406,8 @@ mod tests {
             (Mistake::ListWithoutWaiting, two_keys_small(), LINEARIZABLE_LIST),
             (Mistake::ListJoinsSentRound, two_watchers(), LINEARIZABLE_LIST),
             (Mistake::EarlyBookmark, two_keys_small(), CONSISTENT_VIEW),
-            (Mistake::DeletesForgotten, two_keys_small(), CONSISTENT_VIEW),
-            (Mistake::LeavingForgotten, label_selector(), CONSISTENT_VIEW),
+            (Mistake::DeletesNotSent, two_keys_small(), CONSISTENT_VIEW),
+            (Mistake::SelectorExitNotSent, label_selector(), CONSISTENT_VIEW),
             (Mistake::ResumeFromSent, two_keys_small(), CONSISTENT_VIEW),
         ];
         for (mistake, correct, property) in mistakes {

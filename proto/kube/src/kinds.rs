@@ -228,11 +228,11 @@ mod tests {
 
     #[test]
     fn resource_names_are_unambiguous() {
-        let mut typed = BTreeSet::new();
+        let mut seen_names = BTreeSet::new();
         for row in kinds() {
             let names: BTreeSet<_> = [row.plural, row.singular].iter().chain(row.short_names).copied().collect();
             for name in names {
-                assert!(typed.insert(name), "{name} is ambiguous");
+                assert!(seen_names.insert(name), "{name} is ambiguous");
             }
         }
     }

@@ -39,6 +39,16 @@ impl<'a> crate::model::workload::WorkloadAnnotations<'a> {
 }
 
 #[doc(hidden)]
+impl crate::model::Invalid {
+    pub fn of_type(field: impl Into<String>, detail: &str) -> Self {
+        Self::wrong_type(field, detail)
+    }
+    pub fn is_of_type(&self) -> bool {
+        Self::is_wrong_type(self)
+    }
+}
+
+#[doc(hidden)]
 impl crate::tasks::Tasks {
     pub fn spawn_quiet(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         Self::spawn_infallible(self, name, task)

@@ -45,6 +45,7 @@ pub mod metric {
 }
 
 pub mod model {
+    pub use crate::model::DisplayValue as Shown;
 
     pub mod annotations {
         pub use crate::model::annotations::{MAX_SLOW_START_SECONDS as LONGEST_SLOW_START, MAX_WEIGHT as MOST_WEIGHT};

@@ -1,7 +1,7 @@
 //! Service defaulting, validation and warnings (Kubernetes' SetDefaults_Service and ValidateService).
 
 use crate::convert::{meta, probe};
-use crate::model::{Invalid, Shown};
+use crate::model::{DisplayValue, Invalid};
 use crate::model::{ip, names};
 use crate::v1::{ClientIpConfig, IntOrString, Service, ServicePort, ServiceSpec, SessionAffinityConfig, int_or_string};
 use std::collections::BTreeSet;
@@ -159,11 +159,11 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
         }
         if !ports_seen.insert((&port.protocol, port.port)) {
             let display_value = format!("{{\"protocol\":{:?},\"port\":{}}}", port.protocol, port.port);
-            problems.push(Invalid::duplicate(field.to_string(), Shown(display_value)));
+            problems.push(Invalid::duplicate(field.to_string(), DisplayValue(display_value)));
         }
         if port.node_port != 0 && !node_ports_seen.insert((&port.protocol, port.node_port)) {
             let display_value = format!("{{\"protocol\":{:?},\"nodePort\":{}}}", port.protocol, port.node_port);
-            problems.push(Invalid::duplicate(field.to_string(), Shown(display_value)));
+            problems.push(Invalid::duplicate(field.to_string(), DisplayValue(display_value)));
         }
     }
 }
@@ -234,7 +234,7 @@ fn validate_affinity(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 }
 
 fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    let display_value = |list: &[String]| Shown(format!("{list:?}"));
+    let display_value = |list: &[String]| DisplayValue(format!("{list:?}"));
     if spec.r#type == "ExternalName" {
         return;
     }

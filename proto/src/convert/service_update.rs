@@ -1,7 +1,7 @@
 //! Normalization and validation of Service updates (Kubernetes' ValidateServiceUpdate).
 
 use crate::convert::needs::{drop_unneeded, needs_health_port};
-use crate::model::{Invalid, Shown};
+use crate::model::{DisplayValue, Invalid};
 use crate::v1::{Service, ServiceSpec};
 
 /// Rejects changes to immutable fields. An update that omits the ClusterIPs keeps the old ones and is not a change.
@@ -48,12 +48,12 @@ fn validate_cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec
     let (new_ips, old_ips) = (addresses(new), addresses(old));
     let (Some(first), Some(old_first)) = (new_ips.first(), old_ips.first()) else { return };
     if first != old_first {
-        let display_value = Shown(format!("{new_ips:?}"));
+        let display_value = DisplayValue(format!("{new_ips:?}"));
         problems.push(Invalid::invalid("spec.clusterIPs[0]", display_value, "may not change once set"));
     }
     match (new_ips.get(1), old_ips.get(1)) {
         (Some(second), Some(old_second)) if second != old_second => {
-            let display_value = Shown(format!("{new_ips:?}"));
+            let display_value = DisplayValue(format!("{new_ips:?}"));
             problems.push(Invalid::invalid("spec.clusterIPs[1]", display_value, "may not change once set"));
         }
         (None, Some(_)) => problems.extend(check_secondary_release(new, old, "cluster IP")),

@@ -105,7 +105,7 @@ fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
         None | Some(Value::Null) => Ok(()),
         Some(Value::String(text)) if text.is_empty() || text.parse::<u64>().is_ok() => Ok(()),
         Some(other) => {
-            let display_value = crate::model::Shown(other.to_string());
+            let display_value = crate::model::DisplayValue(other.to_string());
             Err(vec![Invalid::invalid(
                 "metadata.resourceVersion",
                 display_value,
@@ -116,7 +116,7 @@ fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
 }
 
 pub(super) fn deserialize_as<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
-    T::deserialize(value).map_err(|error| vec![Invalid::of_type("<document>", &error.to_string())])
+    T::deserialize(value).map_err(|error| vec![Invalid::wrong_type("<document>", &error.to_string())])
 }
 
 /// Stores the fields of `manifest` that the message cannot represent in the object's `extra_json`.

@@ -66,8 +66,8 @@ struct Manifest {
 
 /// Decodes a v1 Endpoints manifest into a client-written record.
 pub fn from_json(value: &Value) -> Result<Endpoints, Vec<Invalid>> {
-    let manifest: Manifest =
-        serde_json::from_value(value.clone()).map_err(|error| vec![Invalid::of_type("subsets", &error.to_string())])?;
+    let manifest: Manifest = serde_json::from_value(value.clone())
+        .map_err(|error| vec![Invalid::wrong_type("subsets", &error.to_string())])?;
     let empty = manifest.subsets.iter().enumerate().filter(|(_, subset)| subset.is_empty());
     let problems: Vec<Invalid> = empty
         .map(|(index, _)| {

@@ -19,13 +19,13 @@ pub fn three_way(last_applied: Option<&Value>, live: &Value, manifest: &Value) -
 
 fn merge(path: &str, last: &Value, live: &Value, manifest: &Value) -> Value {
     match (live, manifest) {
-        (Value::Object(live), Value::Object(manifest)) => objects(path, last.as_object(), live, manifest),
-        (Value::Array(live), Value::Array(manifest)) => arrays(path, last.as_array(), live, manifest),
+        (Value::Object(live), Value::Object(manifest)) => merge_objects(path, last.as_object(), live, manifest),
+        (Value::Array(live), Value::Array(manifest)) => merge_arrays(path, last.as_array(), live, manifest),
         _ => manifest.clone(),
     }
 }
 
-fn objects(
+fn merge_objects(
     path: &str,
     last: Option<&Map<String, Value>>,
     live: &Map<String, Value>,
@@ -34,8 +34,8 @@ fn objects(
     let mut merged = live.clone();
     for key in last.into_iter().flat_map(Map::keys) {
         // The fields that identify the object are kept even if the manifest omits them.
-        let identity = path.is_empty() && (key == "apiVersion" || key == "kind" || key == "metadata");
-        if !identity && !manifest.contains_key(key) {
+        let is_identity = path.is_empty() && (key == "apiVersion" || key == "kind" || key == "metadata");
+        if !is_identity && !manifest.contains_key(key) {
             merged.remove(key);
         }
     }
@@ -44,10 +44,10 @@ fn objects(
             merged.remove(key);
             continue;
         }
-        let inner = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+        let field_path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
         let last = last.and_then(|last| last.get(key)).unwrap_or(&Value::Null);
         let new = match live.get(key) {
-            Some(live) => merge(&inner, last, live, value),
+            Some(live) => merge(&field_path, last, live, value),
             None => value.clone(),
         };
         merged.insert(key.clone(), new);
@@ -55,13 +55,13 @@ fn objects(
     Value::Object(merged)
 }
 
-fn arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value]) -> Value {
+fn merge_arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value]) -> Value {
     match merge_keys::at_path(path) {
-        Some(Merge::Merged(keys) | Merge::Retained(keys)) => keyed(path, last, live, manifest, keys),
-        Some(Merge::AtomicMerged(key)) => keyed(path, last, live, manifest, &[key]),
+        Some(Merge::Merged(keys) | Merge::Retained(keys)) => merge_by_key(path, last, live, manifest, keys),
+        Some(Merge::AtomicMerged(key)) => merge_by_key(path, last, live, manifest, &[key]),
         Some(Merge::MergedSet) => {
-            let dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
-            let kept = live.iter().filter(|value| !dropped(value));
+            let is_dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
+            let kept = live.iter().filter(|value| !is_dropped(value));
             let added = manifest.iter().filter(|value| !live.contains(value));
             kept.chain(added).cloned().collect()
         }
@@ -71,37 +71,37 @@ fn arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Val
 
 /// Merges a list whose elements are identified by `keys`, in O(n log n). The result has the manifest's elements in
 /// order, followed by the live elements that are in neither the new nor the last applied manifest.
-fn keyed(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value], keys: &[&str]) -> Value {
-    let (ours, theirs) = (by_name(manifest, keys), by_name(live, keys));
-    let last = last.map(|last| by_name(last, keys)).unwrap_or_default();
+fn merge_by_key(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value], keys: &[&str]) -> Value {
+    let (manifest_by_key, live_by_key) = (index_by_key(manifest, keys), index_by_key(live, keys));
+    let last = last.map(|last| index_by_key(last, keys)).unwrap_or_default();
     let mut merged = Vec::new();
     for element in manifest {
-        let wanted = name(element, keys);
-        merged.push(match theirs.get(&wanted) {
-            Some(live) => merge(path, last.get(&wanted).copied().unwrap_or(&Value::Null), live, element),
+        let key = element_key(element, keys);
+        merged.push(match live_by_key.get(&key) {
+            Some(live) => merge(path, last.get(&key).copied().unwrap_or(&Value::Null), live, element),
             None => element.clone(),
         });
     }
-    let stays = |element: &&Value| {
-        let wanted = name(element, keys);
-        !last.contains_key(&wanted) && !ours.contains_key(&wanted)
+    let is_live_only = |element: &&Value| {
+        let key = element_key(element, keys);
+        !last.contains_key(&key) && !manifest_by_key.contains_key(&key)
     };
-    merged.extend(live.iter().filter(stays).cloned());
+    merged.extend(live.iter().filter(is_live_only).cloned());
     Value::Array(merged)
 }
 
 /// Indexes a list by [`element_key`]. If several elements have the same key, the first one wins.
-fn by_name<'a>(list: &'a [Value], keys: &[&str]) -> BTreeMap<String, &'a Value> {
-    list.iter().rev().map(|element| (name(element, keys), element)).collect()
+fn index_by_key<'a>(list: &'a [Value], keys: &[&str]) -> BTreeMap<String, &'a Value> {
+    list.iter().rev().map(|element| (element_key(element, keys), element)).collect()
 }
 
 /// Returns the values of an element's key fields, as JSON text. An absent protocol is TCP, as in Kubernetes.
-fn name(element: &Value, keys: &[&str]) -> String {
-    let part = |key: &&str| match element.get(*key) {
+fn element_key(element: &Value, keys: &[&str]) -> String {
+    let key_value = |key: &&str| match element.get(*key) {
         None | Some(Value::Null) if *key == "protocol" => Value::from("TCP"),
         found => found.cloned().unwrap_or(Value::Null),
     };
-    keys.iter().map(part).collect::<Value>().to_string()
+    keys.iter().map(key_value).collect::<Value>().to_string()
 }
 
 #[cfg(test)]
@@ -114,11 +114,11 @@ mod tests {
     fn removes_omitted_fields_and_keeps_fields_set_by_others() {
         let last = json!({"metadata": {"labels": {"a": "1", "b": "2"}}, "spec": {"type": "ClusterIP"}});
         let live = json!({"metadata": {"uid": "u", "labels": {"a": "1", "b": "2", "theirs": "x"}}, "spec": {"type": "ClusterIP", "clusterIP": "10.96.0.9"}});
-        let now = json!({"metadata": {"labels": {"a": "3"}}});
-        let merged = three_way(Some(&last), &live, &now);
+        let manifest = json!({"metadata": {"labels": {"a": "3"}}});
+        let merged = three_way(Some(&last), &live, &manifest);
         assert_eq!(merged, json!({"metadata": {"uid": "u", "labels": {"a": "3", "theirs": "x"}}}));
-        let now = json!({"metadata": {"labels": {"a": "3"}}, "spec": {"type": "ClusterIP"}});
-        assert_eq!(three_way(Some(&last), &live, &now)["spec"], live["spec"]);
+        let manifest = json!({"metadata": {"labels": {"a": "3"}}, "spec": {"type": "ClusterIP"}});
+        assert_eq!(three_way(Some(&last), &live, &manifest)["spec"], live["spec"]);
     }
 
     #[test]
@@ -126,9 +126,9 @@ mod tests {
         let last = json!({"spec": {"ports": [{"port": 80}, {"port": 53, "protocol": "UDP"}]}});
         let live = json!({"spec": {"ports": [
             {"port": 80, "protocol": "TCP", "nodePort": 30080, "targetPort": 80}, {"port": 53, "protocol": "UDP", "nodePort": 30053}]}});
-        let now = json!({"spec": {"ports": [{"port": 443}, {"port": 80, "targetPort": 8080}]}});
+        let manifest = json!({"spec": {"ports": [{"port": 443}, {"port": 80, "targetPort": 8080}]}});
         assert_eq!(
-            three_way(Some(&last), &live, &now),
+            three_way(Some(&last), &live, &manifest),
             json!({"spec": {"ports": [{"port": 443}, {"port": 80, "protocol": "TCP", "nodePort": 30080, "targetPort": 8080}]}})
         );
     }
@@ -137,9 +137,10 @@ mod tests {
     fn merges_containers_recursively_and_replaces_atomic_lists() {
         let live =
             json!({"spec": {"containers": [{"name": "a", "args": ["x"], "env": [{"name": "K", "value": "1"}]}]}});
-        let now = json!({"spec": {"containers": [{"name": "a", "args": ["y"], "env": [{"name": "L", "value": "2"}]}]}});
+        let manifest =
+            json!({"spec": {"containers": [{"name": "a", "args": ["y"], "env": [{"name": "L", "value": "2"}]}]}});
         assert_eq!(
-            three_way(None, &live, &now),
+            three_way(None, &live, &manifest),
             json!({"spec": {"containers": [{"name": "a", "args": ["y"], "env": [{"name": "L", "value": "2"}, {"name": "K", "value": "1"}]}]}})
         );
     }
@@ -155,7 +156,7 @@ mod tests {
         );
     }
 
-    fn value() -> impl Strategy<Value = Value> {
+    fn arbitrary_value() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![Just(json!(1)), Just(json!("x")), Just(json!(true)), Just(json!(["p", "q"]))];
         leaf.prop_recursive(3, 24, 4, |inner| {
             proptest::collection::btree_map("[a-d]", inner, 0..4)
@@ -165,7 +166,7 @@ mod tests {
 
     proptest! {
             #[test]
-    fn merge_is_idempotent(last in value(), live in value(), manifest in value()) {
+    fn merge_is_idempotent(last in arbitrary_value(), live in arbitrary_value(), manifest in arbitrary_value()) {
     let once = three_way(Some(&last), &live, &manifest);
     prop_assert_eq!(three_way(Some(&manifest), &once, &manifest), once);
             }

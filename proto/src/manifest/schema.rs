@@ -62,7 +62,7 @@ fn type_error<T: DeserializeOwned>(manifest: &Value, message: &str) -> Invalid {
     let path =
         if count_fields(manifest) > MAX_SEARCHED_FIELDS { String::new() } else { locate_type_error::<T>(manifest) };
     let field = if path.is_empty() { "<document>".to_owned() } else { path };
-    Invalid::of_type(field, message)
+    Invalid::wrong_type(field, message)
 }
 
 /// Returns the path of the field that has the wrong type, which serde_json does not report. It is the field whose

@@ -15,6 +15,9 @@ pub use object::ObjectRef;
 use crate::v1::{FieldProblem, Kind, ObjectKey};
 use std::fmt;
 
+#[doc(hidden)]
+pub use crate::compat::model::*;
+
 /// The namespace of a manifest that does not specify one.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
@@ -61,7 +64,7 @@ impl fmt::Display for Key {
     }
 }
 
-const OF_TYPE: &str = "FieldValueTypeInvalid";
+const TYPE_INVALID_REASON: &str = "FieldValueTypeInvalid";
 
 /// A validation error for one field, like Kubernetes' `field.Error`. Validation reports all of an object's errors at
 /// once.
@@ -78,19 +81,19 @@ pub struct Invalid {
 impl Invalid {
     /// Creates the error `Required value`, followed by `detail` unless it is empty.
     pub fn required(field: impl Into<String>, detail: &str) -> Self {
-        Self::with(field, "FieldValueRequired", "Required value", detail)
+        Self::from_parts(field, "FieldValueRequired", "Required value", detail)
     }
 
     #[allow(clippy::self_named_constructors, reason = "Kubernetes calls this error `field.Invalid`")]
     /// Creates the error `Invalid value: <value>: <detail>`. A string value is quoted, as by Go's `%q`.
-    pub fn invalid(field: impl Into<String>, value: impl Into<Shown>, detail: &str) -> Self {
-        Self::with(field, "FieldValueInvalid", &format!("Invalid value: {}", value.into().0), detail)
+    pub fn invalid(field: impl Into<String>, value: impl Into<DisplayValue>, detail: &str) -> Self {
+        Self::from_parts(field, "FieldValueInvalid", &format!("Invalid value: {}", value.into().0), detail)
     }
 
     /// Creates the error `Unsupported value: "x": supported values: "a", "b"`.
     pub fn not_supported(field: impl Into<String>, value: &str, supported: &[&str]) -> Self {
-        let list = supported.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(", ");
-        Self::with(
+        let list = supported.iter().map(|choice| format!("{choice:?}")).collect::<Vec<_>>().join(", ");
+        Self::from_parts(
             field,
             "FieldValueNotSupported",
             &format!("Unsupported value: {value:?}"),
@@ -99,39 +102,39 @@ impl Invalid {
     }
 
     /// Creates the error `Duplicate value: <value>`.
-    pub fn duplicate(field: impl Into<String>, value: impl Into<Shown>) -> Self {
-        Self::with(field, "FieldValueDuplicate", &format!("Duplicate value: {}", value.into().0), "")
+    pub fn duplicate(field: impl Into<String>, value: impl Into<DisplayValue>) -> Self {
+        Self::from_parts(field, "FieldValueDuplicate", &format!("Duplicate value: {}", value.into().0), "")
     }
 
     /// Creates the error `Forbidden: <detail>`.
     pub fn forbidden(field: impl Into<String>, detail: &str) -> Self {
-        Self::with(field, "FieldValueForbidden", "Forbidden", detail)
+        Self::from_parts(field, "FieldValueForbidden", "Forbidden", detail)
     }
 
     /// Creates the error `Too long: may not be more than <max> bytes`.
     pub fn too_long(field: impl Into<String>, max: usize) -> Self {
-        Self::with(field, "FieldValueTooLong", "Too long", &format!("may not be more than {max} bytes"))
+        Self::from_parts(field, "FieldValueTooLong", "Too long", &format!("may not be more than {max} bytes"))
     }
 
     /// Creates the error `Too many: <count>: must have at most <max> items`.
     pub fn too_many(field: impl Into<String>, count: usize, max: usize) -> Self {
-        let head = format!("Too many: {count}");
-        Self::with(field, "FieldValueTooMany", &head, &format!("must have at most {max} items"))
+        let summary = format!("Too many: {count}");
+        Self::from_parts(field, "FieldValueTooMany", &summary, &format!("must have at most {max} items"))
     }
 
     /// Creates the error `Invalid value: <detail>` for a value that has the wrong type.
-    pub fn of_type(field: impl Into<String>, why: &str) -> Self {
-        Self::with(field, OF_TYPE, "Invalid value", why)
+    pub fn wrong_type(field: impl Into<String>, detail: &str) -> Self {
+        Self::from_parts(field, TYPE_INVALID_REASON, "Invalid value", detail)
     }
 
     /// Returns whether the error is about a value that has the wrong type.
     #[must_use]
-    pub fn is_of_type(&self) -> bool {
-        self.reason == OF_TYPE
+    pub fn is_wrong_type(&self) -> bool {
+        self.reason == TYPE_INVALID_REASON
     }
 
-    fn with(field: impl Into<String>, reason: &'static str, head: &str, detail: &str) -> Self {
-        let message = if detail.is_empty() { head.to_owned() } else { format!("{head}: {detail}") };
+    fn from_parts(field: impl Into<String>, reason: &'static str, summary: &str, detail: &str) -> Self {
+        let message = if detail.is_empty() { summary.to_owned() } else { format!("{summary}: {detail}") };
         Self { field: field.into(), reason, message }
     }
 
@@ -149,28 +152,28 @@ impl fmt::Display for Invalid {
 }
 
 /// A value formatted for a validation error: strings are quoted and numbers are not.
-pub struct Shown(pub String);
-impl From<&str> for Shown {
+pub struct DisplayValue(pub String);
+impl From<&str> for DisplayValue {
     fn from(value: &str) -> Self {
         Self(format!("{value:?}"))
     }
 }
-impl From<&String> for Shown {
+impl From<&String> for DisplayValue {
     fn from(value: &String) -> Self {
         Self(format!("{value:?}"))
     }
 }
-impl From<i32> for Shown {
+impl From<i32> for DisplayValue {
     fn from(value: i32) -> Self {
         Self(value.to_string())
     }
 }
-impl From<i64> for Shown {
+impl From<i64> for DisplayValue {
     fn from(value: i64) -> Self {
         Self(value.to_string())
     }
 }
-impl From<u64> for Shown {
+impl From<u64> for DisplayValue {
     fn from(value: u64) -> Self {
         Self(value.to_string())
     }

@@ -144,17 +144,17 @@ async fn serve_udp(socket: UdpSocket, responder: Arc<Responder>) -> io::Result<(
         if batch.is_empty() {
             continue;
         }
-        let (questions, paths): (Vec<Question>, Vec<_>) = batch.into_iter().unzip();
+        let (questions, reply_addresses): (Vec<Question>, Vec<_>) = batch.into_iter().unzip();
         let count = u32::try_from(questions.len()).unwrap_or(u32::MAX);
         let Ok(permit) = pending.clone().try_acquire_many_owned(count) else {
-            for (reply, (client, server)) in responder.reject_overloaded(&questions).iter().zip(paths) {
+            for (reply, (client, server)) in responder.reject_overloaded(&questions).iter().zip(reply_addresses) {
                 send_reply(&socket, reply, client, server).await;
             }
             continue;
         };
         let (socket, responder) = (socket.clone(), responder.clone());
         reply_tasks.spawn(async move {
-            for (reply, (client, server)) in responder.answer_batch(&questions).await.iter().zip(paths) {
+            for (reply, (client, server)) in responder.answer_batch(&questions).await.iter().zip(reply_addresses) {
                 send_reply(&socket, reply, client, server).await;
             }
             drop(permit);

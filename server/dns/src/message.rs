@@ -126,7 +126,7 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, origin: Origin) -> Received {
 /// Answers `question` from `view`, and returns the encoded reply and its response code.
 #[must_use]
 pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, ResponseCode) {
-    let (answer, error) = match view {
+    let (answer, extended_code) = match view {
         // Before the cluster is initialized, NXDOMAIN would wrongly claim that a name does not exist.
         View::Fresh(state) | View::Stale(state) if !state.is_initialized() => {
             (Answer::from_code(ResponseCode::ServFail), Some(NOT_READY))
@@ -146,7 +146,7 @@ pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, Resp
         }
         View::Nothing(UnavailableReason::Overload) => (Answer::from_code(ResponseCode::ServFail), None),
     };
-    (encode_reply(&question.request, &answer, error), answer.code)
+    (encode_reply(&question.request, &answer, extended_code), answer.code)
 }
 
 /// Encodes a header-only reply, for a request that cannot be processed.
@@ -161,8 +161,8 @@ fn header_only_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
 }
 
 /// Encodes a reply within the client's size limit.
-fn encode_reply(request: &Request, answer: &Answer, error: Option<u16>) -> Vec<u8> {
-    let edns = request.edns.as_ref().map(|client_edns| reply_edns(client_edns, error));
+fn encode_reply(request: &Request, answer: &Answer, extended_code: Option<u16>) -> Vec<u8> {
+    let edns = request.edns.as_ref().map(|client_edns| reply_edns(client_edns, extended_code));
     let limit = match (request.protocol(), &request.edns) {
         (Protocol::Udp, Some(client_edns)) => client_edns.max_payload().clamp(MAX_PLAIN_UDP_BYTES, MAX_UDP_BYTES),
         (Protocol::Udp, None) => MAX_PLAIN_UDP_BYTES,
@@ -229,11 +229,11 @@ fn encode(
     Some((bytes, counts))
 }
 
-fn reply_edns(client_edns: &Edns, error: Option<u16>) -> Edns {
+fn reply_edns(client_edns: &Edns, extended_code: Option<u16>) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(MAX_UDP_BYTES);
     edns.set_dnssec_ok(client_edns.flags().dnssec_ok); // The DO bit is copied from the request (RFC 3225 3).
-    if let Some(code) = error {
+    if let Some(code) = extended_code {
         let option = EdnsOption::Unknown(EXTENDED_ERROR, code.to_be_bytes().to_vec());
         edns.options_mut().insert(option);
     }
@@ -412,9 +412,9 @@ mod tests {
             (web(), View::Nothing(UnavailableReason::NoQuorum), ResponseCode::ServFail, Some(NO_REACHABLE_AUTHORITY)),
             (web(), View::Nothing(UnavailableReason::Overload), ResponseCode::ServFail, None),
         ];
-        for (query, view, code, error) in table {
+        for (query, view, code, extended_code) in table {
             let (reply, _) = exchange(&query, view, Protocol::Udp);
-            assert_eq!((reply.metadata.response_code, extended_error(&reply)), (code, error), "{view:?}");
+            assert_eq!((reply.metadata.response_code, extended_error(&reply)), (code, extended_code), "{view:?}");
             let stale = matches!(view, View::Stale(_));
             let records = reply.answers.iter().chain(&reply.authorities);
             assert!(records.into_iter().all(|record| (record.ttl == 0) == stale));

@@ -346,48 +346,48 @@ mod tests {
 
     #[tokio::test]
     async fn udp_and_tcp_return_same_answers() {
-        let served = TestServer::start(loopback(), fixtures::state()).await;
-        let udp = served.udp(WEB).await;
+        let test_server = TestServer::start(loopback(), fixtures::state()).await;
+        let udp = test_server.udp(WEB).await;
         assert_eq!(udp.answers.len(), 1);
-        let mut stream = TcpStream::connect(served.address).await.unwrap();
+        let mut stream = TcpStream::connect(test_server.address).await.unwrap();
         for _ in 0..3 {
             let tcp = tcp_exchange(&mut stream, &request(WEB)).await;
             assert_eq!(tcp.answers, udp.answers);
         }
-        let none = served.udp("none.shop.svc.cluster.local.").await;
+        let none = test_server.udp("none.shop.svc.cluster.local.").await;
         assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
-        let foreign = served.udp("example.com.").await;
+        let foreign = test_server.udp("example.com.").await;
         assert_eq!(foreign.metadata.response_code, ResponseCode::Refused);
-        served.stop().await;
+        test_server.stop().await;
     }
 
     #[tokio::test]
     async fn wildcard_listener_replies_from_queried_address() {
         for (listen, destination) in [("0.0.0.0:0", "127.0.0.77"), ("[::]:0", "::1")] {
             let listen = listen.parse().unwrap();
-            let served = TestServer::start(Config { listen, ..Config::default() }, fixtures::state()).await;
-            let server = SocketAddr::new(destination.parse().unwrap(), served.address.port());
-            assert_eq!(served.udp_at(server, WEB).await.answers.len(), 1);
-            let ns_reply = served.udp_at(server, "ns.dns.cluster.local.").await;
+            let test_server = TestServer::start(Config { listen, ..Config::default() }, fixtures::state()).await;
+            let server = SocketAddr::new(destination.parse().unwrap(), test_server.address.port());
+            assert_eq!(test_server.udp_at(server, WEB).await.answers.len(), 1);
+            let ns_reply = test_server.udp_at(server, "ns.dns.cluster.local.").await;
             let v4 = destination.parse::<std::net::Ipv4Addr>().is_ok();
             assert_eq!(ns_reply.answers.len(), usize::from(v4));
-            served.stop().await;
+            test_server.stop().await;
         }
     }
 
     #[tokio::test]
     async fn serves_marked_stale_answers_without_quorum() {
-        let served = TestServer::start(loopback(), fixtures::state()).await;
-        assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
-        served.quorum.store(false, Ordering::Relaxed);
+        let test_server = TestServer::start(loopback(), fixtures::state()).await;
+        assert_eq!(test_server.udp(WEB).await.answers[0].ttl, 5);
+        test_server.quorum.store(false, Ordering::Relaxed);
         let start = Instant::now();
-        let reply = served.udp(WEB).await;
+        let reply = test_server.udp(WEB).await;
         assert!(start.elapsed() >= READ_WAIT && start.elapsed() < 8 * READ_WAIT, "{:?}", start.elapsed());
         assert_eq!((reply.metadata.response_code, reply.answers[0].ttl), (ResponseCode::NoError, 0));
         assert!(!reply.edns.unwrap().options().options.is_empty());
-        served.quorum.store(true, Ordering::Relaxed);
-        assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
-        served.stop().await;
+        test_server.quorum.store(true, Ordering::Relaxed);
+        assert_eq!(test_server.udp(WEB).await.answers[0].ttl, 5);
+        test_server.stop().await;
     }
 
     #[tokio::test]
@@ -395,28 +395,28 @@ mod tests {
         let strict = Config { stale: StalePolicy::Strict, ..loopback() };
         let old = Config { max_stale: Duration::from_millis(200), ..loopback() };
         for config in [strict, old] {
-            let served = TestServer::start(config, fixtures::state()).await;
-            served.quorum.store(false, Ordering::Relaxed);
+            let test_server = TestServer::start(config, fixtures::state()).await;
+            test_server.quorum.store(false, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(250)).await;
-            let reply = served.udp(WEB).await;
+            let reply = test_server.udp(WEB).await;
             assert_eq!((reply.metadata.response_code, reply.answers.len()), (ResponseCode::ServFail, 0));
-            served.stop().await;
+            test_server.stop().await;
         }
     }
 
     #[tokio::test]
     async fn servfail_before_cluster_is_initialized() {
-        let served = TestServer::start(loopback(), fixtures::Cluster::default()).await;
-        assert_eq!(served.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
-        served.stop().await;
+        let test_server = TestServer::start(loopback(), fixtures::Cluster::default()).await;
+        assert_eq!(test_server.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
+        test_server.stop().await;
     }
 
     #[tokio::test]
     async fn burst_of_queries_shares_reads() {
-        let served = TestServer::start(loopback(), fixtures::state()).await;
-        let before = served.reads.load(Ordering::Relaxed);
+        let test_server = TestServer::start(loopback(), fixtures::state()).await;
+        let before = test_server.reads.load(Ordering::Relaxed);
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        socket.connect(served.address).await.unwrap();
+        socket.connect(test_server.address).await.unwrap();
         let bytes = request(WEB).to_vec().unwrap();
         for _ in 0..200 {
             socket.send(&bytes).await.unwrap();
@@ -426,35 +426,35 @@ mod tests {
             let received = tokio::time::timeout(Duration::from_secs(5), socket.recv(&mut buffer)).await;
             assert!(received.unwrap().unwrap() > 12);
         }
-        let reads = served.reads.load(Ordering::Relaxed) - before;
+        let reads = test_server.reads.load(Ordering::Relaxed) - before;
         assert!(reads < 200, "{reads} reads");
-        served.stop().await;
+        test_server.stop().await;
     }
 
     #[tokio::test]
     async fn survives_malformed_input() {
-        let served = TestServer::start(loopback(), fixtures::state()).await;
+        let test_server = TestServer::start(loopback(), fixtures::state()).await;
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         for length in [0, 1, 11, 12, 13, 40, 500, 5000] {
-            socket.send_to(&vec![0x5a; length], served.address).await.unwrap();
-            socket.send_to(&vec![0; length], served.address).await.unwrap();
+            socket.send_to(&vec![0x5a; length], test_server.address).await.unwrap();
+            socket.send_to(&vec![0; length], test_server.address).await.unwrap();
         }
         // An oversized frame, and a connection that closes in the middle of a frame.
         for bytes in [&[0xff, 0xff, 1, 2, 3][..], &[0, 40, 1]] {
-            let mut stream = TcpStream::connect(served.address).await.unwrap();
+            let mut stream = TcpStream::connect(test_server.address).await.unwrap();
             stream.write_all(bytes).await.unwrap();
         }
-        assert_eq!(served.udp(WEB).await.answers.len(), 1);
-        served.stop().await;
+        assert_eq!(test_server.udp(WEB).await.answers.len(), 1);
+        test_server.stop().await;
     }
 
     #[tokio::test]
     async fn bind_errors_name_address_and_remedy() {
-        let served = TestServer::start(loopback(), fixtures::state()).await;
-        let message = Listeners::open(served.address).err().unwrap().to_string();
-        assert!(message.starts_with(&format!("can't listen on {} for DNS (TCP): ", served.address)), "{message}");
+        let test_server = TestServer::start(loopback(), fixtures::state()).await;
+        let message = Listeners::open(test_server.address).err().unwrap().to_string();
+        assert!(message.starts_with(&format!("can't listen on {} for DNS (TCP): ", test_server.address)), "{message}");
         assert!(message.contains("--listen-dns"), "{message}");
-        served.stop().await;
+        test_server.stop().await;
         // Use a separate loopback address, because another test may hold this TCP port on 127.0.0.1.
         let taken = std::net::UdpSocket::bind("127.53.0.1:0").unwrap();
         let message = Listeners::open(taken.local_addr().unwrap()).err().unwrap().to_string();
@@ -480,12 +480,12 @@ mod tests {
         let (address, cancel) = (server.listeners.address(), CancellationToken::new());
         let task = tokio::spawn(server.serve(cancel.clone()));
         let (quorum, reads) = (Arc::default(), Arc::default());
-        let served = TestServer { address, quorum, reads, cancel, task };
+        let test_server = TestServer { address, quorum, reads, cancel, task };
         let start = Instant::now();
         for name in [WEB, "nothing.default.svc.cluster.local."] {
-            assert_eq!(served.udp(name).await.metadata.response_code, ResponseCode::ServFail, "{name}");
+            assert_eq!(test_server.udp(name).await.metadata.response_code, ResponseCode::ServFail, "{name}");
         }
         assert!(start.elapsed() < READ_WAIT, "{:?}", start.elapsed());
-        served.stop().await;
+        test_server.stop().await;
     }
 }

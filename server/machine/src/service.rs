@@ -14,7 +14,7 @@ use crate::state::{cluster_addresses, node_ports};
 use crate::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
-use fairlead_proto::model::{Invalid, Key, Shown};
+use fairlead_proto::model::{DisplayValue, Invalid, Key};
 use fairlead_proto::v1::{FieldProblem, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -320,6 +320,6 @@ fn exhausted_error(message: &str, field: &str, reason: &str, hint: String) -> Se
 }
 
 /// Formats a list as JSON, as Kubernetes does in error messages.
-pub(super) fn format_list(list: &[String]) -> Shown {
-    Shown(format!("[{}]", list.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(",")))
+pub(super) fn format_list(list: &[String]) -> DisplayValue {
+    DisplayValue(format!("[{}]", list.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(",")))
 }

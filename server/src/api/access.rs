@@ -97,7 +97,7 @@ impl AccessService {
         result: Result<T, Status>,
     ) -> Result<Response<T>, Status> {
         if let Some(audit) = &self.audit {
-            audit.record_outcome((identity, rpc), target, result.as_ref().map(|_| 0));
+            audit.record_outcome(identity, rpc, target, result.as_ref().map(|_| 0));
         }
         result.map(Response::new)
     }

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 
 /// Returns address conflict warnings for a Service that was just written. `can_read_namespace` returns whether the
 /// caller may read a namespace; Services in namespaces that it cannot read are not named.
-pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool) -> Vec<String> {
+pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(service) = written.as_service() else { return Vec::new() };
     let key = written.key();
     let mut warnings = Vec::new();
@@ -28,7 +28,7 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
             has_address && other.as_service().is_some_and(|other| !ports(other).is_disjoint(&ports(service)))
         });
         if let Some((conflict, _)) = conflicts.into_iter().next() {
-            let description = match may_see(&conflict.namespace) {
+            let description = match can_read_namespace(&conflict.namespace) {
                 true => format!("service {}/{}", conflict.namespace, conflict.name),
                 false => "a service in another namespace".to_owned(),
             };
@@ -112,7 +112,7 @@ mod tests {
             write(service("default", "second", "192.0.2.10", 80)),
             write(service("default", "third", "192.0.2.10", 81)),
         );
-        let thief = write(service("default", "thief", &cluster_ip, 80));
+        let claims_cluster_ip = write(service("default", "thief", &cluster_ip, 80));
         let state = &world.snapshot.state;
         let warnings_for = |object: &Object, can_read: bool| warnings(state, object, |_| can_read).join("\n");
         assert!(
@@ -122,7 +122,7 @@ mod tests {
         );
         assert!(warnings_for(&second, false).contains("a service in another namespace"));
         assert_eq!(warnings_for(&other_port, true), "");
-        assert!(warnings_for(&thief, true).contains("ClusterIP of another service"));
+        assert!(warnings_for(&claims_cluster_ip, true).contains("ClusterIP of another service"));
         let requested = service("default", "first", "192.0.2.11", 80);
         assert!(ignored_status_warning(&requested, &first).is_some());
         assert_eq!(ignored_status_warning(&first, &first), None);

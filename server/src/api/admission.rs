@@ -283,9 +283,9 @@ pub fn apply(
 /// Returns all validation errors for replacing `live` with `object`.
 fn validate_replacement(object: &Object, live: &Object) -> Vec<Invalid> {
     let mut problems = convert::validate_update(object, live);
-    let immutable_field_error = convert::validate_extra_fields_update(object, live)
-        .filter(|immutable_field_error| !problems.contains(immutable_field_error));
-    problems.extend(immutable_field_error);
+    let extra_field_error = convert::validate_extra_fields_update(object, live)
+        .filter(|extra_field_error| !problems.contains(extra_field_error));
+    problems.extend(extra_field_error);
     problems.extend(convert::validate_new_pod_ips(object, Some(live)));
     problems
 }

@@ -22,7 +22,7 @@ const MAX_ROTATED_FILES: u32 = 4;
 /// The audit log of one server.
 pub struct Audit {
     path: PathBuf,
-    open: Mutex<LogFile>,
+    log_file: Mutex<LogFile>,
     /// This member's name and alarms, set by [`Self::set_alarms`].
     alarms: OnceLock<(String, Arc<Alarms>)>,
 }
@@ -61,7 +61,7 @@ impl Audit {
     pub fn open(path: &Path) -> io::Result<Self> {
         let log_file = open_log_file(path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok(Self { path: path.to_owned(), open: Mutex::new(log_file), alarms: OnceLock::new() })
+        Ok(Self { path: path.to_owned(), log_file: Mutex::new(log_file), alarms: OnceLock::new() })
     }
 
     /// Registers the [`Alarms`] in which `member` raises the `audit` alarm while the log cannot be written.
@@ -83,7 +83,7 @@ impl Audit {
             "message": record.message,
         });
         let text = format!("{line}\n");
-        let mut log_file = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut log_file = self.log_file.lock().unwrap_or_else(PoisonError::into_inner);
         let written = self
             .rotate_if_needed(&mut log_file, text.len() as u64)
             .and_then(|()| log_file.file.write_all(text.as_bytes()));
@@ -109,7 +109,7 @@ impl Audit {
     }
 
     /// Records the outcome of a change: its revision, or the reason it was rejected.
-    pub fn record_outcome(&self, (identity, rpc): (&Identity, &str), object: &str, outcome: Result<u64, &Status>) {
+    pub fn record_outcome(&self, identity: &Identity, rpc: &str, object: &str, outcome: Result<u64, &Status>) {
         let code = outcome.err().map(|status| format!("{:?}", status.code()));
         self.write(&Record {
             time: rfc3339(now_ms()),
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!((line["identity"].as_str(), line["groups"][0].as_str()), (Some("user:ann"), Some("ops")));
         assert_eq!(line["authentication"], "token 0123456789");
         for _ in 0..MAX_ROTATED_FILES + 3 {
-            audit.open.lock().unwrap().bytes = MAX_FILE_BYTES;
+            audit.log_file.lock().unwrap().bytes = MAX_FILE_BYTES;
             audit.write(&Record::default());
         }
         let mut names: Vec<_> =

@@ -215,7 +215,7 @@ pub fn authorize(state: &State, identity: &Identity, verb: Verb, namespace: &str
 ///
 /// # Errors
 /// See [`authorize`].
-pub fn authorize_object(state: &State, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
+pub fn authorize_object(state: &State, identity: &Identity, verb: Verb, key: &Key) -> Result<(), Status> {
     // Read access within a namespace includes reading the Namespace object itself.
     let reads_namespace = key.kind == Kind::Namespace && verb == Verb::Read;
     let namespace = if reads_namespace { &key.name } else { &key.namespace };
@@ -303,9 +303,9 @@ mod tests {
             assert_eq!(authorize(state, identity, verb, namespace).is_ok(), allowed, "{identity} {verb:?} {namespace}");
         }
         let namespace = |name: &str| Key::new(Kind::Namespace, "", name);
-        assert!(authorize_object(state, &bob, (Verb::Read, &namespace("team"))).is_ok());
-        assert!(authorize_object(state, &bob, (Verb::Write, &namespace("team"))).is_err());
-        assert!(authorize_object(state, &bob, (Verb::Read, &namespace("other"))).is_err());
+        assert!(authorize_object(state, &bob, Verb::Read, &namespace("team")).is_ok());
+        assert!(authorize_object(state, &bob, Verb::Write, &namespace("team")).is_err());
+        assert!(authorize_object(state, &bob, Verb::Read, &namespace("other")).is_err());
         let error = authorize(state, &bob, Verb::Write, "").unwrap_err();
         assert!(error.message().contains("fairlead auth bind user:bob --role editor"), "{error:?}");
     }

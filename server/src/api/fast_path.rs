@@ -75,7 +75,7 @@ impl Service<http::Request<Body>> for FastPathService {
             "/fairlead.v1.Objects/Update" => serve_unary!(objects.update_for, request),
             "/fairlead.v1.Objects/Delete" => serve_unary!(objects.delete_for, request),
             "/fairlead.v1.Objects/Watch" => Box::pin(async move {
-                Ok(framed::streaming_response(|outlet| watch(objects, Call::new(request, MAX_REQUEST_BYTES), outlet))
+                Ok(framed::streaming_response(|sender| watch(objects, Call::new(request, MAX_REQUEST_BYTES), sender))
                     .await)
             }),
             "/fairlead.v1.Objects/List" => Box::pin(async move {
@@ -89,10 +89,10 @@ impl Service<http::Request<Body>> for FastPathService {
 async fn watch(
     objects: Arc<ObjectsService>,
     mut call: Call<WatchRequest>,
-    outlet: MessageSender,
+    sender: MessageSender,
 ) -> Result<SendFuture, Status> {
     let request = call.single_message().await?;
-    let (watcher, access_lost) = objects.watch_for(&call.who, request, outlet).await?;
+    let (watcher, access_lost) = objects.watch_for(&call.who, request, sender).await?;
     Ok(Box::pin(async move { watcher.follow(objects.consensus.subscribe(), access_lost, &objects.cancel).await }))
 }
 
@@ -146,7 +146,7 @@ impl ObjectsService {
         request: GetRequest,
     ) -> Result<EncodedObjectResponse, Status> {
         let key = require_key(request.key.as_ref())?;
-        self.authorize(identity, (Verb::Read, &key))?;
+        self.authorize(identity, Verb::Read, &key)?;
         let snapshot = self.read_with_consistency(request.consistency(), request.min_revision).await?;
         let revision = snapshot.state.revision();
         let since = history::hidden_through(&snapshot, identity, &key.namespace);

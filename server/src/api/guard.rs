@@ -150,7 +150,7 @@ where
                         tracing::info!(%identity, rpc = request.uri().path(), "denied a call: {}", error.message());
                         if let Some(audit) = &self.guard.audit {
                             let (_, method) = rpc.rsplit_once('/').unwrap_or_default();
-                            audit.record_outcome((identity, method), "", Err(&error));
+                            audit.record_outcome(identity, method, "", Err(&error));
                         }
                     }
                     Err(error)

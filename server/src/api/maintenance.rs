@@ -67,7 +67,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
         let (view, position) = self.consensus.snapshot_with_position();
         let revision = view.state.revision();
         if let Some(audit) = &self.audit {
-            audit.record_outcome((&identity, "SaveSnapshot"), "snapshot", Ok(revision));
+            audit.record_outcome(&identity, "SaveSnapshot", "snapshot", Ok(revision));
         }
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let runtime = Handle::current();

@@ -36,7 +36,7 @@ impl MembersService {
         let target = format!("member {name:?}{}", if is_undo { ", undone" } else { "" });
         let result = self.consensus.manage(change).await.map_err(|error| manage_error_status(&error));
         if let Some(audit) = &self.audit {
-            audit.record_outcome((identity, rpc), &target, result.as_ref().map(|_| 0));
+            audit.record_outcome(identity, rpc, &target, result.as_ref().map(|_| 0));
         }
         result
     }

@@ -114,14 +114,14 @@ impl ObjectsService {
         key: &Key,
         operation: Pin<&mut (dyn Future<Output = Result<EncodedObjectResponse, Status>> + Send)>,
     ) -> Result<EncodedObjectResponse, Status> {
-        let result = match self.authorize(identity, (Verb::Write, key)) {
+        let result = match self.authorize(identity, Verb::Write, key) {
             Ok(()) => operation.await,
             Err(denied) => Err(denied),
         };
         if let Some(audit) = &self.audit {
             let object = result.as_ref().ok().and_then(|response| response.key.as_ref()).unwrap_or(key);
             let target = format!("{}/{}/{}", object.kind.plural(), object.namespace, object.name);
-            audit.record_outcome((identity, rpc), &target, result.as_ref().map(|response| response.rest.revision));
+            audit.record_outcome(identity, rpc, &target, result.as_ref().map(|response| response.rest.revision));
         }
         result
     }
@@ -130,8 +130,8 @@ impl ObjectsService {
     ///
     /// # Errors
     /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`.
-    pub fn authorize(&self, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
-        authz::authorize_object(&self.consensus.local_snapshot().state, identity, (verb, key))
+    pub fn authorize(&self, identity: &Identity, verb: Verb, key: &Key) -> Result<(), Status> {
+        authz::authorize_object(&self.consensus.local_snapshot().state, identity, verb, key)
     }
 
     /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
@@ -143,7 +143,8 @@ impl ObjectsService {
     ) -> Result<(ListResponse, ListPermit), Status> {
         self.authorize(
             identity,
-            (Verb::Read, &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), "")),
+            Verb::Read,
+            &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), ""),
         )?;
         let consistency = if mutant::is_on(Mutant::StaleList) { Consistency::Local } else { request.consistency() };
         let snapshot = match list::token_revision(&request.continue_token).map_err(list_failed)? {
@@ -341,8 +342,9 @@ impl ObjectsService {
         let operation = pin!(async {
             let outcome = self.write(identity, &options, command::Kind::Delete(delete)).await?;
             let result = EncodedObjectResponse::from_outcome(outcome, Vec::new());
-            let already_deleted = result.as_ref().is_err_and(|error| error.code() == Code::NotFound) && !conditional;
-            let last_version = if already_deleted {
+            let may_be_deleted_with_namespace =
+                result.as_ref().is_err_and(|error| error.code() == Code::NotFound) && !conditional;
+            let last_version = if may_be_deleted_with_namespace {
                 history::deleted_with_namespace(&*self.read().await?, &key, now_ms())
             } else {
                 None
@@ -492,7 +494,7 @@ impl objects_server::Objects for ObjectsService {
         let identity = caller(&request);
         let request = request.into_inner();
         let key = require_key(request.key.as_ref())?;
-        self.authorize(&identity, (Verb::Read, &key))?;
+        self.authorize(&identity, Verb::Read, &key)?;
         let snapshot = self.read().await?;
         let response = history::list_revisions(
             &snapshot,

@@ -148,7 +148,7 @@ impl WorkloadsService {
 
     fn record_audit(&self, identity: &Identity, rpc: &str, target: &str, result: &Result<WorkloadResponse, Status>) {
         if let Some(audit) = &self.audit {
-            audit.record_outcome((identity, rpc), target, result.as_ref().map(|response| response.revision));
+            audit.record_outcome(identity, rpc, target, result.as_ref().map(|response| response.revision));
         }
     }
 }

@@ -82,9 +82,9 @@ impl crate::api::objects::ObjectsService {
     pub fn may(
         &self,
         identity: &crate::pki::identity::Identity,
-        action: (crate::api::authz::Verb, &fairlead_proto::model::Key),
+        (verb, key): (crate::api::authz::Verb, &fairlead_proto::model::Key),
     ) -> Result<(), tonic::Status> {
-        Self::authorize(self, identity, action)
+        Self::authorize(self, identity, verb, key)
     }
     pub async fn turn(
         &self,
@@ -135,11 +135,11 @@ impl crate::api::audit_log::Audit {
     }
     pub fn write_outcome(
         &self,
-        identity_rpc: (&crate::pki::identity::Identity, &str),
+        (identity, rpc): (&crate::pki::identity::Identity, &str),
         object: &str,
         outcome: Result<u64, &tonic::Status>,
     ) {
-        Self::record_outcome(self, identity_rpc, object, outcome)
+        Self::record_outcome(self, identity, rpc, object, outcome)
     }
 }
 
@@ -272,6 +272,17 @@ impl crate::kube::view::ViewSelector {
         change: &crate::machine::Change,
     ) -> Vec<(fairlead_proto::v1::EventType, crate::kube::view::EventObject)> {
         Self::events_for(self, change)
+    }
+}
+
+#[doc(hidden)]
+impl crate::kube::RestApi {
+    pub fn new(
+        objects: crate::api::objects::ObjectsService,
+        (consensus, nodes): (crate::raft::Consensus, std::sync::Arc<crate::cluster::Nodes>),
+        cancel: tokio_util::sync::CancellationToken,
+    ) -> Self {
+        Self::from_parts(objects, consensus, nodes, cancel)
     }
 }
 
@@ -534,8 +545,8 @@ impl crate::sync::node_progress::ProgressTable {
 
 #[doc(hidden)]
 impl crate::sync::drift::DriftLog {
-    pub fn note(&self, node: &str, report: &fairlead_proto::v1::DriftReport, revision_time: (u64, String)) {
-        Self::record(self, node, report, revision_time)
+    pub fn note(&self, node: &str, report: &fairlead_proto::v1::DriftReport, (revision, time): (u64, String)) {
+        Self::record(self, node, report, revision, time)
     }
 }
 

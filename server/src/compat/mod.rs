@@ -23,8 +23,7 @@ pub mod api {
 
     pub mod authz {
         pub use crate::api::authz::{
-            AccessClass as Class, authorize_object as may_with, authorize_rpc as call, highest_role as highest,
-            rpc_name as name,
+            AccessClass as Class, authorize_rpc as call, highest_role as highest, rpc_name as name,
         };
         pub fn may(
             state: &crate::machine::State,
@@ -32,6 +31,13 @@ pub mod api {
             (verb, namespace): (crate::api::authz::Verb, &str),
         ) -> Result<(), tonic::Status> {
             crate::api::authz::authorize(state, identity, verb, namespace)
+        }
+        pub fn may_with(
+            state: &crate::machine::State,
+            identity: &crate::pki::identity::Identity,
+            (verb, key): (crate::api::authz::Verb, &fairlead_proto::model::Key),
+        ) -> Result<(), tonic::Status> {
+            crate::api::authz::authorize_object(state, identity, verb, key)
         }
     }
 
@@ -117,6 +123,17 @@ pub mod controller {
     pub mod lease {
         pub use crate::controller::lease::{LeaseDecision as Judgement, evaluate_leases as judge};
         pub use crate::runtime::alarms::{ALARMS, Alarms};
+        pub async fn run(
+            consensus: crate::raft::Consensus,
+            proposer: crate::raft::proposer::Proposer,
+            (progress, alarms): (
+                std::sync::Arc<crate::sync::node_progress::ProgressTable>,
+                std::sync::Arc<crate::runtime::alarms::Alarms>,
+            ),
+            cancel: tokio_util::sync::CancellationToken,
+        ) {
+            crate::controller::lease::expire_leases(consensus, proposer, progress, alarms, cancel).await
+        }
     }
 }
 
@@ -148,11 +165,11 @@ pub mod dns {
 pub mod grpc {
     pub use crate::transport::grpc::{Limits, Services};
     pub async fn serve(
-        connections: impl futures::Stream<Item = crate::transport::listener::Connection> + Unpin,
-        (services, limits): (impl crate::transport::grpc::Services, crate::transport::grpc::Limits),
+        listener: impl futures::Stream<Item = crate::transport::listener::Connection> + Unpin,
+        (router, limits): (impl crate::transport::grpc::Services, crate::transport::grpc::Limits),
         cancel: tokio_util::sync::CancellationToken,
     ) {
-        crate::transport::grpc::run_server(connections, services, limits, cancel).await
+        crate::transport::grpc::run_server(listener, router, limits, cancel).await
     }
 
     pub mod call {
@@ -175,8 +192,14 @@ pub mod grpc {
 }
 
 pub mod http {
-    pub use crate::http::run_server as serve;
     pub use crate::runtime::metrics::RenderMetrics;
+    pub async fn serve(
+        listener: crate::transport::listener::HttpListener,
+        (router, limits): (axum::Router, crate::http::Limits),
+        cancel: tokio_util::sync::CancellationToken,
+    ) -> std::io::Result<()> {
+        crate::http::run_server(listener, router, limits, cancel).await
+    }
 }
 
 pub mod kube {
@@ -269,9 +292,15 @@ pub mod kube {
     pub mod table {
         pub use fairlead_kube::table::{
             IncludeObject as Include, TableKind as Of, TableOptions as Shape, column_definitions as columns,
-            format_age as age, human_duration, partial_metadata as partial, render_row as full_row,
-            render_table as table, row_cells as row,
+            format_age as age, human_duration, partial_metadata as partial, render_table as table, row_cells as row,
         };
+        pub fn full_row(
+            kind: fairlead_kube::table::TableKind,
+            object: &serde_json::Value,
+            (include, version, now): (fairlead_kube::table::IncludeObject, fairlead_kube::accept::MetaVersion, i64),
+        ) -> serde_json::Value {
+            fairlead_kube::table::render_row(kind, object, include, version, now)
+        }
     }
 
     pub mod view {
@@ -286,9 +315,9 @@ pub mod metrics {
     pub fn sample(
         (consensus, nodes): (&crate::raft::Consensus, &crate::cluster::Nodes),
         limits: crate::maintenance::quota::Limits,
-        keeper: Option<&crate::maintenance::certificates::MemberCertificates>,
+        certificates: Option<&crate::maintenance::certificates::MemberCertificates>,
     ) {
-        crate::metrics::update_gauges(consensus, nodes, limits, keeper)
+        crate::metrics::update_gauges(consensus, nodes, limits, certificates)
     }
 }
 
@@ -468,9 +497,16 @@ pub mod upkeep {
     pub mod space {
         pub use crate::maintenance::quota::{
             Limits, QuotaGate as Space, StorageUsage as Seen, UsageDecision as Verdict, evaluate_usage as judge,
-            monitor as run,
         };
         pub use crate::storage::disk::free_disk_bytes as free;
+        pub async fn run(
+            consensus: crate::raft::Consensus,
+            limits: crate::maintenance::quota::Limits,
+            (gate, alarms): (crate::maintenance::quota::QuotaGate, std::sync::Arc<crate::runtime::alarms::Alarms>),
+            cancel: tokio_util::sync::CancellationToken,
+        ) {
+            crate::maintenance::quota::monitor(consensus, limits, gate, alarms, cancel).await
+        }
     }
 }
 

@@ -187,7 +187,7 @@ impl ServerTracker {
 /// Maintains the Service while this member is the leader.
 pub async fn run(
     consensus: Consensus,
-    writer: Proposer,
+    proposer: Proposer,
     own_status: impl Fn() -> MemberStatus,
     cancel: CancellationToken,
 ) {
@@ -220,7 +220,7 @@ pub async fn run(
         }
         let uids = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
         for put in plan_writes(&consensus.local_snapshot().state, &servers, uids) {
-            match writer.propose(command::Kind::Put(put)).await.map(|outcome| outcome.rejection) {
+            match proposer.propose(command::Kind::Put(put)).await.map(|outcome| outcome.rejection) {
                 Ok(None) => {}
                 Ok(Some(rejection)) => {
                     tracing::warn!(why = rejection.message, "a write to the kubernetes Service was rejected")

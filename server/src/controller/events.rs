@@ -48,7 +48,7 @@ fn last_seen(event: &Event) -> i64 {
 }
 
 /// Deletes expired Events while this member is the leader.
-pub async fn run(consensus: Consensus, writer: Proposer, cancel: CancellationToken) {
+pub async fn run(consensus: Consensus, proposer: Proposer, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -61,7 +61,7 @@ pub async fn run(consensus: Consensus, writer: Proposer, cancel: CancellationTok
         }
         let now = i64::try_from(crate::runtime::time::now_ms() / 1000).unwrap_or(i64::MAX);
         for delete in expired_events(&consensus.local_snapshot().state, now, MAX_DELETIONS_PER_CHECK) {
-            if let Err(error) = writer.propose(command::Kind::Delete(delete)).await {
+            if let Err(error) = proposer.propose(command::Kind::Delete(delete)).await {
                 tracing::debug!(%error, "failed to delete an expired Event; will retry");
             }
         }

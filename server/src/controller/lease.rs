@@ -71,10 +71,11 @@ pub fn evaluate_leases(
 }
 
 /// Expires the leases of silent nodes while this server is the leader.
-pub async fn run(
+pub async fn expire_leases(
     consensus: Consensus,
-    writer: Proposer,
-    (progress, alarms): (Arc<ProgressTable>, Arc<alarms::Alarms>),
+    proposer: Proposer,
+    progress: Arc<ProgressTable>,
+    alarms: Arc<alarms::Alarms>,
     cancel: CancellationToken,
 ) {
     let mut leader_since: Option<Instant> = None;
@@ -121,7 +122,7 @@ pub async fn run(
             );
             let command =
                 command::Kind::ExpireNode(ExpireNode { node: lease.node.clone(), observed_lease: lease.epoch });
-            if let Err(error) = writer.propose(command).await {
+            if let Err(error) = proposer.propose(command).await {
                 tracing::warn!(node = lease.node, %error, "failed to commit a lease expiry; will re-evaluate");
             }
         }

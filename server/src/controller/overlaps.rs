@@ -21,11 +21,11 @@ use tokio_util::sync::CancellationToken;
 pub type FindOverlaps = fn(&[IpNet], &[IpAddr]) -> io::Result<Vec<HostNetwork>>;
 
 /// Interval at which the host is examined.
-const INTERVAL: Duration = Duration::from_secs(30);
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Pause before a failed proposal is retried.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Longest time for which a starting server delays writes of Services.
-const STARTUP: Duration = Duration::from_secs(3);
+const MAX_STARTUP_DELAY: Duration = Duration::from_secs(3);
 
 /// Delays writes of Services on a starting server until its overlaps are stored. The default delays nothing.
 #[derive(Clone, Default)]
@@ -42,7 +42,7 @@ impl StartupGate {
     pub async fn pass(&self) {
         if let Some(opened) = self.0.as_ref().filter(|opened| !opened.is_cancelled()) {
             // Boxed, so that it does not enlarge the future of every write.
-            let _ = Box::pin(timeout(STARTUP, opened.cancelled())).await;
+            let _ = Box::pin(timeout(MAX_STARTUP_DELAY, opened.cancelled())).await;
         }
     }
 
@@ -63,31 +63,35 @@ async fn monitor(consensus: &Consensus, find: FindOverlaps, gate: &StartupGate) 
     let ranges: Vec<IpNet> = service_cidr.parse::<Cidrs>().iter().flat_map(Cidrs::iter).collect();
     let mut last_logged = Ok(Vec::new());
     loop {
-        let found = examine(consensus, find, ranges.clone()).await;
+        let found = find_host_overlaps(consensus, find, ranges.clone()).await;
         if found != last_logged {
-            log(&found, &service_cidr);
+            log_overlaps(&found, &service_cidr);
             last_logged.clone_from(&found);
         }
         if let Ok(overlaps) = found {
-            let mut storing = pin!(store(consensus, overlaps));
-            if timeout(STARTUP, &mut storing).await.is_err() {
+            let mut storing = pin!(store_overlaps(consensus, overlaps));
+            if timeout(MAX_STARTUP_DELAY, &mut storing).await.is_err() {
                 gate.open();
                 storing.await;
             }
         }
         gate.open();
-        sleep(INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
-async fn examine(consensus: &Consensus, find: FindOverlaps, ranges: Vec<IpNet>) -> Result<Vec<HostNetwork>, String> {
+async fn find_host_overlaps(
+    consensus: &Consensus,
+    find: FindOverlaps,
+    ranges: Vec<IpNet>,
+) -> Result<Vec<HostNetwork>, String> {
     let addresses = consensus.members().into_iter().flat_map(|member| [member.peer_address, member.grpc_address]);
     let servers: Vec<IpAddr> = addresses.filter_map(|text| Some(text.parse::<SocketAddr>().ok()?.ip())).collect();
     let found = spawn_blocking(move || find(&ranges, &servers)).await.map_err(|error| error.to_string())?;
     found.map(|overlaps| normalize_overlaps(&overlaps)).map_err(|error| error.to_string())
 }
 
-fn log(found: &Result<Vec<HostNetwork>, String>, service_cidr: &str) {
+fn log_overlaps(found: &Result<Vec<HostNetwork>, String>, service_cidr: &str) {
     match found {
         Ok(overlaps) => {
             for HostNetwork { cidr, description, .. } in overlaps {
@@ -105,7 +109,7 @@ fn log(found: &Result<Vec<HostNetwork>, String>, service_cidr: &str) {
 
 /// Proposes `overlaps` until the replicated state contains them. This may wait for a leader and for a higher machine
 /// version.
-async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
+async fn store_overlaps(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
     let id = consensus.status().id;
     let is_stored = |state: &State| state.member(id).map_or(overlaps.is_empty(), |member| member.overlaps == overlaps);
     while !is_stored(&consensus.local_snapshot().state) {
@@ -117,7 +121,7 @@ async fn store(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
             Ok(Some(rejection)) => tracing::debug!(rejection = rejection.message, "this host's overlaps were rejected"),
             Err(error) => tracing::debug!(%error, "this host's overlaps were not committed; retrying"),
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

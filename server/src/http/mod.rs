@@ -90,7 +90,8 @@ pub(crate) fn reject_anonymous(caller: &Caller) -> Option<(StatusCode, &'static 
 /// Currently never fails: the listener retries failed accepts itself.
 pub async fn run_server(
     mut listener: HttpListener,
-    (router, limits): (Router, Limits),
+    router: Router,
+    limits: Limits,
     cancel: CancellationToken,
 ) -> std::io::Result<()> {
     let connection_limit = ConnectionLimit::new(limits.connections);

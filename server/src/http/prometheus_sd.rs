@@ -50,8 +50,8 @@ impl Discovery {
     }
 
     async fn discover(&self) -> Value {
-        let (members, board) = tokio::join!(self.nodes.members(), self.nodes.overview());
-        let agents = board.nodes.into_iter().map(|node| (node.name, node.metrics_address));
+        let (members, overview) = tokio::join!(self.nodes.members(), self.nodes.overview());
+        let agents = overview.nodes.into_iter().map(|node| (node.name, node.metrics_address));
         let mut targets = collect_targets(&self.consensus.local_snapshot().state, &members, agents);
         apply_last_known(&mut targets, &mut self.last_known.lock().unwrap_or_else(PoisonError::into_inner));
         render_target_groups(self.scheme, &targets)

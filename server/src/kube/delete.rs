@@ -60,7 +60,7 @@ impl RestApi {
         // its object, so that they are rejected and the rejection is audited.
         let can_write = self
             .objects
-            .authorize(context.identity, (Verb::Write, &Key::new(kind, &context.target.namespace, "")))
+            .authorize(context.identity, Verb::Write, &Key::new(kind, &context.target.namespace, ""))
             .is_ok();
         let should_delete = |object: &ObjectRef| !can_write || derived::lookup(&snapshot, &object.key()).is_none();
         let mut deleted = Vec::new();

@@ -81,7 +81,7 @@ impl RestApi {
         precondition: Precondition<'_>,
     ) -> Result<DerivedObject, Status> {
         let may_be_derived = matches!(rejection.code(), Code::PermissionDenied | Code::NotFound);
-        if !may_be_derived || self.objects.authorize(identity, (Verb::Write, key)).is_err() {
+        if !may_be_derived || self.objects.authorize(identity, Verb::Write, key).is_err() {
             return Err(rejection);
         }
         let snapshot = self.consensus.read().await.map_err(|error| status::read_failed(&error))?;

@@ -83,9 +83,10 @@ pub struct RestApi {
 impl RestApi {
     /// Creates the REST API on top of the given services. Cancelling `cancel` ends its watches.
     #[must_use]
-    pub fn new(
+    pub fn from_parts(
         objects: ObjectsService,
-        (consensus, nodes): (Consensus, Arc<Nodes>),
+        consensus: Consensus,
+        nodes: Arc<Nodes>,
         cancel: CancellationToken,
     ) -> Self {
         let inflight_limit: Arc<InflightLimiter> = Arc::default();

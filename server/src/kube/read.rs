@@ -40,7 +40,7 @@ impl RestApi {
 
     /// Checks that `identity` is allowed to read `target`.
     pub(super) fn authorize_read(&self, identity: &Identity, view: View, target: &Target) -> Result<(), Failure> {
-        Ok(self.objects.authorize(identity, (Verb::Read, &authorization_key(view, target)))?)
+        Ok(self.objects.authorize(identity, Verb::Read, &authorization_key(view, target))?)
     }
 
     /// Returns one object.
@@ -93,7 +93,7 @@ impl RestApi {
     ) -> Result<ApiResponse, Failure> {
         let now = now_seconds();
         let item_format = item_format_for(format, query.include, now);
-        let items = match View::for_resource(target.resource) {
+        let rendered_page = match View::for_resource(target.resource) {
             Some(view) => {
                 self.authorize_read(identity, view, target)?;
                 let mut selector = parse_selector(view, target, query)?;
@@ -125,7 +125,7 @@ impl RestApi {
                 RenderedPage { bytes, revision: synthetic.revision, token: String::new(), remaining: None }
             }
         };
-        Ok(list_response(target, format, item_format, &items))
+        Ok(list_response(target, format, item_format, &rendered_page))
     }
 
     /// Lists a resource that has no stored objects: Leases, built from node heartbeats, or ServiceCIDRs, built from the
@@ -136,7 +136,7 @@ impl RestApi {
         target: &Target,
         query: &QueryOptions,
     ) -> Result<SyntheticList, Failure> {
-        self.objects.authorize(identity, (Verb::Read, &Key::new(Kind::Node, "", "")))?;
+        self.objects.authorize(identity, Verb::Read, &Key::new(Kind::Node, "", ""))?;
         let snapshot = self.snapshot(query).await?;
         let mut synthetic = match target.resource.plural {
             "leases" => leases::synthesize(&snapshot, &self.nodes.overview().await.nodes, now_ms()),
@@ -309,30 +309,25 @@ fn join_items(prefix: &str, items: &[Bytes]) -> Bytes {
     Bytes::from(buffer)
 }
 
-fn list_response(
-    target: &Target,
-    format: ResponseFormat,
-    item_format: ItemFormat,
-    items: &RenderedPage,
-) -> ApiResponse {
-    let mut metadata = json!({"resourceVersion": items.revision.to_string()});
-    if !items.token.is_empty() {
-        metadata["continue"] = items.token.clone().into();
+fn list_response(target: &Target, format: ResponseFormat, item_format: ItemFormat, page: &RenderedPage) -> ApiResponse {
+    let mut metadata = json!({"resourceVersion": page.revision.to_string()});
+    if !page.token.is_empty() {
+        metadata["continue"] = page.token.clone().into();
     }
-    if let Some(remaining) = items.remaining {
+    if let Some(remaining) = page.remaining {
         metadata["remainingItemCount"] = remaining.into();
     }
     let resource = target.resource;
     let body = match (format, item_format) {
         (ResponseFormat::Table { version }, _) => {
-            serialize_table(table_kind_for(target), version, &metadata, &items.bytes)
+            serialize_table(table_kind_for(target), version, &metadata, &page.bytes)
         }
         (_, ItemFormat::Partial(version)) => join_items(
             &format!(
                 "{{\"kind\":\"PartialObjectMetadataList\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":",
                 version.api_version()
             ),
-            &items.bytes,
+            &page.bytes,
         ),
         _ => join_items(
             &format!(
@@ -340,7 +335,7 @@ fn list_response(
                 resource.kind,
                 resource.api_version()
             ),
-            &items.bytes,
+            &page.bytes,
         ),
     };
     ApiResponse::json_bytes(body)

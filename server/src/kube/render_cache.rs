@@ -97,7 +97,7 @@ pub fn serialize(table_kind: TableKind, format: ItemFormat, value: &Value) -> By
         ItemFormat::Whole => value.to_string(),
         ItemFormat::Partial(version) => table::partial_metadata(value, version).to_string(),
         ItemFormat::Row(include, version, now) => {
-            table::render_row(table_kind, value, (include, version, now)).to_string()
+            table::render_row(table_kind, value, include, version, now).to_string()
         }
     };
     Bytes::from(text)

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::io::Write as _;
 
 /// Bodies of at least this many bytes are compressed if the client accepts gzip (kube-apiserver's threshold).
-const MIN_COMPRESSED_BYTES: usize = 128 * 1024;
+const COMPRESSION_THRESHOLD_BYTES: usize = 128 * 1024;
 /// Maximum total length of the warnings in one response, in bytes (kube-apiserver's limit).
 const MAX_WARNING_BYTES: usize = 4 * 1024;
 
@@ -82,7 +82,7 @@ impl ApiResponse {
     /// Returns whether the body is large enough to be compressed.
     #[must_use]
     pub fn is_large(&self) -> bool {
-        self.body.len() >= MIN_COMPRESSED_BYTES
+        self.body.len() >= COMPRESSION_THRESHOLD_BYTES
     }
 
     /// Builds the HTTP response, compressing a large body if `request_headers` accept gzip.
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn compresses_large_responses_if_gzip_is_accepted() {
-        let large = || ApiResponse::json_bytes(Bytes::from(vec![b'x'; MIN_COMPRESSED_BYTES]));
+        let large = || ApiResponse::json_bytes(Bytes::from(vec![b'x'; COMPRESSION_THRESHOLD_BYTES]));
         let is_compressed = |response: ApiResponse, request_headers| {
             response.into_http(&request_headers).headers().contains_key(header::CONTENT_ENCODING)
         };

@@ -74,7 +74,7 @@ impl WriteRequest<'_> {
     fn decode_failure(&self, error: admission::AdmissionError, body: &Value) -> Failure {
         let kind = self.target.resource.kind;
         match &error {
-            admission::AdmissionError::Invalid(_, problems) if problems.iter().any(Invalid::is_of_type) => {
+            admission::AdmissionError::Invalid(_, problems) if problems.iter().any(Invalid::is_wrong_type) => {
                 let schema = schema_for(self.target);
                 let message = schema.and_then(|schema| type_errors::describe_first(body, schema));
                 let message =
@@ -112,7 +112,7 @@ impl RestApi {
         }
         let key = admitted.object.key();
         if derived::lookup(&self.consensus.local_snapshot(), &key).is_some() {
-            self.objects.authorize(context.identity, (Verb::Write, &key))?;
+            self.objects.authorize(context.identity, Verb::Write, &key)?;
             return Err(failure::already_exists(context.target.resource, &key.name));
         }
         self.update_managed_fields(context, None, &body, &mut admitted);
@@ -208,9 +208,9 @@ impl RestApi {
         let now = rfc3339(now_ms());
         let after = match change {
             PatchBody::Apply(config) => {
-                let field_writer = field_writer_for(context, &now);
+                let write_context = write_context_for(context, &now);
                 let schema = schema.ok_or_else(Failure::method_not_allowed)?;
-                fields::apply(before.as_ref(), config, schema, &field_writer).map_err(apply_failure)?
+                fields::apply(before.as_ref(), config, schema, &write_context).map_err(apply_failure)?
             }
             PatchBody::Patch(kind, patch) => {
                 let before = before.clone().unwrap_or(Value::Null);
@@ -318,7 +318,7 @@ impl RestApi {
             live.map(|live| view::render(live)).as_ref(),
             &new,
             schema,
-            &field_writer_for(context, &now),
+            &write_context_for(context, &now),
         );
         self.set_managed_fields(admitted, &updated);
     }
@@ -363,7 +363,7 @@ fn apply_failure(error: fields::ApplyError) -> Failure {
     }
 }
 
-fn field_writer_for<'a>(context: &'a WriteRequest<'_>, now: &'a str) -> WriteContext<'a> {
+fn write_context_for<'a>(context: &'a WriteRequest<'_>, now: &'a str) -> WriteContext<'a> {
     WriteContext {
         manager: &context.manager,
         subresource: &context.target.subresource,

@@ -108,8 +108,8 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
     confirmed
         .map_err(|_| "timed out waiting for a quorum to confirm that the state is current".to_owned())?
         .map_err(|error| error.to_string())?;
-    let (view, position) = consensus.snapshot_with_position();
-    let revision = view.state.revision();
+    let (snapshot, position) = consensus.snapshot_with_position();
+    let revision = snapshot.state.revision();
     let keep = schedule.keep;
     let work = move || -> io::Result<()> {
         if let Some(newest) = newest.filter(|newest| newest.revision == revision) {
@@ -117,7 +117,7 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
         let name = naming.file_name(jiff::Timestamp::now(), revision);
-        write_atomically(&folder, &name, |file| backup::write(file, &view, position))?;
+        write_atomically(&folder, &name, |file| backup::write(file, &snapshot, position))?;
         tracing::info!(revision, file = %folder.join(&name).display(), "wrote a backup");
         for pruned in backups_to_prune(list_backups(&folder, &naming)?, keep) {
             fs::remove_file(folder.join(pruned.name))?;

@@ -97,7 +97,11 @@ impl MemberCertificates {
                 dir.save_credentials(purpose, &issued)?;
                 current[slot] = Some(issued);
             }
-            write_admin(&config, std::slice::from_ref(&authorities[1]), std::slice::from_ref(&config.grpc_address))?;
+            write_admin_config(
+                &config,
+                std::slice::from_ref(&authorities[1]),
+                std::slice::from_ref(&config.grpc_address),
+            )?;
         }
         let [Some(peer), Some(client)] = current else {
             return Err(PkiError::Nothing(dir.ca_dir().display().to_string()));
@@ -151,15 +155,15 @@ impl MemberCertificates {
     }
 
     /// Renews the certificates as needed, and stores the bootstrap CAs in the replicated state.
-    pub async fn run(self: Arc<Self>, consensus: Consensus, writer: Proposer, cancel: CancellationToken) {
+    pub async fn run(self: Arc<Self>, consensus: Consensus, proposer: Proposer, cancel: CancellationToken) {
         let mut states = consensus.subscribe();
         loop {
             let state = states.borrow_and_update().state.clone();
-            if let Err(error) = self.reconcile(&state, &consensus, &writer).await {
+            if let Err(error) = self.reconcile(&state, &consensus, &proposer).await {
                 tracing::error!(%error, "failed to renew this member's certificates");
             }
-            let previous = fingerprint(&state);
-            let changed = states.wait_for(|snapshot| fingerprint(&snapshot.state) != previous);
+            let previous = ca_change_key(&state);
+            let changed = states.wait_for(|snapshot| ca_change_key(&snapshot.state) != previous);
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(self.check_interval()) => {}
@@ -168,7 +172,7 @@ impl MemberCertificates {
         }
     }
 
-    async fn reconcile(&self, state: &State, consensus: &Consensus, writer: &Proposer) -> Result<(), PkiError> {
+    async fn reconcile(&self, state: &State, consensus: &Consensus, proposer: &Proposer) -> Result<(), PkiError> {
         if state.settings().cluster_id.is_empty() {
             return Ok(());
         }
@@ -180,7 +184,7 @@ impl MemberCertificates {
                 {
                     let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(authority)) });
                     let put = command::Kind::PutAccess(PutAccess { record, create: true });
-                    if let Err(error) = writer.propose(put).await {
+                    if let Err(error) = proposer.propose(put).await {
                         tracing::debug!(%error, "failed to store the bootstrap CA in the cluster; will retry");
                     }
                 }
@@ -196,7 +200,7 @@ impl MemberCertificates {
                 let servers: Vec<String> = servers.into_iter().collect();
                 let admin_yaml = std::fs::read_to_string(admin_file(&self.config)).unwrap_or_default();
                 if was_renewed || !servers.iter().all(|server| admin_yaml.contains(server)) {
-                    write_admin(&self.config, &authorities, &servers)?;
+                    write_admin_config(&self.config, &authorities, &servers)?;
                 }
             }
         }
@@ -238,7 +242,7 @@ impl MemberCertificates {
 }
 
 /// Returns a value that changes when the cluster is initialized or its CAs change.
-fn fingerprint(state: &State) -> (bool, Vec<String>) {
+fn ca_change_key(state: &State) -> (bool, Vec<String>) {
     let keys = state.access(AUTHORITY_PREFIX).map(|(key, _)| key.clone()).collect();
     (state.settings().cluster_id.is_empty(), keys)
 }
@@ -299,7 +303,7 @@ fn build_server_config(purpose: Purpose, credentials: &Credentials) -> Result<Se
 
 /// Writes `admin.yaml`, which gives access even if all other certificates are lost. It grants nothing new: anyone who
 /// can read the data directory already has the CA keys.
-fn write_admin(config: &PkiConfig, authorities: &[Authority], servers: &[String]) -> Result<(), PkiError> {
+fn write_admin_config(config: &PkiConfig, authorities: &[Authority], servers: &[String]) -> Result<(), PkiError> {
     let text = admin_config(authorities, servers)?;
     Ok(tls::write_private(&admin_file(config), &text)?)
 }

@@ -126,7 +126,8 @@ impl QuotaGate {
 pub async fn monitor(
     consensus: Consensus,
     limits: Limits,
-    (gate, alarms): (QuotaGate, Arc<Alarms>),
+    gate: QuotaGate,
+    alarms: Arc<Alarms>,
     cancel: CancellationToken,
 ) {
     let mut previous = UsageDecision::default();

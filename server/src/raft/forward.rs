@@ -46,7 +46,7 @@ type Reply = oneshot::Sender<ProposalResult>;
 
 /// A proposal waiting to be sent.
 struct QueuedProposal {
-    logged: EncodedEntry,
+    entry: EncodedEntry,
     reply: Reply,
 }
 
@@ -63,12 +63,12 @@ impl Forwarder {
     }
 
     /// Forwards a proposal to `leader` and waits for its outcome.
-    pub(crate) async fn propose(&self, leader: u64, logged: EncodedEntry) -> ProposalResult {
+    pub(crate) async fn propose(&self, leader: u64, entry: EncodedEntry) -> ProposalResult {
         let stream_broke =
             || ProposeError::NotProposed("the connection to the leader broke before the write was sent".into());
         let (reply, reply_rx) = oneshot::channel();
         let queue = self.queue_for(leader)?;
-        queue.send(QueuedProposal { logged, reply }).await.map_err(|_| stream_broke())?;
+        queue.send(QueuedProposal { entry, reply }).await.map_err(|_| stream_broke())?;
         // A sent proposal always gets a reply, so a dropped sender means that it was never sent.
         reply_rx.await.map_err(|_| stream_broke())?
     }
@@ -149,7 +149,7 @@ impl RequestBody {
                 && batch.len() < MAX_BATCH_PROPOSALS
                 && let Ok(next) = self.queue.try_recv()
             {
-                bytes += next.logged.encoded().len();
+                bytes += next.entry.encoded().len();
                 batch.push(next);
             }
             let proposals = self.mark_sent(batch)?;
@@ -171,7 +171,7 @@ impl RequestBody {
             state.last_id += 1;
             let id = state.last_id;
             state.replies.insert(id, (now, proposal.reply));
-            Proposal { id, entry: proposal.logged.encoded().clone() }
+            Proposal { id, entry: proposal.entry.encoded().clone() }
         });
         Some(proposals.collect())
     }
@@ -388,7 +388,7 @@ mod tests {
         let body = RequestBody { queue: queue_rx, in_flight: Arc::default(), header: PeerHeader::default() };
         let propose = || {
             let (reply, reply_rx) = oneshot::channel();
-            (QueuedProposal { logged: EncodedEntry::from(Entry::default()), reply }, reply_rx)
+            (QueuedProposal { entry: EncodedEntry::from(Entry::default()), reply }, reply_rx)
         };
         let (sent, unanswered_rx) = propose();
         let (committed, committed_rx) = propose();

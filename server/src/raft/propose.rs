@@ -58,7 +58,7 @@ impl Consensus {
         self.propose_with_retry(entry.into()).instrument(span)
     }
 
-    async fn propose_with_retry(&self, logged: EncodedEntry) -> Result<Outcome, ProposeError> {
+    async fn propose_with_retry(&self, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
         let Ok(_permit) = self.inner.proposal_permits.try_acquire() else {
             let reason = "too many requests: this server has reached its limit of in-flight writes";
             return Err(ProposeError::NotProposed(reason.into()));
@@ -72,7 +72,7 @@ impl Consensus {
             let Some(leader) = leader.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 return Err(ProposeError::NotProposed(last_rejection));
             };
-            let result = timeout_at(deadline, self.propose_at(leader, logged.clone())).await;
+            let result = timeout_at(deadline, self.propose_at(leader, entry.clone())).await;
             match result {
                 Ok(Err(ProposeError::NotProposed(reason))) => last_rejection = reason,
                 Ok(Err(ProposeError::Unknown(reason))) if mutant::is_on(Mutant::RetryAsNew) => last_rejection = reason,
@@ -90,21 +90,21 @@ impl Consensus {
         }
     }
 
-    async fn propose_at(&self, leader: u64, logged: EncodedEntry) -> Result<Outcome, ProposeError> {
+    async fn propose_at(&self, leader: u64, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
         if leader == self.inner.id {
-            self.propose_locally(logged).await
+            self.propose_locally(entry).await
         } else {
-            self.inner.forwarder.propose(leader, logged).await
+            self.inner.forwarder.propose(leader, entry).await
         }
     }
 
     /// Proposes to the local Raft node without forwarding. On success, this member has applied the entry.
-    async fn propose_locally(&self, logged: EncodedEntry) -> Result<Outcome, ProposeError> {
-        if !logged.has_known_command() {
+    async fn propose_locally(&self, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
+        if !entry.has_known_command() {
             return Err(ProposeError::NotProposed("the entry has no command".into()));
         }
-        let span = commit_span(&logged);
-        let write = self.inner.raft.client_write(logged).instrument(span);
+        let span = commit_span(&entry);
+        let write = self.inner.raft.client_write(entry).instrument(span);
         match timeout(PROPOSAL_TIMEOUT, write).await {
             Ok(Ok(response)) => Ok(response.data),
             Ok(Err(RaftError::APIError(error))) => Err(to_propose_error(&error)),
@@ -158,8 +158,8 @@ fn ordered_results(
 }
 
 /// Returns the span that covers an entry's replication and commit on the leader.
-fn commit_span(logged: &EncodedEntry) -> tracing::Span {
-    let parent = logged.traceparent();
+fn commit_span(entry: &EncodedEntry) -> tracing::Span {
+    let parent = entry.traceparent();
     if parent.is_empty() || !trace::is_enabled() {
         return tracing::Span::none();
     }

@@ -198,8 +198,8 @@ impl StateMachine {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
                 Ok(Applied::default())
             }
-            EntryPayload::Normal(logged) => {
-                if !logged.has_known_command() {
+            EntryPayload::Normal(encoded_entry) => {
+                if !encoded_entry.has_known_command() {
                     // Skipping it would make this member diverge from those that know the command.
                     return Err(io::Error::other(format!(
                         "log entry {} contains a command that this binary does not support; upgrade fairlead \
@@ -207,8 +207,8 @@ impl StateMachine {
                         entry.log_id.index
                     )));
                 }
-                self.since_snapshot.0 += logged.encoded().len() as u64;
-                let entry = logged.take().map_err(io::Error::other)?;
+                self.since_snapshot.0 += encoded_entry.encoded().len() as u64;
+                let entry = encoded_entry.take().map_err(io::Error::other)?;
                 let traceparent = entry.traceparent.clone();
                 let span = self.start_apply_span(&traceparent);
                 let applied = self.current.apply(entry);

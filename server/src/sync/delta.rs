@@ -159,7 +159,7 @@ pub(super) fn assigned_pod(object: &Arc<Object>) -> Option<(String, Pod)> {
 #[must_use]
 pub fn delta(cache: &DeltaCache, node: &str, have: Option<u64>) -> Option<EncodedDelta> {
     match have.and_then(|revision| Some((revision, cache.delta_from(revision)?))) {
-        Some((revision, step)) => step.for_node(cache, node, revision),
+        Some((revision, revision_delta)) => revision_delta.for_node(cache, node, revision),
         None => Some(full_view_delta(cache, node)),
     }
 }
@@ -175,7 +175,7 @@ fn full_view_delta(cache: &DeltaCache, node: &str) -> EncodedDelta {
         digest: cache.digest(node),
         ..header.clone()
     };
-    let since = since.as_ref().map_or(&[][..], |step| &step.shared);
+    let since = since.as_ref().map_or(&[][..], |revision_delta| &revision_delta.shared);
     let encoded = EncodedDelta::default().with_shared_parts(&shared_view.parts, &NodeDelta::default());
     encoded.with_shared_parts(since, &NodeDelta { more: true, ..header }).with_shared_parts(&[Bytes::new()], &last)
 }

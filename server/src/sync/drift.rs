@@ -24,7 +24,7 @@ pub struct DriftLog(Mutex<VecDeque<HistoryEvent>>);
 
 impl DriftLog {
     /// Records a node's drift report as an event with the given revision and RFC 3339 time.
-    pub fn record(&self, node: &str, report: &DriftReport, (revision, time): (u64, String)) {
+    pub fn record(&self, node: &str, report: &DriftReport, revision: u64, time: String) {
         let event = HistoryEvent {
             revision,
             time,
@@ -68,7 +68,7 @@ mod tests {
         let drifts = DriftLog::default();
         let report = DriftReport { names: vec!["x".repeat(1_000), "chain b missing".into()], count: 5 };
         for revision in 0..MAX_EVENTS as u64 + 2 {
-            drifts.record("n1", &report, (revision, String::new()));
+            drifts.record("n1", &report, revision, String::new());
         }
         let events = drifts.events();
         assert_eq!((events.len(), events[0].revision), (MAX_EVENTS, 2));

@@ -17,15 +17,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Number of reports that one stream may commit before the rate limit delays it.
-const BURST: u32 = 10;
+const MAX_BURST_REPORTS: u32 = 10;
 /// Interval at which the rate limit allows one more report.
-const REFILL: Duration = Duration::from_secs(5);
+const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before a failed proposal is retried, and between checks of the machine version.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a stored report is compared with the state again.
-const RECHECK: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A stored report is removed if a new stream sends none for this long: the agent was downgraded or runs in dry-run mode.
-const FIRST_REPORT: Duration = Duration::from_secs(30);
+const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The host reports of one stream. Dropping it stops their proposals.
 pub(super) struct HostReports {
@@ -72,7 +72,7 @@ struct ReportProposer {
 
 impl ReportProposer {
     async fn run(self, mut latest: watch::Receiver<Option<HostReport>>) {
-        let _ = timeout(FIRST_REPORT, latest.wait_for(Option::is_some)).await;
+        let _ = timeout(FIRST_REPORT_TIMEOUT, latest.wait_for(Option::is_some)).await;
         let mut limit = RateLimit::new(Instant::now());
         while latest.has_changed().is_ok() {
             let report = latest.borrow_and_update().clone().unwrap_or_default();
@@ -81,11 +81,11 @@ impl ReportProposer {
                 (state.machine_version() >= HOST_NETWORKS_VERSION, hosts::is_stored(state, &self.node, &report))
             };
             if stored {
-                let _ = timeout(RECHECK, latest.changed()).await;
+                let _ = timeout(RECHECK_INTERVAL, latest.changed()).await;
                 continue;
             }
             if !supported {
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
             let command = ReportHost { node: self.node.clone(), stream: self.stream.clone(), report: Some(report) };
@@ -102,7 +102,7 @@ impl ReportProposer {
                 }
                 Err(error) => {
                     tracing::warn!(node = self.node, %error, "host report not committed; retrying");
-                    sleep(RETRY).await;
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -121,8 +121,8 @@ impl RateLimit {
 
     /// Spends a token and returns when the next one is available.
     fn spend(&mut self, now: Instant) -> Instant {
-        self.full_at = self.full_at.max(now) + REFILL;
-        now + (self.full_at - now).saturating_sub(REFILL * (BURST - 1))
+        self.full_at = self.full_at.max(now) + REFILL_INTERVAL;
+        now + (self.full_at - now).saturating_sub(REFILL_INTERVAL * (MAX_BURST_REPORTS - 1))
     }
 }
 

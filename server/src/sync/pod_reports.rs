@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 /// Proposes a node's pod reports in order.
 ///
 /// This runs as a separate task from the node's stream, so that heartbeats are still read while there is no leader.
-pub(super) async fn report_pods(writer: Proposer, node: String, mut reports: mpsc::Receiver<PodStatusReport>) {
+pub(super) async fn report_pods(proposer: Proposer, node: String, mut reports: mpsc::Receiver<PodStatusReport>) {
     let identity = Identity::Node(node.clone());
     while let Some(report) = reports.recv().await {
         let pods = report.pods.into_iter().map(to_reported_pod).collect();
@@ -18,7 +18,7 @@ pub(super) async fn report_pods(writer: Proposer, node: String, mut reports: mps
         // Retry until the outcome is known, because a lost report would leave a dead pod among the endpoints.
         for attempt in 0_u32.. {
             // Boxed, because every idle node has this task.
-            match Box::pin(writer.propose_for(&identity, None, command.clone())).await {
+            match Box::pin(proposer.propose_for(&identity, None, command.clone())).await {
                 Ok(outcome) => {
                     if let Some(rejection) = outcome.rejection {
                         tracing::warn!(node, rejection = rejection.message, "pod report rejected");

@@ -405,8 +405,12 @@ impl Session {
                 }
             }
             agent_message::Kind::Drift(report) => {
-                let position = (self.shared.consensus.local_snapshot().state.revision(), rfc3339(now_ms()));
-                self.shared.drifts.record(&self.node, &report, position);
+                self.shared.drifts.record(
+                    &self.node,
+                    &report,
+                    self.shared.consensus.local_snapshot().state.revision(),
+                    rfc3339(now_ms()),
+                );
             }
             agent_message::Kind::Host(report) => self.host_reports.submit(&report),
             agent_message::Kind::Workloads(report) => {

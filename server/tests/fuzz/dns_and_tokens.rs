@@ -71,9 +71,9 @@ fn dns_messages() {
 /// Property: a reply parses, matches its request and fits the size limit. Responses and incomplete headers get no
 /// reply.
 fn check_dns_reply(zone: &Zone, view: View<'_>, protocol: Protocol, input: &[u8]) -> String {
-    let via = Origin { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None };
+    let origin = Origin { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None };
     let is_request = input.len() >= 12 && input[2] & 0x80 == 0;
-    let (bytes, lookup_result) = match receive(zone, input.to_vec(), via) {
+    let (bytes, lookup_result) = match receive(zone, input.to_vec(), origin) {
         Received::Ignore => {
             return "ignored".to_owned();
         }

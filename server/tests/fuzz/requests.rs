@@ -214,7 +214,7 @@ fn accept_headers() {
     ];
     let property = |input: &[u8]| {
         let [header, ..] = split_lines(input);
-        let check = |endpoint| check_accept(&header, endpoint);
+        let check = |route| check_accept(&header, route);
         [RouteKind::Objects, RouteKind::Watch, RouteKind::Discovery, RouteKind::OpenApiV2].map(check).join(" ")
     };
     fuzz(&Target {
@@ -228,29 +228,25 @@ fn accept_headers() {
 
 /// Property: adding an unsupported media type or repeating the header does not change the result, and a format is only
 /// chosen for a route that serves it.
-fn check_accept(header: &str, endpoint: RouteKind) -> String {
-    let found = negotiate(header, endpoint);
+fn check_accept(header: &str, route: RouteKind) -> String {
+    let found = negotiate(header, route);
     let clauses = header.split(',').count();
     if !header.is_empty() && clauses < 32 {
         for equivalent in
             [format!("{header},text/html"), format!("text/html;q=0.9,{header}"), format!("{header},{header}")]
         {
-            assert_eq!(negotiate(&equivalent, endpoint), found, "{equivalent}");
+            assert_eq!(negotiate(&equivalent, route), found, "{equivalent}");
         }
         if !header.to_ascii_lowercase().contains("json") && !header.contains('*') && found.is_err() {
-            assert_eq!(
-                negotiate(&format!("{header},application/json"), endpoint),
-                Ok(ResponseFormat::Json),
-                "{header}"
-            );
+            assert_eq!(negotiate(&format!("{header},application/json"), route), Ok(ResponseFormat::Json), "{header}");
         }
     }
-    match (&found, endpoint) {
+    match (&found, route) {
         (Ok(ResponseFormat::Yaml), RouteKind::Watch | RouteKind::OpenApiV2) => {
             panic!("{header}: chose YAML for a route that does not serve it")
         }
-        (Ok(ResponseFormat::OpenApiV2Protobuf), endpoint) => assert_eq!(endpoint, RouteKind::OpenApiV2),
-        (Ok(ResponseFormat::AggregatedDiscoveryV2), endpoint) => assert_eq!(endpoint, RouteKind::Discovery),
+        (Ok(ResponseFormat::OpenApiV2Protobuf), route) => assert_eq!(route, RouteKind::OpenApiV2),
+        (Ok(ResponseFormat::AggregatedDiscoveryV2), route) => assert_eq!(route, RouteKind::Discovery),
         _ => {}
     }
     found.map_or_else(|error| error.to_string(), |found| format!("{found:?}"))

@@ -60,7 +60,7 @@ impl TestServer {
             let cancel = CancellationToken::new();
             let objects = ObjectsService::new(consensus.clone(), writer, cancel.clone());
             let nodes = Arc::new(Nodes::new(consensus.clone(), Arc::new(ProgressTable::default())));
-            let router = RestApi::new(objects, (consensus.clone(), nodes), cancel).router();
+            let router = RestApi::from_parts(objects, consensus.clone(), nodes, cancel).router();
             // The server initializes the cluster as soon as it becomes the leader.
             let set_version = command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION });
             while consensus.local_snapshot().state.settings().cluster_id.is_empty()

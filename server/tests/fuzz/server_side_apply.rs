@@ -40,7 +40,7 @@ const DICTIONARY: [&str; 18] = [
     "\"managedFields\"",
 ];
 
-fn field_writer<'a>(manager: &'a str, now: &'a str) -> WriteContext<'a> {
+fn write_context<'a>(manager: &'a str, now: &'a str) -> WriteContext<'a> {
     WriteContext { manager, subresource: "", now, force: false }
 }
 
@@ -70,17 +70,17 @@ const TIMESTAMPS: [&str; 5] = [
 
 fn check_apply(config_a: &Value, config_b: &Value, merge_patch: &Value) -> String {
     let schema = schema_for(config_a);
-    let first = match checked_apply(None, config_a, schema, &field_writer("a", TIMESTAMPS[0])) {
+    let first = match checked_apply(None, config_a, schema, &write_context("a", TIMESTAMPS[0])) {
         Ok(first) => first,
         Err(error) => return format!("a {error}"),
     };
-    assert_idempotent(&first, config_a, schema, &field_writer("a", TIMESTAMPS[1]));
+    assert_idempotent(&first, config_a, schema, &write_context("a", TIMESTAMPS[1]));
     // A non-apply write by a third manager.
     let live = match patch::apply(patch::PatchType::Merge, &first, merge_patch, None) {
         Ok(changed) => {
-            let updated = fields::update(Some(&first), &changed, schema, &field_writer("u", TIMESTAMPS[2]));
+            let updated = fields::update(Some(&first), &changed, schema, &write_context("u", TIMESTAMPS[2]));
             checked_managers(&updated);
-            let unchanged = fields::update(Some(&updated), &updated, schema, &field_writer("u", TIMESTAMPS[3]));
+            let unchanged = fields::update(Some(&updated), &updated, schema, &write_context("u", TIMESTAMPS[3]));
             assert_eq!(
                 checked_managers(&unchanged),
                 checked_managers(&updated),
@@ -90,7 +90,7 @@ fn check_apply(config_a: &Value, config_b: &Value, merge_patch: &Value) -> Strin
         }
         Err(_) => first,
     };
-    let writer_b = field_writer("b", TIMESTAMPS[3]);
+    let writer_b = write_context("b", TIMESTAMPS[3]);
     let (outcome, second) = match checked_apply(Some(&live), config_b, schema, &writer_b) {
         Ok(second) => ("merged".to_owned(), second),
         Err(ApplyError::Conflicts(conflicts)) => {
@@ -104,7 +104,7 @@ fn check_apply(config_a: &Value, config_b: &Value, merge_patch: &Value) -> Strin
         Err(error) => return format!("b {error}"),
     };
     assert_contains_config(&second, config_b, Some(schema));
-    assert_idempotent(&second, config_b, schema, &field_writer("b", TIMESTAMPS[4]));
+    assert_idempotent(&second, config_b, schema, &write_context("b", TIMESTAMPS[4]));
     format!("{outcome} {} {}", describe_shape(&second), check_stored_apply(config_a, config_b, schema))
 }
 
@@ -161,11 +161,11 @@ fn assert_contains_config(object: &Value, config: &Value, schema: Option<SchemaC
 fn check_stored_apply(config_a: &Value, config_b: &Value, schema: SchemaCursor<'_>) -> String {
     let mut snapshot = fixtures::new_cluster();
     let config_a = &without_server_metadata(config_a);
-    let Some(first) = apply_and_store(&mut snapshot, None, config_a, schema, &field_writer("a", TIMESTAMPS[0])) else {
+    let Some(first) = apply_and_store(&mut snapshot, None, config_a, schema, &write_context("a", TIMESTAMPS[0])) else {
         return "not admitted".to_owned();
     };
     let Some(reapplied) =
-        apply_and_store(&mut snapshot, Some(&first), config_a, schema, &field_writer("a", TIMESTAMPS[1]))
+        apply_and_store(&mut snapshot, Some(&first), config_a, schema, &write_context("a", TIMESTAMPS[1]))
     else {
         panic!("admitted configuration was rejected when applied again: {config_a}")
     };
@@ -176,12 +176,12 @@ fn check_stored_apply(config_a: &Value, config_b: &Value, schema: SchemaCursor<'
         Some(&first),
         &config_b,
         schema,
-        &WriteContext { force: true, ..field_writer("b", TIMESTAMPS[2]) },
+        &WriteContext { force: true, ..write_context("b", TIMESTAMPS[2]) },
     ) else {
         return "stored once".to_owned();
     };
     let Some(reapplied) =
-        apply_and_store(&mut snapshot, Some(&second), &config_b, schema, &field_writer("b", TIMESTAMPS[3]))
+        apply_and_store(&mut snapshot, Some(&second), &config_b, schema, &write_context("b", TIMESTAMPS[3]))
     else {
         panic!("admitted configuration was rejected when applied again: {config_b}")
     };

@@ -15,8 +15,14 @@ pub mod compile {
 pub mod flows {
     pub use crate::flows::{
         FlowSelector as Flows, FrontendEndpoints as Behind, ReplySource as Answered, add_bindings as bind,
-        stale_flows as stale,
     };
+    pub fn stale(
+        old: &crate::flows::Bindings,
+        new: &crate::flows::Bindings,
+        (family, facts): (crate::Family, &crate::NodeFacts),
+    ) -> Vec<crate::flows::FlowSelector> {
+        crate::flows::stale_flows(old, new, family, facts)
+    }
     pub fn strays(
         new: &crate::flows::Bindings,
         (family, facts): (crate::Family, &crate::NodeFacts),

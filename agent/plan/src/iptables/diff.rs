@@ -91,7 +91,7 @@ pub fn diff(observed: &Observed, desired: &Desired<IptablesPlane>, style: DiffSt
     for family in Family::ALL {
         let old = observed_bindings(observed, family, &desired.facts.names);
         let new = desired_bindings(desired, family);
-        ops.extend(flows::stale_flows(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
+        ops.extend(flows::stale_flows(&old, &new, family, &desired.facts).into_iter().map(Op::Forget));
     }
     ops
 }
@@ -108,7 +108,7 @@ pub fn cleanup(observed: &Observed, names: &ChainNames) -> Vec<Op> {
     for family in Family::ALL {
         let old = observed_bindings(observed, family, names);
         // Without this, UDP and SCTP flows would still be translated by their conntrack entries.
-        let stale = flows::stale_flows(&old, &Bindings::new(), (family, &NodeFacts::default()));
+        let stale = flows::stale_flows(&old, &Bindings::new(), family, &NodeFacts::default());
         ops.extend(stale.into_iter().map(Op::Forget));
     }
     ops
@@ -128,7 +128,7 @@ pub fn incremental_ops(changes: &Changes<IptablesPlane>, facts: &NodeFacts) -> V
             let after = change.new.as_ref().map_or(&empty, |rules| rules.family(family));
             diff_service(before, after, family, names, &mut ops);
             let bindings = |rules: &FamilyRules| flows::bindings(&rules.ports);
-            stale_flows.extend(flows::stale_flows(&bindings(before), &bindings(after), (family, facts)));
+            stale_flows.extend(flows::stale_flows(&bindings(before), &bindings(after), family, facts));
         }
     }
     ops.extend(stale_flows.into_iter().map(Op::Forget));

@@ -82,7 +82,7 @@ pub fn diff(observed: &IpvsState, desired: &Desired<IpvsPlane>) -> Vec<Op> {
     ops.extend(claimed.filter(|at| observed.foreign.contains(at)).map(|at| Op::Foreign { at }));
     for family in Family::ALL {
         let (old, new) = (observed_bindings(observed, family), bindings(&desired.book, family));
-        ops.extend(flows::stale_flows(&old, &new, (family, &desired.facts)).into_iter().map(Op::Forget));
+        ops.extend(flows::stale_flows(&old, &new, family, &desired.facts).into_iter().map(Op::Forget));
     }
     ops.sort_by_key(Op::execution_order);
     ops
@@ -125,7 +125,7 @@ pub fn drain(observed: &IpvsState, active_frontends: impl Iterator<Item = Fronte
 /// translated by their conntrack entries.
 fn conntrack_cleanup_ops(state: &IpvsState) -> Vec<Op> {
     let empty = Bindings::new();
-    let stale = |family| flows::stale_flows(&observed_bindings(state, family), &empty, (family, &NodeFacts::default()));
+    let stale = |family| flows::stale_flows(&observed_bindings(state, family), &empty, family, &NodeFacts::default());
     Family::ALL.into_iter().flat_map(stale).map(Op::Forget).collect()
 }
 

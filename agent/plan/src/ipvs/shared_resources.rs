@@ -113,7 +113,7 @@ impl SharedResources {
         }
         for family in Family::ALL {
             let stale =
-                flows::stale_flows(&filter_family(&before, family), &filter_family(&after, family), (family, facts));
+                flows::stale_flows(&filter_family(&before, family), &filter_family(&after, family), family, facts);
             ops.extend(stale.into_iter().map(Op::Forget));
         }
         ops.sort_by_key(Op::execution_order);

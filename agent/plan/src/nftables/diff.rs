@@ -80,7 +80,7 @@ pub fn diff(observed: &Observed, desired: &Desired<NftablesPlane>) -> Vec<Op> {
         remove_unused_structure(family, &before.structure, &structure, &mut ops);
         purge_affinity(family, before, services, &mut ops);
         let new_bindings = desired_bindings(services, family);
-        let stale = flows::stale_flows(&observed_bindings(&before.elements, family), &new_bindings, (family, facts));
+        let stale = flows::stale_flows(&observed_bindings(&before.elements, family), &new_bindings, family, facts);
         ops.extend(stale.into_iter().map(Op::Forget));
     }
     ops

@@ -16,23 +16,23 @@ pub enum KeyField {
     /// The source address.
     Source,
     /// The source address ANDed with this netmask.
-    SourceUnder(IpAddr),
+    MaskedSource(IpAddr),
     /// The last 12 bytes of an IPv6 source address.
     SourceTail,
     /// The current destination address.
     Destination,
     /// The original destination address, before DNAT.
-    FirstDestination,
+    OriginalDestination,
     /// The transport protocol.
     Protocol,
     /// The current destination port.
     Port,
     /// The original destination port, before DNAT.
-    FirstPort,
+    OriginalPort,
     /// The pool tag in `meta priority`, ANDed with this mask.
-    Word(u32),
+    PoolTag(u32),
     /// A random number below this modulus (`numgen random`).
-    Draw(u32),
+    Random(u32),
     /// A hash of the source address (`jhash`), as (modulus, seed).
     Hash(u32, u32),
 }
@@ -62,7 +62,7 @@ pub enum Statement {
     /// Matches a conntrack state; negated if the flag is `true`.
     State(String, bool),
     /// Matches if the destination was translated (`ct status dnat`).
-    Rewritten,
+    IsDnat,
     /// Matches if the conntrack mark has [`SERVICE_FLOW_MARK`]; negated if the flag is `true`.
     ServiceFlow(bool),
     /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
@@ -76,19 +76,19 @@ pub enum Statement {
     /// Matches if the address is in the network; negated if the flag is `true`.
     Net(AddressSide, IpNet, bool),
     /// Matches the transport protocol.
-    Is(Protocol),
+    Protocol(Protocol),
     /// Matches if the named set contains the key.
-    In(Vec<KeyField>, String),
+    InSet(Vec<KeyField>, String),
     /// Looks the key up in the named map and stores the result in `meta priority`.
-    Load(Vec<KeyField>, String),
+    LoadPoolTag(Vec<KeyField>, String),
     /// Clears `meta priority`.
-    Clear,
+    ClearPoolTag,
     /// Looks the key up in the named verdict map and continues in the resulting chain.
-    Pick(Vec<KeyField>, String),
+    VerdictMap(Vec<KeyField>, String),
     /// Looks the key up in the named map and translates the destination to the result.
-    Rewrite(Vec<KeyField>, String),
+    Dnat(Vec<KeyField>, String),
     /// Records the client in the named session affinity map.
-    Remember(String),
+    RecordAffinity(String),
     /// Ends the rule with a verdict.
     Verdict(Verdict),
 }
@@ -134,7 +134,7 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
     Some(match tokens {
         ["ct", "state", "!=", state, rest @ ..] => (Statement::State((*state).to_owned(), true), rest),
         ["ct", "state", state, rest @ ..] => (Statement::State((*state).to_owned(), false), rest),
-        ["ct", "status", "dnat", rest @ ..] => (Statement::Rewritten, rest),
+        ["ct", "status", "dnat", rest @ ..] => (Statement::IsDnat, rest),
         ["ct", "mark", "set", "ct", "mark", "|", bit, rest @ ..] if is_flow_mark(bit) => {
             (Statement::MarkServiceFlow, rest)
         }
@@ -146,23 +146,23 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         ["fib", side, "type", "!=", "local", rest @ ..] => (Statement::Local(parse_side(side)?, true), rest),
         ["fib", side, "type", "local", rest @ ..] => (Statement::Local(parse_side(side)?, false), rest),
         ["meta", "priority", "&", "fff0:0", "!=", "none", rest @ ..] => (Statement::HasClass, rest),
-        ["meta", "priority", "set", "none", rest @ ..] => (Statement::Clear, rest),
+        ["meta", "priority", "set", "none", rest @ ..] => (Statement::ClearPoolTag, rest),
         ["meta", "priority", "set", rest @ ..] => {
             let (key, map, rest) = parse_map_lookup(family, rest)?;
-            (Statement::Load(key, map), rest)
+            (Statement::LoadPoolTag(key, map), rest)
         }
         ["dnat", family_token, "to", rest @ ..] if *family_token == family_name(family) => {
             let (key, map, rest) = parse_map_lookup(family, rest)?;
-            (Statement::Rewrite(key, map), rest)
+            (Statement::Dnat(key, map), rest)
         }
         ["dnat", "to", rest @ ..] => {
             let (key, map, rest) = parse_map_lookup(family, rest)?;
             let (other, _, rest) = parse_map_lookup(family, rest.strip_prefix(&[":"])?)?;
-            (Statement::Rewrite(key.clone(), map), (other == key).then_some(rest)?)
+            (Statement::Dnat(key.clone(), map), (other == key).then_some(rest)?)
         }
         ["update", map, "{", rest @ ..] => {
             let end = rest.iter().position(|token| *token == "}")?;
-            (Statement::Remember(parse_set_name(map)?), rest.get(end + 1..)?)
+            (Statement::RecordAffinity(parse_set_name(map)?), rest.get(end + 1..)?)
         }
         _ => return parse_verdict(tokens).or_else(|| parse_comparison(family, tokens)),
     })
@@ -204,15 +204,15 @@ fn parse_comparison<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(S
     let (negated, rest) = match rest {
         ["!=", rest @ ..] => (true, rest),
         ["==", rest @ ..] => (false, rest),
-        ["vmap", map, rest @ ..] => return Some((Statement::Pick(key, parse_set_name(map)?), rest)),
+        ["vmap", map, rest @ ..] => return Some((Statement::VerdictMap(key, parse_set_name(map)?), rest)),
         _ => (false, rest),
     };
     let (value, rest) = rest.split_first()?;
     let statement = match (key.as_slice(), parse_set_name(value)) {
-        (_, Some(set)) if !negated => Statement::In(key, set),
+        (_, Some(set)) if !negated => Statement::InSet(key, set),
         ([KeyField::Source], None) => Statement::Net(AddressSide::Source, parse_net(value)?, negated),
         ([KeyField::Destination], None) => Statement::Net(AddressSide::Destination, parse_net(value)?, negated),
-        ([KeyField::Protocol], None) if !negated => Statement::Is(parse_protocol(value)?),
+        ([KeyField::Protocol], None) if !negated => Statement::Protocol(parse_protocol(value)?),
         _ => return None,
     };
     Some((statement, rest))
@@ -250,7 +250,7 @@ fn parse_field<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(KeyFie
     let is_family = |family_token: &str| family_token == family_name(family);
     Some(match tokens {
         [family_token, "saddr", "&", mask, rest @ ..] if is_family(family_token) => {
-            (KeyField::SourceUnder(mask.parse().ok()?), rest)
+            (KeyField::MaskedSource(mask.parse().ok()?), rest)
         }
         [family_token, "saddr", rest @ ..] if is_family(family_token) => (KeyField::Source, rest),
         [family_token, "daddr", rest @ ..] if is_family(family_token) => (KeyField::Destination, rest),
@@ -258,13 +258,13 @@ fn parse_field<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(KeyFie
         ["meta", "l4proto", rest @ ..] => (KeyField::Protocol, rest),
         ["th", "dport", rest @ ..] => (KeyField::Port, rest),
         ["ct", "original", family_token, "daddr", rest @ ..] if is_family(family_token) => {
-            (KeyField::FirstDestination, rest)
+            (KeyField::OriginalDestination, rest)
         }
-        ["ct", "original", "proto-dst", rest @ ..] => (KeyField::FirstPort, rest),
-        ["meta", "priority", "&", "f:ffff", rest @ ..] => (KeyField::Word(0x000f_ffff), rest),
-        ["meta", "priority", "&", "fff0:0", rest @ ..] => (KeyField::Word(0xfff0_0000), rest),
-        ["meta", "priority", rest @ ..] => (KeyField::Word(u32::MAX), rest),
-        ["numgen", "random", "mod", count, rest @ ..] => (KeyField::Draw(count.parse().ok()?), rest),
+        ["ct", "original", "proto-dst", rest @ ..] => (KeyField::OriginalPort, rest),
+        ["meta", "priority", "&", "f:ffff", rest @ ..] => (KeyField::PoolTag(0x000f_ffff), rest),
+        ["meta", "priority", "&", "fff0:0", rest @ ..] => (KeyField::PoolTag(0xfff0_0000), rest),
+        ["meta", "priority", rest @ ..] => (KeyField::PoolTag(u32::MAX), rest),
+        ["numgen", "random", "mod", count, rest @ ..] => (KeyField::Random(count.parse().ok()?), rest),
         ["jhash", family_token, "saddr", "mod", count, "seed", seed, rest @ ..] if is_family(family_token) => {
             let seed = u32::from_str_radix(seed.strip_prefix("0x")?, 16).ok()?;
             (KeyField::Hash(count.parse().ok()?, seed), rest)
@@ -286,7 +286,7 @@ mod tests {
     fn all_generated_rules(family: Family) -> Vec<String> {
         let plain = Class { protocol: Protocol::Sctp, slots: 3, maglev: false, affinity: None };
         let classes = [plain, Class { affinity: Some(90), ..plain }, Class { maglev: true, ..plain }];
-        let needs = RequiredFeatures {
+        let required = RequiredFeatures {
             classes: (1..).zip(classes).collect(),
             affinities: BTreeSet::from([90]),
             ranges: BTreeSet::from([0, 24, 32, 128]),
@@ -308,7 +308,7 @@ mod tests {
             },
             ..NodeFacts::default()
         };
-        let tables = [false, true].map(|all| desired_structure(family, &facts(all), &needs));
+        let tables = [false, true].map(|all| desired_structure(family, &facts(all), &required));
         let chains = tables.into_iter().flat_map(|table| table.chains.into_values());
         chains.flatten().filter(|line| !line.starts_with("type ")).collect()
     }
@@ -348,8 +348,8 @@ mod tests {
         assert_eq!(
             parse_rule(Family::V4, random_dnat).unwrap(),
             [
-                Statement::Is(Protocol::Tcp),
-                Statement::Rewrite(vec![KeyField::Word(0xf_ffff), KeyField::Draw(3)], "endpoints-tcp".into())
+                Statement::Protocol(Protocol::Tcp),
+                Statement::Dnat(vec![KeyField::PoolTag(0xf_ffff), KeyField::Random(3)], "endpoints-tcp".into())
             ]
         );
         let guarded = "ip daddr != 127.0.0.0/8 meta l4proto . th dport @guarded-node-ports jump guard-node-ports";
@@ -357,7 +357,7 @@ mod tests {
             parse_rule(Family::V4, guarded).unwrap(),
             [
                 Statement::Net(AddressSide::Destination, "127.0.0.0/8".parse().unwrap(), true),
-                Statement::In(vec![KeyField::Protocol, KeyField::Port], "guarded-node-ports".into()),
+                Statement::InSet(vec![KeyField::Protocol, KeyField::Port], "guarded-node-ports".into()),
                 Statement::Verdict(Verdict::Jump("guard-node-ports".into())),
             ]
         );

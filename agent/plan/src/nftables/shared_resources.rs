@@ -111,13 +111,13 @@ impl FamilyResources {
     /// Returns the desired structure of the table: everything except its elements.
     #[must_use]
     pub fn structure(&self, family: Family, facts: &NodeFacts) -> Structure {
-        let needs = RequiredFeatures {
+        let required = RequiredFeatures {
             classes: self.classes.iter().map(|(class, number)| (number, class)).collect(),
             affinities: self.affinities.clone(),
             ranges: self.ranges.clone(),
             node_port_ranges: self.node_port_ranges.clone(),
         };
-        desired_structure(family, facts, &needs)
+        desired_structure(family, facts, &required)
     }
 
     /// Assigns `class` the number that it has in the kernel, unless either is already assigned.
@@ -330,7 +330,7 @@ impl OpWriter<'_> {
         let bindings = |rules: Option<&Rules>| {
             flows::bindings(rules.into_iter().flat_map(|rules| rules.family(self.family)).map(|port| &port.plan))
         };
-        let stale = flows::stale_flows(&bindings(change.old), &bindings(change.new), (self.family, self.facts));
+        let stale = flows::stale_flows(&bindings(change.old), &bindings(change.new), self.family, self.facts);
         self.ops.extend(stale.into_iter().map(Op::Forget));
     }
 }

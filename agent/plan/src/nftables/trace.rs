@@ -68,13 +68,13 @@ impl<'a> ParsedTable<'a> {
             let line = |text: &'a String| ParsedRule { text, statements: parse_rule(family, text) };
             if let Some(first) = lines.first().filter(|_| is_base_chain) {
                 match BaseChain::parse(chain, first) {
-                    Some(hook) => base_chains.push(hook),
+                    Some(base_chain) => base_chains.push(base_chain),
                     None => unknown_hook = Some((chain.as_str(), first.as_str())),
                 }
             }
             chains.insert(chain.as_str(), lines.iter().skip(usize::from(is_base_chain)).map(line).collect());
         }
-        base_chains.sort_by_key(|hook| hook.priority);
+        base_chains.sort_by_key(|base_chain| base_chain.priority);
         Self { family, observed, chains, base_chains, unknown_hook }
     }
 
@@ -113,7 +113,7 @@ fn parse_priority(text: &str) -> Option<i32> {
 #[derive(Clone)]
 struct PacketState {
     destination: SocketAddr,
-    rewritten: bool,
+    translated: bool,
     masqueraded: bool,
     /// The conntrack mark identifies it as a Service connection.
     is_service_flow: bool,
@@ -132,7 +132,7 @@ enum RuleResult {
     Verdict(Verdict),
     /// DNAT to these endpoints with these probabilities. With any remaining probability, evaluation continues with the
     /// next rule.
-    Rewrite(BTreeMap<SocketAddr, f64>),
+    Dnat(BTreeMap<SocketAddr, f64>),
 }
 
 struct Tracer<'a> {
@@ -159,7 +159,7 @@ impl<'a> Tracer<'a> {
         }
         let initial = PacketState {
             destination: self.packet.destination,
-            rewritten: false,
+            translated: false,
             masqueraded: false,
             is_service_flow: false,
             pool_tag: 0,
@@ -258,14 +258,14 @@ impl<'a> Tracer<'a> {
         }
         match result {
             RuleResult::Next => branches.push((state, stack)),
-            RuleResult::Rewrite(shares) => {
+            RuleResult::Dnat(shares) => {
                 let missing = 1.0 - shares.values().sum::<f64>();
                 if missing > 1e-9 {
                     branches.push((PacketState { probability: state.probability * missing, ..state.clone() }, stack));
                 }
                 for (destination, share) in shares {
                     let probability = state.probability * share;
-                    passed.push(PacketState { destination, rewritten: true, probability, ..state.clone() });
+                    passed.push(PacketState { destination, translated: true, probability, ..state.clone() });
                 }
             }
             RuleResult::Verdict(Verdict::Jump(chain)) => {
@@ -306,14 +306,14 @@ impl<'a> Tracer<'a> {
     ) -> RuleResult {
         for statement in statements {
             let matched = match statement {
-                Statement::Load(key, map) => {
+                Statement::LoadPoolTag(key, map) => {
                     let key = self.build_key(state, key, 0);
                     let found = self.table.element(map, &key).and_then(|data| data.number_at(0));
                     effects.push(self.describe_lookup(map, &key, found.is_some()));
                     state.pool_tag = found.unwrap_or(state.pool_tag);
                     found.is_some()
                 }
-                Statement::In(key, set) => {
+                Statement::InSet(key, set) => {
                     let key = self.build_key(state, key, 0);
                     let matched = self.table.element(set, &key).is_some();
                     if matched {
@@ -321,7 +321,7 @@ impl<'a> Tracer<'a> {
                     }
                     matched
                 }
-                Statement::Clear => {
+                Statement::ClearPoolTag => {
                     state.pool_tag = 0;
                     effects.push("clears the pool tag in meta priority".to_owned());
                     true
@@ -331,12 +331,12 @@ impl<'a> Tracer<'a> {
                     effects.push(MARKS_SERVICE_FLOW.to_owned());
                     true
                 }
-                Statement::Remember(_) => {
+                Statement::RecordAffinity(_) => {
                     effects.push("records the client for session affinity".to_owned());
                     true
                 }
-                Statement::Pick(key, map) => return self.eval_verdict_map(state, key, map, effects),
-                Statement::Rewrite(key, map) => return self.eval_dnat(state, key, map, effects),
+                Statement::VerdictMap(key, map) => return self.eval_verdict_map(state, key, map, effects),
+                Statement::Dnat(key, map) => return self.eval_dnat(state, key, map, effects),
                 Statement::Verdict(verdict) => {
                     effects.push(describe_verdict(verdict));
                     return RuleResult::Verdict(verdict.clone());
@@ -357,13 +357,13 @@ impl<'a> Tracer<'a> {
         };
         match statement {
             Statement::State(name, negated) => (name == "new") != *negated,
-            Statement::Rewritten => state.rewritten,
+            Statement::IsDnat => state.translated,
             Statement::ServiceFlow(negated) => state.is_service_flow != *negated,
             Statement::Interface(bridged) => !bridged,
             Statement::HasClass => state.pool_tag >> CLASS_SHIFT != 0,
             Statement::Local(side, negated) => self.is_local(address(side)) != *negated,
             Statement::Net(side, net, negated) => net.contains(&address(side)) != *negated,
-            Statement::Is(protocol) => self.packet.protocol == *protocol,
+            Statement::Protocol(protocol) => self.packet.protocol == *protocol,
             _ => false,
         }
     }
@@ -394,7 +394,7 @@ impl<'a> Tracer<'a> {
             return match self.packet.remembered {
                 Some(endpoint) => {
                     effects.push(format!("assuming that the client has session affinity to {endpoint}"));
-                    RuleResult::Rewrite(BTreeMap::from([(endpoint, 1.0)]))
+                    RuleResult::Dnat(BTreeMap::from([(endpoint, 1.0)]))
                 }
                 None => {
                     effects.push(format!("assuming that the client has no entry in {map}"));
@@ -421,7 +421,7 @@ impl<'a> Tracer<'a> {
             text.push_str(&entry);
         }
         effects.push(text);
-        RuleResult::Rewrite(
+        RuleResult::Dnat(
             counts.into_iter().map(|(endpoint, count)| (endpoint, f64::from(count) / slot_count)).collect(),
         )
     }
@@ -430,7 +430,7 @@ impl<'a> Tracer<'a> {
     fn candidate_slots(&self, key: &[KeyField]) -> (Vec<u32>, String) {
         for field in key {
             match field {
-                KeyField::Draw(count) => {
+                KeyField::Random(count) => {
                     return ((0..*count).collect(), format!("randomly selects one of {count} slots"));
                 }
                 KeyField::Hash(count, seed) => {
@@ -471,18 +471,18 @@ impl<'a> Tracer<'a> {
         for field in fields {
             bytes.extend(match field {
                 KeyField::Source => address(self.packet.source),
-                KeyField::SourceUnder(mask) => {
+                KeyField::MaskedSource(mask) => {
                     let pairs = address(self.packet.source).into_iter().zip(address(*mask));
                     pairs.map(|(source, mask)| source & mask).collect()
                 }
                 KeyField::SourceTail => address(self.packet.source).split_off(4),
                 KeyField::Destination => address(state.destination.ip()),
-                KeyField::FirstDestination => address(self.packet.destination.ip()),
+                KeyField::OriginalDestination => address(self.packet.destination.ip()),
                 KeyField::Protocol => vec![protocol_number(self.packet.protocol), 0, 0, 0],
                 KeyField::Port => port(state.destination.port()),
-                KeyField::FirstPort => port(self.packet.destination.port()),
-                KeyField::Word(mask) => (state.pool_tag & mask).to_ne_bytes().to_vec(),
-                KeyField::Draw(_) | KeyField::Hash(..) => slot.to_ne_bytes().to_vec(),
+                KeyField::OriginalPort => port(self.packet.destination.port()),
+                KeyField::PoolTag(mask) => (state.pool_tag & mask).to_ne_bytes().to_vec(),
+                KeyField::Random(_) | KeyField::Hash(..) => slot.to_ne_bytes().to_vec(),
             });
         }
         Bytes::from_kernel(&bytes)

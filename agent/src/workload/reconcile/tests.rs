@@ -190,13 +190,13 @@ proptest! {
         prop_assert_eq!(&second_plan.ops, &Vec::new());
         for (name, pod) in &before {
             let after = servers.pods.get(name);
-            let Some(mark) = WorkloadAnnotations::from_pod(pod, NODE) else {
+            let Some(annotations) = WorkloadAnnotations::from_pod(pod, NODE) else {
                 prop_assert_eq!(after, Some(pod), "modified a pod that is not a workload of this node");
                 continue;
             };
             let desired_pod = desired.pods.get(name);
             match desired_pod {
-                None if desired.absence_reason(mark.source, mark.origin) == AbsenceReason::Unknown => {
+                None if desired.absence_reason(annotations.source, annotations.origin) == AbsenceReason::Unknown => {
                     prop_assert_eq!(after, Some(pod), "modified a pod whose workload is unknown");
                 }
                 None => prop_assert!(after.is_none_or(is_terminating)),

@@ -38,7 +38,7 @@ pub fn trace_cases(trace_packet: impl Fn(&Packet) -> PacketTrace) -> (Vec<String
     let rows = table();
     let (mut failures, mut count) = (Vec::new(), 0);
     for (number, row) in (1..).zip(&rows) {
-        for (from, to, end) in &row.packets {
+        for (from, to, expected) in &row.packets {
             for family in Family::ALL {
                 count += 1;
                 let packet = Packet {
@@ -48,8 +48,8 @@ pub fn trace_cases(trace_packet: impl Fn(&Packet) -> PacketTrace) -> (Vec<String
                     remembered: None,
                 };
                 let traced = trace_packet(&packet);
-                let mut passed = outcomes_match(&traced.ends, &expected_outcomes(row, *from, *end, family));
-                if let Expected::Sticky(pods) = end {
+                let mut passed = outcomes_match(&traced.ends, &expected_outcomes(row, *from, *expected, family));
+                if let Expected::Sticky(pods) = expected {
                     for pod in *pods {
                         let remembered = Packet { remembered: Some(pod_address(row, *pod, family)), ..packet.clone() };
                         passed &= reached_endpoints(&trace_packet(&remembered).ends)
@@ -57,7 +57,8 @@ pub fn trace_cases(trace_packet: impl Fn(&Packet) -> PacketTrace) -> (Vec<String
                     }
                 }
                 if !passed || traced.steps.is_empty() {
-                    failures.push(format!("{} (s{number}): {packet:?}: expected {end:?}, got {traced:#?}", row.name));
+                    failures
+                        .push(format!("{} (s{number}): {packet:?}: expected {expected:?}, got {traced:#?}", row.name));
                 }
             }
         }
@@ -93,7 +94,7 @@ fn weight(row: &Row, pod: u8) -> f64 {
 }
 
 /// Converts a case's expectation to trace outcomes with probabilities. Returns `None` for session affinity.
-fn expected_outcomes(row: &Row, from: Client, end: Expected, family: Family) -> Option<TraceOutcomes> {
+fn expected_outcomes(row: &Row, from: Client, expected: Expected, family: Family) -> Option<TraceOutcomes> {
     let balanced_over = |pods: &[u8], masqueraded: bool| {
         // Hairpin traffic is always masqueraded.
         let is_hairpin = |pod: u8| matches!((from, pod), (Client::Pod1, 1) | (Client::Pod2, 2));
@@ -104,7 +105,7 @@ fn expected_outcomes(row: &Row, from: Client, end: Expected, family: Family) -> 
         let total_weight: f64 = pods.iter().map(|pod| weight(row, *pod)).sum();
         pods.iter().map(|pod| (reaches(*pod), weight(row, *pod) / total_weight)).collect::<TraceOutcomes>()
     };
-    match end {
+    match expected {
         Expected::SourcePreserved(pods) => Some(balanced_over(pods, false)),
         Expected::Masqueraded(pods) => Some(balanced_over(pods, true)),
         Expected::Sticky(_) => None,

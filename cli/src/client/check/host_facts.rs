@@ -105,8 +105,8 @@ fn read_sysctl(name: &str) -> Option<String> {
     read_trimmed(Path::new("/proc/sys").join(name.replace('.', "/")))
 }
 
-fn required_sysctl_changes(findings: Vec<fairlead_agent::kernel::linux::SysctlStatus>) -> Vec<String> {
-    findings.iter().filter(|finding| !finding.is_good()).map(ToString::to_string).collect()
+fn required_sysctl_changes(sysctls: Vec<fairlead_agent::kernel::linux::SysctlStatus>) -> Vec<String> {
+    sysctls.iter().filter(|sysctl| !sysctl.is_good()).map(ToString::to_string).collect()
 }
 
 fn try_nft_rules(body: &str) -> CheckResult {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// How many endpoints are listed before "+ N more...".
-const MAX_LISTED: usize = 3;
+const MAX_LISTED_ENDPOINTS: usize = 3;
 const UNKNOWN: &str = "<unknown>";
 
 /// The cluster state that the CLI's own columns need in addition to the object.
@@ -107,8 +107,12 @@ pub fn service_endpoints(slices: &[Value], port_name: &str) -> String {
             }
         }
     }
-    let listed = list[..list.len().min(MAX_LISTED)].join(",");
-    if list.len() > MAX_LISTED { format!("{listed} + {} more...", list.len() - MAX_LISTED) } else { listed }
+    let listed = list[..list.len().min(MAX_LISTED_ENDPOINTS)].join(",");
+    if list.len() > MAX_LISTED_ENDPOINTS {
+        format!("{listed} + {} more...", list.len() - MAX_LISTED_ENDPOINTS)
+    } else {
+        listed
+    }
 }
 
 #[cfg(test)]

@@ -109,7 +109,7 @@ async fn select_services(session: &Session, requested: &[String]) -> Result<Vec<
     if requested.is_empty() {
         let namespace = if session.namespace_given { session.namespace.clone() } else { String::new() };
         let filter = Filter { namespace, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-        let objects = session.list_stored(Resource::of(Kind::Service), &filter).await?;
+        let objects = session.list_stored(Resource::from_kind(Kind::Service), &filter).await?;
         services.extend(
             objects.iter().map(|service| format!("{}/{}", service.metadata().namespace, service.metadata().name)),
         );

@@ -157,7 +157,7 @@ impl GetArgs {
             }
             return Ok(());
         }
-        let related = session.fetch_table_context(&selected.objects, wide).await?;
+        let context = session.fetch_table_context(&selected.objects, wide).await?;
         let mut groups: Vec<(&'static Resource, Vec<&DisplayObject>)> = Vec::new();
         for object in &selected.objects {
             match groups.iter_mut().find(|(resource, _)| *resource == object.resource) {
@@ -172,7 +172,7 @@ impl GetArgs {
                 let mut table = Table::new(resource, self, wide);
                 table.with_kind |= multiple_kinds;
                 let mut rows = table.header();
-                rows.extend(objects.iter().map(|object| table.row(object, &related)));
+                rows.extend(objects.iter().map(|object| table.row(object, &context)));
                 table.aligner.render(&rows)
             })
             .collect();
@@ -214,11 +214,11 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the row for one object.
-    pub fn row(&self, object: &DisplayObject, related: &TableContext) -> Vec<String> {
+    pub fn row(&self, object: &DisplayObject, context: &TableContext) -> Vec<String> {
         let value = &object.value;
         let mut row =
             if self.with_namespace() { vec![str_at(value, "/metadata/namespace").to_owned()] } else { Vec::new() };
-        let all_cells = cells(self.resource, value, related, Timestamp::now());
+        let all_cells = cells(self.resource, value, context, Timestamp::now());
         let mut visible_cells: Vec<String> = columns(self.resource)
             .iter()
             .zip(all_cells)

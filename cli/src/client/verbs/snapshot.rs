@@ -117,7 +117,8 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
 async fn download(servers: &crate::client::connect::ServerPool, stale: bool, temp_path: &Path) -> Result<(), Failure> {
     let open = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temp_path);
     let mut file: File = open.map_err(|error| write_failure(temp_path, &error))?;
-    let call = async |link: InterceptedChannel, request| MaintenanceClient::new(link).save_snapshot(request).await;
+    let call =
+        async |channel: InterceptedChannel, request| MaintenanceClient::new(channel).save_snapshot(request).await;
     let mut chunks = servers.stream(SaveSnapshotRequest { stale }, call).await?;
     while let Some(chunk) = chunks.message().await.map_err(|status| Failure::from_status(&status))? {
         file.write_all(&chunk.data).map_err(|error| write_failure(temp_path, &error))?;

@@ -215,10 +215,10 @@ impl Printer<'_> {
             }
             return Ok(());
         };
-        let related = self.session.fetch_table_context(objects, wide).await?;
+        let table_context = self.session.fetch_table_context(objects, wide).await?;
         let mut rows = if self.started { Vec::new() } else { self.table.header() };
         let header_count = rows.len();
-        rows.extend(objects.iter().map(|object| self.table.row(object, &related)));
+        rows.extend(objects.iter().map(|object| self.table.row(object, &table_context)));
         if self.args.output_watch_events {
             for (index, row) in rows.iter_mut().enumerate() {
                 row.insert(0, if index < header_count { "EVENT".to_owned() } else { event_name(kind).to_owned() });

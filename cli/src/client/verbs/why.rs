@@ -42,14 +42,14 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     let service = none_if_not_found(session.get_object(&Key::new(Kind::Service, namespace, name)).await)?;
     facts.service = service.as_ref().and_then(Object::as_service).cloned();
     if facts.service.is_none() {
-        let services = session.list_stored(Resource::of(Kind::Service), &unfiltered("")).await?;
+        let services = session.list_stored(Resource::from_kind(Kind::Service), &unfiltered("")).await?;
         facts.other_services = services
             .iter()
             .map(|object| format!("{}/{}", object.metadata().namespace, object.metadata().name))
             .collect();
         return Ok(facts);
     }
-    let pods = session.list_stored(Resource::of(Kind::Pod), &unfiltered(namespace)).await?;
+    let pods = session.list_stored(Resource::from_kind(Kind::Pod), &unfiltered(namespace)).await?;
     facts.pods = pods.iter().filter_map(Object::as_pod).cloned().collect();
     let endpoints = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
     facts.endpoints = endpoints.as_ref().and_then(Object::as_endpoints).cloned();

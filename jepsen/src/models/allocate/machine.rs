@@ -28,10 +28,10 @@ pub enum Mistake {
     /// A request from an evicted session is treated as new.
     FloorNotChecked,
     /// A request whose outcome was evicted from its session is treated as new.
-    ForgottenNotChecked,
+    EvictedSequenceNotChecked,
     /// Every session that started at or before the floor counts as evicted, even one that started at the newest
     /// revision.
-    FreshCountsAsForgotten,
+    NewSessionCountsAsEvicted,
     /// A session that started exactly at the floor does not count as evicted.
     FloorNotIncluded,
     /// A client does not send the revision at which its session started.
@@ -39,13 +39,13 @@ pub enum Mistake {
     /// A member evicts sessions based on its own clock.
     EvictedByClock,
     /// The leader does not respond to a request that it finds in the deduplication table.
-    RecallNotAnswered,
+    CachedOutcomeNotSent,
     /// A client retries with a new sequence number.
     RetryAsNew,
     /// A client treats an unknown outcome as a rejection and sends a new request.
-    UnknownAsRefused,
+    UnknownAsRejected,
     /// A client trusts a rejection although an earlier attempt may still arrive.
-    RefusalTrusted,
+    RejectionTrusted,
     /// The leader frees the address when it receives a delete, before applying it.
     FreedAtRequest,
     /// The leader chooses the address when it receives a create, before applying it.
@@ -172,7 +172,7 @@ impl AllocationModel {
         match machine.session_outcomes(request.session) {
             Some(outcomes) => match outcomes.writes.get(&request.sequence) {
                 Some((_, outcome)) => Some(*outcome),
-                None if self.has_mistake(Mistake::ForgottenNotChecked) => None,
+                None if self.has_mistake(Mistake::EvictedSequenceNotChecked) => None,
                 None => (request.sequence <= outcomes.evicted_sequence).then_some(Outcome::Unknown),
             },
             None if self.has_mistake(Mistake::FloorNotChecked) => None,
@@ -190,7 +190,7 @@ impl AllocationModel {
             return request.sequence > 1 && machine.floor > 0;
         }
         match self.mistake {
-            Some(Mistake::FreshCountsAsForgotten) => request.since <= machine.floor,
+            Some(Mistake::NewSessionCountsAsEvicted) => request.since <= machine.floor,
             Some(Mistake::FloorNotIncluded) => request.since < machine.floor,
             _ => request.since <= machine.floor && request.since < machine.revision,
         }

@@ -69,9 +69,9 @@ pub enum Mistake {
     /// A bookmark precedes the events that it covers.
     EarlyBookmark,
     /// Deletions are not sent.
-    DeletesForgotten,
+    DeletesNotSent,
     /// No deletion is sent when an object stops matching a selector.
-    LeavingForgotten,
+    SelectorExitNotSent,
     /// A watcher resumes at the last revision that was sent, even if it was not received.
     ResumeFromSent,
 }

@@ -90,8 +90,9 @@ mod tests {
                 let required = item["required"].as_array().is_some_and(|all| all.contains(&json!(key)));
                 let defaults = [("Service", "ports", "protocol"), ("ontainer", "ports", "protocol")];
                 let defaults = defaults.iter().chain([&("Pod", "imagePullSecrets", "name")]);
-                let matches =
-                    |(of, list, field): &(&str, &str, &str)| definition.contains(of) && name == list && key == field;
+                let matches = |(definition_part, list, field): &(&str, &str, &str)| {
+                    definition.contains(definition_part) && name == list && key == field
+                };
                 let has_default = defaults.into_iter().any(matches);
                 assert_eq!(required, !has_default, "{definition}.{name}[{key}]");
                 assert_eq!(schema.get("default").is_some(), has_default, "{definition}.{name}[{key}]");
@@ -114,8 +115,11 @@ mod tests {
         for (name, schema) in definitions().iter().filter(|(name, _)| !name.ends_with("List")) {
             for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
                 if schema["type"] == "array" {
-                    let of = name.trim_start_matches("io.k8s.");
-                    assert!(STRATEGIES.iter().any(|row| (row.0, row.1) == (of, field)), "{name}.{field} has no row");
+                    let definition = name.trim_start_matches("io.k8s.");
+                    assert!(
+                        STRATEGIES.iter().any(|row| (row.0, row.1) == (definition, field)),
+                        "{name}.{field} has no row"
+                    );
                 }
             }
         }
@@ -141,8 +145,9 @@ mod tests {
     fn extensions_match_kubernetes() {
         let extensions = |definition: &str, name: &str| {
             let all = field(definition, name).as_object().unwrap().iter();
-            let own =
-                all.filter_map(|(word, value)| Some((word.strip_prefix("x-kubernetes-")?.to_owned(), value.clone())));
+            let own = all.filter_map(|(keyword, value)| {
+                Some((keyword.strip_prefix("x-kubernetes-")?.to_owned(), value.clone()))
+            });
             Value::Object(own.collect())
         };
         let ports = json!({

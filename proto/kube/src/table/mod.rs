@@ -67,8 +67,7 @@ pub struct TableOptions {
 /// Renders `objects` as a table.
 #[must_use]
 pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
-    let row_options = (options.include, options.version, options.now);
-    let rows = objects.map(|object| render_row(kind, object, row_options)).collect();
+    let rows = objects.map(|object| render_row(kind, object, options.include, options.version, options.now)).collect();
     json!({
         "kind": "Table",
         "apiVersion": options.version.api_version(),
@@ -81,11 +80,7 @@ pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value
 /// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
 /// epoch.
 #[must_use]
-pub fn render_row(
-    kind: TableKind,
-    object: &Value,
-    (include, version, now): (IncludeObject, MetaVersion, i64),
-) -> Value {
+pub fn render_row(kind: TableKind, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
     let mut fields = Map::new();
     fields.insert("cells".to_owned(), row_cells(kind, object, now).into());
     if kind == TableKind::Pod

@@ -99,8 +99,8 @@ fn mutate_value(random: &mut Random, value: &mut Value, copy: Value) {
             *text = String::from_utf8_lossy(&mutated).into_owned();
         }
         (3, Value::Number(_)) | (4, _) => {
-            let child_index = NUMBERS[random.below(NUMBERS.len())];
-            *value = serde_json::from_str(child_index).unwrap_or_else(|_| Value::from(child_index));
+            let number = NUMBERS[random.below(NUMBERS.len())];
+            *value = serde_json::from_str(number).unwrap_or_else(|_| Value::from(number));
         }
         (5, _) => {
             let scalars =

@@ -89,8 +89,8 @@ fn service_name_label_selects_service() {
     world.create(selectorless_service("b"));
     world.create(slice("s", "a", &["10.9.0.1"]));
     let moved = world.run(update_command(slice("s", "b", &["10.9.0.1"])));
-    let fqdn_slice: Vec<&str> = moved.changes.iter().map(|change| change.key.name.as_str()).collect();
-    assert_eq!(fqdn_slice, ["s", "a", "b"]);
+    let changed_names: Vec<&str> = moved.changes.iter().map(|change| change.key.name.as_str()).collect();
+    assert_eq!(changed_names, ["s", "a", "b"]);
     assert_eq!((get_endpoints(&world, "a"), world.endpoints("b").len()), (None, 1));
     let mut unlabelled = slice("s", "b", &["10.9.0.1"]);
     unlabelled.metadata.as_mut().unwrap().labels.clear();

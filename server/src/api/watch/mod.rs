@@ -25,8 +25,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) async fn wait_for_access_loss(consensus: Consensus, identity: Identity, watched: Key) -> Status {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;
-        if let Err(error) =
-            authz::authorize_object(&consensus.local_snapshot().state, &identity, (Verb::Read, &watched))
+        if let Err(error) = authz::authorize_object(&consensus.local_snapshot().state, &identity, Verb::Read, &watched)
         {
             return error;
         }
@@ -43,10 +42,8 @@ impl ObjectsService {
     ) -> Result<(Watcher<Selection, T>, BoxFuture<'static, Status>), Status> {
         self.authorize(
             identity,
-            (
-                Verb::Read,
-                &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), &request.name),
-            ),
+            Verb::Read,
+            &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), &request.name),
         )?;
         let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
         let mut selection = Selection::parse(request.kind(), &request.namespace, selectors).map_err(list_failed)?;

@@ -129,11 +129,11 @@ async fn missing_object_fails_digest_check() {
 async fn rejects_gap_between_state_and_log() {
     let mut node = TestStorage::with_entries(9).await;
     node.storage().log.purge(log_id(6)).await.unwrap();
-    let state = node.storage().database.upgrade().unwrap();
-    let family = state.family(keys::STATE).unwrap();
-    state.db.delete_range_cf(&family, 0_u64.to_be_bytes(), 1_u64.to_be_bytes()).unwrap();
+    let database = node.storage().database.upgrade().unwrap();
+    let family = database.family(keys::STATE).unwrap();
+    database.db.delete_range_cf(&family, 0_u64.to_be_bytes(), 1_u64.to_be_bytes()).unwrap();
     drop(family);
-    drop(state);
+    drop(database);
     assert!(node.open_error().to_string().contains("missing between the stored state and the start of the log"));
 }
 
