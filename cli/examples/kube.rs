@@ -200,11 +200,8 @@ async fn measure_watches(args: &Args, api: Api) -> anyhow::Result<f64> {
             Api::Table | Api::Json => {
                 let mut sender = connect_http(args).await?;
                 sender.ready().await?;
-                let response = sender.send_request(build_request(
-                    args,
-                    api,
-                    "watch=true&resourceVersion=0&allowWatchBookmarks=true",
-                )?);
+                let query = "watch=true&resourceVersion=0&allowWatchBookmarks=true";
+                let response = sender.send_request(build_request(args, api, query)?);
                 let mut body = response.await?.into_body();
                 tasks.spawn(async move {
                     let _connection = sender;

@@ -126,9 +126,7 @@ async fn serve(
     let _ = dns_consensus.set(consensus.clone());
     let proposer = Proposer::new(consensus.clone());
     let sessions = spawn_sessions(&mut tasks, &config, &consensus, &proposer, &serving);
-    let mut nodes = Nodes::new(consensus.clone(), sessions.board.clone());
-    nodes.addresses = listeners.addresses(&config, &grpc_address);
-    let nodes = Arc::new(nodes);
+    let nodes = track_nodes(&consensus, &sessions, listeners.addresses(&config, &grpc_address));
     tls_context.audit.iter().for_each(|audit| audit.set_alarms(&config.name, nodes.own.clone()));
     peer_api.initialize(nodes.clone(), sessions.clone());
     tasks.spawn_infallible("report", nodes.clone().run_reporter(serving.clone()));
@@ -155,8 +153,8 @@ async fn serve(
     };
     let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
     let routes = grpc_routes(objects, access, members, maintenance, &consensus, &nodes, &sessions).await?;
-    let routes =
-        TraceLayer { begins: true }.layer(Guard::new(consensus.clone(), tls_context.audit.clone()).layer(routes));
+    let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
+    let routes = TraceLayer { begins: true }.layer(guard.layer(routes));
     let clients = connections(listeners.grpc, tls_context.security());
     tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
     let https = tls_context.http_listener("https", listeners.https, config.listen_https)?;
@@ -165,10 +163,8 @@ async fn serve(
     let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics)?;
     tasks.spawn("metrics", http::run_server(listener, metrics, Limits::METRICS, serving.clone()));
     if let Some(certificates) = &tls_context.certificates {
-        tasks.spawn_infallible(
-            "certificates",
-            certificates.clone().run(consensus.clone(), proposer.clone(), serving.clone()),
-        );
+        let renewal = certificates.clone().run(consensus.clone(), proposer.clone(), serving.clone());
+        tasks.spawn_infallible("certificates", renewal);
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
     let _ = started.map(|started| started.send(consensus.clone()));
@@ -291,6 +287,13 @@ fn spawn_maintenance(
         tasks.spawn_infallible("backups", backup_task);
     }
     quota_gate
+}
+
+/// Creates the tracker of node status for a member that advertises `addresses`.
+fn track_nodes(consensus: &Consensus, sessions: &Sessions, addresses: Addresses) -> Arc<Nodes> {
+    let mut nodes = Nodes::new(consensus.clone(), sessions.board.clone());
+    nodes.addresses = addresses;
+    Arc::new(nodes)
 }
 
 /// Spawns the task that records which of this host's networks overlap a Service range.

@@ -83,12 +83,8 @@ pub fn recover(path: &Path, dry_run: bool) -> Result<RecoveryReport, OpenError> 
     if dry_run {
         return Ok(report);
     }
-    let term = log
-        .vote
-        .as_ref()
-        .map_or(0, |vote| codec::encode_vote(vote).term)
-        .max(last.map_or(0, |id| codec::encode_log_id(&id).term))
-        + 1;
+    let vote_term = log.vote.as_ref().map_or(0, |vote| codec::encode_vote(vote).term);
+    let term = vote_term.max(last.map_or(0, |id| codec::encode_log_id(&id).term)) + 1;
     let entry = single_member_entry(term, id, index + 1, &own_address.name, &own_address.peer_address)
         .map_err(|reason| damaged(reason.to_string()))?;
     let old_fingerprint = joined.as_ref().map_or_else(|| fingerprint(cluster), |joined| joined.fingerprint.clone());
