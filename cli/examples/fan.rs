@@ -110,6 +110,7 @@ async fn connect(server: &str, count: usize) -> anyhow::Result<Vec<Connection>> 
 #[derive(Clone, Copy)]
 struct Usage {
     cpu: Duration,
+    anonymous_kib: u64,
     rss_kib: u64,
 }
 
@@ -170,13 +171,16 @@ impl Report {
             times.get((times.len() * percent / 100).min(times.len().saturating_sub(1))).copied().unwrap_or(f64::NAN)
         };
         #[allow(clippy::cast_precision_loss, reason = "display only")]
-        let (count, rounds, kib) =
-            (self.count as f64, self.rounds as f64, self.idle.rss_kib.saturating_sub(self.before.rss_kib) as f64);
+        let (count, rounds, kib) = (
+            self.count as f64,
+            self.rounds as f64,
+            self.idle.anonymous_kib.saturating_sub(self.before.anonymous_kib) as f64,
+        );
         let cpu = self.ended.cpu.saturating_sub(self.started.cpu).as_secs_f64() * 1e6 / rounds / count;
         println!(
             "{:22} {:6}: write → one of them p50 {:7.2} ms, p99 {:7.2} ms; → the last p50 {:7.2} ms, p99 \
                  {:7.2} ms; server: {cpu:6.1} µs per change and listener, {:6.1} KiB per idle listener, {} MiB \
-                 total",
+                 anonymous, {} MiB RSS",
             self.label,
             self.count,
             percentile(&self.latencies, 50),
@@ -184,6 +188,7 @@ impl Report {
             percentile(&self.slowest, 50),
             percentile(&self.slowest, 99),
             kib / count,
+            self.ended.anonymous_kib / 1024,
             self.ended.rss_kib / 1024,
         );
     }

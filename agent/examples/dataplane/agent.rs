@@ -40,7 +40,7 @@ const FRAMING_BYTES: usize = 9 + 5;
 /// Benchmarks the `fairlead` binary and prints one row per Service count.
 pub fn measure(fairlead: &str, sizes: &[u32]) {
     println!(
-        "\n{:22} {:>8}  {:>12} {:>20} {:>22} {:>22} {:>20} {:>14} {:>18} {:>5}",
+        "\n{:22} {:>8}  {:>12} {:>20} {:>22} {:>22} {:>20} {:>14} {:>40} {:>5}",
         "the agent, nftables",
         "services",
         "cold start",
@@ -49,7 +49,7 @@ pub fn measure(fairlead: &str, sizes: &[u32]) {
         "1,000/s (p50/p99, CPU)",
         "digest mismatch",
         "lost meanwhile",
-        "memory",
+        "RssAnon (RSS), MiB",
         "wire"
     );
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -83,11 +83,11 @@ async fn measure_size(fairlead: &str, size: u32) {
         latencies.push(sent.elapsed());
     }
     let slow = stream.run_load(&mut view, size, &mut round, &agent, 20).await;
-    let steady = agent.rss_mib();
+    let steady = agent.memory();
     let fast = stream.run_load(&mut view, size, &mut round, &agent, 1_000).await;
-    let loaded = agent.rss_mib();
+    let loaded = agent.memory();
     tokio::time::sleep(SETTLE_TIME).await;
-    let memory = format!("{steady:.1}/{loaded:.1}/{:.1} MiB", agent.rss_mib());
+    let memory = format!("{steady}/{loaded}/{}", agent.memory());
     // On a digest mismatch, the agent discards its view and requests a full one.
     let mut mismatched = next_change(&view, size, &mut round);
     apply_and_set_digest(&mut view, &mut mismatched);
@@ -101,7 +101,7 @@ async fn measure_size(fairlead: &str, size: u32) {
     let (attempts, lost) = clients.stop();
     bytes.sort_unstable();
     println!(
-        "{:22} {size:>8}  {:>9.0} ms {:>17} ms {slow:>22} {fast:>22} {:>17.0} ms {lost:>5} of {attempts:>5} {memory:>18} {:>5} B",
+        "{:22} {size:>8}  {:>9.0} ms {:>17} ms {slow:>22} {fast:>22} {:>17.0} ms {lost:>5} of {attempts:>5} {memory:>40} {:>5} B",
         "",
         cold_start.as_secs_f64() * 1e3,
         format_percentiles(latencies),
@@ -150,12 +150,15 @@ impl Agent {
         Duration::from_millis(ticks * 10)
     }
 
-    /// Returns the resident memory in MiB.
-    fn rss_mib(&self) -> f64 {
-        let text =
+    /// Returns the anonymous and the total resident memory in MiB, as `anonymous (total)`.
+    fn memory(&self) -> String {
+        let status =
             std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).expect("the agent should be running");
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("VmRSS in /proc/PID/status");
-        line.trim().trim_end_matches(" kB").parse::<f64>().expect("kB") / 1_024.0
+        let mib = |field: &str| {
+            let value = status.lines().find_map(|line| line.strip_prefix(field)).expect("a field of /proc/PID/status");
+            value.trim().trim_end_matches(" kB").parse::<f64>().expect("a number of kB") / 1_024.0
+        };
+        format!("{:.1} ({:.1})", mib("RssAnon:"), mib("VmRSS:"))
     }
 }
 
