@@ -272,10 +272,7 @@ async fn detects_podman_health_change_without_event() {
     readings.wait_for_state("c2", WorkloadState::Running(None)).await;
     set_health("unhealthy");
     readings
-        .wait_for_state(
-            "c2",
-            WorkloadState::Running(Some("the container's own check says that it is unhealthy".into())),
-        )
+        .wait_for_state("c2", WorkloadState::Running(Some("the container's health check reports unhealthy".into())))
         .await;
 }
 

@@ -192,7 +192,7 @@ async fn concurrent_updates_are_not_reported_as_drift() {
         ..NodeDelta::default()
     });
     let response = pending_query.await.unwrap();
-    assert!(response.diff.is_none() && response.error.contains("ask again"), "{response:?}");
+    assert!(response.diff.is_none() && response.error.contains("try again"), "{response:?}");
     fixture.wait_for_revision(22).await;
     fixture.kernel.observe_ms.store(0, Ordering::Relaxed);
     assert_eq!(fixture.query(diff_query()).await.diff.unwrap().count, 0);

@@ -123,22 +123,22 @@ fn check_drift_repair(net: &Net, plane: &Plane) {
         ("ipvsadm -D -t 10.96.1.1:80", "virtual server tcp 10.96.1.1:80 missing"),
         ("ipvsadm -d -t 10.96.1.1:80 -r 10.244.1.2:8080", "real server 10.244.1.2:8080 of tcp 10.96.1.1:80 missing"),
         ("ipvsadm -e -t 10.96.1.1:80 -r 10.244.1.2:8080 -m -w 9", "weight of real server 10.244.1.2:8080"),
-        ("ipvsadm -a -t 10.96.1.1:80 -r 10.244.9.9:1 -m", "real server 10.244.9.9:1 of tcp 10.96.1.1:80 not wanted"),
-        ("ipvsadm -E -t 10.96.1.1:80 -s lc", "virtual server tcp 10.96.1.1:80 different"),
+        ("ipvsadm -a -t 10.96.1.1:80 -r 10.244.9.9:1 -m", "unexpected real server 10.244.9.9:1 of tcp 10.96.1.1:80"),
+        ("ipvsadm -E -t 10.96.1.1:80 -s lc", "virtual server tcp 10.96.1.1:80 has different scheduler settings"),
         ("ipvsadm -C", "virtual server"),
         ("ipset del FAIRLEAD-SERVED 10.96.1.1,tcp:80", "10.96.1.1,tcp:80 missing or different in set FAIRLEAD-SERVED"),
         (
             "ipset add FAIRLEAD-6-DROPPED fd00:96::1:1,tcp:80",
-            "fd00:96::1:1,tcp:80 not wanted in set FAIRLEAD-6-DROPPED",
+            "unexpected element fd00:96::1:1,tcp:80 in set FAIRLEAD-6-DROPPED",
         ),
         ("ipset flush FAIRLEAD-LOCAL", "different in set FAIRLEAD-LOCAL"),
-        ("ipset create FAIRLEAD-OLD hash:ip", "set FAIRLEAD-OLD not wanted"),
+        ("ipset create FAIRLEAD-OLD hash:ip", "unexpected set FAIRLEAD-OLD"),
         ("iptables -F FAIRLEAD-INPUT", "chain FAIRLEAD-INPUT in filter missing or different"),
         ("iptables -t nat -D PREROUTING -j FAIRLEAD-MARK", "rule missing in PREROUTING in nat: -j FAIRLEAD-MARK"),
-        ("iptables -I INPUT -s 192.0.2.77 -j FAIRLEAD-REJECT", "rule not wanted in INPUT in filter"),
-        ("ip6tables -t mangle -N FAIRLEAD-OLD", "chain FAIRLEAD-OLD in mangle (IPv6) not wanted"),
+        ("iptables -I INPUT -s 192.0.2.77 -j FAIRLEAD-REJECT", "unexpected rule in INPUT in filter"),
+        ("ip6tables -t mangle -N FAIRLEAD-OLD", "unexpected chain FAIRLEAD-OLD in mangle (IPv6)"),
         ("ip route del local 10.96.1.1/32 dev fairlead-ipvs table local", "local route 10.96.1.1/32 missing"),
-        ("ip route add local 10.97.0.0/16 dev fairlead-ipvs table local", "local route 10.97.0.0/16 not wanted"),
+        ("ip route add local 10.97.0.0/16 dev fairlead-ipvs table local", "unexpected local route 10.97.0.0/16"),
         ("ip link set fairlead-ipvs down", "device fairlead-ipvs missing or down"),
         ("ip link del fairlead-ipvs", "device fairlead-ipvs missing or down"),
     ] {
@@ -201,7 +201,7 @@ fn leaves_foreign_state_untouched() {
         for _ in 0..2 {
             let ops = IpvsPlane::diff(&ipvs.observe().unwrap(), &desired, DiffStyle::Edit);
             let error = ipvs.execute(&ops).unwrap_err().to_string();
-            assert!(error.contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
+            assert!(error.contains("tcp 10.96.0.10:80 belongs to another program"), "{error}");
             assert!(run_on_node(&net, "ipvsadm -Sn").contains("-A -t 10.96.0.10:80 -s sed\n"));
             assert_eq!(
                 net.count_responses("pod1", "10.96.0.20:80", 2).len(),
@@ -218,7 +218,7 @@ fn leaves_foreign_state_untouched() {
         run_on_node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
         assert!(ipvs.execute(&IpvsPlane::diff(&outdated, &desired, DiffStyle::Edit)).is_err());
         let error = ipvs.execute(&IpvsPlane::diff(&ipvs.observe().unwrap(), &desired, DiffStyle::Edit)).unwrap_err();
-        assert!(error.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{error}");
+        assert!(error.to_string().contains("tcp 10.96.0.10:80 belongs to another program"), "{error}");
         ipvs.clean().unwrap();
         assert_eq!(
             run_on_node(&net, "ipvsadm -Sn").matches("-A -t").count(),

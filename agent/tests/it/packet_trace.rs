@@ -177,7 +177,7 @@ fn trace_reveals_broken_nftables_state() {
     for (set, verdict, expected_step) in [
         (Set::Frontends, "rejected 100", "10.96.0.10 . tcp . 80 is not in frontends"),
         (Set::Pools, "rejected 100", "pool 1 is not in pools"),
-        (Set::Endpoints(Protocol::Tcp), "rejected 100", "draws one of 4 slots of pool 1, nothing in 4"),
+        (Set::Endpoints(Protocol::Tcp), "rejected 100", "randomly selects one of 4 slots of pool 1, 4 empty"),
     ] {
         let mut broken = intact.clone();
         let table = broken.tables.get_mut(&Family::V4).unwrap();
@@ -231,7 +231,7 @@ fn trace_never_guesses_at_foreign_rules() {
         "a foreign rule in a built-in chain must be skipped"
     );
     assert!(
-        effects(&traced).starts_with("nat PREROUTING PREROUTING: not ours: not followed\n"),
+        effects(&traced).starts_with("nat PREROUTING PREROUTING: skipped: not a Fairlead rule\n"),
         "{}",
         effects(&traced)
     );

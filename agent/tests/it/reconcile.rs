@@ -228,7 +228,7 @@ async fn logs_unreadable_kernel_once_per_outage() {
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert!(fixture.kernel.read_count.load(Ordering::Relaxed) > 5);
         let text = std::fs::read_to_string(&log).unwrap();
-        assert_eq!(text.matches("can't be read back").count(), outages, "{text}");
+        assert_eq!(text.matches("failed to read the kernel rules").count(), outages, "{text}");
         fixture.kernel.unreadable.store(false, Ordering::Relaxed);
         tokio::time::sleep(Duration::from_secs(60)).await;
     }

@@ -312,7 +312,7 @@ async fn probes_and_reports_pods_through_their_lifecycle() {
     while !(reports.len() == 5
         && reports["tcp"].ready
         && reports["http"].message.contains("refused")
-        && reports["exec"].message.contains("exec is made for workloads of the node's own"))
+        && reports["exec"].message.contains("exec probes are only allowed for workloads in the node's own"))
     {
         if let Kind::PodStatus(report) = first_stream.next().await {
             reports.extend(report.pods.into_iter().map(|pod| (pod.name.clone(), pod)));

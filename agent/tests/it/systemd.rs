@@ -84,7 +84,7 @@ async fn follows_unit_states_and_reports_lost_bus() {
     assert_eq!((spec.termination_grace_period_seconds, workload.form.user.as_deref()), (Some(8), Some("www")));
     assert_eq!(workload.run, "01".repeat(16));
     assert_eq!(found.alive.as_ref().map(BTreeSet::len), Some(3), "every running unit must be listed as alive");
-    assert!(found.problems[0].1.contains("Prt is not known") && found.unknown.contains("wrong.service"));
+    assert!(found.problems[0].1.contains("Prt is not a known key") && found.unknown.contains("wrong.service"));
     assert_eq!(found.units["plain.service"].details, None, "details must be read only for referenced units");
 
     // A restart. Each state change arrives as a signal, long before the next full reading.
@@ -113,7 +113,7 @@ async fn follows_unit_states_and_reports_lost_bus() {
             Some((found.units.get("plain.service")?.details.clone()?.user, missing.clone()))
         })
         .await;
-    assert!(user == "www" && missing.contains("there is none"), "{user}: {missing}");
+    assert!(user == "www" && missing.contains("it does not exist"), "{user}: {missing}");
     let instance = unit_state(&[&web]);
     systemd.update_unit("web@2.service", |unit_state| *unit_state = instance).await;
     readings.wait_for_state("web@2.service", WorkloadState::Running(None)).await;
