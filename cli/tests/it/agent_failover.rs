@@ -47,5 +47,5 @@ fn agent_leaves_server_partitioned_from_peers() {
         let output = run(Command::new("ip").args(["netns", "exec", &net.name("node"), "nft", "-f", "-"]), &rules);
         assert!(output.status.success(), "{}", text(&output.stderr));
     });
-    assert!(agent.output().contains("this server reaches no quorum"), "{}", agent.output());
+    assert!(agent.output().contains("this server has lost its quorum"), "{}", agent.output());
 }

@@ -62,15 +62,15 @@ fn checks_servers_certificates_tokens_and_nodes() {
         assert_finding(&found, "DNS: [ok]", &format!("{name} answers from revision"));
         assert_finding(&found, "certificates: [ok]", &format!("of {name}: "));
     }
-    assert_finding(&found, "servers: [ok]", " leads in term ");
-    assert_finding(&found, "certificates: [ok]", "this client's: 36");
+    assert_finding(&found, "servers: [ok]", " is the leader in term ");
+    assert_finding(&found, "certificates: [ok]", "this client: expires in 36");
     // The node certificate is valid for 30 days, which shows as 29d after its first second.
     let is_node_expiry = |finding: &String| {
-        ["29d", "30d"].iter().any(|remaining| *finding == format!("certificates: [ok] node w1: {remaining} left"))
+        ["29d", "30d"].iter().any(|remaining| *finding == format!("certificates: [ok] node w1: expires in {remaining}"))
     };
     assert!(found.iter().any(is_node_expiry), "{found:#?}");
-    assert_finding(&found, "tokens: [ok]", "1 in force, none for ever");
-    assert_finding(&found, "node w1: [ok]", "it serves revision");
+    assert_finding(&found, "tokens: [ok]", "1 active join token(s); all expire or are single-use");
+    assert_finding(&found, "node w1: [ok]", "the node has programmed revision");
     let problems: Vec<_> =
         found.iter().filter(|finding| finding.contains("[warn]") || finding.contains("[wrong]")).collect();
     assert!(problems.is_empty(), "{problems:#?}");
@@ -81,7 +81,7 @@ fn checks_servers_certificates_tokens_and_nodes() {
     cluster.ok(&["auth", "bind", "user:bob", "--role", "viewer"], "");
     let output = run_as_user(&cluster, &viewer, &["check", "-o", "json"]);
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
-    assert_finding(&findings(&output), "tokens: [note]", "they aren't shown: ");
+    assert_finding(&findings(&output), "tokens: [note]", "failed to list join tokens: ");
 
     // A warning does not fail the check.
     cluster.ok(&["token", "create", "--ttl", "0"], "");
@@ -103,10 +103,12 @@ fn checks_servers_certificates_tokens_and_nodes() {
     let found = eventually("the dead server is reported", || {
         let output = cluster.run(&["check", "-o", "json"], "");
         let found = findings(&output);
-        let named = found.iter().any(|finding| finding.starts_with("servers: [wrong] n3 doesn't answer the others"));
+        let named = found
+            .iter()
+            .any(|finding| finding.starts_with("servers: [wrong] n3 is unreachable from the other servers"));
         (named && output.status.code() == Some(1)).then_some(found)
     });
-    assert_finding(&found, "clocks: [warn]", "n3 can't be asked from here: ");
+    assert_finding(&found, "clocks: [warn]", "failed to query n3 from this host: ");
     for index in 0..2 {
         cluster.servers[index].as_mut().unwrap().kill_9();
     }

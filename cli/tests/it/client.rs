@@ -91,7 +91,7 @@ async fn unknown_outcome_exits_with_code_3() {
         assert!(sent_ids.iter().all(|id| *id == sent_ids[0]), "{sent_ids:?}");
         assert!(output.stderr.starts_with("error: the outcome is unknown: "), "{}", output.stderr);
         assert!(
-            output.stderr.contains(&format!("(client {}, sequence 1) may be retried", sent_ids[0].0)),
+            output.stderr.contains(&format!("(client {}, sequence 1) is executed at most once", sent_ids[0].0)),
             "{}",
             output.stderr
         );
@@ -443,7 +443,10 @@ async fn wait_supports_conditions_deletion_and_programmed() {
         WaitProgrammedResponse { programmed: true, revision: 9, nodes: 2, laggards: vec![silent] };
     let output = fairlead(&[&mock], &["wait", "svc/web", "--for=programmed"], "").await;
     assert_eq!((output.code, output.stdout.as_str()), (0, "service/web condition met\n"));
-    assert_eq!(output.stderr, "Warning: node n8 is silent for 9s and may still run with the rules of revision 3\n");
+    assert_eq!(
+        output.stderr,
+        "Warning: node n8 has sent no heartbeat for 9s and may still be using the rules of revision 3\n"
+    );
     let output = apply(&[&mock], &["--wait=programmed", "--timeout=5s"]).await;
     assert_eq!(output.stdout, "service/web configured\nrevision 42 programmed on 2 nodes\n", "{output:?}");
 }
@@ -471,7 +474,7 @@ async fn simple_commands_print_expected_output() {
     let output = fairlead(&[&mock], &["dataplane", "list", "--node", "x"], "").await;
     assert_eq!(
         (output.code, output.stderr.as_str()),
-        (1, "Error from server (NotFound): node \"x\" is connected to no server\n")
+        (1, "Error from server (NotFound): node \"x\" is not connected to any server\n")
     );
     let output = fairlead(&[&mock], &["events"], "").await;
     assert_eq!((output.code, output.stderr.as_str()), (0, "No events found in default namespace.\n"));

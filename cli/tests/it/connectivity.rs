@@ -163,8 +163,16 @@ fn assert_healthy_cluster_passes(mode: Mode, tag: &str) -> Fixture {
             results.iter().find(|(summary, _)| *summary == format!("{node} default/web:http ClusterIP ok")).unwrap();
         assert!(pods.iter().any(|pod| vip.1.ends_with(&format!("answered by {pod}"))), "{vip:?}");
         assert_result(&results, &format!("{node} default/names:dns ClusterIP ok"), "answered by 10.244.");
-        assert_result(&results, &format!("{node} default/sticky:http Affinity ok"), "4 times 10.244.");
-        assert_result(&results, &format!("{node} default/empty:http ClusterIP ok"), "refused, as nobody serves it");
+        assert_result(
+            &results,
+            &format!("{node} default/sticky:http Affinity ok"),
+            "all 4 connections reached 10.244.",
+        );
+        assert_result(
+            &results,
+            &format!("{node} default/empty:http ClusterIP ok"),
+            "refused, as expected without endpoints",
+        );
         assert_result(
             &results,
             &format!("{node} default/web:http NodePort ok"),
@@ -186,7 +194,7 @@ fn assert_healthy_cluster_passes(mode: Mode, tag: &str) -> Fixture {
     assert_result(&results, "node2 default/web:http NodePort ok", "192.0.2.1:30080/tcp at node1: answered");
     assert_result(&results, "node1 default/local:http ClusterIP ok", "answered by 10.244.");
     // All endpoints are on the other node.
-    assert_result(&results, "node2 default/local:http ClusterIP ok", "lost, as its policy wants");
+    assert_result(&results, "node2 default/local:http ClusterIP ok", "dropped, as the traffic policy requires");
     for pod in ["10.244.1.2", "10.244.2.2"] {
         assert_result(&results, "node1 default/web:http Hairpin ok", &format!("{pod} to itself"));
     }
@@ -218,7 +226,7 @@ fn nftables_passes_and_reports_injected_faults() {
     assert_result(
         &results,
         "node1 default/closed:http ClusterIP failed",
-        "nothing listens at one of 10.244.1.2:9, 10.244.2.2:9",
+        "nothing is listening at one of 10.244.1.2:9, 10.244.2.2:9",
     );
     let report = fixture.cluster.dir.path().join("report.xml");
     let output =
@@ -227,7 +235,7 @@ fn nftables_passes_and_reports_injected_faults() {
     assert!(text(&output.stdout).contains("node1: default/closed:http ClusterIP"), "{}", combined_output(&output));
     let report = std::fs::read_to_string(report).unwrap();
     assert!(
-        report.contains("<testsuite name=\"node1\"") && report.contains("nothing listens at one of 10.244.1.2:9"),
+        report.contains("<testsuite name=\"node1\"") && report.contains("nothing is listening at one of 10.244.1.2:9"),
         "{report}"
     );
     fixture.cluster.ok(&["delete", "svc", "closed"], "");
@@ -241,8 +249,8 @@ fn nftables_passes_and_reports_injected_faults() {
     let results = fixture.results(&["web"]);
     // A packet dropped on the sending node never gets a conntrack entry. One dropped on another node has an entry at
     // the sender, so the two reports differ.
-    assert_result(&results, "node1 default/web:http ClusterIP failed", "lost, and not led to 10.244.");
-    assert_result(&results, "node2 default/web:http ClusterIP failed", "no answer from 10.244.");
+    assert_result(&results, "node1 default/web:http ClusterIP failed", "no response; expected to reach 10.244.");
+    assert_result(&results, "node2 default/web:http ClusterIP failed", "no response from 10.244.");
     assert_result(&results, "node1 default/web DNS ok", "A web.default.svc.cluster.local");
     sh(&format!("ip netns exec {node} nft delete table ip other"));
 
@@ -274,8 +282,8 @@ fn nftables_passes_and_reports_injected_faults() {
 
     for (args, fragment) in [
         (vec!["absent"], "services \"absent\" not found"),
-        (vec!["web", "--node", "node7"], "there is no node \"node7\""),
-        (vec!["-n", "kube-system"], "there are no services to try"),
+        (vec!["web", "--node", "node7"], "node \"node7\" not found"),
+        (vec!["-n", "kube-system"], "no Services found to test"),
     ] {
         let output = fixture.run_connectivity_test(&args);
         assert!(
@@ -331,7 +339,7 @@ fn fails_without_services_agents_or_kernel_rules() {
     agent.args(["--node-ip", "127.0.0.1", "--state-dir"]).arg(cluster.dir.path().join("agent"));
     let untestable = cluster.run(&["connectivity", "test"], "");
     assert!(
-        untestable.status.code() == Some(2) && combined_output(&untestable).contains("no services"),
+        untestable.status.code() == Some(2) && combined_output(&untestable).contains("no Services found"),
         "{}",
         combined_output(&untestable)
     );
@@ -349,7 +357,7 @@ fn fails_without_services_agents_or_kernel_rules() {
         (output.status.code() == Some(1)).then_some(output)
     });
     assert!(
-        text(&output.stdout).contains("node1: mode dry-run: no kernel has the rules"),
+        text(&output.stdout).contains("node1: cannot test connectivity in dry-run mode"),
         "{}",
         combined_output(&output)
     );

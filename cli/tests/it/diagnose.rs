@@ -53,7 +53,7 @@ fn trace_to(destination: &str) -> Traced {
         hook: "nat prerouting".into(),
         chain: "services".into(),
         rule: "meta priority set …".into(),
-        effect: "in frontends has pool 1".into(),
+        effect: "in frontends maps to pool 1".into(),
         share: 1.0,
     };
     Traced { steps: vec![step], ends: vec![end], more: 0 }
@@ -94,9 +94,9 @@ async fn trace_prints_addresses_ports_and_revisions() {
     let output = fairlead(&[&mock], &["trace", "default/p", "default/web:http"], "").await;
     assert_eq!(output.code, 0, "{}", output.stderr);
     for part in [
-        "tcp 10.244.1.2 -> 10.96.0.10:80 on node n1 (nftables, serves revision 41)",
-        "Service default/web is of revision 12, its endpoints are of revision 40.",
-        "which does what revision 41 intends",
+        "tcp 10.244.1.2 -> 10.96.0.10:80 on node n1 (nftables, applied revision 41)",
+        "Service default/web is at revision 12; its endpoints are at revision 40.",
+        "which matches the desired state at revision 41",
         "reaches 10.244.1.2:8080, with the node's address as its source",
     ] {
         assert!(output.stdout.contains(part), "{part}: {}", output.stdout);
@@ -119,7 +119,7 @@ async fn trace_prints_addresses_ports_and_revisions() {
     let output = fairlead(&[&mock], &["trace", "192.0.2.9", "10.96.0.10:80", "--node", "n1"], "").await;
     assert_eq!(output.code, 0);
     assert!(
-        output.stdout.contains("From what the kernel holds:")
+        output.stdout.contains("Actual path through the kernel rules:")
             && output.stdout.contains("Next: fairlead dataplane diff --node n1")
     );
 }
@@ -133,20 +133,20 @@ async fn trace_and_diff_errors_are_one_line() {
     let failing =
         start_mock(Some(dataplane_response(|answer| answer.error = "netlink: Operation not permitted".into()))).await;
     for (mock, args, fragment) in [
-        (&disconnected, &["trace", "n1", "10.96.0.10:80"][..], "is connected to no server"),
-        (&unresponsive, &["trace", "n1", "10.96.0.10:80"], "node n1 did not answer in time"),
-        (&outdated, &["trace", "n1", "10.96.0.10:80"], "the agent of node n1 is older and can't trace"),
+        (&disconnected, &["trace", "n1", "10.96.0.10:80"][..], "is not connected to any server"),
+        (&unresponsive, &["trace", "n1", "10.96.0.10:80"], "node n1 did not respond in time"),
+        (&outdated, &["trace", "n1", "10.96.0.10:80"], "the agent on node n1 is too old to trace"),
         (&failing, &["trace", "n1", "10.96.0.10:80"], "node n1: netlink: Operation not permitted"),
-        (&disconnected, &["trace", "192.0.2.9", "10.96.0.10:80"], "say which node it passes: --node NAME"),
-        (&disconnected, &["trace", "n1", "10.96.0.10"], "is not DST:PORT"),
+        (&disconnected, &["trace", "192.0.2.9", "10.96.0.10:80"], "which node to trace on; pass --node NAME"),
+        (&disconnected, &["trace", "n1", "10.96.0.10"], "expected DST:PORT"),
         (&disconnected, &["trace", "n1", "10.96.0.10:x"], "\"x\" is not a port"),
         (&disconnected, &["trace", "n1", "default/web:x"], "service default/web has no port named \"x\""),
-        (&disconnected, &["trace", "n1", "[fd00::1]:80"], "have no address of one family"),
+        (&disconnected, &["trace", "n1", "[fd00::1]:80"], "have no IP family in common"),
         (&disconnected, &["trace", "nobody", "10.96.0.10:80"], "not found"),
         (&disconnected, &["trace", "default/nobody", "10.96.0.10:80"], "not found"),
-        (&disconnected, &["dataplane", "diff", "--node", "x"], "is connected to no server"),
-        (&unresponsive, &["dataplane", "diff"], "node n1 did not answer in time"),
-        (&outdated, &["dataplane", "diff"], "the agent of node n1 is older and can't compare"),
+        (&disconnected, &["dataplane", "diff", "--node", "x"], "is not connected to any server"),
+        (&unresponsive, &["dataplane", "diff"], "node n1 did not respond in time"),
+        (&outdated, &["dataplane", "diff"], "the agent on node n1 is too old to compare"),
     ] {
         let output = fairlead(&[mock], args, "").await;
         assert!(
@@ -162,7 +162,10 @@ async fn trace_and_diff_errors_are_one_line() {
 async fn dataplane_diff_exits_1_on_differences() {
     let mock = start_mock(Some(diff_response(0))).await;
     let output = fairlead(&[&mock], &["dataplane", "diff", "--node", "n1"], "").await;
-    assert_eq!((output.code, output.stdout.as_str()), (0, "node n1 (nftables) holds what revision 41 asks for\n"));
+    assert_eq!(
+        (output.code, output.stdout.as_str()),
+        (0, "node n1 (nftables) matches the desired state at revision 41\n")
+    );
     mock.state.lock().unwrap().dataplane = Some(diff_response(2));
     let output = fairlead(&[&mock], &["dataplane", "diff", "--node", "n1"], "").await;
     assert_eq!((output.code, output.stderr.as_str()), (1, ""), "{}", output.stdout);
@@ -184,7 +187,7 @@ async fn check_reports_failures_with_hints() {
     let output = fairlead(&[&mock], &["check"], "").await;
     assert_eq!(output.code, 1);
     assert!(
-        output.stdout.contains("[wrong] somebody else changed the kernel's rules: 9 differences"),
+        output.stdout.contains("[wrong] another program changed the kernel rules: 9 difference(s)"),
         "{}",
         output.stdout
     );
@@ -205,7 +208,7 @@ async fn check_reports_failures_with_hints() {
     let finding = &report["sections"][0]["findings"][1];
     assert_eq!(
         (finding["level"].as_str(), finding["text"].as_str()),
-        (Some("wrong"), Some("nobody leads")),
+        (Some("wrong"), Some("the cluster has no leader")),
         "{report:#}"
     );
     assert_eq!(finding["see"], "CHECKS.md#leader");
@@ -216,7 +219,7 @@ async fn check_exits_2_when_it_cannot_run() {
     let mock = start_mock(None).await;
     let output = fairlead(&[&mock], &["check"], "").await;
     assert!(
-        output.code == 2 && output.stdout.is_empty() && output.stderr.contains("connected to no server"),
+        output.code == 2 && output.stdout.is_empty() && output.stderr.contains("not connected to any server"),
         "{} {}",
         output.stdout,
         output.stderr
@@ -237,7 +240,7 @@ async fn check_pre_runs_without_a_cluster() {
     assert_eq!(names, ["kernel", "privileges", "ports", "disk", "limits", "clock", "Service range"]);
     assert_eq!(output.status.code(), Some(if report["ok"] == true { 0 } else { 1 }), "{report:#}");
     let disk = report["sections"][3]["findings"].as_array().unwrap();
-    assert!(disk.iter().any(|item| item["text"].as_str().unwrap().contains("ms (p99 of 50)")), "{disk:#?}");
+    assert!(disk.iter().any(|item| item["text"].as_str().unwrap().contains("ms (p99 of 50 writes)")), "{disk:#?}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
@@ -249,14 +252,14 @@ async fn why_suggests_exactly_one_next_command() {
     let output = fairlead(&[&mock], &["why", "web"], "").await;
     assert_eq!(output.code, 0, "{} {}", output.stdout, output.stderr);
     assert_eq!(next_steps(&output.stdout), ["Next: fairlead trace n1 default/web:80/tcp --node n1"]);
-    assert!(output.stdout.contains("web.default.svc.cluster.test is 10.96.0.10"), "{}", output.stdout);
+    assert!(output.stdout.contains("web.default.svc.cluster.test resolves to 10.96.0.10"), "{}", output.stdout);
 
     let output = fairlead(&[&mock], &["why", "wbe"], "").await;
     assert_eq!(
         (output.code, next_steps(&output.stdout)),
         (1, vec!["Next: fairlead get services -n default".to_owned()])
     );
-    assert!(output.stdout.contains("there is default/web"), "{}", output.stdout);
+    assert!(output.stdout.contains("similar Services: default/web"), "{}", output.stdout);
     let output = fairlead(&[&mock], &["why", "web", "-n", "team"], "").await;
     assert_eq!(next_steps(&output.stdout), ["Next: fairlead why web -n default"]);
 

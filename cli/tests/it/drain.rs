@@ -213,7 +213,7 @@ fn rolling_replacement_under_load_fails_no_request() {
         running.push(app);
         let oldest = running.remove(0);
         let drained = cluster.ok(&["drain", "pod", &oldest.name, "--grace", "60s"], "");
-        assert!(drained.contains("no node sends new connections there"), "{drained}");
+        assert!(drained.contains("no node sends new connections to the drained pods"), "{drained}");
         // Stop the pod as soon as the drain returns, without a delay.
         oldest.shut_down();
     }
@@ -307,13 +307,13 @@ fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     let drained = cluster.run(&["drain", "pod", "web-3", "--grace", "60s"], "");
     let text = combined_output(&drained);
     assert_eq!(drained.status.code(), Some(1), "{text}");
-    assert!(text.contains("node2") && text.contains("may still run with the rules of revision"), "{text}");
+    assert!(text.contains("node2") && text.contains("may still be using the rules of revision"), "{text}");
     assert!(!text.contains("drained: "), "{text}");
     cluster.ok(&["delete", "node", "node2"], "");
     let drained = cluster.ok(&["drain", "pod", "web-3", "--grace", "60s"], "");
     assert!(drained.contains("drained: "), "{drained}");
     for (arguments, fragment) in [
-        (["drain", "svc", "web"], "services can't be drained"),
+        (["drain", "svc", "web"], "cannot drain services"),
         (["drain", "pod", "none"], "pods \"none\" not found"),
         (["drain", "node", "none"], "nodes \"none\" not found"),
     ] {

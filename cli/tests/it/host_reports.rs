@@ -125,7 +125,7 @@ fn report_reaches_node_status_diagnostics_and_allocator() {
     let stream = AgentStream::open(&cluster, 0, "192.0.2.1");
     cluster.ok(&["apply", "-f", "-"], &format!("{}---\n{}", service_with_pod("web"), service_with_pod("db")));
     let unreported = wait_for_output(&cluster, &["check"], 0, "No check failed, but 1 could not be completed.");
-    assert!(!unreported.contains("Conflict") && unreported.contains("plaintext (--insecure)"), "{unreported}");
+    assert!(!unreported.contains("Conflict") && unreported.contains("without TLS (--insecure)"), "{unreported}");
 
     let lan = HostNetwork { cidr: "10.100.0.0/24".into(), description: "the network of eth0".into(), resolver: false };
     let report =

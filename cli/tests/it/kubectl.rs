@@ -379,13 +379,13 @@ fn kubectl_is_subject_to_certificates_and_roles() {
         (true, "No resources found in team namespace.\n".to_owned())
     );
     let (succeeded, message) = run_kubectl(&bob_kubeconfig, "create service clusterip web --tcp=80:80 -n team");
-    assert!(!succeeded && message.contains("user:bob has no role editor"), "{message}");
+    assert!(!succeeded && message.contains("user:bob does not have the editor role"), "{message}");
     let (succeeded, message) = run_kubectl(&bob_kubeconfig, "get services -n default");
     let expected = "Error from server (Forbidden): services is forbidden: User \"bob\" cannot list resource \"services\" in API group \"\" in the namespace \"default\"";
     assert!(!succeeded && message.starts_with(expected), "{message}");
     // The administrator may impersonate bob, and then has only bob's permissions. Bob may not impersonate anyone.
     let (succeeded, message) = run_kubectl(&admin, "create service clusterip web --tcp=80:80 -n team --as bob");
-    assert!(!succeeded && message.contains("user:bob has no role editor"), "{message}");
+    assert!(!succeeded && message.contains("user:bob does not have the editor role"), "{message}");
     assert_eq!(run_kubectl(&admin, "auth can-i list services -n team --as bob").1.trim(), "yes");
     let (succeeded, message) = run_kubectl(&bob_kubeconfig, "get services -n team --as admin");
     assert!(!succeeded && message.contains("cannot impersonate resource \"users\""), "{message}");
@@ -436,7 +436,7 @@ fn kubectl_authenticates_with_bearer_token() {
         let (succeeded, message) = run_kubectl("auth can-i create services");
         assert!(!succeeded && message.trim().starts_with("no"), "{client}: {message}");
         let (succeeded, message) = run_kubectl("create service clusterip web --tcp=80:80");
-        assert!(!succeeded && message.contains("user:bob has no role editor"), "{client}: {message}");
+        assert!(!succeeded && message.contains("user:bob does not have the editor role"), "{client}: {message}");
         if client == "1.34" {
             let (logged_in, message) = run_kubectl("auth whoami");
             assert!(logged_in && message.contains("bob") && message.contains("ops"), "{message}");

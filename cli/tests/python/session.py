@@ -227,9 +227,9 @@ def happened(api, core):
     core.delete_namespaced_event("a.17", TEAM)
     works("events")
     same(reasons["Created"].source.component, "fairlead-server")
-    differs("events", "what was created has an event that says so.")
+    differs("events", "The servers report a `Created` Event for each new object.")
     refused(404, client.EventsV1Api(api).list_namespaced_event, TEAM)
-    differs("events", "only `v1` Events are served, not those of `events.k8s.io` (which kube-rs' `Recorder` writes).")
+    differs("events", "Only `v1` Events are served. The `events.k8s.io` API, which the kube-rs `Recorder` uses, is not.")
 
 
 def leased(api):
@@ -248,7 +248,7 @@ def leased(api):
     lock.api_instance = leases
     record = LeaderElectionRecord("tester", "15", "2027-01-15 08:00:00", "2027-01-15 08:00:00")
     assert not lock.create("leader", TEAM, record), "an elected leader"
-    differs("leases", "leases are those of nodes, made for who asks: nobody else can hold one, or watch them.")
+    differs("leases", "Only node Leases exist, and they are generated on request. Clients cannot hold or watch Leases.")
 
 
 def reviewed(admin, bob):

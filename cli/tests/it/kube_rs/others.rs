@@ -78,7 +78,7 @@ pub async fn check_events(client: &Client, results: &mut ConformanceResults) {
         listed.iter().find(|event| event.reason.as_deref() == Some("Created")).expect("the server's event is listed");
     let source = server_event.source.as_ref().and_then(|source| source.component.as_deref());
     assert_eq!(source, Some("fairlead-server"));
-    results.record_difference("events", "what was created has an event that says so.");
+    results.record_difference("events", "The servers report a `Created` Event for each new object.");
     let recorder = Recorder::new(client.clone(), Reporter::from("tester"));
     let note = kube::runtime::events::Event {
         type_: EventType::Normal,
@@ -91,7 +91,7 @@ pub async fn check_events(client: &Client, results: &mut ConformanceResults) {
     assert_eq!(status.code, 404);
     results.record_difference(
         "events",
-        "only `v1` Events are served, not those of `events.k8s.io` (which kube-rs' `Recorder` writes).",
+        "Only `v1` Events are served. The `events.k8s.io` API, which the kube-rs `Recorder` uses, is not.",
     );
 }
 
@@ -113,7 +113,7 @@ pub async fn check_leases(client: &Client, results: &mut ConformanceResults) {
     assert_eq!(expect_api_error(leases.create(&PostParams::default(), &client_lease).await).code, 405);
     results.record_difference(
         "leases",
-        "leases are those of nodes, made for who asks: nobody else can hold one, or watch them.",
+        "Only node Leases exist, and they are generated on request. Clients cannot hold or watch Leases.",
     );
 }
 
