@@ -28,11 +28,11 @@ fn exceeded_quota_allows_only_deletes_until_space_is_freed() {
         (!output.status.success()).then(|| text(&output.stderr))
     });
     let rejection = rejection.expect("40 objects of 200 KB exceed a quota of 1 MiB");
-    assert!(rejection.contains("no room for more") && rejection.contains("--quota-mib"), "{rejection}");
+    assert!(rejection.contains("storage limit reached") && rejection.contains("--quota-mib"), "{rejection}");
     // Members check their size at different times. Until all have seen the last write, their alarms report different
     // sizes.
     let active = eventually("exactly one alarm", || Some(alarms(&cluster)).filter(|active| active.len() == 1));
-    assert!(active[0].contains("only deleting is possible"), "{active:?}");
+    assert!(active[0].contains("writes are blocked, except for deletions"), "{active:?}");
     // Existing objects can still be read and deleted.
     cluster.ok(&["get", "service", "large-0"], "");
     // Delete them all: on a busy machine, writes may overshoot the quota before it is enforced.
@@ -55,7 +55,10 @@ fn low_disk_space_rejects_writes_and_raises_alarm() {
         let output = cluster.run(&["apply", "-f", "-"], &service("web"));
         (!output.status.success()).then(|| text(&output.stderr))
     });
-    assert!(rejection.contains("n1 have less than") && rejection.contains("--min-free-mib"), "{rejection}");
+    assert!(
+        rejection.contains("free disk space on n1 is below") && rejection.contains("--min-free-mib"),
+        "{rejection}"
+    );
     let active = alarms(&cluster);
     assert!(active.iter().any(|alarm| alarm.starts_with("n1 has ")), "{active:?}");
     assert!(text(&cluster.run(&["status"], "").stdout).contains("ALARM: n1 has "));
@@ -92,14 +95,14 @@ fn scheduled_backups_are_created_and_pruned() {
     std::fs::write(&backup_dir, "in the way").unwrap();
     eventually("an alarm", || {
         let alarms = alarms(&cluster);
-        alarms.iter().any(|alarm| alarm.contains("n1: no backup can be made in")).then_some(())
+        alarms.iter().any(|alarm| alarm.contains("n1: failed to write a backup to")).then_some(())
     });
     std::fs::remove_file(&backup_dir).unwrap();
     eventually("the alarm clears", || alarms(&cluster).is_empty().then_some(()));
     // `--backup-keep` is rejected without `--backup-dir`.
     cluster.flags = vec!["--backup-keep".into(), "3".into()];
     let rejection = cluster.server_command(0).output().unwrap();
-    assert!(text(&rejection.stderr).contains("without --backup-dir"), "{}", text(&rejection.stderr));
+    assert!(text(&rejection.stderr).contains("require --backup-dir"), "{}", text(&rejection.stderr));
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     cluster.ok(&["apply", "-f", "-"], &service("before"));
     let instructions = cluster.ok(&["member", "add", "n4"], "");
     assert!(instructions.contains("--name n4 --join 127.0.0.1:"), "{instructions}");
-    for (name, fragment) in [("n1", "called \"n1\" already"), ("new one!", "is no name")] {
+    for (name, fragment) in [("n1", "member \"n1\" already exists"), ("new one!", "invalid member name")] {
         let rejected = cluster.run(&["member", "add", name], "");
         assert!(
             !rejected.status.success() && combined_output(&rejected).contains(fragment),
@@ -80,7 +80,7 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     eventually("n4 is promoted", || cluster.run(&["member", "promote", "n4"], "").status.success().then_some(()));
     assert_eq!(member_role(&cluster, "n4").unwrap(), "voter");
     let repeated = cluster.run(&["member", "promote", "n4"], "");
-    assert!(combined_output(&repeated).contains("votes already"), "{}", combined_output(&repeated));
+    assert!(combined_output(&repeated).contains("is already a voter"), "{}", combined_output(&repeated));
     // After a crash, it rejoins from its stored state.
     process.kill_9();
     let mut process = n4.start();
@@ -104,10 +104,14 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     let mut duplicate = joining_server(&cluster, 1, "n4", "thief");
     duplicate.command.env("FAIRLEAD_TOKEN", server_join_token(&cluster));
     let rejected = run(&mut duplicate.command, "");
-    assert!(combined_output(&rejected).contains("a member is called \"n4\" already"), "{}", combined_output(&rejected));
+    assert!(
+        combined_output(&rejected).contains("a member named \"n4\" already exists"),
+        "{}",
+        combined_output(&rejected)
+    );
     // The leader transfers leadership before it is removed. It then logs its removal and exits, and it cannot rejoin.
     let removed = cluster.ok(&["member", "remove", "n4"], "");
-    assert!(removed.contains("n4 is no member any more"), "{removed}");
+    assert!(removed.contains("n4 was removed from the cluster"), "{removed}");
     let exit_status = process.wait(Duration::from_secs(30)).expect("the removed server exits");
     assert!(
         !exit_status.success() && process.output().contains("was removed from the cluster"),
@@ -141,7 +145,11 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     }
     std::fs::remove_file(replacement.dir.join("joined.json")).unwrap();
     let rejected = run(&mut replacement.command, "");
-    assert!(combined_output(&rejected).contains("this is not its data"), "{}", combined_output(&rejected));
+    assert!(
+        combined_output(&rejected).contains("this server does not have its data"),
+        "{}",
+        combined_output(&rejected)
+    );
     // A removal that would lose the quorum is rejected.
     let follower = (0..3).find(|index| *index != cluster.leader()).unwrap();
     cluster.servers[follower].as_mut().unwrap().kill_9();
@@ -174,7 +182,11 @@ fn drained_member_does_not_lead_until_undrained_across_restarts() {
     let new_leader = cluster.leader();
     assert_ne!(new_leader, leader);
     let rejected = cluster.run(&["operator", "transfer-leader", &name], "");
-    assert!(self::combined_output(&rejected).contains("was told not to lead"), "{}", self::combined_output(&rejected));
+    assert!(
+        self::combined_output(&rejected).contains(&format!("{name} is drained; run")),
+        "{}",
+        self::combined_output(&rejected)
+    );
     assert_ne!(cluster.leader(), leader);
     assert!(cluster.ok(&["member", "list"], "").contains("drained"));
     // The drain survives the member's restart and an election.
@@ -253,7 +265,7 @@ fn recover_makes_survivor_a_cluster_and_excludes_lost_members() {
     let fake_peer = std::net::TcpListener::bind(("127.0.0.1", cluster.peer_port(1))).unwrap();
     let rejected = recover(&["--yes"]);
     assert!(
-        !rejected.status.success() && combined_output(&rejected).contains("n2 answers at"),
+        !rejected.status.success() && combined_output(&rejected).contains("n2 is still reachable at"),
         "{}",
         combined_output(&rejected)
     );
@@ -286,7 +298,7 @@ fn recover_makes_survivor_a_cluster_and_excludes_lost_members() {
     assert!(list.contains("n1") && list.contains("lost in a recovery"), "{list}");
     let rejected = combined_output(&run_on_survivor(&["member", "promote", "n2"]));
     // A member that had not yet published its name is not known by that name.
-    let expected = ["`fairlead member remove n2` frees its name", "no member called"];
+    let expected = ["`fairlead member remove n2` to free its name", "no member called"];
     assert!(expected.iter().any(|fragment| rejected.contains(fragment)), "{rejected}");
     for name in ["n2", "n3"] {
         let removed = run_on_survivor(&["member", "remove", name]);

@@ -262,7 +262,7 @@ impl cluster_server::Cluster for Mock {
         let mut state = self.state.lock().unwrap();
         state.dataplane_requests.push(request.into_inner());
         let response = state.dataplane.clone().map(Response::new);
-        response.ok_or_else(|| Status::not_found("node \"x\" is connected to no server"))
+        response.ok_or_else(|| Status::not_found("node \"x\" is not connected to any server"))
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {

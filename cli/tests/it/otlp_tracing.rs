@@ -159,7 +159,7 @@ fn bad_collector_does_not_fail_client_commands() {
         let output = run_traced(url);
         assert!(output.status.success(), "{url}: {}", text(&output.stderr));
         assert_eq!(text(&output.stdout), "namespace/default\n");
-        let warned = text(&output.stderr).contains("not traced");
+        let warned = text(&output.stderr).contains("tracing is disabled");
         assert_eq!(warned, url != "http://127.0.0.1:1", "{url}: {}", text(&output.stderr));
     }
     let mut server = cluster.server_command(0);
@@ -177,11 +177,11 @@ fn unreachable_collector_is_logged_once() {
     for round in 0..5 {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("web{round}")));
         eventually("the export failure is logged", || {
-            cluster.servers[0].as_ref()?.output().contains("takes no traces").then_some(())
+            cluster.servers[0].as_ref()?.output().contains("failed to export traces").then_some(())
         });
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     let log = cluster.servers[0].as_ref().unwrap().output();
-    assert_eq!(log.matches("takes no traces").count(), 1, "{log}");
+    assert_eq!(log.matches("failed to export traces").count(), 1, "{log}");
     assert!(!log.contains("ExportError"), "{log}");
 }

@@ -55,7 +55,7 @@ fn expired_certificate_fails_fast_with_known_outcome() {
     let rejected = run(Command::new(FAIRLEAD).arg("--config").arg(&config).args(["apply", "-f", "-"]), &service("web"));
     assert_eq!(rejected.status.code(), Some(1), "{}", combined_output(&rejected));
     assert!(
-        combined_output(&rejected).contains("does not take this certificate, which expired at"),
+        combined_output(&rejected).contains("the client certificate was rejected because it expired at"),
         "{}",
         combined_output(&rejected)
     );
@@ -71,7 +71,7 @@ fn initial_members_with_shared_cas_form_secure_cluster() {
     assert_eq!(plaintext.status.code(), Some(1), "{}", combined_output(&plaintext));
     let unconfigured = run(Command::new(FAIRLEAD).args(["--server", &cluster.grpc(0), "get", "svc"]), "");
     assert!(
-        combined_output(&unconfigured).contains("nothing says whom to trust"),
+        combined_output(&unconfigured).contains("no client configuration with a CA certificate found"),
         "{}",
         combined_output(&unconfigured)
     );
@@ -88,7 +88,7 @@ fn initial_members_with_shared_cas_form_secure_cluster() {
         let url = format!("https://{}/metrics", cluster.metrics(0));
         run(Command::new("curl").args(["-sk", "-m", "20", &url]).args(flags), "")
     };
-    assert!(text(&scrape(&[]).stdout).contains("a certificate of the cluster is needed"));
+    assert!(text(&scrape(&[]).stdout).contains("a client certificate issued by this cluster is required"));
     let certificate = cluster.data_dir(0).join("pki/server.pem").display().to_string();
     assert!(text(&scrape(&["--cert", &certificate, "--key", &certificate]).stdout).contains("# TYPE fairlead_"));
     // The CA files are deleted once the CAs are in the replicated state, and only the owner can read a member's data.
@@ -142,7 +142,7 @@ fn multi_member_bootstrap_without_cas_explains_the_fix() {
     assert!(init(&dir.path().join("x")).status.success());
     let repeated = init(&dir.path().join("x"));
     assert!(
-        !repeated.status.success() && combined_output(&repeated).contains("authorities are made once"),
+        !repeated.status.success() && combined_output(&repeated).contains("refusing to overwrite existing CAs"),
         "{}",
         combined_output(&repeated)
     );
@@ -158,7 +158,7 @@ fn join_tokens_enforce_use_count_role_cluster_and_expiry() {
         eventually(fragment, || process.output().contains(fragment).then_some(()));
     };
     wait_for_log(&start_agent(&cluster, "a2", Some(&single_use_token)), "not valid for this");
-    wait_for_log(&start_agent(&cluster, "a3", None), "give it a token");
+    wait_for_log(&start_agent(&cluster, "a3", None), "pass a join token");
     // Another host cannot take a live node's name, and a node cannot join with a server token.
     let reusable_token = create_join_token(&cluster, &["--ttl", "0"]);
     let other_cluster = Cluster::start_secure(1, &[]);
@@ -254,22 +254,24 @@ fn renews_certificates_and_rotates_cas_without_restart() {
             (expiry("server of n") > server && expiry("peer of n") > peer).then_some(())
         });
     }
-    eventually("the node renews its certificate", || node.output().contains("certificate is new").then_some(()));
+    eventually("the node renews its certificate", || {
+        node.output().contains("renewed the node certificate").then_some(())
+    });
     assert!(is_live(&cluster, "a1"));
     // After a rotation, clients and join tokens that trust only the old CAs keep working.
     for ca in ["client", "peer"] {
         let stdout = cluster.ok(&["cert", "rotate", ca], "");
-        assert!(stdout.contains("generation 2 signs now"), "{stdout}");
+        assert!(stdout.contains("generation 2 now signs new certificates"), "{stdout}");
     }
     let premature = cluster.run(&["cert", "retire", "client", "2"], "");
-    assert!(combined_output(&premature).contains("make a newer one first"), "{}", combined_output(&premature));
+    assert!(combined_output(&premature).contains("create a newer one first"), "{}", combined_output(&premature));
     let _late = start_agent(&cluster, "a2", Some(&join_token));
     eventually("a node joins with a token from before the rotation", || is_live(&cluster, "a2").then_some(()));
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     // Retiring the CA that signed the caller's own certificate is rejected. Every server maintains an up-to-date
     // administrator configuration.
     let rejected = cluster.run(&["cert", "retire", "client", "1"], "");
-    assert!(combined_output(&rejected).contains("lock yourself out"), "{}", combined_output(&rejected));
+    assert!(combined_output(&rejected).contains("would lock you out"), "{}", combined_output(&rejected));
     let admin_config = cluster.data_dir(0).join("admin.yaml");
     for ca in ["client", "peer"] {
         eventually("the old CA can be retired after its certificates are replaced", || {
@@ -303,7 +305,7 @@ fn deleting_namespace_removes_roles_history_and_watches() {
     };
     let premature = cluster.run(&["-n", "team", "auth", "bind", "user:old", "--role", "admin"], "");
     assert!(
-        combined_output(&premature).contains("there is no namespace \"team\" yet"),
+        combined_output(&premature).contains("namespace \"team\" does not exist yet"),
         "{}",
         combined_output(&premature)
     );
@@ -324,16 +326,20 @@ fn deleting_namespace_removes_roles_history_and_watches() {
         "{}",
         watch.output()
     );
-    assert!(watch.output().contains("has no role viewer"), "{}", watch.output());
+    assert!(watch.output().contains("does not have the viewer role"), "{}", watch.output());
     for args in [&["get", "svc"][..], &["get", "svc", "secret", "--revision", &revision], &["history", "svc", "secret"]]
     {
         let rejected = run_as(&old, args);
-        assert!(combined_output(&rejected).contains("has no role"), "{args:?} {}", combined_output(&rejected));
+        assert!(
+            combined_output(&rejected).contains("does not have the viewer role"),
+            "{args:?} {}",
+            combined_output(&rejected)
+        );
     }
     // Users of the recreated namespace cannot see the history of its predecessor.
     cluster.ok(&["-n", "team", "auth", "bind", "user:new", "--role", "viewer"], "");
     let at_revision = run_as(&new, &["get", "svc", "secret", "--revision", &revision]);
-    assert!(combined_output(&at_revision).contains("is forgotten"), "{}", combined_output(&at_revision));
+    assert!(combined_output(&at_revision).contains("is no longer in the history"), "{}", combined_output(&at_revision));
     let history = run_as(&new, &["history", "svc", "secret"]);
     assert!(
         !history.status.success() && combined_output(&history).contains("not found"),
@@ -352,7 +358,7 @@ fn limits_ca_generations_and_keeps_oldest_usable() {
     let join_token = create_join_token(&cluster, &[]);
     for generation in 2..=6 {
         let created = cluster.ok(&["cert", "rotate", "client"], "");
-        assert!(created.contains(&format!("generation {generation} signs now")), "{created}");
+        assert!(created.contains(&format!("generation {generation} now signs new certificates")), "{created}");
     }
     // A middle generation cannot be retired: clients that trust an older CA would still accept it, and would lose their
     // chain to the newest one.

@@ -114,7 +114,7 @@ fn rejects_join_flag_for_member_with_existing_data() {
         "--data-dir",
     ]);
     let rejected = run(stray.arg(cluster.data_dir(0)), "");
-    assert!(text(&rejected.stderr).contains("start it without --join"), "{}", text(&rejected.stderr));
+    assert!(text(&rejected.stderr).contains("start without --join"), "{}", text(&rejected.stderr));
     cluster.start_server(0);
     cluster.wait_ready();
     cluster.ok(&["get", "svc", "web"], "");
@@ -248,11 +248,11 @@ fn history_diff_and_rollback_use_past_revisions() {
     assert_eq!(cluster.ok(&["history", "svc/web", "--limit", "1", "--no-headers"], "").lines().count(), 1);
     for (args, fragment) in [
         (&["history", "svc", "nope"] as &[&str], "\"nope\" not found"),
-        (&["history", "svc"], "exactly one object is needed"),
-        (&["get", "svc", "--revision", "3"], "--revision needs objects by name"),
+        (&["history", "svc"], "specify exactly one object"),
+        (&["get", "svc", "--revision", "3"], "--revision requires an object name"),
         (&["get", "endpointslice", "web", "--revision", "3"], "endpointslices.discovery.k8s.io \"web\" not found"),
         (&["rollback", "svc", "web", "--to-revision", "99999999"], "Too large resource version"),
-        (&["diff", "svc", "web", "--revision", "x"], "no range of revisions"),
+        (&["diff", "svc", "web", "--revision", "x"], "invalid revision range"),
         (&["rollback", "svc", "web", "--to-revision", "1"], "not found"),
         (&["get", "svc", "web", "--revision", "99999999"], "(BadRequest): Too large resource version"),
     ] {

@@ -146,7 +146,7 @@ fn cli_lists_custom_and_derived_slices_and_explains_errors() {
     for (args, fragment) in [
         (
             &["delete", "endpoints", "db"] as &[&str],
-            "endpointslices give them: delete or change those instead (db-east, db-west)",
+            "they are generated from EndpointSlices; delete or change those instead (db-east, db-west)",
         ),
         (&["delete", "endpointslice", &all_names[3]], "it is rendered from endpoints \"web\""),
         (&["delete", "endpointslice", "nope"], "endpointslices.discovery.k8s.io \"nope\" not found"),
@@ -157,7 +157,7 @@ fn cli_lists_custom_and_derived_slices_and_explains_errors() {
         assert!(text(&rejected.stderr).contains(fragment), "{args:?}: {}", text(&rejected.stderr));
     }
     let why = text(&cluster.run(&["why", "db"], "").stdout);
-    assert!(why.contains("its port 80 is served by endpoint ports of the same name, \"admin\" (TCP)"), "{why}");
+    assert!(why.contains("Service port 80 needs an endpoint port named \"admin\" (TCP)"), "{why}");
     // A deleted slice can be restored from its history.
     cluster.ok(&["delete", "endpointslice", "peers-1"], "");
     let history = cluster.ok(&["history", "endpointslice", "peers-1", "--no-headers"], "");

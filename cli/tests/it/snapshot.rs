@@ -56,7 +56,7 @@ fn restored_cluster_continues_from_backup() {
         assert!(writer.join().unwrap() > 0);
     });
     let second_save = old.run(&["snapshot", "save", path], "");
-    assert!(combined_output(&second_save).contains("is there already"), "{}", combined_output(&second_save));
+    assert!(combined_output(&second_save).contains("already exists"), "{}", combined_output(&second_save));
     let contents: serde_json::Value =
         serde_json::from_str(&old.ok(&["snapshot", "status", path, "-o", "json"], "")).unwrap();
     let saved_at = contents["revision"].as_u64().unwrap();

@@ -130,7 +130,11 @@ fn token_authenticates_on_every_server_and_never_leaks() {
         assert_eq!(text(&services.stdout), "service/web\n", "{}", combined_output(&services));
         let rejected =
             run(cli_with_token(&cluster, index, &token).args(["apply", "-n", "team", "-f", "-"]), &service("more"));
-        assert!(combined_output(&rejected).contains("user:bob has no role editor"), "{}", combined_output(&rejected));
+        assert!(
+            combined_output(&rejected).contains("user:bob does not have the editor role"),
+            "{}",
+            combined_output(&rejected)
+        );
         // HTTPS, without a certificate.
         let (code, body) = https_get(&cluster, index, SERVICES, &bearer(&token));
         assert!(code == 200 && body.contains("\"web\""), "{code} {body}");
@@ -176,16 +180,16 @@ fn token_authenticates_on_every_server_and_never_leaks() {
             .arg(format!("https://{}/metrics", cluster.metrics(0))),
         "",
     );
-    assert!(text(&metrics.stdout).contains("a certificate of the cluster is needed"), "{}", combined_output(&metrics));
+    assert!(
+        text(&metrics.stdout).contains("a client certificate issued by this cluster is required"),
+        "{}",
+        combined_output(&metrics)
+    );
     let plaintext = run(cli_with_token(&cluster, 0, &token).args(["--insecure", "get", "svc"]), "");
     assert!(combined_output(&plaintext).contains("never sent in plaintext"), "{}", combined_output(&plaintext));
     let join_token_file = crate::common::write(cluster.dir.path(), "join", &cluster.ok(&["token", "create"], ""));
     let with_join_token = run(cluster.cli().arg("--token-file").arg(&join_token_file).args(["get", "svc"]), "");
-    assert!(
-        combined_output(&with_join_token).contains("this is no user's token"),
-        "{}",
-        combined_output(&with_join_token)
-    );
+    assert!(combined_output(&with_join_token).contains("invalid user token"), "{}", combined_output(&with_join_token));
     // The token survives a leader change.
     let leader = cluster.leader();
     cluster.servers[leader].as_mut().unwrap().kill_9();
@@ -201,7 +205,7 @@ fn token_authenticates_on_every_server_and_never_leaks() {
     // If the full token is passed as an ID, the error does not echo the secret.
     let with_full_token = cluster.run(&["user", "token", "delete", &token.to_string()], "");
     assert!(
-        combined_output(&with_full_token).contains("no token's id")
+        combined_output(&with_full_token).contains("invalid token ID")
             && !combined_output(&with_full_token).contains(&token.secret),
         "{}",
         combined_output(&with_full_token)

@@ -82,8 +82,11 @@ fn assert_drift_is_diagnosed(mode: &str, break_command: &str) -> Dev {
     let response = run_in_netns(&format!("curl -s --max-time 3 http://{}/", vip.trim()));
     assert!(response.status.success() && !response.stdout.is_empty(), "{}", text(&response.stderr));
     let trace_text = dev.ok(&["trace", "dev", "default/echo:80"]);
-    assert!(trace_text.contains("From the kernel, which does what revision"), "{trace_text}");
-    assert!(dev.ok(&["dataplane", "diff", "--node", "dev"]).contains("holds what revision"));
+    assert!(
+        trace_text.contains("Path through the kernel rules, which matches the desired state at revision"),
+        "{trace_text}"
+    );
+    assert!(dev.ok(&["dataplane", "diff", "--node", "dev"]).contains("matches the desired state at revision"));
     assert!(dev.ok(&["dataplane", "list"]).contains("same"));
     assert!(dev.ok(&["check"]).ends_with("All is well.\n"));
     assert!(dev.ok(&["why", "echo"]).contains("Next: fairlead trace dev default/echo:80/tcp --node dev\n"));
@@ -186,13 +189,13 @@ fn any_server_can_query_any_node() {
             text(&run_at(index, &["events"]).stdout).contains("DriftRepaired").then_some(())
         });
         let output = run_at(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node1"]);
-        assert!(text(&output.stdout).contains("is refused"), "{}{}", text(&output.stdout), text(&output.stderr));
+        assert!(text(&output.stdout).contains("is rejected"), "{}{}", text(&output.stdout), text(&output.stderr));
         let unknown = run_at(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node7"]);
-        assert_eq!(text(&unknown.stderr), "Error from server (NotFound): there is no node \"node7\"\n");
+        assert_eq!(text(&unknown.stderr), "Error from server (NotFound): node \"node7\" does not exist\n");
     }
     let why = run_at(2, &["why", "web"]);
     assert_eq!(why.status.code(), Some(1));
-    assert!(text(&why.stdout).contains("its selector app=web matches none of 0 pods"), "{}", text(&why.stdout));
+    assert!(text(&why.stdout).contains("selector app=web matches none of the 0 pod(s)"), "{}", text(&why.stdout));
 
     cancel.cancel();
     runtime.block_on(agent).unwrap().unwrap();
@@ -202,9 +205,10 @@ fn any_server_can_query_any_node() {
     });
     assert_eq!(
         stderr,
-        "Error from server (NotFound): node \"node1\" is connected to no server: its agent is down or cut off\n"
+        "Error from server (NotFound): node \"node1\" is not connected to any server; check that its agent is running and can reach the servers\n"
     );
     let check = run_at(1, &["check"]);
     assert_eq!(check.status.code(), Some(1));
-    assert!(text(&check.stdout).contains("[wrong] its agent is"), "{}", text(&check.stdout));
+    let expected = ["[wrong] the agent is not connected to any server", "[wrong] the agent has sent no heartbeat"];
+    assert!(expected.iter().any(|finding| text(&check.stdout).contains(finding)), "{}", text(&check.stdout));
 }

@@ -130,7 +130,7 @@ fn workload_files_sync_to_pods_across_agent_crashes() {
     host.wait_ready("web-n1");
 
     // A broken file is reported by `check` and in an event, and its pod is left alone.
-    assert!(host.check().0.contains("workloads of the host: 1 of file"), "{}", host.check().0);
+    assert!(host.check().0.contains("workloads: 1 from file"), "{}", host.check().0);
     let web_uid = host.uid("web-n1");
     host.write_workload("web.yaml", "name: web\nprots: [8080]\n");
     eventually("check reports the broken file", || host.check().0.contains("web.yaml: unknown field").then_some(()));
@@ -163,7 +163,9 @@ fn workload_files_sync_to_pods_across_agent_crashes() {
 
     // If the directory disappears, pods are kept for a few minutes.
     std::fs::rename(&host.workloads, host.cluster.dir.path().join("aside")).unwrap();
-    eventually("check reports the missing directory", || host.check().0.contains("there is no folder").then_some(()));
+    eventually("check reports the missing directory", || {
+        host.check().0.contains("workloads.d does not exist").then_some(())
+    });
     assert_eq!(host.uid("db-n1"), db_uid);
     std::fs::rename(host.cluster.dir.path().join("aside"), &host.workloads).unwrap();
     eventually("check passes", || host.check().1.then_some(()));
