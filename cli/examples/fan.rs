@@ -120,8 +120,11 @@ fn read_usage(pid: u32) -> anyhow::Result<Usage> {
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).context("stat");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let rss = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok());
-    Ok(Usage { cpu: Duration::from_millis((ticks(11)? + ticks(12)?) * 10), rss_kib: rss.context("VmRSS")? })
+    let kib = |field: &'static str| {
+        status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().next()?.parse().ok()).context(field)
+    };
+    let cpu = Duration::from_millis((ticks(11)? + ticks(12)?) * 10);
+    Ok(Usage { cpu, anonymous_kib: kib("RssAnon:")?, rss_kib: kib("VmRSS:")? })
 }
 
 /// Collects the times at which listeners received each round's change.
