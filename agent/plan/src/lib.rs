@@ -4,90 +4,32 @@
 //! and a difference between rules into operations. [`compile()`] does this for a whole view. All of it is pure: no IO,
 //! no clock and no randomness.
 
+pub mod chain_names;
 mod compat;
-pub mod compile;
+mod facts;
+mod family;
 pub mod flows;
 pub mod host;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
 pub mod plane;
+mod protocol;
 pub mod published;
 pub mod release;
 pub mod service;
 pub mod slow_start;
 pub mod trace;
 
-pub use compile::{Change, Changes, Desired, KernelUpdate, compile};
+pub use chain_names::{ChainNames, InvalidPrefix};
+pub use facts::NodeFacts;
+pub use family::Family;
 pub use host::HostFacts;
-pub use iptables::{ChainNames, InvalidPrefix, IptablesPlane};
+pub use iptables::IptablesPlane;
 pub use ipvs::IpvsPlane;
 pub use nftables::NftablesPlane;
+pub use plane::compile::{self, Change, Changes, Desired, KernelUpdate, compile};
 pub use plane::{DiffStyle, Plane};
-
-use ipnet::IpNet;
-use std::net::{IpAddr, SocketAddr};
 
 #[doc(hidden)]
 pub use crate::compat::*;
-
-/// An IP address family. Each family has its own kernel tables.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
-    /// IPv4.
-    V4,
-    /// IPv6.
-    V6,
-}
-
-impl Family {
-    /// Both address families.
-    pub const ALL: [Self; 2] = [Self::V4, Self::V6];
-
-    /// Returns the family of `address`.
-    #[must_use]
-    pub fn from_ip(address: IpAddr) -> Self {
-        if address.is_ipv4() { Self::V4 } else { Self::V6 }
-    }
-}
-
-/// The properties of the local node that rule planning depends on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NodeFacts {
-    /// The node's name. An endpoint with this node name is local.
-    pub node_name: String,
-    /// The node's addresses. NodePorts are served on each of them.
-    pub node_ips: Vec<IpAddr>,
-    /// The iptables chain names.
-    pub names: ChainNames,
-    /// Source ranges that count as internal: the pod CIDRs of the cluster or of this node. ClusterIP traffic from other
-    /// sources is masqueraded. If empty, the ranges are unknown and no traffic is masqueraded for this reason.
-    pub local_cidrs: Vec<IpNet>,
-    /// The ranges that ClusterIPs are allocated from; empty if not yet known. See also [`NodeFacts::exclusive_ranges`].
-    pub service_cidrs: Vec<IpNet>,
-    /// The addresses at which the agent reaches the servers. No Service may capture this traffic, because the agent
-    /// could then never receive the update that removes the rule.
-    pub servers: Vec<SocketAddr>,
-    /// Whether to masquerade all ClusterIP traffic.
-    pub masquerade_all: bool,
-    /// Has no effect, since no rule drops invalid packets. Kept for programs that set it.
-    #[doc(hidden)]
-    pub tcp_be_liberal: bool,
-    /// The host's network configuration.
-    pub host: HostFacts,
-}
-
-impl NodeFacts {
-    /// Returns the Service ranges of `family` that the host uses for nothing else. Traffic to unallocated addresses in
-    /// them is dropped.
-    pub fn exclusive_ranges(&self, family: Family) -> impl Iterator<Item = IpNet> {
-        let ranges = self.service_cidrs.iter().copied().filter(move |range| Family::from_ip(range.addr()) == family);
-        ranges.filter(|range| !self.host.shared_ranges.contains(range))
-    }
-
-    /// Returns the internal source range of `family`, if known.
-    #[must_use]
-    pub fn local_cidr(&self, family: Family) -> Option<IpNet> {
-        self.local_cidrs.iter().find(|cidr| Family::from_ip(cidr.addr()) == family).copied()
-    }
-}

@@ -4,7 +4,7 @@
 //! bypass the engine's own rule. On the container's node, the Service therefore targets the container directly.
 
 use crate::Family;
-use crate::service::Protocol;
+use crate::protocol::Protocol;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -3,6 +3,7 @@
 //! Endpoint selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and
 //! KEP-4444 for traffic distribution). Invalid input, such as port 0 or an unparsable address, is skipped.
 
+pub use crate::protocol::Protocol;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
 use fairlead_proto::v1::{Endpoint, ServiceItem, ServicePort};
@@ -14,40 +15,6 @@ use std::net::{IpAddr, SocketAddr};
 
 #[doc(hidden)]
 pub use crate::compat::service::*;
-
-/// A transport protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Protocol {
-    /// TCP.
-    Tcp,
-    /// UDP.
-    Udp,
-    /// SCTP.
-    Sctp,
-}
-
-impl Protocol {
-    /// Parses a Kubernetes protocol name. An empty string means TCP.
-    #[must_use]
-    pub fn from_kubernetes(text: &str) -> Option<Self> {
-        match text {
-            "" | "TCP" => Some(Self::Tcp),
-            "UDP" => Some(Self::Udp),
-            "SCTP" => Some(Self::Sctp),
-            _ => None,
-        }
-    }
-
-    /// Returns the lowercase name used in rules and chain-name hashes.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-            Self::Sctp => "sctp",
-        }
-    }
-}
 
 /// An endpoint and its share of new connections, relative to the other endpoints in its list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

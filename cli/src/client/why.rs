@@ -6,16 +6,18 @@
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 
 mod hosts;
+mod missing;
+mod pods;
 
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string};
+use missing::{diagnose_missing_service, edit_distance};
+use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// Maximum number of objects listed in one finding.
 const MAX_LISTED: usize = 5;
-/// Maximum length of the probe output shown for a pod, in characters.
-const MAX_PROBE_OUTPUT_CHARS: usize = 200;
 
 /// The cluster state on which a [`Diagnosis`] is based.
 #[derive(Clone, Debug, Default)]
@@ -75,49 +77,6 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong);
     let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
     Diagnosis { findings, next_command: next }
-}
-
-/// Reports that the Service does not exist and suggests similar names.
-fn diagnose_missing_service(facts: &ServiceFacts) -> Diagnosis {
-    let ServiceFacts { namespace, name, .. } = facts;
-    let other_namespace = facts.other_services.iter().find_map(|path| path.strip_suffix(&format!("/{name}")));
-    let next = match other_namespace {
-        Some(other) => format!("fairlead why {name} -n {other}"),
-        None => format!("fairlead get services -n {namespace}"),
-    };
-    let mut similar: Vec<_> =
-        facts.other_services.iter().filter(|path| is_similar(path, namespace, name)).cloned().collect();
-    similar.truncate(MAX_LISTED);
-    let details =
-        if similar.is_empty() { Vec::new() } else { vec![format!("similar Services: {}", similar.join(", "))] };
-    let text = format!("Service {name} not found in namespace {namespace}");
-    Diagnosis { findings: vec![Finding::wrong(text, next.clone()).with_details(details)], next_command: next }
-}
-
-/// Returns true if the Service at `path` may be the one the user meant.
-///
-/// It either has the same name in any namespace, or is in the same namespace and one name contains the other, or the
-/// names have the same first letter and an edit distance of at most 2.
-fn is_similar(path: &str, namespace: &str, name: &str) -> bool {
-    let Some((other_namespace, other)) = path.split_once('/') else {
-        return false;
-    };
-    let is_typo = other.chars().next() == name.chars().next() && edit_distance(other, name) <= 2;
-    other == name || (other_namespace == namespace && (other.contains(name) || name.contains(other) || is_typo))
-}
-
-/// Returns the Levenshtein distance between two strings.
-fn edit_distance(left: &str, right: &str) -> usize {
-    let mut row: Vec<usize> = (0..=right.chars().count()).collect();
-    for (index, left_char) in left.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], index + 1);
-        for (column, right_char) in right.chars().enumerate() {
-            let substitution = diagonal + usize::from(left_char != right_char);
-            diagonal = row[column + 1];
-            row[column + 1] = substitution.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row.last().copied().unwrap_or_default()
 }
 
 /// The checks on an existing Service, with the data that they share.
@@ -473,40 +432,8 @@ impl<'a> ServiceChecks<'a> {
     }
 }
 
-fn pod_name(pod: &Pod) -> &str {
-    pod.metadata.as_ref().map_or("", |metadata| metadata.name.as_str())
-}
-
-fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
-    pod.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default()
-}
-
 fn format_selector(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
-}
-
-/// Returns the reason a pod is not ready, or `None` if it is ready.
-fn not_ready_reason(pod: &Pod) -> Option<String> {
-    let status = pod.status.clone().unwrap_or_default();
-    if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
-        return Some("being deleted".to_owned());
-    }
-    if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_empty()) {
-        return Some("not assigned to a node".to_owned());
-    }
-    if status.pod_ip.is_empty() && status.pod_ips.is_empty() {
-        return Some("no IP address yet".to_owned());
-    }
-    let Some(ready) = status.conditions.iter().find(|condition| condition.r#type == "Ready") else {
-        return Some("readiness has not been reported yet".to_owned());
-    };
-    if ready.status == "True" {
-        return None;
-    }
-    let output: String =
-        ready.message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_PROBE_OUTPUT_CHARS).collect();
-    let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
-    Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
 }
 
 fn protocol_or_tcp(text: &str) -> &str {
@@ -518,24 +445,6 @@ fn target_port_name(port: &ServicePort) -> Option<&str> {
         Some(int_or_string::Value::Str(name)) => Some(name.as_str()).filter(|name| name.parse::<u16>().is_err()),
         _ => None,
     }
-}
-
-/// Returns the ports of a pod's containers, including sidecars.
-fn container_ports(pod: &Pod) -> impl Iterator<Item = &fairlead_proto::v1::ContainerPort> {
-    pod.spec.iter().flat_map(|spec| {
-        let sidecars = spec.init_containers.iter().filter(|init_container| init_container.restart_policy == "Always");
-        spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports)
-    })
-}
-
-fn has_port(pod: &Pod, port_name: &str, port_protocol: &str) -> bool {
-    container_ports(pod)
-        .any(|port| port.name == port_name && protocol_or_tcp(&port.protocol) == protocol_or_tcp(port_protocol))
-}
-
-fn port_names(pod: &Pod) -> Vec<String> {
-    let named = container_ports(pod).filter(|port| !port.name.is_empty());
-    named.map(|port| format!("{} ({})", port.name, protocol_or_tcp(&port.protocol))).collect()
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ fn collect_sources(dir: &Path, texts: &mut Vec<String>) {
 #[test]
 fn recorded_metrics_match_metric_tables() {
     let mut texts = Vec::new();
-    for part in ["server/src", "agent/src", "cli/src"] {
+    for part in ["server/src", "server/dns/src", "agent/src", "cli/src"] {
         collect_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(part), &mut texts);
     }
     let mut recorded = BTreeSet::new();

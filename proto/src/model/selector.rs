@@ -186,7 +186,7 @@ impl Parser<'_> {
                 self.rest.chars().take(12).collect::<String>()
             ));
         }
-        let problems = crate::convert::qualified_name_problems(&key);
+        let problems = crate::model::names::qualified_name_problems(&key);
         match problems.first() {
             Some(problem) => Err(format!("key: Invalid value: {key:?}: {problem}")),
             None => Ok(key),
@@ -195,7 +195,7 @@ impl Parser<'_> {
 
     fn value(&mut self) -> Result<String, String> {
         let value = self.identifier();
-        match crate::convert::label_value_problem(&value) {
+        match crate::model::names::label_value_problem(&value) {
             Some(problem) => Err(format!("values[0]: Invalid value: {value:?}: {problem}")),
             None => Ok(value),
         }

@@ -21,8 +21,10 @@ mod listen;
 pub mod message;
 mod reverse;
 mod serve;
+mod server;
 mod source;
 pub mod zone;
 
-pub use serve::{Config, DnsError, LocalFn, ReadFailed, ReadFn, Server, StalePolicy};
+pub use serve::{Config, DnsError, LocalFn, ReadFailed, ReadFn, StalePolicy};
+pub use server::Server;
 pub use source::ZoneSource;

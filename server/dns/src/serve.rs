@@ -4,7 +4,6 @@
 //! acknowledged before them. If it does not complete within [`READ_WAIT`], the [`StalePolicy`] applies. A missing state
 //! is never treated as an empty one.
 
-use crate::listen::Listeners;
 use crate::message::{Origin, Question, Received, UnavailableReason, View, receive, reply};
 use crate::source::ZoneSource;
 use crate::zone::{BadZone, Zone};
@@ -15,7 +14,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 /// How long queries wait for a linearizable read.
 pub const READ_WAIT: Duration = Duration::from_millis(500);
@@ -95,36 +93,6 @@ pub enum DnsError {
         /// The underlying I/O error.
         error: std::io::Error,
     },
-}
-
-/// A DNS server with bound sockets.
-pub struct Server {
-    listeners: Listeners,
-    responder: Arc<Responder>,
-}
-
-impl Server {
-    /// Binds the sockets.
-    ///
-    /// # Errors
-    /// Returns a [`DnsError`] if the zone is invalid or the address cannot be bound.
-    pub fn open(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, DnsError> {
-        let listeners = Listeners::open(config.listen)?;
-        Ok(Self { listeners, responder: Arc::new(Responder::new(config, read, local)?) })
-    }
-
-    /// Serves until cancelled.
-    ///
-    /// # Errors
-    /// Returns [`DnsError::Socket`] if a socket fails.
-    pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
-        let freshness_checks = self.responder.clone().check_freshness();
-        tokio::select! {
-            () = cancel.cancelled() => Ok(()),
-            () = freshness_checks => Ok(()),
-            result = self.listeners.serve(self.responder) => result,
-        }
-    }
 }
 
 /// Answers DNS messages, independently of the transport.
@@ -230,7 +198,7 @@ impl Responder {
     }
 
     /// Reads periodically to confirm the local snapshot, so that an idle server does not consider it too old.
-    async fn check_freshness(self: Arc<Self>) {
+    pub(super) async fn check_freshness(self: Arc<Self>) {
         let interval = FRESHNESS_CHECK_INTERVAL.min(self.max_stale / 4).max(Duration::from_millis(100));
         loop {
             let read_start = Instant::now();
@@ -256,12 +224,15 @@ fn code_name(code: ResponseCode) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Server;
     use crate::fixtures;
+    use crate::listen::Listeners;
     use hickory_proto::op::{Edns, Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RecordType};
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpStream, UdpSocket};
+    use tokio_util::sync::CancellationToken;
 
     /// A DNS server backed by a fake cluster whose quorum can be switched off.
     struct TestServer {

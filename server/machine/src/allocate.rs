@@ -4,7 +4,6 @@
 //! KEP-3668 for ports), and uses that band only when the rest is full. A pool does not track owners. `State::replace`
 //! keeps the allocated values equal to those that Services hold.
 
-use crate::ranges::family_of;
 use ipnet::IpNet;
 use rpds::RedBlackTreeMapSync;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -286,6 +285,12 @@ fn to_number(address: IpAddr) -> u128 {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
     }
+}
+
+/// Returns the Kubernetes name of an address's family: `IPv4` or `IPv6`.
+#[must_use]
+pub fn family_of(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
 #[cfg(test)]

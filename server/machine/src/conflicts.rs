@@ -9,26 +9,16 @@
 //! record of which object came first.
 
 use crate::State;
+use crate::derive::ADDRESS_CONFLICT;
+use crate::derive::CIDR_CONFLICT;
+use crate::derive::IPV6_CONFLICT;
+use crate::derive::address_conflict_type;
 use crate::derive::{self, claimed_addresses, has_condition, node_of};
 use crate::ranges::Stack;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Kind, Node, Pod};
 use ipnet::IpNet;
 use std::net::IpAddr;
-
-/// Node condition that is True if the node's pod CIDR overlaps another node's. Its pods are then not endpoints, except
-/// at the node's own addresses.
-pub const CIDR_CONFLICT: &str = "PodCIDRConflict";
-/// Pod condition that is True if a pod on another node already has this pod's address. The pod is then not an endpoint
-/// at that address.
-pub const ADDRESS_CONFLICT: &str = "PodIPConflict";
-/// Like [`ADDRESS_CONFLICT`], for the IPv6 address of a pod in a dual-stack cluster.
-pub const IPV6_CONFLICT: &str = "PodIPv6Conflict";
-
-/// Returns the type of the pod condition that reports a conflict on `address`.
-pub(super) fn address_conflict_type(address: IpAddr, stack: Stack) -> &'static str {
-    if stack == Stack::Dual && address.is_ipv6() { IPV6_CONFLICT } else { ADDRESS_CONFLICT }
-}
 
 /// Sets or removes the conflict conditions of a pod that is about to be written.
 pub(super) fn update_pod_conditions(state: &State, pod: &mut Pod, now: &str) {

@@ -4,9 +4,9 @@
 //! pod, while its node's agent still has to stop it. Deleting a namespace deletes its contents in the same entry.
 
 use crate::derive;
-use crate::put::check_endpoints_writable;
+use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::{BUILTIN_NAMESPACES, CommandResult, State, outcome};
+use crate::{State, outcome};
 use fairlead_proto::internal::v1::{Delete, Rejection};
 use fairlead_proto::manifest;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
@@ -210,4 +210,20 @@ fn has_remaining_finalizers(txn: &Transaction<'_>, namespace: &str) -> bool {
         let removed_with_service = object.as_endpoints().is_some() && txn.state.has(&service);
         !object.metadata().finalizers.is_empty() && !removed_with_service
     })
+}
+
+/// Namespaces that every cluster has and that cannot be deleted.
+pub const BUILTIN_NAMESPACES: [&str; 2] = ["default", "kube-system"];
+
+/// Rejects a client's write to Endpoints that the servers derive from a Service's selector.
+pub(super) fn check_endpoints_writable(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
+    let service = txn.state.get(&Key::new(Kind::Service, &key.namespace, &key.name));
+    if service.as_ref().and_then(|object| object.as_service()).is_some_and(derive::is_derived) {
+        let message = format!(
+            "they are derived from the selector of service {:?}: change its pods or its selector instead",
+            key.name
+        );
+        return Err(outcome::forbidden(key, &message));
+    }
+    Ok(())
 }

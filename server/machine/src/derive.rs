@@ -9,7 +9,6 @@
 //! The rules are those of the Kubernetes EndpointSlice controller, with one addition: an address is excluded if it is
 //! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.
 
-use crate::conflicts::{CIDR_CONFLICT, address_conflict_type};
 use crate::ranges::{Stack, family_of};
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::{
@@ -313,4 +312,20 @@ pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>) -> bool
         (zone, addresses, is_conflicted(node), is_lost(node), is_draining(node))
     };
     old.map(relevant_fields) == new.map(relevant_fields)
+}
+
+/// Node condition that is True if the node's pod CIDR overlaps another node's. Its pods are then not endpoints, except
+/// at the node's own addresses.
+pub const CIDR_CONFLICT: &str = "PodCIDRConflict";
+
+/// Pod condition that is True if a pod on another node already has this pod's address. The pod is then not an endpoint
+/// at that address.
+pub const ADDRESS_CONFLICT: &str = "PodIPConflict";
+
+/// Like [`ADDRESS_CONFLICT`], for the IPv6 address of a pod in a dual-stack cluster.
+pub const IPV6_CONFLICT: &str = "PodIPv6Conflict";
+
+/// Returns the type of the pod condition that reports a conflict on `address`.
+pub(super) fn address_conflict_type(address: IpAddr, stack: Stack) -> &'static str {
+    if stack == Stack::Dual && address.is_ipv6() { IPV6_CONFLICT } else { ADDRESS_CONFLICT }
 }

@@ -3,7 +3,7 @@
 
 use crate::State;
 use crate::ranges::{Ranges, Stack, family_of};
-use crate::service::{format_list, is_headless};
+use fairlead_proto::model::DisplayValue;
 use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::ServiceSpec;
 use std::net::IpAddr;
@@ -116,4 +116,14 @@ fn check_cluster_support(spec: &ServiceSpec, policy: &str, ranges: &Ranges) -> V
         }
     }
     problems
+}
+
+/// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
+pub fn is_headless(spec: &ServiceSpec) -> bool {
+    spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
+}
+
+/// Formats a list as JSON, as Kubernetes does in error messages.
+pub(super) fn format_list(list: &[String]) -> DisplayValue {
+    DisplayValue(format!("[{}]", list.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(",")))
 }

@@ -9,8 +9,9 @@
 //!
 //! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
 
+use crate::change::encode_event;
 use crate::chunked_queue::ChunkedQueue;
-use crate::{Change, Encoded, Packed, encode_event, is_stored_decoded};
+use crate::{Change, Encoded, Packed, is_stored_decoded};
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};

@@ -4,8 +4,9 @@
 //! primary addresses are therefore the `InternalIP`s that the report does not list.
 
 use crate::conflicts::set_condition;
+use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::{CommandResult, State, outcome};
+use crate::{State, outcome};
 use fairlead_proto::internal::v1::{Rejection, ReportHost};
 use fairlead_proto::model::{Key, host};
 use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};

@@ -1,8 +1,9 @@
 //! Commands on the member records: names, addresses, and IDs, which are never reused. Raft, not this module, determines
 //! which members vote.
 
+use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::{CommandResult, State, outcome};
+use crate::{State, outcome};
 use fairlead_proto::internal::v1::{
     Member, Rejection, RemoveMember, SetDrained, SetMember, SetMemberOverlaps, rejection::Code,
 };

@@ -9,10 +9,11 @@
 use crate::conflicts::set_condition;
 use crate::delete::{Removable, removable};
 use crate::derive;
+use crate::outcome::CommandResult;
 use crate::ranges::{Stack, family_of};
 use crate::transaction::Transaction;
 use crate::version::HOST_NETWORKS_VERSION;
-use crate::{CommandResult, State, hosts, outcome, readdress};
+use crate::{State, hosts, outcome, readdress};
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};

@@ -3,8 +3,10 @@
 //! Every member computes the rejection, so it must depend only on the state and the entry.
 
 use fairlead_proto::internal::v1::{Outcome, Rejection, rejection::Code};
+use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::FieldProblem;
+use fairlead_proto::v1::WriteEffect;
 
 /// Returns the outcome of a rejected command, which changed nothing.
 pub(super) fn rejected(revision: u64, rejection: Rejection) -> Outcome {
@@ -81,5 +83,33 @@ fn join_problems(problems: &[Invalid]) -> String {
     match problems {
         [problem] => problem.to_string(),
         _ => format!("[{}]", problems.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")),
+    }
+}
+
+/// The result of a successful command, from which the [`Outcome`] is built.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct CommandResult {
+    pub(crate) effect: WriteEffect,
+    pub(crate) key: Option<Key>,
+    pub(crate) object: Option<ObjectRef>,
+}
+
+impl CommandResult {
+    pub(crate) fn effect(effect: WriteEffect) -> Self {
+        Self { effect, ..Self::default() }
+    }
+
+    pub(crate) fn object(effect: WriteEffect, object: ObjectRef) -> Self {
+        Self { effect, key: Some(object.key()), object: Some(object) }
+    }
+
+    /// Returns the effect `Configured` if `changed` is true, and `Unchanged` otherwise.
+    pub(crate) fn configured(changed: bool) -> Self {
+        Self::effect(if changed { WriteEffect::Configured } else { WriteEffect::Unchanged })
+    }
+
+    pub(crate) fn to_outcome(&self, revision: u64) -> Outcome {
+        let key = self.key.as_ref().map(Key::to_wire);
+        Outcome { revision, effect: self.effect as i32, key, ..Outcome::default() }
     }
 }

@@ -4,10 +4,11 @@
 //! The proposer admitted the object against a state that may be out of date, so it is validated again here against the
 //! current state. A Put that changes nothing takes no revision.
 
+use crate::delete::check_endpoints_writable;
 use crate::delete::{self, Removable};
-use crate::derive;
+use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::{CommandResult, outcome, service, slices};
+use crate::{outcome, service, slices};
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
@@ -240,19 +241,6 @@ fn check_slice_limits(txn: &Transaction<'_>, key: &Key, slice: &EndpointSlice, i
              the limit is {MAX_SERVICE_SLICE_SIZE}"
     );
     Err(outcome::forbidden(key, &message))
-}
-
-/// Rejects a client's write to Endpoints that the servers derive from a Service's selector.
-pub(super) fn check_endpoints_writable(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
-    let service = txn.state.get(&Key::new(Kind::Service, &key.namespace, &key.name));
-    if service.as_ref().and_then(|object| object.as_service()).is_some_and(derive::is_derived) {
-        let message = format!(
-            "they are derived from the selector of service {:?}: change its pods or its selector instead",
-            key.name
-        );
-        return Err(outcome::forbidden(key, &message));
-    }
-    Ok(())
 }
 
 /// Copies the server-managed metadata from the stored object, overriding what the client sent.

@@ -3,6 +3,7 @@
 //! Invariant: the number of ranges is fixed when the cluster is initialized. All dual-stack behaviour is conditional on
 //! [`Stack::Dual`], so it cannot change the effect of any entry in the log of a single-stack cluster.
 
+pub use crate::allocate::family_of;
 use crate::allocate::{AddressError, AddressPool};
 use ipnet::IpNet;
 use std::fmt;
@@ -11,12 +12,6 @@ use std::str::FromStr;
 
 #[doc(hidden)]
 pub use crate::compat::ranges::*;
-
-/// Returns the Kubernetes name of an address's family: `IPv4` or `IPv6`.
-#[must_use]
-pub fn family_of(address: IpAddr) -> &'static str {
-    if address.is_ipv4() { "IPv4" } else { "IPv6" }
-}
 
 /// Whether a cluster has one address family or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

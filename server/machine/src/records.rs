@@ -2,18 +2,15 @@
 //!
 //! Invariant: `from_records(records(s))` equals `s` and has the same digest. Pools and indexes are rebuilt, not stored.
 
-use crate::access::access_key;
-use crate::history::{HistoryError, HistoryLoader};
+use crate::State;
+use crate::history::HistoryError;
+use crate::state::FORMAT_VERSION;
 use crate::state::{SessionHeader, cluster_addresses, node_ports};
-use crate::{Snapshot, State};
-use fairlead_proto::internal::v1::{Outcome, Session, SessionWrite, StateMeta, StateRecord, state_record};
+use fairlead_proto::internal::v1::{Outcome, Session, SessionWrite, StateRecord, state_record};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// The version of the record format. Records in a newer format are rejected.
-pub const FORMAT_VERSION: u32 = 1;
 
 /// Why records do not form a valid state.
 ///
@@ -79,7 +76,7 @@ impl State {
         leases.chain(sessions).chain(access).map(|kind| StateRecord { kind: Some(kind) })
     }
 
-    fn load_object(&mut self, object: ObjectRef) -> Result<(), DecodeError> {
+    pub(super) fn load_object(&mut self, object: ObjectRef) -> Result<(), DecodeError> {
         let key = object.key();
         if object.kind.is_none() {
             return Err(DecodeError::UnknownRecord);
@@ -114,69 +111,19 @@ impl State {
     }
 }
 
-/// Builds a [`Snapshot`] from one record at a time. Collecting all records first would take several times as much
-/// memory.
-pub(super) struct SnapshotLoader {
-    state: State,
-    history: HistoryLoader,
-    sessions: SessionMerger,
-}
-
-impl SnapshotLoader {
-    /// Creates a loader from the meta record.
-    pub(super) fn new(meta: &StateMeta) -> Result<Self, DecodeError> {
-        if meta.format_version > FORMAT_VERSION {
-            return Err(DecodeError::Format(meta.format_version));
-        }
-        let mut state = State::default();
-        state.load_meta(meta).map_err(|problems| {
-            DecodeError::Settings(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
-        })?;
-        Ok(Self { state, history: HistoryLoader::new(meta.compacted), sessions: SessionMerger::default() })
-    }
-
-    /// Adds a record. Session records of the same client are merged, because storage holds a session's header and each
-    /// of its writes separately.
-    pub(super) fn add(&mut self, record: state_record::Kind) -> Result<(), DecodeError> {
-        match record {
-            state_record::Kind::Meta(_) => return Err(DecodeError::TwoMetas),
-            state_record::Kind::Object(object) => self.state.load_object(object.into())?,
-            state_record::Kind::Lease(lease) => self.state.put_lease(lease),
-            state_record::Kind::Session(session) => self.sessions.merge(session),
-            state_record::Kind::Access(record) => {
-                let key = access_key(&record).ok_or(DecodeError::UnknownRecord)?;
-                self.state.put_access(&key, Some(record));
-            }
-            state_record::Kind::Event(event) => self.history.add(event, |key| self.state.packed(key).cloned())?,
-        }
-        Ok(())
-    }
-
-    /// Checks that the history matches the state, and returns the snapshot.
-    pub(super) fn finish(mut self) -> Result<Snapshot, DecodeError> {
-        self.sessions.load(&mut self.state);
-        let (newest, revision) = (self.history.newest(), self.state.revision());
-        if newest != revision {
-            return Err(DecodeError::Window { newest, revision });
-        }
-        let current = |key: &Key| self.state.get_stored(key).map(|stored| stored.packed());
-        Ok(Snapshot { history: self.history.finish(current)?, state: self.state })
-    }
-}
-
 /// Partial session records, merged by client.
 #[derive(Default)]
-struct SessionMerger(BTreeMap<String, Session>);
+pub(super) struct SessionMerger(BTreeMap<String, Session>);
 
 impl SessionMerger {
-    fn merge(&mut self, session: Session) {
+    pub(super) fn merge(&mut self, session: Session) {
         let merged = self.0.entry(session.client.clone()).or_default();
         merged.last_used = merged.last_used.max(session.last_used);
         merged.forgotten = merged.forgotten.max(session.forgotten);
         merged.writes.extend(session.writes);
     }
 
-    fn load(self, state: &mut State) {
+    pub(super) fn load(self, state: &mut State) {
         for (client, session) in self.0 {
             state.put_session(
                 &client,

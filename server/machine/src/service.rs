@@ -8,13 +8,15 @@
 //! old one held.
 
 use crate::allocate::{AddressPool, Pool, seed};
+use crate::families::format_list;
+use crate::families::is_headless;
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
 use crate::state::{cluster_addresses, node_ports};
 use crate::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
-use fairlead_proto::model::{DisplayValue, Invalid, Key};
+use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{FieldProblem, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -106,11 +108,6 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
 /// the NodePorts that it requests explicitly.
 fn allocates_node_ports(spec: &ServiceSpec) -> bool {
     needs_node_ports(spec) && (spec.r#type == "NodePort" || spec.allocate_load_balancer_node_ports != Some(false))
-}
-
-/// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
-pub fn is_headless(spec: &ServiceSpec) -> bool {
-    spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
 }
 
 fn carry_addresses(spec: &mut ServiceSpec, old: &ServiceSpec) {
@@ -317,9 +314,4 @@ fn exhausted_error(message: &str, field: &str, reason: &str, hint: String) -> Se
         message.to_owned(),
         FieldProblem { field: field.to_owned(), reason: reason.to_owned(), message: hint },
     )
-}
-
-/// Formats a list as JSON, as Kubernetes does in error messages.
-pub(super) fn format_list(list: &[String]) -> DisplayValue {
-    DisplayValue(format!("[{}]", list.iter().map(|item| format!("{item:?}")).collect::<Vec<_>>().join(",")))
 }

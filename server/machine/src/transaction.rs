@@ -123,7 +123,7 @@ impl<'a> Transaction<'a> {
             self.leases.insert(key.name.clone());
         }
         if key.kind == Kind::Namespace {
-            access::delete_namespace_bindings(self, &key.name);
+            delete_namespace_bindings(self, &key.name);
         }
         self.record_change(Change {
             revision,
@@ -380,4 +380,25 @@ fn derived_uid(service_uid: &str) -> String {
     let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
     // Format as an RFC 9562 version 8 (custom) UUID.
     format!("{}-{}-8{}-a{}-{}", &hex[0..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
+}
+
+/// The machine version from which deleting a namespace also deletes its role bindings.
+const BINDING_CLEANUP_VERSION: u32 = 8;
+
+/// Deletes the role bindings of a deleted namespace, so that they do not apply to a new namespace with the same name.
+fn delete_namespace_bindings(txn: &mut Transaction<'_>, namespace: &str) {
+    if txn.state.machine_version() < BINDING_CLEANUP_VERSION {
+        return;
+    }
+    let is_in_namespace =
+        |key: &str| key.rsplit_once('/').is_some_and(|(_, binding_namespace)| binding_namespace == namespace);
+    let binding_keys: Vec<String> = txn
+        .state
+        .access(access::BINDING_PREFIX)
+        .map(|(key, _)| key.clone())
+        .filter(|key| is_in_namespace(key))
+        .collect();
+    for key in binding_keys {
+        txn.put_access(&key, None);
+    }
 }

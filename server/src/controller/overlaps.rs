@@ -1,8 +1,8 @@
 //! Stores the networks of this server's own host that overlap a Service range, so that no ClusterIP is allocated in them.
 
-use crate::machine::State;
 use crate::machine::ranges::Cidrs;
 use crate::machine::version::HOST_NETWORKS_VERSION;
+use crate::machine::{Snapshot, State};
 use crate::raft::Consensus;
 use crate::runtime::time::stamp;
 use fairlead_proto::internal::v1::{SetMemberOverlaps, command};
@@ -13,6 +13,7 @@ use ipnet::IpNet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -58,8 +59,9 @@ pub async fn run(consensus: Consensus, find: FindOverlaps, gate: StartupGate, ca
 
 async fn monitor(consensus: &Consensus, find: FindOverlaps, gate: &StartupGate) {
     // The range is the cluster's, which may differ from this server's --service-cidr.
-    wait_for(consensus, |state| !state.settings().cluster_id.is_empty()).await;
-    let service_cidr = consensus.local_snapshot().state.settings().service_cidr.clone();
+    let snapshot = wait_for(consensus, |state| !state.settings().cluster_id.is_empty()).await;
+    let service_cidr = snapshot.state.settings().service_cidr.clone();
+    drop(snapshot);
     let ranges: Vec<IpNet> = service_cidr.parse::<Cidrs>().iter().flat_map(Cidrs::iter).collect();
     let mut last_logged = Ok(Vec::new());
     loop {
@@ -125,11 +127,14 @@ async fn store_overlaps(consensus: &Consensus, overlaps: Vec<HostNetwork>) {
     }
 }
 
-/// Waits until the local state satisfies `predicate`. Never returns if Raft stops first: another task reports that and
-/// stops the server.
-async fn wait_for(consensus: &Consensus, predicate: impl Fn(&State) -> bool) {
-    let stopped = consensus.subscribe().wait_for(|snapshot| predicate(&snapshot.state)).await.is_err();
-    if stopped {
-        std::future::pending::<()>().await;
+/// Returns the first local snapshot that satisfies `predicate`. Use it instead of [`Consensus::local_snapshot`], which
+/// can still return the one before.
+///
+/// Never returns if Raft stops first: another task reports that and stops the server.
+async fn wait_for(consensus: &Consensus, predicate: impl Fn(&State) -> bool) -> Arc<Snapshot> {
+    let found = consensus.subscribe().wait_for(|snapshot| predicate(&snapshot.state)).await.map(|found| found.clone());
+    match found {
+        Ok(snapshot) => snapshot,
+        Err(_) => std::future::pending().await,
     }
 }

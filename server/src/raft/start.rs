@@ -1,14 +1,16 @@
 //! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
+mod monitor;
+
 use crate::machine::ranges::Cidrs;
 use crate::machine::version::required_version;
-use crate::machine::{MACHINE_VERSION, Snapshot, members};
+use crate::machine::{MACHINE_VERSION, members};
 use crate::raft::config::raft_config;
 use crate::raft::fast_failover::FailoverState;
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
 use crate::raft::network::Network;
-use crate::raft::peers::{Peers, REMOVED_MESSAGE};
+use crate::raft::peers::Peers;
 use crate::raft::propose::MAX_PROPOSALS;
 use crate::raft::read::{ReadQueue, Waiter};
 use crate::raft::rejoin;
@@ -27,6 +29,7 @@ use fairlead_proto::internal::v1::{InitCluster, Member, SetMember, command, peer
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
+use monitor::{stop_if_removed, watch_raft_metrics};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -40,8 +43,6 @@ use tower::Layer as _;
 
 /// How long peer connections may stay open after shutdown starts.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(200);
-/// How often a member without a leader checks with its peers whether it was removed.
-const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Configuration of a Raft member.
@@ -423,93 +424,5 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
     tokio::select! {
         () = serving => {}
         () = grace_period => {}
-    }
-}
-
-/// Tracks the leader and the membership, and reports a failure if Raft stops unexpectedly.
-///
-/// Watches only openraft's server metrics, because the full metrics change several times per entry.
-async fn watch_raft_metrics(
-    raft: super::Raft,
-    peers: Arc<Peers>,
-    leader: watch::Sender<Option<u64>>,
-    failure: watch::Sender<Option<String>>,
-    cancel: CancellationToken,
-) {
-    use openraft::async_runtime::WatchReceiver as _;
-    let mut metrics = raft.server_metrics();
-    loop {
-        let current = {
-            let metrics = metrics.borrow_watched();
-            let nodes = metrics.membership_config.membership().nodes();
-            let members: BTreeMap<u64, MemberAddress> = nodes.map(|(id, node)| (*id, node.clone())).collect();
-            // Keep the initial peers until Raft has a membership.
-            if !members.is_empty()
-                && let Err(error) = peers.set_members(members)
-            {
-                tracing::error!(%error, "invalid peer address in the Raft membership");
-            }
-            metrics.current_leader
-        };
-        leader.send_if_modified(|previous| {
-            let changed = *previous != current;
-            if changed {
-                log_leader_change(current, &peers);
-                metrics::counter!("fairlead_raft_leader_changes_total").increment(1);
-            }
-            *previous = current;
-            changed
-        });
-        tokio::select! {
-            biased; // A requested shutdown is not a failure.
-            () = cancel.cancelled() => return,
-            changed = metrics.changed() => if changed.is_err() {
-                let running_state = raft.metrics().borrow_watched().running_state.clone();
-                let reason = running_state.map_or_else(|fatal| fatal.to_string(), |()| "Raft stopped".into());
-                failure.send_replace(Some(reason));
-                return;
-            },
-        }
-    }
-}
-
-/// Logs a leader change. The message names the member, and the `leader` field holds its ID or `none`.
-fn log_leader_change(leader: Option<u64>, peers: &Peers) {
-    let Some(id) = leader else {
-        tracing::info!(leader = %"none", "no leader: waiting for an election");
-        return;
-    };
-    // A new leader can be known before the membership entry that names it has arrived.
-    let name = peers.members().remove(&id).map_or_else(|| format!("member {id}"), |member| member.name);
-    tracing::info!(leader = %id, "leader elected: {name}");
-}
-
-/// Stops this member once its own log or a peer reports that it was removed.
-async fn stop_if_removed(
-    own_id: u64,
-    peers: Arc<Peers>,
-    mut snapshots: watch::Receiver<Arc<Snapshot>>,
-    leader: watch::Receiver<Option<u64>>,
-    failure: watch::Sender<Option<String>>,
-    cancel: CancellationToken,
-) {
-    let mut removed_by_peer = peers.subscribe_removed();
-    // A removed member may only notice that it has no leader. Its peers then reject this query with the reason.
-    let poll_peers = async {
-        loop {
-            tokio::time::sleep(REMOVAL_CHECK_INTERVAL).await;
-            if leader.borrow().is_none() {
-                rejoin::query_peers(&peers).await;
-            }
-        }
-    };
-    let removed = tokio::select! {
-        () = poll_peers => false,
-        () = cancel.cancelled() => return,
-        removed = snapshots.wait_for(|snapshot| snapshot.state.is_retired(own_id)) => removed.is_ok(),
-        removed = removed_by_peer.wait_for(|removed| *removed) => removed.is_ok(),
-    };
-    if removed {
-        failure.send_replace(Some(REMOVED_MESSAGE.into()));
     }
 }

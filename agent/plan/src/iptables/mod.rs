@@ -6,7 +6,6 @@
 
 pub mod bindings;
 pub mod diff;
-pub mod names;
 pub mod observed;
 pub mod parse;
 mod port;
@@ -15,6 +14,7 @@ pub mod rule;
 mod service;
 pub mod trace;
 
+pub use crate::chain_names as names;
 pub use diff::Op;
 pub use names::{ChainNames, InvalidPrefix};
 pub use observed::Observed;

@@ -6,13 +6,16 @@
 //!
 //! Invariant: a rule that cannot be parsed yields [`TraceOutcome::Unknown`].
 
+mod ruleset;
+
 use crate::nftables::jhash::{jhash, reciprocal_scale};
 use crate::nftables::op::render_element;
-use crate::nftables::parse::{AddressSide, KeyField, Statement, Verdict, parse_rule};
+use crate::nftables::parse::{AddressSide, KeyField, Statement, Verdict};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set, protocol_number};
 use crate::nftables::{Observed, Table};
 use crate::trace::{MARKS_SERVICE_FLOW, Packet, PacketTrace, RuleLocation, TraceOutcome, TraceRecorder, is_local};
 use crate::{Family, NodeFacts};
+use ruleset::{BaseChain, ParsedRule, ParsedTable};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
@@ -34,79 +37,6 @@ pub fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<
         tracer.recorder.finish()
     };
     packets.iter().map(trace_packet).collect()
-}
-
-/// An observed table with its rules parsed.
-struct ParsedTable<'a> {
-    family: Family,
-    observed: &'a Table,
-    chains: BTreeMap<&'a str, Vec<ParsedRule<'a>>>,
-    base_chains: Vec<BaseChain<'a>>,
-    /// The name and first line of a base chain whose hook declaration could not be parsed, if there is one.
-    unknown_hook: Option<(&'a str, &'a str)>,
-}
-
-struct ParsedRule<'a> {
-    text: &'a str,
-    statements: Option<Vec<Statement>>,
-}
-
-/// A chain that is attached to a netfilter hook.
-struct BaseChain<'a> {
-    kind: &'a str,
-    hook: &'a str,
-    priority: i32,
-    drops_by_default: bool,
-    chain: &'a str,
-}
-
-impl<'a> ParsedTable<'a> {
-    fn new(family: Family, observed: &'a Table) -> Self {
-        let (mut chains, mut base_chains, mut unknown_hook) = (BTreeMap::new(), Vec::new(), None);
-        for (chain, lines) in &observed.structure.chains {
-            let is_base_chain = lines.first().is_some_and(|line| line.starts_with("type "));
-            let line = |text: &'a String| ParsedRule { text, statements: parse_rule(family, text) };
-            if let Some(first) = lines.first().filter(|_| is_base_chain) {
-                match BaseChain::parse(chain, first) {
-                    Some(base_chain) => base_chains.push(base_chain),
-                    None => unknown_hook = Some((chain.as_str(), first.as_str())),
-                }
-            }
-            chains.insert(chain.as_str(), lines.iter().skip(usize::from(is_base_chain)).map(line).collect());
-        }
-        base_chains.sort_by_key(|base_chain| base_chain.priority);
-        Self { family, observed, chains, base_chains, unknown_hook }
-    }
-
-    fn element(&self, set: &str, key: &Bytes) -> Option<&Bytes> {
-        self.observed.elements.get(&(Set::from_name(set)?, key.clone()))
-    }
-}
-
-impl<'a> BaseChain<'a> {
-    /// Parses a hook declaration such as `type nat hook prerouting priority dstnat + 1; policy accept;`.
-    fn parse(chain: &'a str, line: &'a str) -> Option<Self> {
-        let (first, policy) = line.strip_prefix("type ")?.split_once("; ")?;
-        let (kind, rest) = first.split_once(" hook ")?;
-        let (hook, priority) = rest.split_once(" priority ")?;
-        HOOKS.contains(&hook).then_some(())?;
-        let drops_by_default = match policy {
-            "policy accept;" => false,
-            "policy drop;" => true,
-            _ => return None,
-        };
-        Some(Self { kind, hook, priority: parse_priority(priority)?, drops_by_default, chain })
-    }
-}
-
-fn parse_priority(text: &str) -> Option<i32> {
-    let named = [("raw", -300), ("mangle", -150), ("dstnat", -100), ("filter", 0), ("security", 50), ("srcnat", 100)];
-    let (name, offset) = match text.split_once(' ') {
-        Some((name, offset)) => (name, offset.replace(' ', "").parse::<i32>().ok()?),
-        None => (text, 0),
-    };
-    let base = named.iter().find(|(known, _)| *known == name).map(|(_, value)| *value);
-    Some(base.or_else(|| name.parse().ok())? + offset)
 }
 
 /// The state of the packet on one branch of the trace.
@@ -502,6 +432,7 @@ fn describe_verdict(verdict: &Verdict) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::ruleset::parse_priority;
     use super::*;
 
     #[test]

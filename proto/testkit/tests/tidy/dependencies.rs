@@ -133,6 +133,9 @@ fn import_graph(src: &str, sources: &[Source]) -> Graph {
             let own_code: String = code.split(';').filter(|statement| !statement.contains("pub use ")).collect();
             let called = modules.iter().filter(|name| has_word(&own_code, &format!("{name}::")));
             imports.extend(called.map(|name| (*name).to_owned()));
+            // The root can also use the types that it re-exports.
+            let words = own_code.split(|c: char| !c.is_alphanumeric() && c != '_');
+            imports.extend(words.filter(|word| word.starts_with(char::is_uppercase)).map(owner));
         }
         imports.remove(*module);
         graph.entry((*module).to_owned()).or_default().extend(imports);

@@ -107,7 +107,7 @@ const COVERING_TESTS: &[(usize, &[(&str, &str)])] = &[
         ],
     ),
     (22, &[("server/src/api/watch/stream.rs", "delivers_last_write_immediately_and_bookmarks_after_events")]),
-    (23, &[("server/src/sync/delta.rs", "any_cut_and_any_coalescing_give_the_full_view")]),
+    (23, &[("server/src/sync/delta.rs", "deltas_always_fold_to_full_view")]),
     (24, &[("server/src/api/watch/stream.rs", "stalled_watcher_expires_without_blocking_others")]),
     (25, &[("server/src/api/watch/stream.rs", "delivers_last_write_immediately_and_bookmarks_after_events")]),
     (

@@ -28,13 +28,14 @@ const PURE: &[&str] = &[
     "agent/src/workload/unit_section.rs",
     "cli/src/client/check/cluster.rs",
     "cli/src/client/check/conditions.rs",
+    "cli/src/client/check/host",
     "cli/src/client/check/host.rs",
     "cli/src/client/check/nodes.rs",
     "cli/src/client/check/overlaps.rs",
     "cli/src/client/jsonpath",
     "cli/src/client/connectivity_matrix.rs",
     "cli/src/client/why.rs",
-    "cli/src/client/why/hosts.rs",
+    "cli/src/client/why",
     "jepsen/src/edn.rs",
     "jepsen/src/history.rs",
     "jepsen/src/random.rs",
@@ -147,7 +148,8 @@ fn every_file_has_a_module_comment() {
 
 #[test]
 fn files_are_within_line_limit() {
-    let files = sources().into_iter().filter(|source| !source.is_test());
+    // `compat` modules are flat lists of old names.
+    let files = sources().into_iter().filter(|source| !source.is_test() && !source.path.contains("/compat/"));
     let long = files.map(|source| (source.lines_before_tests(), source.path)).filter(|(lines, _)| *lines > MAX_LINES);
     assert_none(
         long.map(|(lines, path)| format!("{path}: {lines} lines without tests; the limit is {MAX_LINES}")).collect(),

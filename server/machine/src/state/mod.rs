@@ -6,19 +6,18 @@
 
 mod change;
 mod hosts;
+mod sessions;
 
 use crate::packed::{DecodeCache, Packed, StoredObject, is_stored_decoded};
 use bytes::Bytes;
-use change::session_record;
 pub(super) use change::{cluster_addresses, node_ports};
 
 use crate::allocate::Pool;
 use crate::derive;
 use crate::ranges::{Ranges, Stack};
-use crate::records::FORMAT_VERSION;
 use crate::reservations::Reservations;
 use fairlead_proto::digest::SetDigest;
-use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta};
+use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member, Outcome, StateMeta};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Node, Object, ObjectKey, Pod, Service};
 use prost::Message as _;
@@ -323,19 +322,6 @@ impl State {
         self.access.get(key)
     }
 
-    /// Returns the storage record of a client's dedupe session, without its writes.
-    #[must_use]
-    pub fn session(&self, client: &str) -> Option<Session> {
-        self.sessions.get(client).map(|header| session_record(client, *header))
-    }
-
-    /// Returns the storage record of one cached outcome.
-    #[must_use]
-    pub fn session_write(&self, client: &str, sequence: u64) -> Option<SessionWrite> {
-        let outcome = self.cached_outcome(client, sequence)?;
-        Some(SessionWrite { sequence, outcome: Some((**outcome).clone()) })
-    }
-
     /// Returns the meta record: everything except objects, leases, sessions and access records. Its `compacted` field
     /// is 0; `Snapshot::meta` sets it from the history.
     #[must_use]
@@ -450,36 +436,6 @@ impl State {
         })
     }
 
-    pub(super) fn session_header(&self, client: &str) -> Option<SessionHeader> {
-        self.sessions.get(client).copied()
-    }
-
-    pub(super) fn cached_outcome(&self, client: &str, sequence: u64) -> Option<&Arc<Outcome>> {
-        self.session_writes.get(&(client.to_owned(), sequence))
-    }
-
-    pub(super) fn session_count(&self) -> usize {
-        self.sessions.size()
-    }
-
-    /// Returns the client with the least recently used session.
-    pub(super) fn oldest_session(&self) -> Option<String> {
-        self.session_order.first().map(|((_, client), ())| client.clone())
-    }
-
-    /// Returns a client's cached outcomes, ordered by sequence number.
-    pub(super) fn cached_outcomes<'a>(&'a self, client: &str) -> impl Iterator<Item = (u64, &'a Arc<Outcome>)> + 'a {
-        let client = client.to_owned();
-        self.session_writes
-            .range((client.clone(), 0)..)
-            .take_while(move |((owner, _), _)| *owner == client)
-            .map(|((_, sequence), outcome)| (*sequence, outcome))
-    }
-
-    pub(super) fn sessions(&self) -> impl Iterator<Item = (&String, &SessionHeader)> + '_ {
-        self.sessions.iter()
-    }
-
     pub(super) fn objects(&self) -> impl Iterator<Item = ObjectRef> + '_ {
         self.decoded_objects.values().cloned().chain(self.packed_objects.values().map(Packed::decode))
     }
@@ -524,3 +480,6 @@ mod fixtures {
         }
     }
 }
+
+/// The version of the record format. Records in a newer format are rejected.
+pub const FORMAT_VERSION: u32 = 1;

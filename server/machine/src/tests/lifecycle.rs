@@ -1,6 +1,7 @@
 //! Tests for preconditions, server-managed metadata, status updates, finalizers and namespaces.
 
 use super::*;
+use fairlead_proto::v1::NamespaceStatus;
 use fairlead_proto::v1::NodeSpec;
 use prost::Message as _;
 

@@ -15,8 +15,11 @@ use crate::fixtures::*;
 use fairlead_proto::internal::v1::{
     Command, Delete, ExpireNode, NodeUp, Put, ReportPods, ReportedPod, SetMachineVersion, put, rejection::Code,
 };
+use fairlead_proto::internal::v1::{Entry, InitCluster, StateRecord, command, state_record};
+use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
     Condition, Container, ContainerPort, Endpoints, IntOrString, Node, Object, ObjectReference, Pod, RequestId,
     Service, ServicePort, ServiceSpec, SliceEndpoint, SlicePort,
 };
+use fairlead_proto::v1::{Kind, ObjectMeta, WriteEffect};
 use std::sync::Arc;

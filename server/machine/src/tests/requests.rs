@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::dedupe::{MAX_SESSIONS, MAX_WRITES_PER_CLIENT};
+use fairlead_proto::internal::v1::StateMeta;
 use fairlead_proto::internal::v1::{SetMachineVersion, SetMember};
 
 fn request(client: &str, sequence: u64, since: u64) -> Option<RequestId> {

@@ -1,16 +1,16 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
+mod service;
+
 use crate::api::address_warnings;
 use crate::api::admission::{self, Admitted, ExternalAddressPolicy, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Verb};
 use crate::api::encoded_response::EncodedObjectResponse;
-use crate::api::guard::caller;
 use crate::api::history;
 use crate::api::list;
 use crate::api::list_limit::{ListLimiter, ListPermit};
 use crate::api::status::{self, admission_failed, list_failed};
-use crate::api::watch::stream::STREAM_BUFFER;
 use crate::controller::overlaps::StartupGate;
 use crate::machine::{Snapshot, apply};
 use crate::maintenance::quota::QuotaGate;
@@ -25,22 +25,16 @@ use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{
-    ApplyRequest, Consistency, CreateRequest, DeleteRequest, GetRequest, Kind, ListRequest, ListResponse, Object,
-    ObjectResponse, RevisionsRequest, RevisionsResponse, UpdateRequest, WatchRequest, WatchResponse, WriteEffect,
-    WriteOptions, objects_server,
+    Consistency, DeleteRequest, Kind, ListRequest, ListResponse, Object, ObjectResponse, WriteEffect, WriteOptions,
 };
-use futures::StreamExt as _;
-use futures::stream::BoxStream;
 use ipnet::IpNet;
 use prost::Message as _;
 use rand::Rng as _;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
 /// Maximum number of merge attempts when concurrent writers keep changing the object.
 const MERGE_ATTEMPTS: u32 = 16;
@@ -50,13 +44,13 @@ const FUTURE_REVISION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Implements the `Objects` gRPC service.
 #[derive(Clone)]
 pub struct ObjectsService {
-    pub(super) consensus: Consensus,
-    pub(super) writer: Proposer,
-    pub(super) cancel: CancellationToken,
+    pub(in crate::api) consensus: Consensus,
+    pub(in crate::api) writer: Proposer,
+    pub(in crate::api) cancel: CancellationToken,
     /// The ranges allowed for `spec.externalIPs`.
     external_ips: Arc<[IpNet]>,
-    pub(super) audit: Option<Arc<Audit>>,
-    pub(super) quota: QuotaGate,
+    pub(in crate::api) audit: Option<Arc<Audit>>,
+    pub(in crate::api) quota: QuotaGate,
     list_limiter: ListLimiter,
     gate: StartupGate,
 }
@@ -107,7 +101,7 @@ impl ObjectsService {
 
     /// Runs the write `operation` if `identity` may write `key`, and records the result in the audit log before
     /// returning it.
-    pub(super) async fn authorize_and_audit(
+    pub(in crate::api) async fn authorize_and_audit(
         &self,
         identity: &Identity,
         rpc: &str,
@@ -136,7 +130,7 @@ impl ObjectsService {
 
     /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
     /// response.
-    pub(super) async fn list_for(
+    pub(in crate::api) async fn list_for(
         &self,
         identity: &Identity,
         request: ListRequest,
@@ -203,11 +197,11 @@ impl ObjectsService {
         Ok(outcome)
     }
 
-    pub(super) async fn read(&self) -> Result<Arc<Snapshot>, Status> {
+    pub(in crate::api) async fn read(&self) -> Result<Arc<Snapshot>, Status> {
         self.consensus.read().await.map_err(|error| status::read_failed(&error))
     }
 
-    pub(super) async fn read_with_consistency(
+    pub(in crate::api) async fn read_with_consistency(
         &self,
         consistency: Consistency,
         min_revision: u64,
@@ -241,7 +235,7 @@ impl ObjectsService {
 
     /// Returns the current object at `key`, or `NOT_FOUND` if it is missing or was last written at or before revision
     /// `since`.
-    pub(super) fn live_object(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
+    pub(in crate::api) fn live_object(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
         let live = history::current_object(snapshot, key).filter(|object| object.metadata().revision > since);
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
@@ -410,7 +404,7 @@ impl ObjectsService {
     }
 
     /// Performs an apply: merges and proposes, and retries if a concurrent write changed the object.
-    pub(super) async fn merge_and_write(
+    pub(in crate::api) async fn merge_and_write(
         &self,
         admitted: &Admitted,
         identity: &Identity,
@@ -454,70 +448,6 @@ impl ObjectsService {
     }
 }
 
-/// Decodes a response for in-process callers. Network requests go through `FastPathService`, which sends objects
-/// without decoding them.
-fn into_tonic_response(response: Result<EncodedObjectResponse, Status>) -> Result<Response<ObjectResponse>, Status> {
-    response.map(|response| Response::new(response.into_response()))
-}
-
-#[tonic::async_trait]
-impl objects_server::Objects for ObjectsService {
-    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
-
-    async fn create(&self, request: Request<CreateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.create_for(&caller(&request), request.into_inner()).await)
-    }
-
-    async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.apply_for(&caller(&request), request.into_inner()).await)
-    }
-
-    async fn update(&self, request: Request<UpdateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.update_for(&caller(&request), request.into_inner()).await)
-    }
-
-    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.delete_for(&caller(&request), request.into_inner()).await)
-    }
-
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.get_for(&caller(&request), request.into_inner()).await)
-    }
-
-    /// Serves in-process callers only. See [`into_tonic_response`].
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let (response, _permit) = self.list_for(&caller(&request), request.into_inner()).await?;
-        Ok(Response::new(response))
-    }
-
-    async fn revisions(&self, request: Request<RevisionsRequest>) -> Result<Response<RevisionsResponse>, Status> {
-        let identity = caller(&request);
-        let request = request.into_inner();
-        let key = require_key(request.key.as_ref())?;
-        self.authorize(&identity, Verb::Read, &key)?;
-        let snapshot = self.read().await?;
-        let response = history::list_revisions(
-            &snapshot,
-            &key,
-            request.limit,
-            history::hidden_through(&snapshot, &identity, &key.namespace),
-        );
-        if response.revisions.is_empty() {
-            return Err(status::not_found(&key, response.revision));
-        }
-        Ok(Response::new(response))
-    }
-
-    /// Serves in-process callers only. See [`into_tonic_response`].
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let identity = caller(&request);
-        let (sender, receiver) = mpsc::channel(STREAM_BUFFER);
-        let (watcher, access_lost) = self.watch_for(&identity, request.into_inner(), sender).await?;
-        tokio::spawn(watcher.run(self.consensus.subscribe(), access_lost, self.cancel.clone()));
-        Ok(Response::new(ReceiverStream::new(receiver).map(|response| response?.message()).boxed()))
-    }
-}
-
 fn is_service_write(command: &command::Kind) -> bool {
     matches!(command, command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.as_service().is_some()))
 }
@@ -530,7 +460,7 @@ fn is_subject_to_quota(command: &command::Kind) -> bool {
 }
 
 /// Converts a wire key, checking that it identifies exactly one object.
-pub(super) fn require_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
+pub(in crate::api) fn require_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
     let key = key.map(Key::from_wire).ok_or_else(|| status::bad_request("an object key is required"))?;
     if key.kind == Kind::Unspecified || key.name.is_empty() {
         return Err(status::bad_request("the object key must have a kind and a name"));
@@ -542,7 +472,7 @@ pub(super) fn require_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result
 }
 
 /// Returns the namespace of a list or watch. It is empty for cluster-scoped kinds, whatever was requested.
-pub(super) fn effective_namespace(kind: Kind, namespace: &str) -> &str {
+pub(in crate::api) fn effective_namespace(kind: Kind, namespace: &str) -> &str {
     if kind.is_namespaced() { namespace } else { "" }
 }
 

@@ -9,6 +9,8 @@
 //! - `step` costs O(changed Services).
 //! - Kernel objects that belong to other programs are never modified.
 
+pub mod compile;
+
 use crate::compile::{Changes, Desired};
 use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};

@@ -8,8 +8,9 @@
 //!
 //! A second signal aborts the process; `main` implements that.
 
+mod startup;
+
 use crate::api::access::AccessService;
-use crate::api::audit_log::Audit;
 use crate::api::cluster::ClusterService;
 use crate::api::fast_path::{FastPathService, MAX_REQUEST_BYTES};
 use crate::api::guard::Guard;
@@ -20,7 +21,6 @@ use crate::api::workloads::WorkloadsService;
 use crate::cluster::Addresses;
 use crate::cluster::own_status;
 use crate::cluster::{Nodes, PeerApiHandler};
-use crate::config::advertise;
 use crate::config::{Config, RunOptions};
 use crate::controller::overlaps::{self, StartupGate};
 use crate::controller::{apiservers, consistency_check, events, lease, version};
@@ -29,35 +29,29 @@ use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
 use crate::http::{self, Limits};
 use crate::kube::RestApi;
-use crate::machine::MACHINE_VERSION;
-use crate::maintenance::certificates::{MemberCertificates, PkiConfig, PkiError};
 use crate::maintenance::quota::QuotaGate;
 use crate::maintenance::{backups, quota};
 use crate::metrics;
-use crate::pki::Purpose;
+use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
-use crate::raft::{Consensus, ConsensusConfig};
 use crate::runtime::metrics::RenderMetrics;
-use crate::storage::joined::JoinRecord;
 use crate::sync::cache_updater;
 use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
 use crate::transport::grpc;
-use crate::transport::listener::{HttpListener, ListenSocket, Security, connections};
+use crate::transport::listener::connections;
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
-use fairlead_proto::enroll;
 use fairlead_proto::tasks::Tasks;
-use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::v1::{
-    JoinRequest, access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
+    access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
     maintenance_server::MaintenanceServer, members_server::MembersServer, objects_server::ObjectsServer,
     workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
-use std::net::SocketAddr;
+use startup::{Listeners, TlsContext, consensus_config, load_or_join};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -307,179 +301,6 @@ fn spawn_overlaps(
     let gate = StartupGate::closed();
     tasks.spawn_infallible("overlaps", overlaps::run(consensus.clone(), find, gate.clone(), serving.clone()));
     gate
-}
-
-/// The certificates and the audit log. Both are `None` on a plaintext server.
-#[derive(Default)]
-struct TlsContext {
-    certificates: Option<Arc<MemberCertificates>>,
-    audit: Option<Arc<Audit>>,
-}
-
-impl TlsContext {
-    async fn open(config: &Config, consensus: &mut ConsensusConfig) -> Result<Self, ServerError> {
-        let Some(tls) = &config.tls else {
-            return Ok(Self::default());
-        };
-        let pki = PkiConfig {
-            name: config.name.clone(),
-            data_dir: config.data_dir.clone(),
-            names: advertise::certificate_names(config, tls, &consensus.grpc_address),
-            life: tls.life,
-            alone: config.initial_cluster.len() == 1 && config.join.is_none(),
-            grpc_address: consensus.grpc_address.clone(),
-        };
-        let certificates = match (&config.join, &tls.token) {
-            (Some(server), Some(token)) if !MemberCertificates::exists_in(&config.data_dir)? => {
-                let credentials = enroll::enroll_server(server, token, &config.name, &pki.names).await?;
-                MemberCertificates::from_enrollment(pki, credentials)?
-            }
-            (Some(server), None) if !MemberCertificates::exists_in(&config.data_dir)? => {
-                return Err(ServerError::Join(format!(
-                    "{server} requires a join token; create one with `fairlead token create --role server \
-                         --single-use` and pass it with --token-file"
-                )));
-            }
-            _ => MemberCertificates::open(pki)?,
-        };
-        let certificates = Arc::new(certificates);
-        consensus.security = certificates.security(Purpose::Peer);
-        consensus.transport = certificates.peers.clone();
-        let log = tls.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log"));
-        let audit = Audit::open(&log).map_err(ServerError::Audit)?;
-        Ok(Self { certificates: Some(certificates), audit: Some(Arc::new(audit)) })
-    }
-
-    fn security(&self) -> Security {
-        self.certificates.as_ref().map_or(Security::Plain, |certificates| certificates.security(Purpose::Client))
-    }
-
-    fn http_listener(
-        &self,
-        name: &'static str,
-        listener: ListenSocket,
-        address: SocketAddr,
-    ) -> Result<HttpListener, ServerError> {
-        HttpListener::new(listener, self.security()).map_err(|error| ServerError::Listen { face: name, address, error })
-    }
-}
-
-/// Returns the stored record of an earlier join, or joins the cluster now, retrying until the server responds.
-///
-/// Returns `None` for a member of the initial cluster.
-async fn load_or_join(
-    config: &Config,
-    consensus: &ConsensusConfig,
-    tls_context: &TlsContext,
-) -> Result<Option<JoinRecord>, ServerError> {
-    let join_error = ServerError::Join;
-    let has_database = config.data_dir.join("db").join("CURRENT").exists();
-    let mut joined =
-        match (JoinRecord::read(&config.data_dir).map_err(|error| join_error(error.to_string()))?, &config.join) {
-            (Some(joined), _) if joined.id != 0 => return Ok(Some(joined)),
-            // The database exists without a completed join, so this is a member of the initial cluster.
-            (_, None) if has_database => return Ok(None),
-            (_, Some(_)) if has_database => {
-                return Err(join_error(format!(
-                    "{} already contains the data of a cluster member; start without --join, or use an empty data \
-                     directory to join another cluster",
-                    config.data_dir.display()
-                )));
-            }
-            (None, None) => return Ok(None),
-            (Some(joined), _) => joined,
-            (None, Some(_)) => JoinRecord { nonce: uuid::Uuid::new_v4().to_string(), ..JoinRecord::default() },
-        };
-    let server =
-        config.join.as_ref().ok_or_else(|| join_error("an earlier join did not finish; pass --join again".into()))?;
-    joined.write(&config.data_dir).map_err(|error| join_error(error.to_string()))?;
-    let own_entry = consensus.initial_cluster.iter().find(|(name, _)| *name == config.name);
-    let request = JoinRequest {
-        name: config.name.clone(),
-        peer_address: own_entry.map(|(_, address)| address.clone()).unwrap_or_default(),
-        grpc_address: consensus.grpc_address.clone(),
-        nonce: joined.nonce.clone(),
-        machine_version: MACHINE_VERSION,
-    };
-    let transport = match &tls_context.certificates {
-        Some(certificates) => {
-            Transport::tls(tls::client_config(&certificates.credentials(Purpose::Client)).map_err(PkiError::from)?)
-        }
-        None => Transport::plain(),
-    };
-    let response = enroll::join(server, &transport, &request).await?;
-    joined.id = response.id;
-    joined.fingerprint = response.fingerprint;
-    joined.members = response.members.into_iter().map(|member| (member.id, member.name, member.peer_address)).collect();
-    joined.write(&config.data_dir).map_err(|error| join_error(error.to_string()))?;
-    tracing::info!(id = joined.id, server, "joined the cluster as a learner");
-    Ok(Some(joined))
-}
-
-struct Listeners {
-    grpc: ListenSocket,
-    https: ListenSocket,
-    metrics: ListenSocket,
-}
-
-impl Listeners {
-    async fn open(config: &Config) -> Result<Self, ServerError> {
-        Ok(Self {
-            grpc: listen("grpc", config.listen_grpc).await?,
-            https: listen("https", config.listen_https).await?,
-            metrics: listen("metrics", config.listen_metrics).await?,
-        })
-    }
-
-    /// Returns the addresses to advertise for these listeners.
-    fn addresses(&self, config: &Config, grpc_address: &str) -> Addresses {
-        Addresses {
-            https: advertise::https_address(config, grpc_address).unwrap_or_default(),
-            metrics: advertise::advertised_address(
-                self.metrics.local_addr().unwrap_or(config.listen_metrics),
-                grpc_address,
-            ),
-            dns: advertise::advertised_address(config.listen_dns, grpc_address),
-        }
-    }
-}
-
-async fn listen(name: &'static str, address: SocketAddr) -> Result<ListenSocket, ServerError> {
-    ListenSocket::open(address).await.map_err(|error| ServerError::Listen { face: name, address, error })
-}
-
-fn consensus_config(config: &Config) -> Result<ConsensusConfig, ServerError> {
-    let own_entry = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-    let Some((_, own_peer)) = own_entry else {
-        let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
-        return Err(ServerError::Config(format!(
-            "--name {} is not in --initial-cluster, which lists {}; add it or correct the name",
-            config.name,
-            names.join(", ")
-        )));
-    };
-    if config.initial_cluster.len() > 5 {
-        return Err(ServerError::Config("--initial-cluster lists more than 5 servers; use 1, 3 or 5".into()));
-    }
-    let grpc_address = config.advertise_grpc.clone().unwrap_or_else(|| {
-        if config.listen_grpc.ip().is_unspecified() {
-            let host = own_peer.rsplit_once(':').map_or(own_peer.as_str(), |(host, _)| host);
-            format!("{host}:{}", config.listen_grpc.port())
-        } else {
-            config.listen_grpc.to_string()
-        }
-    });
-    Ok(ConsensusConfig {
-        name: config.name.clone(),
-        data_dir: config.data_dir.clone(),
-        listen_peer: config.listen_peer,
-        grpc_address,
-        initial_cluster: config.initial_cluster.clone(),
-        service_cidr: config.service_cidr,
-        node_ports: config.node_ports,
-        opened: config.opened.clone(),
-        ..ConsensusConfig::default()
-    })
 }
 
 async fn watch_for_failure(consensus: Consensus, cancel: CancellationToken) -> Result<(), String> {

@@ -1,0 +1,58 @@
+//! Reads a pod's name, labels, readiness and ports.
+
+use super::protocol_or_tcp;
+use fairlead_proto::v1::Pod;
+use std::collections::BTreeMap;
+
+/// Maximum length of the probe output shown for a pod, in characters.
+const MAX_PROBE_OUTPUT_CHARS: usize = 200;
+
+pub(super) fn pod_name(pod: &Pod) -> &str {
+    pod.metadata.as_ref().map_or("", |metadata| metadata.name.as_str())
+}
+
+pub(super) fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
+    pod.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default()
+}
+
+/// Returns the reason a pod is not ready, or `None` if it is ready.
+pub(super) fn not_ready_reason(pod: &Pod) -> Option<String> {
+    let status = pod.status.clone().unwrap_or_default();
+    if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
+        return Some("being deleted".to_owned());
+    }
+    if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_empty()) {
+        return Some("not assigned to a node".to_owned());
+    }
+    if status.pod_ip.is_empty() && status.pod_ips.is_empty() {
+        return Some("no IP address yet".to_owned());
+    }
+    let Some(ready) = status.conditions.iter().find(|condition| condition.r#type == "Ready") else {
+        return Some("readiness has not been reported yet".to_owned());
+    };
+    if ready.status == "True" {
+        return None;
+    }
+    let output: String =
+        ready.message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_PROBE_OUTPUT_CHARS).collect();
+    let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
+    Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
+}
+
+/// Returns the ports of a pod's containers, including sidecars.
+fn container_ports(pod: &Pod) -> impl Iterator<Item = &fairlead_proto::v1::ContainerPort> {
+    pod.spec.iter().flat_map(|spec| {
+        let sidecars = spec.init_containers.iter().filter(|init_container| init_container.restart_policy == "Always");
+        spec.containers.iter().chain(sidecars).flat_map(|container| &container.ports)
+    })
+}
+
+pub(super) fn has_port(pod: &Pod, port_name: &str, port_protocol: &str) -> bool {
+    container_ports(pod)
+        .any(|port| port.name == port_name && protocol_or_tcp(&port.protocol) == protocol_or_tcp(port_protocol))
+}
+
+pub(super) fn port_names(pod: &Pod) -> Vec<String> {
+    let named = container_ports(pod).filter(|port| !port.name.is_empty());
+    named.map(|port| format!("{} ({})", port.name, protocol_or_tcp(&port.protocol))).collect()
+}
