@@ -47,7 +47,7 @@ pub struct LabelArgs {
     /// Update the object only if this is its current resourceVersion
     #[arg(long, value_name = "REVISION")]
     resource_version: Option<u64>,
-    /// Preview the change without saving it; --dry-run alone means client
+    /// Validate without saving; --dry-run alone means client
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
     /// Print the resulting object in this format: json, yaml, name, jsonpath=TEMPLATE or custom-columns=SPEC

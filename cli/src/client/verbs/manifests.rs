@@ -18,7 +18,7 @@ use serde_json::Value;
 /// Flags of the commands that write manifests.
 #[derive(Args, Clone, Debug, Default)]
 pub struct WriteArgs {
-    /// Preview the change without saving it; --dry-run alone means client
+    /// Validate without saving; --dry-run alone means client
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client", value_name = "MODE")]
     pub dry_run: DryRun,
     /// How to treat fields that are not in the Kubernetes schema
