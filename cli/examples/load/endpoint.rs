@@ -1,19 +1,11 @@
 //! Measures the time from an endpoint change to the first connection that reaches the new endpoint.
 
-use super::raw_grpc::{Connection, payload};
 use super::{apply, bench_service};
 use anyhow::{Context as _, ensure};
-use clap::{Parser, Subcommand, ValueEnum};
+use fairlead_proto::v1::WaitProgrammedRequest;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
-use fairlead_proto::v1::{
-    ApplyRequest, CreateRequest, GetRequest, Input, Kind, UpdateRequest, WaitProgrammedRequest, WriteOptions, input,
-};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 
