@@ -8,6 +8,8 @@ BUILD := deploy/build/build.sh
 STAGE := deploy/build/stage.sh
 # Runs a cargo command that links RocksDB built from source.
 SOURCE_ROCKSDB := deploy/build/rocksdb.sh source
+# Crates that must also build alone, without the features that the rest of the workspace enables.
+STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
@@ -96,6 +98,7 @@ lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint
 # Clippy checks one crate after another, which leaves a CPU for the other linters.
 lint-rust:
 	@MAKEFLAGS= $(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings
+	@MAKEFLAGS= $(STAGE) "crates without RocksDB" cargo check --all-targets --locked $(addprefix --package fairlead-,$(STANDALONE))
 
 lint-other:
 	@$(STAGE) rustfmt cargo fmt --all --check

@@ -49,6 +49,7 @@ impl crate::model::Invalid {
 }
 
 #[doc(hidden)]
+#[cfg(feature = "rpc")]
 impl crate::tasks::Tasks {
     pub fn spawn_quiet(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         Self::spawn_infallible(self, name, task)

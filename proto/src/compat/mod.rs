@@ -18,6 +18,7 @@ pub mod convert {
     }
 }
 
+#[cfg(feature = "rpc")]
 pub mod enroll {
     pub use crate::enroll::enroll_node as node;
     pub async fn server(
@@ -59,10 +60,12 @@ pub mod model {
     }
 }
 
+#[cfg(feature = "rpc")]
 pub mod simulation {
     pub use crate::simulation::{IoFuture as Opening, install as begin, is_enabled as is_on, spawn_blocking as aside};
 }
 
+#[cfg(feature = "rpc")]
 pub mod tls {
     pub use crate::tls::{
         is_renewal_due as is_due, parse_certificates as certificates, parse_private_key as private_key,
@@ -74,6 +77,7 @@ pub mod token {
     pub use crate::token::{ParseJoinTokenError as NoToken, ParseUserTokenError as NoUserToken};
 }
 
+#[cfg(feature = "rpc")]
 pub mod trace {
     pub use crate::trace::{
         MAX_CONTEXTS_PER_DELTA as MOST, enable as switch_on, inject as carry, is_enabled as is_on,
