@@ -107,7 +107,7 @@ impl Host {
         command
     }
 
-    /// Dumps the namespace's tables, rules, addresses, routes and links, whoever owns them.
+    /// Dumps the namespace's tables, rules, addresses, routes and links, including those of other programs.
     fn dump(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for line in [
