@@ -14,7 +14,7 @@ PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane jepsen \
+.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane bench-dns jepsen \
 	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -81,6 +81,11 @@ bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,0
 	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
 	@deploy/bench/dataplane.sh $(TARGET)/release/examples/dataplane $(FAIRLEAD)
 	@deploy/bench/ipvs.sh $(TARGET)/release/examples/ipvs
+
+bench-dns: ## benchmark DNS against CoreDNS and Knot (needs root; ARGS='--rows local --rounds 1' shortens it)
+	@$(PREPARE) build run bench-dns
+	@$(BUILD) release
+	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(ARGS)
 
 jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen

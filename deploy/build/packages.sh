@@ -4,8 +4,8 @@
 # the machine is left as it is), and what the packages enabled is disabled again.
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
-# Ansible collection to its rules · demo · test · jepsen · bench · ci ·
-# host-profiles: the container engines and firewalls of `make test-hosts`
+# Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · ci ·
+# host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns`
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -21,14 +21,17 @@ for purpose in "$@"; do
     kubectl) packages+=(python3-venv) ;;
     jepsen) packages+=(faketime) ;;
     lint) packages+=(git python3-venv shellcheck) ;;
-    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf) ;;
+    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf dnsmasq-base) ;;
     host-profiles)
       packages+=(podman netavark uidmap slirp4netns busybox-static ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
       # Docker's own packages conflict with Debian's. Where they are installed, the tests use them.
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
+    dns-clients)
+      packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
     ci) packages+=(rsync) ;;
     bench) packages+=(etcd-server curl procps) ;;
+    bench-dns) packages+=(dnsperf knot bind9-dnsutils util-linux) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;
   esac
 done
@@ -70,7 +73,7 @@ if ! install 2> /dev/null; then
   install
 fi
 # What a package enabled would start at the next boot.
-for daemon in nginx:nginx etcd-server:etcd prometheus:prometheus; do
+for daemon in nginx:nginx haproxy:haproxy etcd-server:etcd knot:knot prometheus:prometheus; do
   case " ${missing[*]} " in
     *" ${daemon%%:*} "*)
       if command -v systemctl > /dev/null; then systemctl -q disable "${daemon##*:}" > /dev/null 2>&1 || true; fi

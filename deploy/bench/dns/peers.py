@@ -1,0 +1,55 @@
+"""CoreDNS and Knot, on the host of a Fairlead server or agent and under its network conditions."""
+
+from pathlib import Path
+
+from dataset import ZONE
+from lab import Host, Lab, run
+from measure import Resolver
+
+
+def listen_address(host: Host, port: int, node_address: str | None) -> tuple[str, str, int]:
+    """Returns the address to bind, and the address and port to query.
+
+    On a node, queries go to port 53 of `node_address` and pass connection tracking and DNAT, as the agent's do.
+    """
+    if node_address is None:
+        return host.address, host.address, port
+    run(*host.command("ip", "address", "add", f"{node_address}/32", "dev", "lo"))
+    rule = f"ip daddr {node_address} meta l4proto {{ tcp, udp }} th dport 53 dnat to {node_address}:{port}"
+    table = f"table ip peers {{\nchain output {{\ntype nat hook output priority -100\n{rule}\n}}\n}}\n"
+    run(*host.command("nft", "-f", "-"), stdin=table)
+    return node_address, node_address, 53
+
+
+def start_coredns(lab: Lab, host: Host, on_node: bool, binary: Path, kubeconfig: Path) -> Resolver:
+    name, port = f"coredns-{host.name}", 5301
+    bind, address, query_port = listen_address(host, port, "169.254.74.54" if on_node else None)
+    config = lab.work / f"{name}.conf"
+    config.write_text(
+        f"{ZONE}:{port} {{\nbind {bind}\nkubernetes {ZONE} {{\nkubeconfig {kubeconfig} fairlead\n}}\n}}\n"
+    )
+    process = lab.start(name, host, binary, "-conf", config)
+    return Resolver(host, address, query_port, process, [process])
+
+
+def start_knot(lab: Lab, host: Host, on_node: bool, zone: str) -> Resolver:
+    name, port = f"knot-{host.name}", 5302
+    bind, address, query_port = listen_address(host, port, "169.254.74.55" if on_node else None)
+    directory = lab.work / name
+    directory.mkdir()
+    (directory / "zone").write_text(zone)
+    (directory / "knot.conf").write_text(f"""\
+server:
+  rundir: "{directory}"
+  listen: {bind}@{port}
+  udp-workers: 1
+  tcp-workers: 1
+  background-workers: 1
+database:
+  storage: "{directory}"
+zone:
+  - domain: {ZONE}
+    file: "{directory}/zone"
+""")
+    process = lab.start(name, host, "knotd", "--config", directory / "knot.conf")
+    return Resolver(host, address, query_port, process, [process])

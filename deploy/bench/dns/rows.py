@@ -1,0 +1,130 @@
+"""What the benchmark compares, its targets, and the table of results."""
+
+import statistics
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from measure import Sample
+
+RATE = 2000
+
+
+@dataclass(frozen=True)
+class Case:
+    """One load on one DNS server. `place` is server or agent, for a peer the kind of host that it runs on."""
+
+    load: str
+    place: str
+    program: str
+
+
+@dataclass(frozen=True)
+class Row:
+    """Fairlead against a peer. Throughput should reach `target` times the peer's, and CPU time stay within it."""
+
+    group: str
+    load: str
+    place: str
+    consistency: str
+    peer: str
+    target: float | None = None
+
+    @property
+    def cases(self) -> tuple[Case, Case]:
+        return Case(self.load, self.place, self.consistency), Case(self.load, self.place, self.peer)
+
+
+ROWS = [
+    Row("linearizable", "throughput", "server", "linearizable", "CoreDNS", 4),
+    Row("linearizable", "throughput", "server", "linearizable", "Knot"),
+    Row("linearizable", "throughput", "agent", "linearizable", "CoreDNS"),
+    Row("linearizable", "throughput", "agent", "linearizable", "Knot"),
+    Row("local", "throughput", "server", "local", "Knot", 0.8),
+    Row("local", "throughput", "agent", "local", "Knot", 0.8),
+    Row("cpu-linearizable", "paced", "server", "linearizable", "CoreDNS", 2),
+    Row("cpu-linearizable", "paced", "agent", "linearizable", "CoreDNS", 2),
+    Row("cpu-local", "paced", "server", "local", "CoreDNS", 0.5),
+    Row("cpu-local", "paced", "agent", "local", "CoreDNS", 0.5),
+    Row("srv", "srv-tcp", "server", "linearizable", "CoreDNS"),
+    Row("srv", "srv-tcp", "server", "linearizable", "baseline", 0.1),
+    Row("srv", "srv-udp", "server", "linearizable", "CoreDNS"),
+    Row("srv", "srv-udp", "server", "linearizable", "baseline", 0.1),
+]
+GROUPS = list(dict.fromkeys(row.group for row in ROWS))
+PLACES = ["server", "agent"]
+
+Results = dict[Case, list[Sample]]
+Figure = Callable[[Sample], float]
+
+
+@dataclass(frozen=True)
+class Section:
+    """How the rows of one load are printed."""
+
+    title: str
+    figure: Figure
+    detail_title: str
+    detail: Callable[[Callable[[Figure], float]], str]
+
+
+def busy(median: Callable[[Figure], float]) -> str:
+    return f"{median(lambda sample: sample.server_busy):.0%}/{median(lambda sample: sample.client_busy):.0%}"
+
+
+def latency(median: Callable[[Figure], float]) -> str:
+    return f"{median(lambda sample: sample.latency):,.0f}"
+
+
+def size(median: Callable[[Figure], float]) -> str:
+    return f"{median(lambda sample: sample.response_bytes):,.0f}"
+
+
+def cpu(sample: Sample) -> float:
+    return sample.cpu_per_query
+
+
+SECTIONS = {
+    "throughput": Section("Queries per second", lambda sample: sample.rate, "CPU use of server/dnsperf", busy),
+    "paced": Section(f"CPU per query at {RATE:,}/s (µs)", cpu, "mean latency (µs)", latency),
+    "srv-tcp": Section("CPU per SRV query, TCP (µs)", cpu, "response (bytes)", size),
+    "srv-udp": Section("CPU per SRV query, UDP (µs)", cpu, "response (bytes)", size),
+}
+
+
+def cases(rows: list[Row]) -> list[Case]:
+    """Returns each case once, with those that are compared with each other next to each other."""
+    unique = dict.fromkeys(case for row in rows for case in row.cases)
+    return sorted(unique, key=lambda case: (list(SECTIONS).index(case.load), PLACES.index(case.place)))
+
+
+def cells(row: Row, results: Results) -> list[str]:
+    section = SECTIONS[row.load]
+    ours, peer = (results[case] for case in row.cases)
+
+    def median_of(samples: list[Sample]) -> Callable[[Figure], float]:
+        return lambda figure: statistics.median(map(figure, samples))
+
+    ratios = [section.figure(one) / section.figure(other) for one, other in zip(ours, peer, strict=True)]
+    ratio = statistics.median(ratios)
+    target = ""
+    if row.target is not None:
+        sign, met = (">=", ratio >= row.target) if row.load == "throughput" else ("<=", ratio <= row.target)
+        target = f"{sign} {row.target:g} {'met' if met else 'MISSED'}"
+    place = "follower" if (row.place, row.consistency) == ("server", "linearizable") else row.place
+    return [
+        f"  {place}, {row.consistency}",
+        f"{median_of(ours)(section.figure):,.0f}",
+        f"{row.peer} {median_of(peer)(section.figure):,.0f}",
+        f"{ratio:.2f} ({min(ratios):.2f}-{max(ratios):.2f})",
+        target,
+        f"{section.detail(median_of(ours))} vs {section.detail(median_of(peer))}",
+    ]
+
+
+def table(rows: list[Row], results: Results) -> str:
+    lines = []
+    for load, section in SECTIONS.items():
+        if body := [cells(row, results) for row in rows if row.load == load]:
+            lines += [[section.title, "Fairlead", "peer", "ratio (range)", "target", section.detail_title], *body]
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
