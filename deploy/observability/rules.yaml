@@ -359,43 +359,54 @@ groups:
   rules:
   - alert: FairleadDnsErrors
     expr: >-
-      sum by (job, node) (rate(fairlead_dns_replies_total{code="SERVFAIL"}[5m]))
-      / sum by (job, node) (rate(fairlead_dns_replies_total[5m])) > 0.05
+      (sum by (job, role, node) (rate(fairlead_dns_replies_total{code="SERVFAIL"}[5m])) > 0.1)
+      / sum by (job, role, node) (rate(fairlead_dns_replies_total[5m])) > 0.05
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} answers {{ $value | humanizePercentage }} of DNS queries with SERVFAIL.
-      description: Check whether the server has lost contact with the quorum or is overloaded.
+      summary: "{{ $labels.role | title }} {{ $labels.node }} answers {{ $value | humanizePercentage }} of DNS queries with SERVFAIL."
+      description: Check whether it has lost contact with the quorum, is overloaded, or has failing upstreams.
       runbook: deploy/observability/README.md#fairleaddnserrors
   - alert: FairleadDnsSlow
-    expr: histogram_quantile(0.99, sum by (job, node, le) (rate(fairlead_dns_reply_seconds_bucket[5m]))) > 0.25
+    expr: histogram_quantile(0.99, sum by (job, role, node, le) (rate(fairlead_dns_reply_seconds_bucket[5m]))) > 0.25
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: The p99 DNS latency on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
-      description: Queries wait for a round trip to a quorum. Check the network between servers and their CPU load.
+      summary: The p99 DNS latency on {{ $labels.role }} {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Queries wait for a round trip to a quorum. Check the network to and between the servers, and their CPU load.
       runbook: deploy/observability/README.md#fairleaddnsslow
   - alert: FairleadDnsOverloaded
     expr: rate(fairlead_dns_overload_total[5m]) > 0
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} is overloaded with DNS queries.
-      description: It answers the excess with SERVFAIL. Spread the clients across all servers, or enable DNS caching on the clients.
+      summary: "{{ $labels.role | title }} {{ $labels.node }} is overloaded with DNS queries."
+      description: It answers the excess with SERVFAIL. Point each host at its own agent, or enable DNS caching on the clients.
       runbook: deploy/observability/README.md#fairleaddnsoverloaded
   - alert: FairleadDnsStale
     expr: rate(fairlead_dns_stale_reads_total[5m]) > 0 or fairlead_dns_snapshot_age_seconds > 30
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} cannot reach a quorum, so its DNS answers may be stale.
-      description: Run `fairlead status`, and restore the quorum or this server's connection to it.
+      summary: "{{ $labels.role | title }} {{ $labels.node }} cannot reach a quorum, so its DNS answers may be stale."
+      description: Run `fairlead status`, and restore the quorum or this host's connection to it.
       runbook: deploy/observability/README.md#fairleaddnsstale
   - alert: FairleadDnsUnavailable
     expr: rate(fairlead_dns_unavailable_total[5m]) > 0
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} is failing DNS queries because it has no sufficiently recent state.
-      description: It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this server's connection to it.
+      summary: "{{ $labels.role | title }} {{ $labels.node }} is failing DNS queries because it has no sufficiently recent state."
+      description: It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this host's connection to it.
       runbook: deploy/observability/README.md#fairleaddnsstale
+  # An upstream is tested only while there are queries to forward, so the state means little without them.
+  - alert: FairleadDnsUpstreamFailing
+    expr: >-
+      fairlead_dns_forward_upstreams{state=~"down|looping"} > 0
+      and on (job, role, node) rate(fairlead_dns_cache_misses_total[5m]) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.role | title }} {{ $labels.node }} has {{ $value }} DNS upstream(s) in state {{ $labels.state }}."
+      description: Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`.
+      runbook: deploy/observability/README.md#fairleaddnsupstreamfailing

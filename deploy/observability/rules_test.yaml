@@ -695,15 +695,20 @@ tests:
   - {series: 'fairlead_dns_replies_total{job="fairlead",role="server",node="n1",code="SERVFAIL"}', values: '0+10x20'}
   - {series: 'fairlead_dns_replies_total{job="fairlead",role="server",node="n2",code="NOERROR"}', values: '0+90x20'}
   - {series: 'fairlead_dns_replies_total{job="fairlead",role="server",node="n2",code="NXDOMAIN"}', values: '0+90x20'}
+  # A busy agent on the same host does not hide the server's errors.
+  - {series: 'fairlead_dns_replies_total{job="fairlead",role="agent",node="n1",code="NOERROR"}', values: '0+9000x20'}
+  # A quiet agent whose clients ask for one broken outside name.
+  - {series: 'fairlead_dns_replies_total{job="fairlead",role="agent",node="w1",code="NOERROR"}', values: '0+2x20'}
+  - {series: 'fairlead_dns_replies_total{job="fairlead",role="agent",node="w1",code="SERVFAIL"}', values: '0+2x20'}
   alert_rule_test:
   - {eval_time: 4m, alertname: FairleadDnsErrors}
   - eval_time: 10m
     alertname: FairleadDnsErrors
     exp_alerts:
-    - exp_labels: {job: "fairlead", node: "n1", severity: "critical"}
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
         summary: "Server n1 answers 10% of DNS queries with SERVFAIL."
-        description: "Check whether the server has lost contact with the quorum or is overloaded."
+        description: "Check whether it has lost contact with the quorum, is overloaded, or has failing upstreams."
         runbook: deploy/observability/README.md#fairleaddnserrors
 - name: FairleadDnsSlow
   interval: 1m
@@ -718,10 +723,10 @@ tests:
   - eval_time: 15m
     alertname: FairleadDnsSlow
     exp_alerts:
-    - exp_labels: {job: "fairlead", node: "n1", severity: "warning"}
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
         summary: "The p99 DNS latency on server n1 is 497.5ms."
-        description: "Queries wait for a round trip to a quorum. Check the network between servers and their CPU load."
+        description: "Queries wait for a round trip to a quorum. Check the network to and between the servers, and their CPU load."
         runbook: deploy/observability/README.md#fairleaddnsslow
 - name: FairleadDnsOverloaded
   interval: 1m
@@ -737,15 +742,15 @@ tests:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
         summary: "Server n1 is overloaded with DNS queries."
-        description: "It answers the excess with SERVFAIL. Spread the clients across all servers, or enable DNS caching on the clients."
+        description: "It answers the excess with SERVFAIL. Point each host at its own agent, or enable DNS caching on the clients."
         runbook: deploy/observability/README.md#fairleaddnsoverloaded
 - name: FairleadDnsStale
   interval: 1m
   input_series:
   - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="server",node="n1"}', values: '0x5 10+10x20'}
   - {series: 'fairlead_dns_snapshot_age_seconds{job="fairlead",role="server",node="n1"}', values: '1x25'}
-  - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="server",node="n2"}', values: '0x25'}
-  - {series: 'fairlead_dns_snapshot_age_seconds{job="fairlead",role="server",node="n2"}', values: '1x5 40x20'}
+  - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="agent",node="w1"}', values: '0x25'}
+  - {series: 'fairlead_dns_snapshot_age_seconds{job="fairlead",role="agent",node="w1"}', values: '1x5 40x20'}
   alert_rule_test:
   - {eval_time: 5m, alertname: FairleadDnsStale}
   - {eval_time: 7m, alertname: FairleadDnsStale}
@@ -755,12 +760,12 @@ tests:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
         summary: "Server n1 cannot reach a quorum, so its DNS answers may be stale."
-        description: "Run `fairlead status`, and restore the quorum or this server's connection to it."
+        description: "Run `fairlead status`, and restore the quorum or this host's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
-    - exp_labels: {job: "fairlead", role: "server", node: "n2", severity: "warning"}
+    - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "Server n2 cannot reach a quorum, so its DNS answers may be stale."
-        description: "Run `fairlead status`, and restore the quorum or this server's connection to it."
+        summary: "Agent w1 cannot reach a quorum, so its DNS answers may be stale."
+        description: "Run `fairlead status`, and restore the quorum or this host's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
 - name: FairleadDnsUnavailable
   interval: 1m
@@ -776,5 +781,34 @@ tests:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
         summary: "Server n1 is failing DNS queries because it has no sufficiently recent state."
-        description: "It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this server's connection to it."
+        description: "It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this host's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
+- name: FairleadDnsUpstreamFailing
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_dns_forward_upstreams{job="fairlead",role="agent",node="n1",state="down"}', values: '0x4 2x20'}
+  - {series: 'fairlead_dns_cache_misses_total{job="fairlead",role="agent",node="n1"}', values: '0+10x25'}
+  - {series: 'fairlead_dns_forward_upstreams{job="fairlead",role="server",node="n2",state="looping"}', values: '0x4 1x20'}
+  - {series: 'fairlead_dns_forward_upstreams{job="fairlead",role="server",node="n2",state="up"}', values: '1x25'}
+  - {series: 'fairlead_dns_cache_misses_total{job="fairlead",role="server",node="n2"}', values: '0+10x25'}
+  # This server forwards nothing, so it does not test its upstream.
+  - {series: 'fairlead_dns_forward_upstreams{job="fairlead",role="server",node="n1",state="down"}', values: '1x25'}
+  - {series: 'fairlead_dns_cache_misses_total{job="fairlead",role="server",node="n1"}', values: '7x25'}
+  # A short outage.
+  - {series: 'fairlead_dns_forward_upstreams{job="fairlead",role="agent",node="w1",state="down"}', values: '0x9 1x7 0x7'}
+  - {series: 'fairlead_dns_cache_misses_total{job="fairlead",role="agent",node="w1"}', values: '0+10x25'}
+  alert_rule_test:
+  - {eval_time: 14m, alertname: FairleadDnsUpstreamFailing}
+  - eval_time: 16m
+    alertname: FairleadDnsUpstreamFailing
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "agent", node: "n1", state: "down", severity: "warning"}
+      exp_annotations:
+        summary: "Agent n1 has 2 DNS upstream(s) in state down."
+        description: "Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`."
+        runbook: deploy/observability/README.md#fairleaddnsupstreamfailing
+    - exp_labels: {job: "fairlead", role: "server", node: "n2", state: "looping", severity: "warning"}
+      exp_annotations:
+        summary: "Server n2 has 1 DNS upstream(s) in state looping."
+        description: "Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`."
+        runbook: deploy/observability/README.md#fairleaddnsupstreamfailing

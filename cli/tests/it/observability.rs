@@ -220,7 +220,8 @@ impl Prometheus {
 
 /// Substitutes dashboard variables as Grafana does when "All" is selected.
 fn expand_variables(expression: &str) -> String {
-    let variables = [("$job", "fairlead"), ("$server", ".*"), ("$node", ".*"), ("$__rate_interval", "1m")];
+    let variables =
+        [("$job", "fairlead"), ("$role", ".*"), ("$server", ".*"), ("$node", ".*"), ("$__rate_interval", "1m")];
     variables.iter().fold(expression.to_owned(), |text, (variable, value)| text.replace(variable, value))
 }
 
@@ -276,8 +277,15 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         }
     }
     // These panels show conditions that do not occur in this test.
-    let expected_empty =
-        ["Active alarms", "Revision lag by agent", "Conntrack scan duration", "gRPC errors", "Open watches"];
+    let expected_empty = [
+        "Active alarms",
+        "Revision lag by agent",
+        "Conntrack scan duration",
+        "gRPC errors",
+        "Open watches",
+        "Upstream queries",
+        "Forwarding failures",
+    ];
     let unexpected: Vec<_> = empty_panels
         .iter()
         .filter(|title| !expected_empty.contains(&title.as_str()) && !title.starts_with("Kubernetes API"))
