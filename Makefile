@@ -14,7 +14,7 @@ PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane bench-dns jepsen \
+.PHONY: help demo test check test-deploy test-dns test-hosts fuzz build deb tarball test-package bench bench-dataplane bench-dns jepsen \
 	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -45,6 +45,11 @@ test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual n
 	@$(PREPARE) build run vm host-profiles
 	@$(BUILD) $(PROFILE)
 	@deploy/test/hosts/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
+
+test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker and Podman (needs root; PROFILE=dev, ONLY=musl)
+	@$(PREPARE) build run host-profiles dns-clients
+	@$(BUILD) $(PROFILE)
+	@deploy/test/dns/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
 
 fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build

@@ -1,0 +1,3 @@
+"""Importing this package registers every scenario."""
+
+from . import clients, containers, forwarding, outages, resolved  # noqa: F401

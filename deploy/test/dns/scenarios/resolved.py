@@ -1,0 +1,78 @@
+"""A host with the real systemd-resolved."""
+
+import shutil
+from pathlib import Path
+
+from engines import Docker
+from lab import OWN_DOMAIN, RESOLV_CONF, TOOLS_ROOT, changed_files, resolver_files, scenario
+from sandbox import TOOLS, WORK
+from system import run, spawn, wait_for
+
+from .containers import expect_container_resolves, start_container
+
+PACKAGE = TOOLS_ROOT / "resolved"
+USER_ID = 64124
+
+
+def start_resolved(lab, global_dns):
+    """The upstream is the link's name server, as after DHCP, or the global one."""
+    shutil.copy(TOOLS_ROOT / "systemctl.sh", TOOLS / "systemctl")
+    libraries = next(PACKAGE.glob("**/libsystemd-shared-*.so")).parent
+    for name in ("systemd-resolved", "resolvectl"):
+        program = next(path for path in PACKAGE.glob(f"**/{name}") if path.parent.name in ("bin", "systemd"))
+        (TOOLS / name).write_text(
+            f'#!/bin/sh\nLD_LIBRARY_PATH={libraries} SYSTEMD_LOG_TARGET=console exec {program} "$@"\n'
+        )
+        (TOOLS / name).chmod(0o755)
+    if run("getent", "passwd", "systemd-resolve", check=False).returncode != 0:
+        with open("/etc/passwd", "a") as file:
+            print(f"systemd-resolve:x:{USER_ID}:{USER_ID}::/:/usr/sbin/nologin", file=file)
+
+    for directory in ("/etc/dbus-1/system.d", "/run/dbus", "/run/systemd/system"):
+        Path(directory).mkdir(parents=True, exist_ok=True)
+    shutil.copy(PACKAGE / "usr/share/dbus-1/system.d/org.freedesktop.resolve1.conf", "/etc/dbus-1/system.d")
+    spawn("dbus-daemon", "--system", "--nofork", "--nopidfile", log=WORK / "dbus.log")
+    wait_for("D-Bus", Path("/run/dbus/system_bus_socket").exists)
+
+    shutil.rmtree("/etc/systemd/resolved.conf.d", ignore_errors=True)
+    settings = f"DNS={lab.upstream.address}\nDomains={OWN_DOMAIN}\n" if global_dns else ""
+    Path("/etc/systemd/resolved.conf").write_text(f"[Resolve]\n{settings}")
+    RESOLV_CONF.unlink()
+    RESOLV_CONF.symlink_to("../run/systemd/resolve/stub-resolv.conf")
+    run("systemctl", "restart", "systemd-resolved")
+    if not global_dns:
+        run("resolvectl", "dns", "eth0", lab.upstream.address)
+        run("resolvectl", "domain", "eth0", OWN_DOMAIN)
+
+
+@scenario("resolved-global", "the same with a global DNS=", global_dns=True)
+@scenario("resolved", "systemd-resolved, for the host and a Docker container", global_dns=False)
+def resolved(lab, global_dns):
+    start_resolved(lab, global_dns)
+    original = resolver_files()
+    docker = Docker()
+    lab.start()
+    lab.expect("starting Fairlead changes no resolver file", changed_files(original))
+    outside = {name: address for name, address in lab.usual_names().items() if address != lab.cluster_ip}
+    lab.expect_lookups("outside names before install", outside)
+
+    lab.install()
+    lab.expect_lookups("after install", rounds=20)
+    lab.expect_curl("curl reaches the short name")
+    lab.expect_output("resolvectl resolves the short name", lab.cluster_ip, "resolvectl", "query", "nginx-service")
+    container = start_container(docker, "plain")
+    expect_container_resolves(lab, "container", container)
+
+    for daemon in (lab.agent, *lab.servers):
+        daemon.stop()
+        run("resolvectl", "flush-caches")
+        lab.expect_lookups(f"while {daemon.name} is stopped")
+        expect_container_resolves(lab, f"container while {daemon.name} is stopped", container)
+        daemon.start()
+        lab.wait_for_agent()
+
+    lab.uninstall()
+    lab.expect("uninstall restores the resolver files", changed_files(original))
+    lab.agent.stop()
+    lab.servers[0].stop()
+    lab.expect_lookups("outside names after uninstall", outside)
