@@ -42,9 +42,32 @@
           - ('node-ip = "%s2"' % prefix) in agent_toml
           - fairlead_cli[-1] == '%s:7400,%s:7400' % (first, second)
           - fairlead_cli_here[-1] == second ~ ':7400'
-          - ('DNS=%s2 %s1' % (prefix, prefix)) in lookup('template', roles_dir ~ '/dns_client/templates/resolved.conf.j2')
+          - ('install --mode auto --server %s2,%s1 ' % (prefix, prefix)) in dns_client_command | join(' ')
           - ('%s saddr { %s1, %s2 }' % ('ip6' if ipv6 else 'ip', prefix, prefix))
             in lookup('template', roles_dir ~ '/firewall/templates/firewall.nft.j2')
+
+    - name: Check that no DNS setting is written by default
+      ansible.builtin.assert:
+        that: (server_toml + agent_toml) | select('match', 'dns-') | list == []
+
+    - name: Set the DNS variables
+      ansible.builtin.set_fact:
+        server_dns_upstream: ["{{ prefix }}53", "corp.example={{ prefix }}54"]
+        server_dns_ttl: 0
+        agent_dns_consistency: local
+        agent_listen_dns: false
+        dns_client_mode: resolv_conf
+        dns_client_ndots: 0
+
+    - name: Check the DNS settings
+      ansible.builtin.assert:
+        that:
+          - ('dns-upstream = ["%s53", "corp.example=%s54"]' % (prefix, prefix)) in server_toml
+          - ('dns-ttl = 0') in server_toml
+          - ('dns-consistency = "local"') in agent_toml
+          - ('listen-dns = "off"') in agent_toml
+          - dns_client_command[3:5] == ['--mode', 'resolv-conf']
+          - dns_client_command[-2:] == ['--ndots', '0']
 
     - name: Give the first server data
       ansible.builtin.set_fact:

@@ -16,7 +16,7 @@ cp -a /usr/lib/systemd/system/. "$root/usr/lib/systemd/system/"
 install -m 644 deploy/systemd/*.service "$root/usr/lib/systemd/system/"
 
 failed=0
-for unit in fairlead-server fairlead-agent; do
+for unit in fairlead-server fairlead-agent fairlead-dns-standby; do
   said=$(systemd-analyze verify --root="$root" --man=no --recursive-errors=no "$unit.service" 2>&1) || failed=1
   if [ -n "$said" ]; then
     printf '%s: systemd-analyze verify says:\n%s\n' "$unit" "$said"

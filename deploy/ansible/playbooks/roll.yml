@@ -37,7 +37,9 @@
   tasks:
     - name: Group the agents to update
       ansible.builtin.group_by:
-        key: "{{ 'fairlead_rolling_agents' if fairlead_host.differs or fairlead_host.agent.stale else 'fairlead_current_agents' }}"
+        key: >-
+          {{ 'fairlead_rolling_agents' if fairlead_host.differs or fairlead_host.agent.stale or fairlead_host.dns_standby.stale
+             else 'fairlead_current_agents' }}
       changed_when: false
       when: not ansible_check_mode
 

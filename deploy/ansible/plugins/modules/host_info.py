@@ -59,6 +59,14 @@ firewall:
   description: The unit that loads the guard of the ports.
   type: dict
   returned: always
+dns_standby:
+  description: The unit that answers node-local DNS while the agent is stopped.
+  type: dict
+  returned: always
+dns_command:
+  description: Whether the installed binary has the command C(fairlead dns).
+  type: bool
+  returned: always
 founding:
   description: A cluster that is being founded from this host.
   type: dict
@@ -192,6 +200,8 @@ def main():
         users=has_users(),
         server=server,
         agent=agent,
+        dns_standby=unit(module, "fairlead-dns-standby", "/etc/fairlead/agent.toml"),
+        dns_command=os.path.exists(PROGRAM) and module.run_command([PROGRAM, "dns", "--help"])[0] == 0,
         firewall=unit(module, "fairlead-firewall", "/etc/fairlead/firewall.nft"),
         founding={
             "founders": text_of(f"{FOUNDING}/founders").strip(),

@@ -32,6 +32,38 @@ argument_specs:
         type: str
         description: Address and port of its metrics; empty for none.
         default: 127.0.0.1:7491
+      agent_listen_dns:
+        type: str
+        description: Node-local DNS, as auto, off or IP:PORT. Empty means auto.
+        default: ""
+      agent_dns_upstream:
+        type: list
+        elements: str
+        description: DNS upstreams, each C([ZONE=]IP[:PORT]), or C(none). Empty uses the host's original name servers.
+        default: []
+      agent_dns_allow_recursion:
+        type: list
+        elements: str
+        description: Additional CIDRs that may resolve names outside the cluster.
+        default: []
+      agent_dns_consistency:
+        type: str
+        description: Whether DNS answers wait for a read barrier. Empty keeps the default.
+        default: ""
+        choices: ["", linearizable, local]
+      agent_dns_stale:
+        type: str
+        description: How DNS answers when it cannot confirm its state. Empty keeps the default.
+        default: ""
+        choices: ["", serve-stale, strict]
+      agent_dns_max_stale:
+        type: str
+        description: How long stale DNS answers are served, such as 1h. Empty keeps the default.
+        default: ""
+      agent_dns_ttl:
+        type: raw
+        description: TTL of DNS records in seconds. Empty keeps the default.
+        default: ""
       agent_settings:
         type: dict
         description: Further settings, named as the flags of C(fairlead agent --help).

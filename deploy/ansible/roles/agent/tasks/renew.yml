@@ -10,6 +10,12 @@
     name: fairlead-agent.service
     state: restarted
 
+- name: Restart the DNS standby
+  ansible.builtin.systemd_service:
+    name: fairlead-dns-standby.service
+    state: restarted
+  when: fairlead_host.dns_standby.active
+
 - name: Check every node
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['check'] }}"

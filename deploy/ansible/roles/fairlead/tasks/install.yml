@@ -37,6 +37,7 @@
         - {src: fairlead.tmpfiles, dest: /usr/lib/tmpfiles.d/fairlead.conf}
         - {src: fairlead-server.service, dest: /usr/lib/systemd/system/fairlead-server.service}
         - {src: fairlead-agent.service, dest: /usr/lib/systemd/system/fairlead-agent.service}
+        - {src: fairlead-dns-standby.service, dest: /usr/lib/systemd/system/fairlead-dns-standby.service}
       loop_control:
         label: "{{ item.dest }}"
 

@@ -4,6 +4,19 @@
   fairlead.fairlead.host_info:
   register: fairlead_host
 
+# Before anything stops, so that the host resolves names throughout.
+- name: Restore the host's resolver
+  ansible.builtin.command:
+    argv: [/usr/bin/fairlead, dns, uninstall]
+  register: fairlead_dns_removed
+  changed_when: "'host resolver unchanged' not in fairlead_dns_removed.stdout"
+  when: fairlead_host.dns_command
+
+- name: Print warnings about the host's resolver
+  ansible.builtin.debug:
+    msg: "{{ fairlead_dns_removed.stderr_lines }}"
+  when: fairlead_dns_removed.stderr | default('') != ''
+
 - name: Stop the Fairlead services
   ansible.builtin.systemd_service:
     name: "{{ item.name }}.service"
@@ -11,6 +24,7 @@
     state: stopped
   when: item.is.known
   loop:
+    - {name: fairlead-dns-standby, is: "{{ fairlead_host.dns_standby }}"}
     - {name: fairlead-agent, is: "{{ fairlead_host.agent }}"}
     - {name: fairlead-server, is: "{{ fairlead_host.server }}"}
     - {name: fairlead-firewall, is: "{{ fairlead_host.firewall }}"}
@@ -36,6 +50,7 @@
     - "'ermission denied' not in fairlead_unset.stderr"
     - "'Invalid argument' not in fairlead_unset.stderr"
 
+# These files are left only where the binary is missing or has no `fairlead dns uninstall`.
 - name: Look for the resolv.conf backup
   ansible.builtin.stat:
     path: /etc/fairlead/resolv.conf.before
@@ -53,8 +68,9 @@
 
 - name: Remove the systemd-resolved drop-in
   ansible.builtin.file:
-    path: /etc/systemd/resolved.conf.d/fairlead.conf
+    path: /etc/systemd/resolved.conf.d/{{ item }}
     state: absent
+  loop: [fairlead.conf, zzz-fairlead.conf]
   register: fairlead_unresolved
 
 - name: Restart systemd-resolved
@@ -78,6 +94,7 @@
     - /usr/bin/fairlead
     - /usr/lib/systemd/system/fairlead-server.service
     - /usr/lib/systemd/system/fairlead-agent.service
+    - /usr/lib/systemd/system/fairlead-dns-standby.service
     - /etc/systemd/system/fairlead-firewall.service
     - /run/systemd/system/fairlead-server.service.d
     - /run/systemd/system/fairlead-agent.service.d

@@ -9,6 +9,13 @@
     staged: "{{ fairlead_staged }}"
   register: fairlead_host
 
+# Not at the same time as the agent, so that one of them always answers.
+- name: Restart the DNS standby if its binary or configuration changed
+  ansible.builtin.systemd_service:
+    name: fairlead-dns-standby.service
+    state: restarted
+  when: fairlead_host.dns_standby.stale
+
 - name: Restart the service if its binary or configuration changed
   ansible.builtin.systemd_service:
     name: fairlead-agent.service

@@ -8,6 +8,15 @@ server_tls_names: []
 server_backup_dir: /var/lib/fairlead/backups
 server_backup_every: 1h
 server_backup_keep: 24
+# DNS upstreams, each [ZONE=]IP[:PORT], or [none]. Empty uses the host's original name servers.
+server_dns_upstream: []
+# Additional CIDRs that may resolve names outside the cluster.
+server_dns_allow_recursion: []
+# The --dns-* flags of these names. Empty keeps the flag's default.
+server_dns_consistency: ""
+server_dns_stale: ""
+server_dns_max_stale: ""
+server_dns_ttl: ""
 # Further settings, named as the flags of `fairlead server --help`.
 server_settings: {}
 # Seconds that a server has until it answers, and to catch up with the others.

@@ -29,6 +29,34 @@ argument_specs:
         type: int
         description: How many are kept.
         default: 24
+      server_dns_upstream:
+        type: list
+        elements: str
+        description: DNS upstreams, each C([ZONE=]IP[:PORT]), or C(none). Empty uses the host's original name servers.
+        default: []
+      server_dns_allow_recursion:
+        type: list
+        elements: str
+        description: Additional CIDRs that may resolve names outside the cluster.
+        default: []
+      server_dns_consistency:
+        type: str
+        description: Whether DNS answers wait for a read barrier. Empty keeps the default.
+        default: ""
+        choices: ["", linearizable, local]
+      server_dns_stale:
+        type: str
+        description: How DNS answers when it cannot confirm its state. Empty keeps the default.
+        default: ""
+        choices: ["", serve-stale, strict]
+      server_dns_max_stale:
+        type: str
+        description: How long stale DNS answers are served, such as 1h. Empty keeps the default.
+        default: ""
+      server_dns_ttl:
+        type: raw
+        description: TTL of DNS records in seconds. Empty keeps the default.
+        default: ""
       server_settings:
         type: dict
         description: Further settings, named as the flags of C(fairlead server --help).

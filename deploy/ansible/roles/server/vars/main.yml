@@ -32,6 +32,12 @@ server_admins: >-
   {{ found }}
 # The server's default listeners accept IPv4 only.
 server_ipv6_listeners: {listen-grpc: "[::]:7400", listen-peer: "[::]:7401", listen-https: "[::]:7443", listen-metrics: "[::]:7490"}
+server_dns_settings:
+  dns-upstream: "{{ server_dns_upstream }}"
+  dns-allow-recursion: "{{ server_dns_allow_recursion }}"
+  dns-consistency: "{{ server_dns_consistency }}"
+  dns-stale: "{{ server_dns_stale }}"
+  dns-max-stale: "{{ server_dns_max_stale }}"
 server_all_settings: >-
   {{ {'name': inventory_hostname}
      | combine({'initial-cluster': server_initial_cluster} if server_initial_cluster else
@@ -42,4 +48,6 @@ server_all_settings: >-
      | combine({'tls-names': server_tls_names} if server_tls_names else {})
      | combine({'backup-dir': server_backup_dir, 'backup-every': server_backup_every, 'backup-keep': server_backup_keep | int}
                if server_backup_dir else {})
+     | combine(server_dns_settings | dict2items | selectattr('value') | items2dict)
+     | combine({'dns-ttl': server_dns_ttl | int} if server_dns_ttl | string != '' else {})
      | combine(server_settings) }}
