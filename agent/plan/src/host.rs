@@ -5,7 +5,7 @@ use crate::Family;
 use crate::published::PublishedPorts;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 /// The bit of the conntrack mark that identifies a connection to a Service. Firewall rules match on it.
 pub const SERVICE_FLOW_MARK: u32 = 0x1000;
@@ -80,3 +80,10 @@ impl TransitGuard {
 
 /// Name of the iptables chain that accepts Service traffic past the host's firewall.
 pub const ACCEPT_CHAIN: &str = "FAIRLEAD-ACCEPT";
+
+/// The address of the node-local DNS resolver.
+pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 74, 53);
+/// Name of the iptables nat chain that translates port 53 of [`DNS_ADDRESS`]. No data plane owns it.
+pub const DNS_CHAIN: &str = "FAIRLEAD-DNS";
+/// Name of the nftables table that does the same in nftables mode.
+pub const DNS_TABLE: &str = "fairlead-dns";

@@ -19,6 +19,14 @@ const MAX_LISTED_OVERLAPS: usize = 4;
 
 /// The type of the firewall's condition.
 pub const FIREWALL: &str = "FirewallAllowsServices";
+/// The type of the condition of the node-local DNS address.
+pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
+
+/// Whether the host has been examined. The DNS condition does not count, because it is known before the first sync.
+#[must_use]
+pub fn is_examined(report: &HostReport) -> bool {
+    report.conditions.iter().any(|condition| condition.r#type != NODE_LOCAL_DNS)
+}
 
 /// Publishes conditions. Clones share one report.
 #[derive(Clone, Default)]
@@ -224,6 +232,15 @@ mod tests {
         let condition = service_range(&overlaps, &conflicts);
         assert_eq!((condition.state(), &condition.services[..]), (State::Failing, &["shop/web".to_owned()][..]));
         assert!(condition.message.contains("10.100.0.0/24 (the network of eth0)"), "{}", condition.message);
+    }
+
+    #[test]
+    fn dns_condition_alone_is_not_an_examination() {
+        let reporter = Reporter::default();
+        reporter.set_conditions(vec![without_fix(NODE_LOCAL_DNS, State::Ok, "Installed", "")]);
+        assert!(!is_examined(&reporter.subscribe().borrow()));
+        reporter.set_conditions(vec![node_address(None)]);
+        assert!(is_examined(&reporter.subscribe().borrow()));
     }
 
     #[test]

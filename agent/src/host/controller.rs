@@ -93,6 +93,10 @@ impl HostController {
         }
     }
 
+    pub(super) fn reporter(&self) -> Reporter {
+        self.outputs.reporter.clone()
+    }
+
     /// Waits until an input changes. Cancel safe.
     pub async fn changed(&mut self) {
         let Inputs { network, servers, published, discovered } = &mut self.inputs;

@@ -1,17 +1,19 @@
 //! Manages the host configuration that the data plane depends on: addresses, routes, forwarding and the firewall.
 //!
 //! `watch` monitors the network, and [`HostController`] derives the facts for rule planning from it and applies
-//! `settings`. `firewall` keeps Service traffic accepted and finds the rules that still block it. Both publish
-//! `conditions`.
+//! `settings`. `firewall` keeps Service traffic accepted and finds the rules that still block it. [`DnsAddress`] keeps
+//! the node-local DNS address. All three publish `conditions`.
 //!
 //! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
 //! change.
 
 pub mod conditions;
 mod controller;
+mod dns_address;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
+mod local_networks;
 pub mod overlap;
 mod record;
 pub mod routes;
@@ -21,6 +23,8 @@ pub mod usage;
 mod watch;
 
 pub use controller::{HostController, Invalidated};
+pub use dns_address::{Backend as DnsBackend, DnsAddress};
+pub use local_networks::local_networks;
 
 use crate::error::{AgentError, run_blocking};
 use crate::kernel::KernelError;
@@ -78,6 +82,12 @@ impl Host {
     pub fn unmanaged(node_ip: IpAddr) -> Self {
         let (node_ip, report) = (channel::channel(node_ip).1, Reporter::default().subscribe());
         Self { controller: None, node_ip, report, published: channel::Sender::default() }
+    }
+
+    /// Returns a handle that adds conditions to [`Self::report`]. In dry-run mode they are only logged.
+    #[must_use]
+    pub fn reporter(&self) -> Reporter {
+        self.controller.as_ref().map(HostController::reporter).unwrap_or_default()
     }
 
     /// Starts monitoring the host, and opens its firewall for Service traffic.
@@ -147,13 +157,15 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
     }
 }
 
-/// Undoes the host settings and removes the accept chain. Blocks. Call it before the transit guard is removed.
+/// Undoes the host settings, and removes the node-local DNS address and the accept chain. Blocks. Call it before the
+/// transit guard is removed.
 ///
 /// # Errors
 /// The first change that fails.
 pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
     let undone = settings::undo(Record::load(state_dir)).and_then(|()| Record::remove(state_dir));
     undone.map_err(|source| netlink_error("restoring host settings", source))?;
+    dns_address::remove_all()?;
     firewall::remove_accept_chains()
 }
 

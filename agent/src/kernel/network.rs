@@ -32,6 +32,17 @@ pub struct Interface {
     pub port: Option<BridgePort>,
 }
 
+/// The name and type of a network interface.
+#[derive(Clone, Debug)]
+pub(crate) struct Link {
+    /// Interface name.
+    pub(crate) name: String,
+    /// The type as in `ip link add type`; empty for a physical interface and for `lo`.
+    pub(crate) kind: String,
+    /// Index of the bridge or bond that the interface belongs to; 0 if there is none.
+    pub(crate) master: u32,
+}
+
 /// An interface's role in a bridge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BridgePort {

@@ -3,6 +3,7 @@
 use crate::config::Mode;
 use crate::error::AgentError;
 use crate::error::run_blocking;
+use crate::host::DnsBackend;
 use crate::kernel::capabilities::has_net_admin;
 use crate::kernel::linux::{Connection, Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::PrefixHistory;
@@ -48,6 +49,17 @@ pub async fn resolve(mode: Mode, namespace: Option<PathBuf>) -> Result<Mode, Age
             Ok(Mode::Nftables)
         }
         Mode::Auto => Ok(detect_mode(namespace).await),
+    }
+}
+
+impl From<Mode> for Option<DnsBackend> {
+    /// Returns where a resolved mode keeps the rules of the node-local DNS address.
+    fn from(mode: Mode) -> Self {
+        match mode {
+            Mode::Nftables => Some(DnsBackend::Nftables),
+            Mode::Iptables | Mode::Ipvs => Some(DnsBackend::Iptables),
+            Mode::Auto | Mode::DryRun => None,
+        }
     }
 }
 

@@ -11,6 +11,7 @@ mod common;
 mod containers;
 mod host_facts;
 mod inspect;
+mod kernel_dns_address;
 mod kernel_flows;
 mod kernel_iptables;
 mod kernel_ipvs;

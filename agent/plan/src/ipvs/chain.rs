@@ -5,12 +5,14 @@
 //! POSTROUTING. Locally generated packets traverse mangle and nat OUTPUT, then IPVS, and reach filter OUTPUT only if
 //! IPVS did not take them.
 
+use crate::host::DNS_ADDRESS;
 use crate::iptables::rule::{MASQUERADE_MARK, service_flow_match, service_flow_target};
 use crate::ipvs::set::Set;
 use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 #[doc(hidden)]
 pub use crate::compat::ipvs::chain::*;
@@ -199,6 +201,10 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     // On hosts that deny input by default, let served frontends through to IPVS and health checks through to the agent.
     let allow = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
     input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, MATCH_DST_PORT)], allow)));
+    if family == Family::V4 {
+        // Queries to the node-local resolver. In the other modes the accept chain covers them.
+        input.push(rule(&[Match::To(IpAddr::V4(DNS_ADDRESS).into()), Match::ServiceFlow], allow));
+    }
     input.extend(unserved());
     let mut output = vec![reject_if_in(Set::Refused, MATCH_DST_PORT)];
     output.extend(unserved());

@@ -9,6 +9,8 @@ use super::model::{Action, Base, Chain, Condition, Dnat, DnatPort, Family, Origi
 
 /// The kernel's limit on the names of tables and chains, in bytes.
 const MAX_NAME: usize = 255;
+/// Fairlead's tables, which are not evaluated.
+const OWN_TABLES: [&str; 2] = [crate::plan::nftables::structure::TABLE, crate::plan::host::DNS_TABLE];
 
 /// The foreign `ip`, `ip6` and `inet` tables of a ruleset.
 #[derive(Default)]
@@ -24,7 +26,7 @@ pub fn parse(json: &str) -> Result<Listing, String> {
     for (kind, object) in objects.iter().filter_map(single_entry) {
         let family = family(&object["family"]);
         let table_name = name(&object[if kind == "table" { "name" } else { "table" }]);
-        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| *name != "fairlead")) else {
+        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| !OWN_TABLES.contains(name))) else {
             continue;
         };
         let key = (family.name(), table_name);

@@ -261,6 +261,7 @@ fn tables_that_do_not_apply_are_skipped() {
         // How nft 1.0.6 printed a dormant table.
         (json!({"family": "inet", "name": "t", "flags": "t"}), false),
         (json!({"family": "inet", "name": "fairlead"}), false),
+        (json!({"family": "ip", "name": "fairlead-dns"}), false),
         (json!({"family": "ip6", "name": "t"}), false),
         (json!({"family": "bridge", "name": "t"}), false),
     ] {

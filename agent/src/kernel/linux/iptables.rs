@@ -116,7 +116,7 @@ impl Iptables {
 
 /// Returns whether iptables-legacy is in use, without running it: listing a legacy table creates that table, and every
 /// packet traverses it from then on.
-fn is_legacy_in_use(namespace: Option<&Path>) -> bool {
+pub(crate) fn is_legacy_in_use(namespace: Option<&Path>) -> bool {
     let names = program::in_namespace(namespace, || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     match names {
         Ok(Ok(names)) => !names.trim().is_empty(),

@@ -12,7 +12,9 @@ mod save;
 pub mod sysctl;
 mod wire;
 
+pub(crate) use conntrack::ConntrackSocket;
 pub use conntrack::{FlowTuple, lookup_reply_sources};
+pub(crate) use iptables::is_legacy_in_use;
 pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};

@@ -1,10 +1,10 @@
 //! Reads and changes the host's interfaces, addresses and routes over rtnetlink (linux/rtnetlink.h, linux/if_link.h).
 
 use crate::kernel::linux::wire::{
-    CREATE, NetlinkSocket, Request, attributes, find_attribute, messages, octets, parse_address, parse_string,
-    parse_u32, put_attribute, put_nested,
+    CREATE, EXCLUSIVE, NetlinkSocket, Request, attributes, find_attribute, messages, octets, parse_address,
+    parse_string, parse_u32, put_attribute, put_nested, put_string,
 };
-use crate::kernel::network::{Address, BridgePort, Interface, Network, Route};
+use crate::kernel::network::{Address, BridgePort, Interface, Link, Network, Route};
 use crate::plan::ipvs::DEVICE;
 use ipnet::IpNet;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
@@ -22,6 +22,8 @@ const ROUTE_METRIC: u32 = 1 << 30;
 
 const RTM_GETLINK: u16 = 18;
 const RTM_SETLINK: u16 = 19;
+const RTM_NEWADDR: u16 = 20;
+const RTM_DELADDR: u16 = 21;
 const RTM_GETADDR: u16 = 22;
 const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
@@ -32,6 +34,8 @@ const AF_INET6: u8 = 10;
 const LINK_HEADER: usize = 16;
 const ADDRESS_HEADER: usize = 8;
 const ROUTE_HEADER: usize = 12;
+/// The index of `lo` in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
 
 const IFLA_IFNAME: u16 = 3;
 const IFLA_MASTER: u16 = 10;
@@ -45,6 +49,7 @@ const IFLA_BRPORT_MODE: u16 = 4;
 
 const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
+const IFA_LABEL: u16 = 3;
 const IFA_TARGET_NETNSID: u16 = 10;
 /// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_TENTATIVE. In IPv4 the first bit means "secondary".
 const UNSTABLE_IPV6: u8 = 0x01 | 0x08 | 0x40;
@@ -57,6 +62,7 @@ const RTA_PREFSRC: u16 = 7;
 const RTA_MULTIPATH: u16 = 9;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_SCOPE_LINK: u8 = 253;
+const RT_SCOPE_HOST: u8 = 254;
 const RT_SCOPE_NOWHERE: u8 = 255;
 const RTPROT_KERNEL: u8 = 2;
 const RTN_UNICAST: u8 = 1;
@@ -113,6 +119,30 @@ impl RouteSocket {
 
     fn addresses(&mut self, request: &[u8]) -> io::Result<Vec<Address>> {
         Ok(self.0.dump(RTM_GETADDR, request)?.iter().filter_map(|(_, body)| parse_interface_address(body)).collect())
+    }
+
+    /// Returns every interface by index.
+    pub(crate) fn links(&mut self) -> io::Result<BTreeMap<u32, Link>> {
+        Ok(self.0.dump(RTM_GETLINK, &[0; LINK_HEADER])?.iter().filter_map(|(_, body)| parse_link(body)).collect())
+    }
+
+    /// Returns every address, including loopback and link-local ones.
+    pub(crate) fn all_addresses(&mut self) -> io::Result<Vec<Address>> {
+        let listed = self.0.dump(RTM_GETADDR, &[0; ADDRESS_HEADER])?;
+        Ok(listed.iter().filter_map(|(_, body)| parse_any_address(body)).collect())
+    }
+
+    /// Adds an address to `lo`, unless it is there already. It has host scope, so the kernel does not choose it as the
+    /// source address for another destination.
+    pub(crate) fn add_loopback_address(&mut self, ip: Ipv4Addr, label: &str) -> io::Result<()> {
+        let body = encode_loopback_address(ip, label);
+        self.change(&Request { kind: RTM_NEWADDR, flags: CREATE | EXCLUSIVE, body }, Errno::EEXIST)
+    }
+
+    /// Deletes an address from `lo` if it is there with this label.
+    pub(crate) fn delete_loopback_address(&mut self, ip: Ipv4Addr, label: &str) -> io::Result<()> {
+        let body = encode_loopback_address(ip, label);
+        self.change(&Request { kind: RTM_DELADDR, flags: 0, body }, Errno::EADDRNOTAVAIL)
     }
 
     /// Adds a Fairlead route to the main table. An identical existing route is not an error.
@@ -204,6 +234,25 @@ fn encode_route(destination: IpNet, scope: u8) -> Vec<u8> {
     body
 }
 
+fn encode_loopback_address(ip: Ipv4Addr, label: &str) -> Vec<u8> {
+    let mut body = vec![AF_INET, 32, 0, RT_SCOPE_HOST];
+    body.extend_from_slice(&LOOPBACK_INDEX.to_ne_bytes());
+    put_attribute(&mut body, IFA_LOCAL, &ip.octets());
+    put_attribute(&mut body, IFA_ADDRESS, &ip.octets());
+    put_string(&mut body, IFA_LABEL, label);
+    body
+}
+
+fn parse_link(body: &[u8]) -> Option<(u32, Link)> {
+    let (header, fields) = body.split_at_checked(LINK_HEADER)?;
+    let link = Link {
+        name: parse_string(find_attribute(fields, IFLA_IFNAME)),
+        kind: parse_string(find_attribute(find_attribute(fields, IFLA_LINKINFO), IFLA_INFO_KIND)),
+        master: parse_u32(find_attribute(fields, IFLA_MASTER)),
+    };
+    Some((parse_u32(&header[4..]), link))
+}
+
 fn parse_interface(body: &[u8]) -> Option<(u32, Interface)> {
     let (header, fields) = body.split_at_checked(LINK_HEADER)?;
     let info = find_attribute(fields, IFLA_LINKINFO);
@@ -219,17 +268,21 @@ fn parse_interface(body: &[u8]) -> Option<(u32, Interface)> {
     ))
 }
 
+/// Parses an address that other hosts can use.
 fn parse_interface_address(body: &[u8]) -> Option<Address> {
+    parse_any_address(body).filter(|address| match address.net.addr() {
+        IpAddr::V4(ip) => !ip.is_link_local() && !ip.is_loopback(),
+        IpAddr::V6(ip) => !ip.is_unicast_link_local() && !ip.is_loopback(),
+    })
+}
+
+fn parse_any_address(body: &[u8]) -> Option<Address> {
     let (header, fields) = body.split_at_checked(ADDRESS_HEADER)?;
     // On a point-to-point link IFA_ADDRESS is the peer's.
     let ip = parse_address(find_attribute(fields, IFA_LOCAL))
         .or_else(|| parse_address(find_attribute(fields, IFA_ADDRESS)))?;
-    let is_link_local = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
     let is_stable = ip.is_ipv4() || header[2] & UNSTABLE_IPV6 == 0;
-    let net = IpNet::new(ip, header[1]).ok().filter(|_| !is_link_local && !ip.is_loopback())?;
+    let net = IpNet::new(ip, header[1]).ok()?;
     Some(Address { net, interface: parse_u32(&header[4..]), is_stable })
 }
 

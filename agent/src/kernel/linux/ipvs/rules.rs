@@ -10,7 +10,7 @@ use crate::kernel::KernelError;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
 use crate::plan::Family;
-use crate::plan::host::ACCEPT_CHAIN;
+use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN};
 use crate::plan::ipvs::Op;
 use crate::plan::ipvs::chain::{JUMPS, Table};
 use crate::plan::ipvs::set::PREFIX;
@@ -218,10 +218,10 @@ fn parse_save_output(text: &str) -> (Lines, Lines) {
     (chains, jumps)
 }
 
-/// Returns whether `chain` belongs to IPVS mode. The accept chain has the same prefix, but is managed separately for
-/// all modes.
+/// Returns whether `chain` belongs to IPVS mode. The accept chain and the DNS chain have the same prefix, but are
+/// managed separately.
 fn is_ours(chain: &str) -> bool {
-    chain.starts_with(PREFIX) && chain != ACCEPT_CHAIN
+    chain.starts_with(PREFIX) && chain != ACCEPT_CHAIN && chain != DNS_CHAIN
 }
 
 fn is_built_in(chain: &str) -> bool {

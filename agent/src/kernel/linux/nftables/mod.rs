@@ -106,6 +106,11 @@ impl Nftables {
         Ok(families)
     }
 
+    /// Returns the number of rules in a chain of any table; 0 if the chain does not exist.
+    pub(crate) fn count_rules(&self, family: Family, table: &str, chain: &str) -> Result<usize, KernelError> {
+        self.with_reader("listing rules", |socket| socket.count_rules(family, table, chain))
+    }
+
     /// Returns whether the kernel supports nftables.
     #[must_use]
     pub fn is_supported(&self) -> bool {

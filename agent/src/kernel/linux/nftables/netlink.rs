@@ -35,6 +35,7 @@ const SUBSYSTEM: u16 = 10;
 const NFTABLES_GROUP: u32 = 7;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
+const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
 const NEW_ELEMENT: u16 = SUBSYSTEM << 8 | 12;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 13;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 14;
@@ -160,7 +161,20 @@ impl NftSocket {
         listed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
     }
 
-    /// Sends a dump request. `names` become its first attributes: the table, and then the set.
+    /// Returns the number of rules in a chain of any table; 0 if the chain does not exist.
+    ///
+    /// # Errors
+    /// The dump fails.
+    pub fn count_rules(&mut self, family: Family, table: &str, chain: &str) -> io::Result<usize> {
+        self.request_dump(family, GET_RULE, &[table, chain])?;
+        let mut count = 0;
+        match dump::receive(&self.socket, |_, _| count += 1) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(count),
+        }
+    }
+
+    /// Sends a dump request. `names` become its first attributes: the table, and then the set or chain.
     fn request_dump(&mut self, family: Family, kind: u16, names: &[&str]) -> io::Result<()> {
         let mut request = Vec::new();
         self.put_message(&mut request, kind, REQUEST | DUMP, family_number(family), 0, |out| {

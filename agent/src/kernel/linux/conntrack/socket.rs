@@ -1,0 +1,41 @@
+//! Reads and deletes conntrack entries on the calling thread, for flows that no data plane manages.
+
+use crate::kernel::linux::conntrack::table::{Filter, FlowTuple, Table};
+use crate::plan::Family;
+use crate::plan::flows::{FlowSelector, Frontend, ReplySource};
+use crate::plan::service::Protocol;
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+
+/// A connection to the conntrack table. It stays in the network namespace of the thread that opened it.
+pub(crate) struct ConntrackSocket(Table);
+
+impl ConntrackSocket {
+    /// Opens the table.
+    pub(crate) fn open() -> io::Result<Self> {
+        Table::open().map(Self)
+    }
+
+    /// Returns the address that `flow` was delivered to, or `None` if it has no entry.
+    pub(crate) fn reply_source(&mut self, flow: &FlowTuple) -> io::Result<Option<SocketAddr>> {
+        self.0.reply_source(flow)
+    }
+
+    /// Deletes the flows to `destination` that were not translated to `endpoint`, and returns how many there were.
+    pub(crate) fn delete_bypassing(&mut self, destination: SocketAddr, endpoint: SocketAddr) -> io::Result<usize> {
+        if self.0.count()? == 0 {
+            return Ok(0);
+        }
+        let family = Family::from_ip(destination.ip());
+        let selectors = [Protocol::Udp, Protocol::Tcp].map(|protocol| FlowSelector {
+            family,
+            frontend: Frontend { protocol, address: Some(destination.ip()), port: destination.port() },
+            answered: ReplySource::ByOthersThan(BTreeSet::new()),
+        });
+        self.0.delete_where(family, Filter::common(selectors.iter()), |mut entries, delete| {
+            entries.retain(|entry| entry.flow.destination == destination && entry.flow.answered_from != endpoint);
+            delete(&entries)
+        })
+    }
+}
