@@ -79,6 +79,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fairlead/v1/objects.proto",
         "fairlead/v1/api.proto",
         "fairlead/v1/sync.proto",
+        "fairlead/v1/dns.proto",
         "fairlead/v1/workloads.proto",
         "fairlead/v1/cluster.proto",
         "fairlead/v1/access.proto",

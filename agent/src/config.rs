@@ -10,6 +10,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Settings of an agent.
@@ -153,11 +154,13 @@ pub struct RunOptions {
     pub manage_firewall: bool,
     /// Set the sysctls, routes and hairpin mode that Service traffic needs.
     pub manage_network: bool,
+    /// Node-local DNS. With `None` the agent serves no DNS and leaves the node-local address as it is.
+    pub dns: Option<DnsOptions>,
 }
 
 impl Default for RunOptions {
     fn default() -> Self {
-        Self { manage_firewall: true, manage_network: true }
+        Self { manage_firewall: true, manage_network: true, dns: None }
     }
 }
 
@@ -171,5 +174,41 @@ mod tests {
             assert_eq!(mode.to_string().parse(), Ok(mode));
         }
         assert!("IPTABLES".parse::<Mode>().is_err());
+    }
+}
+
+/// Settings of the agent's DNS server.
+#[derive(Clone, Debug)]
+pub struct DnsOptions {
+    /// Where it listens.
+    pub listen: DnsListen,
+    /// The consistency of answers, and how other names are forwarded.
+    pub server: fairlead_server_dns::Options,
+    /// How queries are answered when no server confirms the zone.
+    pub stale: fairlead_server_dns::StalePolicy,
+    /// The maximum age of the zone behind a stale answer.
+    pub max_stale: Duration,
+    /// The TTL of the cluster zone's records in seconds. `None` uses the servers'.
+    pub ttl_seconds: Option<u32>,
+}
+
+/// Where the agent serves DNS.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DnsListen {
+    /// At the node-local address, which the agent adds to the host. Off in dry-run mode, and if the agent may not change
+    /// the host's network.
+    NodeLocal,
+    /// At an address that the host already has.
+    Address(SocketAddr),
+    /// Nowhere.
+    Off,
+}
+
+impl DnsOptions {
+    /// Turns off the node-local address unless the agent may change the host.
+    #[must_use]
+    pub fn restricted(self, mode: Mode, manage_network: bool) -> Self {
+        let is_forbidden = self.listen == DnsListen::NodeLocal && (mode == Mode::DryRun || !manage_network);
+        Self { listen: if is_forbidden { DnsListen::Off } else { self.listen }, ..self }
     }
 }

@@ -8,6 +8,7 @@
 mod compat;
 pub mod config;
 pub mod diagnostics;
+mod dns;
 mod error;
 pub mod health;
 pub mod host;
@@ -20,11 +21,11 @@ pub mod sync;
 pub mod view;
 pub mod workload;
 
-pub use config::{Config, Mode, RunOptions, Security};
+pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
 pub use run::modes::{clean, resolve as resolve_mode};
-pub use run::{cleanup, run, run_with};
+pub use run::{cleanup, run, run_dns_standby, run_with};
 
 #[doc(hidden)]
 pub use crate::compat::*;

@@ -4,6 +4,7 @@ mod client;
 mod daemon;
 pub mod dev_discovery;
 mod help;
+mod host_dns;
 mod man;
 mod options;
 mod telemetry;
@@ -42,6 +43,9 @@ enum Command {
     Agent(Box<daemon::agent::AgentArgs>),
     /// Run a server, an agent and an echo pod in one process, for local experiments
     Dev(Box<daemon::dev::DevArgs>),
+    /// Configure this host's resolver for Service names, or restore it
+    #[command(subcommand)]
+    Dns(host_dns::DnsCommand),
     #[command(hide = true)]
     Man(man::ManArgs),
     #[command(flatten)]
@@ -87,7 +91,7 @@ fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
 
 fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     match command {
-        Command::Client(_) | Command::Man(_) => Builder::new_current_thread().enable_all().build(),
+        Command::Client(_) | Command::Dns(_) | Command::Man(_) => Builder::new_current_thread().enable_all().build(),
         // Two workers suffice on any node, because slow work runs on dedicated threads.
         Command::Agent(_) => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
         Command::Server(_) | Command::Dev(_) => Builder::new_multi_thread().enable_all().build(),
@@ -101,6 +105,7 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
         Command::Server(args) => daemon::server::main(&global, *args).await,
         Command::Agent(args) => daemon::agent::main(&global, *args).await,
         Command::Dev(args) => daemon::dev::main(&global, *args).await,
+        Command::Dns(command) => host_dns::main(&global, command).await,
         Command::Man(args) => man::main(&args, command_tree()),
     };
     match result {

@@ -284,6 +284,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             observed: request.observed,
             trace: request.trace.clone(),
             reach: request.reach.clone(),
+            resolve: request.resolve.clone(),
         };
         let response = sessions.links.query_dataplane(&node, query).await;
         NodeDataplane { node, answer: response }

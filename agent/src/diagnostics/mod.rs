@@ -1,5 +1,6 @@
-//! Answers the diagnostic queries of `fairlead dataplane`, `trace` and `connectivity`.
+//! Answers the diagnostic queries of `fairlead dataplane`, `trace`, `connectivity`, `check` and `why`.
 
 pub mod connectivity;
 pub mod inspect;
 pub mod queries;
+mod resolution;

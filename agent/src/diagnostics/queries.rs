@@ -1,8 +1,9 @@
 //! Answers diagnostic queries about this node's data plane: the installed rules, the frontends that they serve,
-//! differences from the desired rules, packet traces and Service connectivity.
+//! differences from the desired rules, packet traces, Service connectivity and name resolution.
 
 use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
+use crate::diagnostics::resolution;
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
@@ -59,9 +60,16 @@ impl DataplaneQueries {
             error: progress.failed.map(|(_, error)| error).unwrap_or_default(),
             ..DataplaneAnswer::default()
         };
-        if let Err(error) = self.fill_answer(query, &mut answer) {
-            answer.error = error;
-        }
+        let (listener, namespace) = (self.shared.dns_address(), self.namespace.as_deref());
+        std::thread::scope(|scope| {
+            // Resolve while the kernel is read, because either can take most of the time that the server waits.
+            let request = query.resolve.as_ref().filter(|_| self.mode != "dry-run");
+            let lookups = request.map(|request| scope.spawn(move || resolution::resolve(request, listener, namespace)));
+            if let Err(error) = self.fill_answer(query, &mut answer) {
+                answer.error = error;
+            }
+            answer.resolve = lookups.and_then(|thread| thread.join().ok());
+        });
         answer
     }
 
@@ -82,7 +90,7 @@ impl DataplaneQueries {
         if let Some(request) = &query.reach {
             answer.reach = Some(self.test_connectivity(request)?);
         }
-        if !query.diff && query.trace.is_none() && query.reach.is_none() {
+        if !query.diff && query.trace.is_none() && query.reach.is_none() && query.resolve.is_none() {
             let facts = self.facts();
             let (mut frontends, packets): (Vec<_>, Vec<_>) =
                 self.shared.with_view(|view| frontends(view, &facts)).into_iter().unzip();
@@ -103,7 +111,11 @@ impl DataplaneQueries {
             return Err("cannot test connectivity in dry-run mode, which installs no rules".to_owned());
         }
         let facts = self.facts();
-        let planned = self.shared.with_view(|view| connectivity::plan::plan(view, &facts, request));
+        let mut request = request.clone();
+        // DNS queries are sent from the process's own namespace, so a listener in another one is out of reach.
+        let listener = self.shared.dns_address().filter(|_| self.namespace.is_none());
+        request.dns.extend(listener.map(|address| address.to_string()));
+        let planned = self.shared.with_view(|view| connectivity::plan::plan(view, &facts, &request));
         connectivity::run_attempts(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
     }
 

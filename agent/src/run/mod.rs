@@ -2,12 +2,13 @@
 
 pub mod modes;
 
-use crate::config::{Config, Mode, RunOptions};
+use crate::config::{Config, DnsListen, Mode, RunOptions};
 use crate::diagnostics::inspect::Inspector;
 use crate::diagnostics::queries::DataplaneQueries;
+use crate::dns::{self, NodeDns};
 use crate::error::{AgentError, run_blocking};
 use crate::health::HealthChecks;
-use crate::host::{Host, PublishedBySource};
+use crate::host::{DnsAddress, Host, PublishedBySource};
 use crate::kernel::Kernel;
 use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
@@ -50,7 +51,7 @@ const READ_REQUEST_CAPACITY: usize = 4;
 /// Runs an agent until `cancel` is cancelled. Its rules stay in the kernel afterwards.
 ///
 /// At shutdown:
-/// 1. The sync stream closes, and the node's lease starts to run out.
+/// 1. The sync stream closes, and the node's lease starts to run out. DNS answers the queries in flight.
 /// 2. A kernel update in progress completes.
 /// 3. Probes stop.
 /// 4. The state directory is unlocked.
@@ -82,6 +83,11 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
     }
     let mode = modes::resolve(config.mode, config.netns.clone()).await?;
     let (store, loaded) = ViewStore::open(&config.state_dir)?;
+    let certificate = Arc::new(NodeCertificate::open(&config)?);
+    certificate.set_servers(sync::merge_servers(&config.servers, &loaded.cluster.servers));
+    let mut tasks = Tasks::new(cancel.clone());
+    // DNS starts first, because the host may need it to resolve the servers' names.
+    let dns = start_dns(&config, &options, mode, &certificate, &mut tasks, &cancel).await?;
     let node_ip = resolve_node_ip(&config, &loaded.view).await?;
     let namespace = config.netns.clone().filter(|_| mode != Mode::DryRun);
     let cluster = sync::cluster_facts(&config.servers, &loaded.cluster);
@@ -96,7 +102,19 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
         tcp_be_liberal: true,
         host: HostFacts { leave_firewall_closed: !options.manage_firewall, ..HostFacts::default() },
     };
-    let startup = Startup { config, options, store, loaded, facts, node_ip, namespace: namespace.clone(), cancel };
+    let startup = Startup {
+        config,
+        options,
+        store,
+        loaded,
+        facts,
+        node_ip,
+        namespace: namespace.clone(),
+        certificate,
+        dns,
+        tasks,
+        cancel,
+    };
     match mode {
         Mode::DryRun => startup.serve::<IptablesPlane>(Arc::new(DryRun::default())).await,
         Mode::Nftables => startup.serve::<NftablesPlane>(Arc::new(Nftables::new(namespace))).await,
@@ -128,12 +146,16 @@ struct Startup {
     facts: NodeFacts,
     node_ip: IpAddr,
     namespace: Option<PathBuf>,
+    certificate: Arc<NodeCertificate>,
+    dns: StartedDns,
+    tasks: Tasks,
     cancel: CancellationToken,
 }
 
 impl Startup {
     async fn serve<P: Plane>(self, kernel: Arc<dyn Kernel<P>>) -> Result<(), AgentError> {
-        let Self { config, options, store, loaded, facts, node_ip, namespace, cancel } = self;
+        let Self { config, options, store, loaded, facts, node_ip, namespace, certificate, dns, mut tasks, cancel } =
+            self;
         let (mode, names) = (kernel.mode(), facts.names.clone());
         let prefix_history = PrefixHistory::read(&config.state_dir, &names);
         if mode != "dry-run"
@@ -158,14 +180,16 @@ impl Startup {
             namespace: namespace.clone(),
             progress: progress_rx.clone(),
         });
-        let certificate = Arc::new(NodeCertificate::open(&config)?);
         let greeting = build_greeting(&config, mode, node_ip);
-        let mut tasks = Tasks::new(cancel.clone());
         let host_options = host_options(&config, &options, mode == "ipvs");
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
+        shared.set_dns_address(dns.listener);
+        if let Some(address) = dns.node_local {
+            tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
+        }
         let sync =
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
                 .with_status(status.clone());
@@ -196,6 +220,49 @@ impl Startup {
         tasks.drain(SHUTDOWN_TIMEOUT).await;
         Ok(result?)
     }
+}
+
+/// What the other tasks need to know about the DNS server.
+#[derive(Default)]
+struct StartedDns {
+    /// The address at which clients reach it.
+    listener: Option<SocketAddr>,
+    /// The node-local address, if it has to be maintained.
+    node_local: Option<DnsAddress>,
+}
+
+async fn start_dns(
+    config: &Config,
+    options: &RunOptions,
+    mode: Mode,
+    certificate: &Arc<NodeCertificate>,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> Result<StartedDns, AgentError> {
+    let Some(options) = options.dns.clone().map(|dns| dns.restricted(mode, options.manage_network)) else {
+        return Ok(StartedDns::default());
+    };
+    let server = NodeDns::open(config, &options, certificate.clone()).await?;
+    let listener = server.as_ref().map(|server| server.address);
+    server.into_iter().for_each(|server| tasks.spawn("dns", server.serve(cancel.clone())));
+    Ok(StartedDns { listener, node_local: dns::prepare_address(options.listen, config.netns.clone(), mode).await })
+}
+
+/// Answers at the node-local DNS address whenever the agent with this configuration does not, until cancelled. It must
+/// run as the agent's user.
+///
+/// # Errors
+/// Returns [`AgentError`] if the port cannot be bound or the node's certificate cannot be read.
+pub async fn run_dns_standby(config: Config, options: RunOptions, cancel: CancellationToken) -> Result<(), AgentError> {
+    let mode = modes::resolve(config.mode, config.netns.clone()).await?;
+    let options = options.dns.map(|dns| dns.restricted(mode, options.manage_network));
+    if let Some(options) = options.filter(|dns| dns.listen == DnsListen::NodeLocal) {
+        return dns::standby::run(&config, &options, mode, cancel).await;
+    }
+    tracing::warn!("the agent does not serve the node-local DNS address, so the standby has nothing to do");
+    config.opened.iter().for_each(|opened| opened.notify_one());
+    cancel.cancelled().await;
+    Ok(())
 }
 
 /// Starts workload discovery if it is configured. Returns `sync`, set up to send the workload report, and a receiver of
@@ -242,6 +309,12 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
     }
     if store::is_in_use(state_dir) {
         return Err(AgentError::Running);
+    }
+    if dns::standby::is_running(state_dir) {
+        return Err(AgentError::Config(
+            "the DNS standby is running and would restore its rules; run `fairlead dns uninstall` first, or stop it"
+                .to_owned(),
+        ));
     }
     let previous_prefixes = PrefixHistory::read(state_dir, &names).previous;
     let state_dir = state_dir.to_owned();

@@ -1,7 +1,7 @@
 //! The node's client certificate. It is obtained with a join token, stored in the state directory and renewed after two
 //! thirds of its lifetime.
 //!
-//! Only the sync stream needs it: the rules of the saved view are maintained without any server.
+//! Only the streams to the servers need it: the rules of the saved view are maintained without any server.
 
 use crate::config::{Config, Security};
 use fairlead_proto::enroll::{self, EnrollError};
@@ -87,6 +87,24 @@ impl NodeCertificate {
     /// Sets the servers to use for renewal.
     pub fn set_servers(&self, servers: Vec<String>) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers;
+    }
+
+    /// Returns the configured servers and those that the cluster advertises.
+    #[must_use]
+    pub fn servers(&self) -> Vec<String> {
+        self.servers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the transport for the certificate that the node has now. Unlike [`Self::transport`], it never joins.
+    ///
+    /// # Errors
+    /// Returns [`CertificateError`] if the node has no usable certificate.
+    pub fn current_transport(&self) -> Result<Transport, CertificateError> {
+        match (&self.security, self.credentials()) {
+            (Security::Plain, _) => Ok(Transport::plain()),
+            (Security::Tls(_), Some(credentials)) => Ok(Transport::tls(tls::client_config(&credentials)?)),
+            (Security::Tls(_), None) => Err(CertificateError::NoToken),
+        }
     }
 
     /// Picks a server in round-robin order.

@@ -308,8 +308,8 @@ impl SyncClient {
                 }
                 Ok(()) = self.host.changed() => {
                     let report = self.host.borrow_and_update().clone();
-                    // Empty until the host has been examined; the servers keep the last run's report until then.
-                    if !report.conditions.is_empty() {
+                    // Until the host has been examined, the servers keep the last run's report.
+                    if crate::host::conditions::is_examined(&report) {
                         sender.send(agent_message::Kind::Host(report)).await?;
                     }
                 }
@@ -456,7 +456,7 @@ pub fn cluster_facts(configured: &[String], cluster: &Welcome) -> ClusterFacts {
 }
 
 /// Returns the message of the innermost source of `error`, which is the actionable one.
-fn root_cause(error: &dyn std::error::Error) -> String {
+pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {
         cause = source;

@@ -1,4 +1,5 @@
 //! The node's view of the cluster: shared between tasks, and saved in the state directory.
 
+pub(crate) mod records;
 pub mod shared;
 pub mod store;

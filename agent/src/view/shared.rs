@@ -25,6 +25,8 @@ struct Inner {
     cluster: ClusterFacts,
     /// The facts that the current rules were compiled with, or `None` if unchanged since startup.
     facts: Option<NodeFacts>,
+    /// The address at which clients reach the agent's DNS listener, if it has one.
+    dns_address: Option<SocketAddr>,
     /// Changes that the reconciler has not consumed.
     for_rules: ViewChanges,
     /// Changes that the probes have not consumed.
@@ -64,6 +66,7 @@ impl SharedView {
             view,
             cluster,
             facts: None,
+            dns_address: None,
             for_rules: all.clone(),
             for_probes: all.clone(),
             for_checks: all,
@@ -130,6 +133,17 @@ impl SharedView {
     /// Publishes the facts that rules are compiled with.
     pub fn set_facts(&self, facts: &NodeFacts) {
         self.lock().facts = Some(facts.clone());
+    }
+
+    /// Returns the address at which clients reach the agent's DNS listener, or `None` if it has none.
+    #[must_use]
+    pub fn dns_address(&self) -> Option<SocketAddr> {
+        self.lock().dns_address
+    }
+
+    /// Publishes the address at which clients reach the agent's DNS listener.
+    pub fn set_dns_address(&self, address: Option<SocketAddr>) {
+        self.lock().dns_address = address;
     }
 
     /// Publishes the applied updates and wakes subscribers. Returns the new version number.

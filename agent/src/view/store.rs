@@ -6,12 +6,12 @@
 //! Invariant: the log holds complete updates that follow the snapshot. After a failed write it stays closed until a new
 //! snapshot replaces it.
 
+use crate::view::records::{CHECKSUM_BYTES, push_record, read_optional, take_record};
 use fairlead_proto::v1::{NodeDelta, Welcome};
 use fairlead_proto::view::NodeView;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -20,13 +20,10 @@ const MAGIC: &[u8] = b"fairlead agent state 3\n";
 const SNAPSHOT_FILE: &str = "view";
 const LOG_FILE: &str = "deltas";
 const TEMPORARY_FILE: &str = "view.tmp";
-const CHECKSUM_BYTES: usize = 8;
 /// Items per snapshot record. This many are held in memory twice while a record is written or read.
 const ITEMS_PER_RECORD: usize = 2_000;
 /// The log is compacted into a new snapshot once it exceeds both this size and the snapshot's.
 const LOG_COMPACTION_BYTES: u64 = 1 << 20;
-/// Files larger than this cannot be valid state and are not read.
-const MAX_FILE_BYTES: u64 = 1 << 30;
 
 /// Why the state directory is unusable.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +50,21 @@ pub fn is_in_use(directory: &Path) -> bool {
         return false;
     };
     matches!(Flock::lock(lock, FlockArg::LockExclusiveNonblock), Err((_, Errno::EWOULDBLOCK)))
+}
+
+/// Returns the cluster's settings that the agent saved in `directory`, or `None` if it has saved none.
+///
+/// Takes no lock and writes nothing, so the agent may be running.
+///
+/// # Errors
+/// Fails if the snapshot cannot be read or is corrupt.
+pub fn read_cluster(directory: &Path) -> io::Result<Option<Welcome>> {
+    let Some(bytes) = read_optional(&directory.join(SNAPSHOT_FILE))? else { return Ok(None) };
+    let record = bytes.strip_prefix(MAGIC).and_then(|mut rest| take_record(&mut rest));
+    let cluster = record.and_then(|record| Welcome::decode(record).ok()).ok_or_else(|| {
+        io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT_FILE}: corrupt or in an unsupported format"))
+    })?;
+    Ok(Some(cluster).filter(|cluster| !cluster.cluster_id.is_empty()))
 }
 
 /// The state saved by the previous run.
@@ -232,41 +244,6 @@ pub fn encode_snapshot(cluster: &Welcome, view: &NodeView) -> Vec<u8> {
     bytes
 }
 
-fn read_optional(path: &Path) -> io::Result<Option<Vec<u8>>> {
-    match std::fs::metadata(path) {
-        Ok(metadata) if metadata.len() > MAX_FILE_BYTES => {
-            Err(io::Error::other(format!("{} is too large", path.display())))
-        }
-        Ok(_) => std::fs::read(path).map(Some),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-fn push_record(bytes: &mut Vec<u8>, payload: &[u8]) {
-    // A payload is at most one view, far below 4 GiB. A larger one would fail to load and be fetched from a server.
-    let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
-    bytes.extend_from_slice(&length.to_be_bytes());
-    bytes.extend_from_slice(&checksum(payload));
-    bytes.extend_from_slice(payload);
-}
-
-fn take_record<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (length, tail) = rest.split_first_chunk::<4>()?;
-    let (sum, tail) = tail.split_first_chunk::<CHECKSUM_BYTES>()?;
-    let (payload, tail) = tail.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-    (*sum == checksum(payload)).then(|| {
-        *rest = tail;
-        payload
-    })
-}
-
-fn checksum(payload: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let mut sum = [0; CHECKSUM_BYTES];
-    sum.copy_from_slice(&Sha256::digest(payload)[..CHECKSUM_BYTES]);
-    sum
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -403,6 +380,18 @@ mod tests {
         assert!(store.append(&[delta(Some(5), 6, "g")]).unwrap());
         drop(store);
         assert_eq!(load_summary(directory.path()), ("c1".into(), 4, 5));
+    }
+
+    #[test]
+    fn reads_cluster_while_directory_is_locked() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read_cluster(directory.path()).unwrap(), None);
+        let (mut store, loaded) = ViewStore::open(directory.path()).unwrap();
+        assert_eq!(read_cluster(directory.path()).unwrap(), None);
+        store.write_snapshot(&encode_snapshot(&welcome(), &loaded.view)).unwrap();
+        assert_eq!(read_cluster(directory.path()).unwrap(), Some(welcome()));
+        std::fs::write(directory.path().join(SNAPSHOT_FILE), MAGIC).unwrap();
+        assert!(read_cluster(directory.path()).is_err());
     }
 
     #[test]

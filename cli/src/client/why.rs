@@ -1,16 +1,19 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
-//! The inputs are the Service, the pods in its namespace, its endpoints and the nodes' progress. The findings cover
+//! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
 //! pods, ports, hosts, nodes and DNS, in that order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 
+mod dns;
 mod hosts;
 mod missing;
 mod pods;
 
 use crate::client::findings::{Finding, Level};
-use fairlead_proto::v1::{Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string};
+use fairlead_proto::v1::{
+    DataplaneAnswer, Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string,
+};
 use missing::{diagnose_missing_service, edit_distance};
 use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +41,10 @@ pub struct ServiceFacts {
     pub nodes: Vec<NodeProgress>,
     /// The number of drifted kernel rules by node name, for the nodes that responded.
     pub drift: BTreeMap<String, u64>,
+    /// The responses of the nodes by node name, which include how they resolve the Service's name.
+    pub responses: BTreeMap<String, DataplaneAnswer>,
+    /// The endpoints of a headless Service after the nodes resolved its name.
+    pub later_endpoints: Option<Endpoints>,
     /// The cluster's DNS domain. Empty if unknown.
     pub domain: String,
 }
@@ -73,7 +80,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         findings.extend(hosts::check_host_conditions(facts));
         checks.check_nodes(&mut findings);
     }
-    findings.push(checks.check_dns());
+    findings.extend(dns::check_dns(facts, &checks.spec));
     let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong);
     let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
     Diagnosis { findings, next_command: next }
@@ -394,23 +401,6 @@ impl<'a> ServiceChecks<'a> {
             )
             .with_details(problems)
         });
-    }
-
-    fn check_dns(&self) -> Finding {
-        let domain = if self.facts.domain.is_empty() { "cluster.local" } else { &self.facts.domain };
-        let name = format!("{}.{}.svc.{domain}", self.facts.name, self.facts.namespace);
-        if self.spec.r#type == "ExternalName" {
-            return Finding::ok(format!("DNS: {name} is a CNAME for {}", self.spec.external_name));
-        }
-        let addresses: Vec<String> = if self.spec.cluster_ip == "None" {
-            self.ready_endpoints().map(|endpoint| endpoint.address.clone()).collect()
-        } else {
-            self.spec.cluster_ips.clone()
-        };
-        if addresses.is_empty() {
-            return Finding::note(format!("DNS: {name} has no addresses until an endpoint is ready"));
-        }
-        Finding::ok(format!("DNS: {name} resolves to {}", addresses.join(", ")))
     }
 
     /// Returns the command to suggest when no check failed: `trace` if there is a ClusterIP and a live node, otherwise

@@ -1,7 +1,7 @@
-//! The `fairlead agent` command and its subcommands `cleanup`, `hold` and `renew`. Builds the agent's configuration
+//! The `fairlead agent` command and its subcommands. Builds the agent's configuration
 //! from flags, environment variables and the TOML file.
 
-use crate::daemon::{cancel_on_signal, systemd};
+use crate::daemon::{cancel_on_signal, dns_flags, systemd};
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
@@ -14,7 +14,7 @@ use fairlead_agent::workload::Settings as WorkloadSettings;
 use fairlead_agent::workload::containers::Sockets;
 use fairlead_agent::workload::hold::{self, Transition};
 use fairlead_agent::workload::systemd::Bus;
-use fairlead_agent::{Config, Mode, Security as AgentSecurity};
+use fairlead_agent::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security as AgentSecurity};
 use fairlead_server::http::Limits;
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::transport::listener::{HttpListener, ListenSocket, Security};
@@ -68,6 +68,32 @@ pub struct AgentArgs {
     /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
     host_network: Option<HostChanges>,
+    /// Where to serve DNS: auto (169.254.74.53, which the agent adds to the host), off or IP:PORT. auto means off with
+    /// --mode dry-run or --host-network off [default: auto]
+    #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_DNS")]
+    listen_dns: Option<String>,
+    /// DNS behaviour when no server is reachable: serve-stale answers from the saved zone, strict fails the query
+    /// [default: serve-stale]
+    #[arg(long, env = "FAIRLEAD_DNS_STALE")]
+    dns_stale: Option<String>,
+    /// Comma-separated resolvers for names outside the cluster, as [ZONE=]IP[:PORT], or none. ZONE limits an entry to the
+    /// names in that zone [default: the host's original resolvers]
+    #[arg(long, env = "FAIRLEAD_DNS_UPSTREAM", value_delimiter = ',', value_name = "[ZONE=]IP[:PORT]")]
+    dns_upstream: Option<Vec<String>>,
+    /// Comma-separated ranges whose clients may resolve names outside the cluster, in addition to this host, its
+    /// containers, and the cluster's nodes and pods
+    #[arg(long, env = "FAIRLEAD_DNS_ALLOW_RECURSION", value_delimiter = ',', value_name = "CIDR")]
+    dns_allow_recursion: Option<Vec<String>>,
+    /// What DNS answers reflect: linearizable (every acknowledged write) or local (the changes that have arrived here,
+    /// without asking a quorum) [default: linearizable]
+    #[arg(long, env = "FAIRLEAD_DNS_CONSISTENCY")]
+    dns_consistency: Option<String>,
+    /// TTL of the cluster's DNS records, from 0 to 3600 [default: the servers' value]
+    #[arg(long, env = "FAIRLEAD_DNS_TTL", value_name = "SECONDS")]
+    dns_ttl: Option<u32>,
+    /// How long stale DNS answers are served, such as 30m [default: 1h]
+    #[arg(long, env = "FAIRLEAD_DNS_MAX_STALE")]
+    dns_max_stale: Option<String>,
     /// Seconds between heartbeats, which renew the node's lease; at least 1 [default: 10]
     #[arg(long, env = "FAIRLEAD_RENEW_SECONDS")]
     renew_seconds: Option<u32>,
@@ -132,6 +158,8 @@ enum AgentCommand {
     /// Remove the rules, sets, virtual servers, addresses and routes that the agent created on this host, and restore
     /// the host settings that it changed. Stop the agent first
     Cleanup,
+    /// Answer node-local DNS queries whenever the agent is not running. Run it as the agent's user, with the same settings
+    DnsStandby,
     /// Delay a systemd unit's stop until no node sends new connections to its pods (use as the first ExecStop=), or its
     /// start until they receive traffic (use with --start as ExecStartPost=)
     Hold(HoldArgs),
@@ -185,7 +213,9 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     if matches!(args.command, Some(AgentCommand::Cleanup)) {
         let prefix = args.chain_prefix.or(file.chain_prefix).unwrap_or_else(|| "KUBE".into());
         let state_dir = args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into());
-        return fairlead_agent::cleanup(&prefix, &state_dir).await.context("cleanup");
+        fairlead_agent::cleanup(&prefix, &state_dir).await.context("cleanup")?;
+        crate::host_dns::warn_if_node_local_is_listed();
+        return Ok(());
     }
     if matches!(args.command, Some(AgentCommand::Renew)) {
         let config = build_config(global, args, file)?;
@@ -195,7 +225,11 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         return run_hold(&args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into()), hold_args)
             .await;
     }
-    let insecure = global.insecure || file.insecure;
+    let (insecure, options) = (global.insecure || file.insecure, run_options(&args, &file)?);
+    if matches!(args.command, Some(AgentCommand::DnsStandby)) {
+        let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(None) };
+        return run_dns_standby(Config { security, ..build_config(global, args, file)? }, options).await;
+    }
     let listen_metrics = args.listen_metrics.or(file.listen_metrics);
     let token = settings::load_token(args.token.as_deref(), args.token_file.as_deref())?.map_or_else(
         || settings::load_token(file.token.as_deref(), file.token_file.as_deref()),
@@ -205,9 +239,6 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     let ready = Arc::new(Notify::new());
     let metrics_port = bind_metrics(listen_metrics).await?;
     let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?;
-    let mut options = fairlead_agent::RunOptions::default();
-    options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
-    options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
     let config = Config { security, metrics, opened: Some(ready.clone()), ..build_config(global, args, file)? };
     let cancel = cancel_on_signal()?;
     let (liveness, status) = (config.standing.clone(), config.standing.clone());
@@ -216,7 +247,8 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         async move { agent_status.is_alive().await }
     };
     tokio::spawn(systemd::run_notifier(ready, is_alive, move || status.status_line(), cancel.clone()));
-    let render = telemetry::install_metrics(&[fairlead_agent::metrics::METRICS])?;
+    let render =
+        telemetry::install_metrics(&[fairlead_agent::metrics::METRICS, fairlead_server_dns::metrics::METRICS])?;
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     if let Some(listener) = metrics_port {
         let router = axum::Router::new()
@@ -228,6 +260,42 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     let result = fairlead_agent::run_with(config, options, cancel).await.context("agent");
     telemetry.shutdown().await;
     result
+}
+
+/// Runs `agent dns-standby` until a signal stops it.
+async fn run_dns_standby(config: Config, options: RunOptions) -> anyhow::Result<()> {
+    let (ready, cancel) = (Arc::new(Notify::new()), cancel_on_signal()?);
+    let status = || "answers DNS queries while the agent is not running".to_owned();
+    tokio::spawn(systemd::run_notifier(ready.clone(), || async { true }, status, cancel.clone()));
+    Ok(fairlead_agent::run_dns_standby(Config { opened: Some(ready), ..config }, options, cancel).await?)
+}
+
+fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions> {
+    let listen = match args.listen_dns.as_deref().or(file.listen_dns.as_deref()) {
+        None | Some("auto") => DnsListen::NodeLocal,
+        Some("off") => DnsListen::Off,
+        Some(text) => DnsListen::Address(
+            text.parse()
+                .ok()
+                .with_context(|| format!("invalid --listen-dns {text:?}: must be auto, off or IP:PORT"))?,
+        ),
+    };
+    let server = dns_flags::options(
+        args.dns_upstream.as_deref().or(file.dns_upstream.as_deref()),
+        args.dns_allow_recursion.as_deref().or(file.dns_allow_recursion.as_deref()),
+        args.dns_consistency.as_deref().or(file.dns_consistency.as_deref()),
+    )?;
+    let mut options = RunOptions::default();
+    options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
+    options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
+    options.dns = Some(DnsOptions {
+        listen,
+        server,
+        stale: dns_flags::stale_policy(args.dns_stale.as_deref().or(file.dns_stale.as_deref()))?,
+        max_stale: dns_flags::max_stale(args.dns_max_stale.as_deref().or(file.dns_max_stale.as_deref()))?,
+        ttl_seconds: dns_flags::ttl(args.dns_ttl.or(file.dns_ttl))?,
+    });
+    Ok(options)
 }
 
 /// Binds the metrics port, if one is configured.

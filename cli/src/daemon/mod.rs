@@ -2,6 +2,7 @@
 
 pub mod agent;
 pub mod dev;
+mod dns_flags;
 pub mod server;
 mod systemd;
 

@@ -1,7 +1,7 @@
 //! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
 //! file.
 
-use crate::daemon::{cancel_on_signal, systemd};
+use crate::daemon::{cancel_on_signal, dns_flags, systemd};
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
@@ -16,7 +16,6 @@ use fairlead_server::maintenance::backups::Schedule;
 use fairlead_server::maintenance::quota::Limits;
 use fairlead_server::metrics::METRICS;
 use fairlead_server::raft::Consensus;
-use fairlead_server_dns::StalePolicy;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -90,6 +89,24 @@ pub struct ServerArgs {
     /// [default: serve-stale]
     #[arg(long, env = "FAIRLEAD_DNS_STALE")]
     dns_stale: Option<String>,
+    /// Comma-separated resolvers for names outside the cluster, as [ZONE=]IP[:PORT], or none. ZONE limits an entry to the
+    /// names in that zone [default: the host's original resolvers]
+    #[arg(long, env = "FAIRLEAD_DNS_UPSTREAM", value_delimiter = ',', value_name = "[ZONE=]IP[:PORT]")]
+    dns_upstream: Option<Vec<String>>,
+    /// Comma-separated ranges whose clients may resolve names outside the cluster, in addition to this host, its
+    /// containers, and the cluster's nodes and pods
+    #[arg(long, env = "FAIRLEAD_DNS_ALLOW_RECURSION", value_delimiter = ',', value_name = "CIDR")]
+    dns_allow_recursion: Option<Vec<String>>,
+    /// What DNS answers reflect: linearizable (every acknowledged write) or local (the changes that have arrived here,
+    /// without asking a quorum) [default: linearizable]
+    #[arg(long, env = "FAIRLEAD_DNS_CONSISTENCY")]
+    dns_consistency: Option<String>,
+    /// TTL of the cluster's DNS records, from 0 to 3600 [default: 5]
+    #[arg(long, env = "FAIRLEAD_DNS_TTL", value_name = "SECONDS")]
+    dns_ttl: Option<u32>,
+    /// How long stale DNS answers are served, such as 30m [default: 1h]
+    #[arg(long, env = "FAIRLEAD_DNS_MAX_STALE")]
+    dns_max_stale: Option<String>,
     /// Join an existing cluster through the server at this gRPC address
     #[arg(long, env = "FAIRLEAD_JOIN", value_name = "HOST:PORT")]
     join: Option<String>,
@@ -153,7 +170,7 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let insecure = global.insecure || file.insecure;
     let tls = if insecure { None } else { Some(tls_config(&args, &file)?) };
     let join = args.join.clone().or_else(|| file.join.clone());
-    let ready = Arc::new(Notify::new());
+    let (options, ready) = (run_options(&args, &file)?, Arc::new(Notify::new()));
     let config = fairlead_server::Config { tls, join, opened: Some(ready.clone()), ..build_config(args, file)? };
     let cancel = cancel_on_signal()?;
     let (started, consensus) = oneshot::channel();
@@ -177,11 +194,24 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let render_status =
         move || status_source.get().map_or_else(|| "waiting for the other members".to_owned(), status_line);
     tokio::spawn(systemd::run_notifier(ready, is_alive, render_status, cancel.clone()));
-    let mut options = fairlead_server::RunOptions::default();
-    options.find_overlaps = Some(fairlead_agent::host::find_overlaps);
     let result = fairlead_server::run_with(config, options, cancel, Some(started)).await.context("server");
     telemetry.shutdown().await;
     result
+}
+
+fn run_options(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_server::RunOptions> {
+    let mut options = fairlead_server::RunOptions::default();
+    options.find_overlaps = Some(fairlead_agent::host::find_overlaps);
+    options.dns = dns_flags::options(
+        args.dns_upstream.as_deref().or(file.dns_upstream.as_deref()),
+        args.dns_allow_recursion.as_deref().or(file.dns_allow_recursion.as_deref()),
+        args.dns_consistency.as_deref().or(file.dns_consistency.as_deref()),
+    )?;
+    options.dns.local_networks = Some(Arc::new(fairlead_agent::host::local_networks));
+    options.dns_ttl_seconds = dns_flags::ttl(args.dns_ttl.or(file.dns_ttl))?;
+    options.dns_max_stale =
+        Some(dns_flags::max_stale(args.dns_max_stale.as_deref().or(file.dns_max_stale.as_deref()))?);
+    Ok(options)
 }
 
 /// Returns the human-readable, one-line status for systemd.
@@ -225,12 +255,7 @@ fn build_config(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_s
             vec![(name.clone(), address)]
         }
     };
-    let stale = args.dns_stale.or(file.dns_stale);
-    let dns_stale = match stale.as_deref() {
-        None | Some("serve-stale") => StalePolicy::ServeStale,
-        Some("strict") => StalePolicy::Strict,
-        Some(other) => anyhow::bail!("invalid --dns-stale {other:?}: must be serve-stale or strict"),
-    };
+    let dns_stale = dns_flags::stale_policy(args.dns_stale.or(file.dns_stale).as_deref())?;
     let range = args.node_port_range.or(file.node_port_range);
     Ok(fairlead_server::Config {
         name,
@@ -248,7 +273,7 @@ fn build_config(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_s
         external_ip_cidrs: args.external_ip_cidrs.or(file.external_ip_cidrs).unwrap_or_default(),
         cluster_domain: args.cluster_domain.or(file.cluster_domain).unwrap_or_else(|| "cluster.local".into()),
         dns_stale,
-        render_metrics: telemetry::install_metrics(&[METRICS])?,
+        render_metrics: telemetry::install_metrics(&[METRICS, fairlead_server_dns::metrics::METRICS])?,
         limits,
         backups,
         tls: None,

@@ -102,7 +102,7 @@ impl Host {
         }
         command.env("LD_LIBRARY_PATH", self.dir.path());
         command.arg(&self.program).args(["--insecure", "--server", &self.server, "agent", "--mode", mode]);
-        command.args(["--node-name", "node1", "--node-ip", "192.0.2.77"]);
+        command.args(["--node-name", "node1", "--node-ip", "192.0.2.77", "--dns-upstream", "none"]);
         command.arg("--state-dir").arg(self.dir.path().join("state")).args(extra_args);
         command
     }
@@ -150,6 +150,9 @@ fn assert_stop_keeps_and_cleanup_removes_rules(host: &Host, mode: &str) {
         output.status.success().then(|| host.dump())
     });
     assert_ne!(applied, before, "{}", agent.output());
+    for name in ["lo:fairlead", "fairlead-dns"] {
+        assert!(applied.iter().any(|line| line.to_lowercase().contains(name)), "{name} is missing: {applied:#?}");
+    }
     let output = host.agent_command(mode, &["cleanup"]).output().unwrap();
     assert!(!output.status.success() && text(&output.stderr).contains("stop it first"), "{}", text(&output.stderr));
     assert_eq!(host.dump(), applied);
@@ -208,6 +211,7 @@ fn removes_rules_of_previous_prefix_and_iptables_backend() {
         (count_chains("iptables-legacy-save", "KUBE") == 0).then_some(())
     });
     assert!(count_chains("iptables-save", "KUBE") > 3, "the active chains must remain");
+    assert_eq!(count_chains("iptables-legacy-save", "FAIRLEAD"), 0, "the DNS chain must move too");
     stop(agent);
     let agent = start_agent(path, &["--chain-prefix", "OTHER"]);
     eventually("the previous prefix's chains are removed", || {

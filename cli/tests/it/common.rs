@@ -174,7 +174,7 @@ impl Cluster {
         let [grpc, _, https, dns, metrics] = self.ports[index];
         let [_, peer, ..] = self.ports[index];
         let mut command = self.fairlead();
-        command.envs(self.env_vars.iter().cloned());
+        command.env("FAIRLEAD_DNS_UPSTREAM", "none").envs(self.env_vars.iter().cloned());
         if self.admin.is_none() {
             command.arg("--insecure");
         }

@@ -44,7 +44,18 @@ fn dataplane_response(change: impl FnOnce(&mut DataplaneAnswer)) -> DataplaneRes
 
 fn diff_response(count: u64) -> DataplaneResponse {
     let names = (0..count).map(|n| format!("element missing in ip frontends: {n}")).collect();
-    dataplane_response(|answer| answer.diff = Some(DataplaneDiff { names, count, revision: 41, settings: Vec::new() }))
+    let lookup = |resolver: LookupResolver| NameLookup {
+        resolver: resolver.into(),
+        name: "web.default.svc.cluster.test".into(),
+        outcome: LookupOutcome::Resolved.into(),
+        addresses: vec!["10.96.0.10".into()],
+        ..NameLookup::default()
+    };
+    dataplane_response(|answer| {
+        answer.diff = Some(DataplaneDiff { names, count, revision: 41, settings: Vec::new() });
+        answer.resolve =
+            Some(ResolveAnswer { lookups: [LookupResolver::NodeLocal, LookupResolver::Host].map(lookup).into() });
+    })
 }
 
 fn trace_to(destination: &str) -> Traced {
@@ -252,7 +263,7 @@ async fn why_suggests_exactly_one_next_command() {
     let output = fairlead(&[&mock], &["why", "web"], "").await;
     assert_eq!(output.code, 0, "{} {}", output.stdout, output.stderr);
     assert_eq!(next_steps(&output.stdout), ["Next: fairlead trace n1 default/web:80/tcp --node n1"]);
-    assert!(output.stdout.contains("web.default.svc.cluster.test resolves to 10.96.0.10"), "{}", output.stdout);
+    assert!(output.stdout.contains("DNS on n1: the host's resolver resolves web.default."), "{}", output.stdout);
 
     let output = fairlead(&[&mock], &["why", "wbe"], "").await;
     assert_eq!(

@@ -52,6 +52,7 @@ impl AgentStream {
                     Some(server_message::Kind::DataplaneQuery(query)) => Kind::Dataplane(DataplaneAnswer {
                         query_id: query.query_id,
                         diff: Some(DataplaneDiff::default()),
+                        resolve: Some(ResolveAnswer::default()),
                         ..DataplaneAnswer::default()
                     }),
                     _ => continue,

@@ -27,6 +27,7 @@ mod maintenance;
 mod members;
 mod metrics;
 mod mock;
+mod name_resolution;
 mod observability;
 mod otlp_tracing;
 mod overload;

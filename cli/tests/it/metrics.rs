@@ -3,6 +3,7 @@
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, service};
 use fairlead_proto::metric::{Metric, MetricKind};
+use fairlead_server_dns::metrics::METRICS as DNS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
@@ -26,10 +27,12 @@ fn render_table(title: &str, metrics: &[Metric]) -> String {
 
 #[test]
 fn metrics_doc_matches_metric_tables() {
+    let server_only: Vec<Metric> = SERVER.iter().filter(|metric| !DNS.contains(metric)).copied().collect();
     let expected = format!(
-        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n\n{}\n{}",
-        render_table("Server (`--listen-metrics`, with a client certificate)", SERVER),
-        render_table("Agent (`--listen-metrics`)", AGENT)
+        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n\n{}\n{}\n{}",
+        render_table("Server (`--listen-metrics`, with a client certificate)", &server_only),
+        render_table("Agent (`--listen-metrics`)", AGENT),
+        render_table("DNS (servers and agents)", DNS)
     );
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
     let actual = std::fs::read_to_string(path).unwrap_or_default();
@@ -41,7 +44,7 @@ fn collect_sources(dir: &Path, texts: &mut Vec<String>) {
         let path = entry.unwrap().path();
         if path.is_dir() {
             collect_sources(&path, texts);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("src/metrics.rs") {
+        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("server/src/metrics.rs") {
             texts.push(std::fs::read_to_string(path).unwrap());
         }
     }
@@ -61,7 +64,7 @@ fn recorded_metrics_match_metric_tables() {
             }
         }
     }
-    let declared: BTreeSet<&str> = SERVER.iter().chain(AGENT).map(|metric| metric.name).collect();
+    let declared: BTreeSet<&str> = SERVER.iter().chain(AGENT).chain(DNS).map(|metric| metric.name).collect();
     let undeclared: Vec<_> = recorded.difference(&declared).collect();
     assert!(undeclared.is_empty() && recorded.len() > 20, "{undeclared:?}");
     // Server gauges are set in the file that declares them, which is not scanned.
@@ -98,6 +101,7 @@ fn processes_export_exactly_the_declared_metrics() {
     let port = free_port();
     let mut agent = Command::new(FAIRLEAD);
     agent.args(["--insecure", "--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-name", "node1"]);
+    agent.args(["--listen-dns", "127.0.0.1:0", "--dns-upstream", "none"]);
     agent.args(["--node-ip", "127.0.0.1", "--listen-metrics", &format!("127.0.0.1:{port}"), "--state-dir"]);
     let state = cluster.dir.path().join("agent");
     let _agent = Process::start(agent.arg(&state), cluster.dir.path().join("agent.log"));
@@ -109,7 +113,7 @@ fn processes_export_exactly_the_declared_metrics() {
         (has_synced && sample_value(&text, "fairlead_sync_nodes")? >= 1.0).then_some(text)
     });
     let agent = scrape(&format!("127.0.0.1:{port}"));
-    for (text, table) in [(&server, SERVER), (&agent, AGENT)] {
+    for (text, table) in [(&server, [SERVER, DNS].concat()), (&agent, [AGENT, DNS].concat())] {
         let declared_kind =
             |name: &String| table.iter().find(|metric| metric.name == name).map(|metric| kind_name(metric.kind));
         let exported = exported_kinds(text);
@@ -127,7 +131,7 @@ fn processes_export_exactly_the_declared_metrics() {
         assert!(unset.is_empty(), "never set: {unset:?}");
     }
     let is_unlabelled_counter = |metric: &&Metric| metric.kind == MetricKind::Counter && !metric.labelled;
-    for (text, table) in [(&server, SERVER), (&agent, AGENT)] {
+    for (text, table) in [(&server, [SERVER, DNS].concat()), (&agent, [AGENT, DNS].concat())] {
         let absent: Vec<_> = table
             .iter()
             .filter(is_unlabelled_counter)

@@ -1,30 +1,46 @@
-//! The authoritative DNS server for the cluster zone and for reverse lookups of ClusterIPs.
+//! The DNS server of Fairlead's servers and agents. It is authoritative for the cluster zone and forwards other names.
 //!
-//! - `source` defines [`ZoneSource`], the cluster state that answers are computed from.
-//! - `zone` and `reverse` parse names.
-//! - `answer` looks a name up in the state, using `backends` for the data of one Service.
-//! - `message` decodes requests and encodes responses.
-//! - `serve` chooses the snapshot to answer from.
-//! - `listen` owns the sockets.
+//! - `data` and `service` hold the zone's content, which a [`ZoneSource`] keeps current.
+//! - `name` and `reverse` parse names, `lookup` finds their records, and `wire` encodes them.
+//! - `message` decodes requests and encodes the other responses.
+//! - `barrier` confirms that the zone is current, and `clients` decides who may use recursion.
+//! - [`forward`] resolves other names, by default through the [`host_resolvers`].
+//! - `responder` chooses among these for each query, and `listen` owns the sockets.
 //!
-//! All but the last two are pure.
+//! The modules of the first three lines are pure.
 //!
-//! Each query is answered from one snapshot that includes every write acknowledged before the query arrived. Without a
-//! quorum, [`StalePolicy`] decides whether it fails or is answered from the local snapshot and marked stale.
+//! By default, an answer reflects every write acknowledged before the query arrived. Without a quorum, [`StalePolicy`]
+//! decides whether the query fails or is answered from the last known zone and marked stale.
 
 pub mod answer;
-mod backends;
-mod compat;
+mod barrier;
+mod clients;
+#[doc(hidden)]
+pub mod compat;
+mod config;
+mod data;
 #[cfg(test)]
 mod fixtures;
+pub mod forward;
+pub mod host_resolvers;
 mod listen;
+mod lookup;
 pub mod message;
+pub mod metrics;
+mod name;
+mod responder;
 mod reverse;
-mod serve;
 mod server;
+mod service;
 mod source;
+mod wire;
 pub mod zone;
 
-pub use serve::{Config, DnsError, LocalFn, ReadFailed, ReadFn, StalePolicy};
+pub use config::{
+    Config, Consistency, DnsError, LocalNetworksFn, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, StalePolicy,
+};
+pub use data::ZoneData;
+pub use listen::Listeners;
 pub use server::Server;
-pub use source::ZoneSource;
+pub use service::encode_address;
+pub use source::{ReadFailed, SharedZone, ZoneSource};

@@ -1,24 +1,58 @@
-//! The cluster state that DNS answers are computed from.
+//! The interface between a DNS server and the task that keeps its zone current.
 
-use fairlead_proto::model::{Key, ObjectRef};
-use ipnet::IpNet;
-use std::fmt::Debug;
-use std::net::IpAddr;
+use crate::data::ZoneData;
+use futures::future::BoxFuture;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// An immutable snapshot of the cluster, as far as DNS needs it.
-pub trait ZoneSource: Debug + Send + Sync {
-    /// Returns false until the cluster has been initialized. Before that, no name is known not to exist.
-    fn is_initialized(&self) -> bool;
+/// The error of a failed linearizable read.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ReadFailed(pub String);
 
-    /// Returns the revision of the snapshot, which becomes the zone's serial number.
-    fn revision(&self) -> u64;
+/// Provides the zone that a server answers from.
+pub trait ZoneSource: Send + Sync {
+    /// Returns the zone. Its content must only move forward.
+    fn zone(&self) -> &SharedZone;
 
-    /// Returns a Namespace, a Service, or the Endpoints of a Service.
-    fn get(&self, key: &Key) -> Option<ObjectRef>;
+    /// Completes once the zone includes every write that was acknowledged before the call.
+    fn confirm(&self) -> BoxFuture<'_, Result<(), ReadFailed>>;
 
-    /// Returns the Service range that contains `address`.
-    fn service_range(&self, address: IpAddr) -> Option<IpNet>;
+    /// Completes when [`Self::confirm`] is worth trying again after it has failed.
+    fn ready(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
+    }
+}
 
-    /// Returns the key of the Service that has the ClusterIP `address`.
-    fn service_at(&self, address: IpAddr) -> Option<&Key>;
+/// A zone that one task updates and others read. The lock must not be held across an `await`.
+#[derive(Debug)]
+pub struct SharedZone(RwLock<ZoneData>);
+
+impl SharedZone {
+    /// Wraps a zone.
+    #[must_use]
+    pub fn new(data: ZoneData) -> Self {
+        Self(RwLock::new(data))
+    }
+
+    /// Locks the zone for reading.
+    pub fn read(&self) -> RwLockReadGuard<'_, ZoneData> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Locks the zone for an update.
+    pub fn write(&self) -> RwLockWriteGuard<'_, ZoneData> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the zone.
+    #[must_use]
+    pub fn into_inner(self) -> ZoneData {
+        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the zone. The old one is freed after the lock is released.
+    pub fn replace(&self, data: ZoneData) {
+        let old = std::mem::replace(&mut *self.write(), data);
+        drop(old);
+    }
 }

@@ -150,6 +150,7 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("fairlead.v1.Maintenance/SaveSnapshot", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Maintenance/Diagnose", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.NodeSync/Sync", AccessClass::Node),
+    ("fairlead.v1.NodeDns/Follow", AccessClass::Node),
     ("fairlead.v1.Workloads/WritePod", AccessClass::Node),
     ("fairlead.v1.Workloads/DeletePod", AccessClass::Node),
     ("fairlead.v1.Workloads/Tell", AccessClass::Node),

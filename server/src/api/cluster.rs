@@ -16,8 +16,8 @@ use fairlead_proto::model::host::stored_report;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{
     DataplaneRequest, DataplaneResponse, Endpoint, HeadlessService, HistoryEvent, HistoryRequest, HistoryResponse,
-    Kind, MemberStatus, NodeProgress, StatusRequest, StatusResponse, WaitProgrammedRequest, WaitProgrammedResponse,
-    cluster_server,
+    Kind, MemberStatus, NodeProgress, ResolveQuery, StatusRequest, StatusResponse, WaitProgrammedRequest,
+    WaitProgrammedResponse, cluster_server,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -90,6 +90,18 @@ impl ClusterService {
             return Err(Status::not_found(self.missing_node_message(&request.node)));
         }
         Ok(Response::new(DataplaneResponse { nodes }))
+    }
+
+    /// Restricts a query to the name of an existing Service, so that callers cannot make nodes resolve other names.
+    /// Callers of `Dataplane` may read every Service.
+    async fn restrict_to_service(&self, query: ResolveQuery) -> Result<ResolveQuery, Status> {
+        let key = Key::new(Kind::Service, query.namespace.as_str(), query.name.as_str());
+        // The local state needs no quorum, but may lack a Service that was just created.
+        let exists = self.consensus.local_snapshot().state.has(&key);
+        if exists || self.consensus.read().await.is_ok_and(|snapshot| snapshot.state.has(&key)) {
+            return Ok(ResolveQuery { domain: self.sessions.cluster_domain.clone(), ..query });
+        }
+        Err(Status::not_found(format!("service {:?} does not exist in namespace {:?}", query.name, query.namespace)))
     }
 
     /// Collects recent drift repair events from every member that responds.
@@ -174,8 +186,12 @@ impl cluster_server::Cluster for ClusterService {
     }
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
-        // This RPC needs only read access, so it must not make nodes open connections.
-        self.query_nodes(DataplaneRequest { reach: None, ..request.into_inner() }).await
+        // This RPC needs only read access, so it must not make nodes open connections to Services.
+        let mut request = DataplaneRequest { reach: None, ..request.into_inner() };
+        if let Some(query) = request.resolve.take() {
+            request.resolve = Some(self.restrict_to_service(query).await?);
+        }
+        self.query_nodes(request).await
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {

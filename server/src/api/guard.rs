@@ -24,8 +24,9 @@ use tonic::{Code, Status};
 use tower::{Layer, Service};
 
 /// Streaming RPCs that last as long as the client wants. They hold an in-flight permit only until the response starts.
-const LONG_RUNNING_RPCS: [&str; 4] = [
+const LONG_RUNNING_RPCS: [&str; 5] = [
     "fairlead.v1.Objects/Watch",
+    "fairlead.v1.NodeDns/Follow",
     "fairlead.v1.NodeSync/Sync",
     "grpc.health.v1.Health/Watch",
     "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",

@@ -152,8 +152,9 @@ pub mod dns {
 
     pub mod message {
         pub use crate::compat::adapters::{View, reply};
+        pub use fairlead_server_dns::compat::message::receive;
         pub use fairlead_server_dns::message::{
-            MAX_UDP_BYTES as LARGEST_UDP, Origin as Via, Question, Received, UnavailableReason as Lack, receive,
+            MAX_UDP_BYTES as LARGEST_UDP, Origin as Via, Question, Received, UnavailableReason as Lack,
         };
     }
 

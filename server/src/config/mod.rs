@@ -122,4 +122,10 @@ impl Config {
 pub struct RunOptions {
     /// Examines this host's networks; `None` if Service traffic never reaches this host's network namespace.
     pub find_overlaps: Option<FindOverlaps>,
+    /// The consistency of DNS answers, and how other names are forwarded.
+    pub dns: fairlead_server_dns::Options,
+    /// The TTL of the cluster zone's records in seconds, if it is not the default.
+    pub dns_ttl_seconds: Option<u32>,
+    /// The maximum age of the state behind a stale DNS answer, if it is not the default.
+    pub dns_max_stale: Option<Duration>,
 }

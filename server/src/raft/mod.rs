@@ -123,6 +123,12 @@ impl Consensus {
         self.inner.published.borrow().snapshot.clone()
     }
 
+    /// Returns the cluster's fingerprint, which changes when the cluster is restored or recovered.
+    #[must_use]
+    pub fn fingerprint(&self) -> &str {
+        self.inner.peers.fingerprint()
+    }
+
     /// Returns the latest published state, with the current term and the log index that the state reflects.
     #[must_use]
     pub fn snapshot_with_position(&self) -> (Arc<Snapshot>, (u64, u64)) {

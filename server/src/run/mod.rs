@@ -24,7 +24,7 @@ use crate::cluster::{Nodes, PeerApiHandler};
 use crate::config::{Config, RunOptions};
 use crate::controller::overlaps::{self, StartupGate};
 use crate::controller::{apiservers, consistency_check, events, lease, version};
-use crate::dns::zone_source;
+use crate::dns::{ConsensusSource, NodeDnsService, ReplicatedZone};
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
 use crate::http::{self, Limits};
@@ -52,7 +52,7 @@ use fairlead_proto::v1::{
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
 use startup::{Listeners, TlsContext, consensus_config, load_or_join};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -103,7 +103,7 @@ async fn serve(
     // Streams and listeners stop first, then Raft.
     let serving = cancel.child_token();
     let mut tasks = Tasks::new(serving.clone());
-    let dns_consensus = serve_dns(&mut tasks, &config, &serving)?;
+    let (zone, dns_consensus) = serve_dns(&mut tasks, &config, &options, &serving)?;
     let peer_api = Arc::new(PeerApiHandler::default());
     let mut consensus_config = consensus_config(&config)?;
     let grpc_address = consensus_config.grpc_address.clone();
@@ -117,7 +117,8 @@ async fn serve(
         started = Consensus::start(consensus_config, peer_api.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
     };
-    let _ = dns_consensus.set(consensus.clone());
+    dns_consensus.send_replace(Some(consensus.clone()));
+    tasks.spawn_infallible("dns zone", zone.clone().follow(consensus.clone(), serving.clone()));
     let proposer = Proposer::new(consensus.clone());
     let sessions = spawn_sessions(&mut tasks, &config, &consensus, &proposer, &serving);
     let nodes = track_nodes(&consensus, &sessions, listeners.addresses(&config, &grpc_address));
@@ -146,7 +147,7 @@ async fn serve(
         turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
     };
     let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
-    let routes = grpc_routes(objects, access, members, maintenance, &consensus, &nodes, &sessions).await?;
+    let routes = grpc_routes(objects, access, members, maintenance, zone, &nodes, &sessions).await?;
     let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
     let routes = TraceLayer { begins: true }.layer(guard.layer(routes));
     let clients = connections(listeners.grpc, tls_context.security());
@@ -315,11 +316,11 @@ async fn grpc_routes(
     access: AccessService,
     members: MembersService,
     maintenance: MaintenanceService,
-    consensus: &Consensus,
+    zone: Arc<ReplicatedZone>,
     nodes: &Arc<Nodes>,
     sessions: &Arc<Sessions>,
 ) -> Result<FastPathService, ServerError> {
-    let cluster = ClusterService::new(consensus.clone(), nodes.clone(), sessions.clone());
+    let cluster = ClusterService::new(sessions.consensus.clone(), nodes.clone(), sessions.clone());
     let sync = NodeSyncService(sessions.clone());
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_serving::<ObjectsServer<ObjectsService>>().await;
@@ -335,6 +336,7 @@ async fn grpc_routes(
     let routes = tonic::service::Routes::new(routes)
         .add_service(ClusterServer::new(cluster).max_encoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(sync)
+        .add_service(NodeDnsService::new(zone, sessions.consensus.clone(), sessions.cancel.clone()))
         .add_service(workloads)
         .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(AccessServer::new(access).max_decoding_message_size(MAX_ADMIN_REQUEST))
@@ -345,30 +347,25 @@ async fn grpc_routes(
     Ok(FastPathService::new(objects, routes.prepare()))
 }
 
-/// Starts the DNS server and returns the cell in which to set the [`Consensus`] handle.
-///
-/// Until it is set, every query fails immediately, so that clients try another server.
+/// Starts the DNS server. Returns its zone, and the channel on which to send the [`Consensus`] handle.
 fn serve_dns(
     tasks: &mut Tasks,
     config: &Config,
+    options: &RunOptions,
     serving: &CancellationToken,
-) -> Result<Arc<OnceLock<Consensus>>, dns::DnsError> {
-    let consensus: Arc<OnceLock<Consensus>> = Arc::default();
-    let (for_read, for_local) = (consensus.clone(), consensus.clone());
-    let read: dns::ReadFn = Arc::new(move || {
-        let consensus = for_read.get().cloned();
-        Box::pin(async move {
-            let consensus = consensus.ok_or_else(|| dns::ReadFailed("this member has no state yet".to_owned()))?;
-            consensus.read().await.map(zone_source).map_err(|error| dns::ReadFailed(error.to_string()))
-        })
-    });
-    let local: dns::LocalFn = Arc::new(move || for_local.get().map(Consensus::local_snapshot).map(zone_source));
+) -> Result<(Arc<ReplicatedZone>, watch::Sender<Option<Consensus>>), dns::DnsError> {
+    let defaults = dns::Config::default();
     let config = dns::Config {
         listen: config.listen_dns,
         zone: config.cluster_domain.clone(),
+        ttl_seconds: options.dns_ttl_seconds.unwrap_or(defaults.ttl_seconds),
         stale: config.dns_stale,
-        ..dns::Config::default()
+        max_stale: options.dns_max_stale.unwrap_or(defaults.max_stale),
     };
-    tasks.spawn("dns", dns::Server::open(&config, read, local)?.serve(serving.clone()));
-    Ok(consensus)
+    let listeners = dns::Listeners::open(config.listen, dns::Role::Server)?;
+    let zone = ReplicatedZone::new(dns::zone::Zone::new(&config.zone, config.ttl_seconds)?);
+    let (consensus_tx, consensus_rx) = watch::channel(None);
+    let source = Arc::new(ConsensusSource::new(zone.clone(), consensus_rx));
+    tasks.spawn("dns", dns::Server::new(listeners, &config, options.dns.clone(), source).serve(serving.clone()));
+    Ok((zone, consensus_tx))
 }

@@ -3,7 +3,8 @@
 use super::driver::{Target, fuzz};
 use super::fixtures;
 use fairlead_proto::token::JoinToken;
-use fairlead_server_dns::message::{Origin, Received, UnavailableReason, View, receive, reply};
+use fairlead_server_dns::compat::message::{View, receive, reply};
+use fairlead_server_dns::message::{Origin, Received, UnavailableReason};
 use fairlead_server_dns::zone::Zone;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_server::net::xfer::Protocol;
@@ -34,11 +35,11 @@ fn dns_messages() {
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": subsets}),
     );
     let zone = Zone::new("cluster.local", 5).unwrap();
+    let data = fairlead_server::dns::changes::build(&zone, &snapshot.state, "");
     let property = |input: &[u8]| {
-        let source = fairlead_server::dns::zone_source(std::sync::Arc::new(snapshot.clone()));
         let views = [
-            View::Fresh(source.as_ref()),
-            View::Stale(source.as_ref()),
+            View::Fresh(&data),
+            View::Stale(&data),
             View::Nothing(UnavailableReason::NoQuorum),
             View::Nothing(UnavailableReason::Overload),
         ];
@@ -79,7 +80,7 @@ fn check_dns_reply(zone: &Zone, view: View<'_>, protocol: Protocol, input: &[u8]
         }
         Received::Reply(bytes) => (bytes, None),
         Received::Question(question) => {
-            let (bytes, code) = reply(zone, &question, view);
+            let (bytes, code) = reply(&question, view);
             (bytes, Some(code))
         }
     };

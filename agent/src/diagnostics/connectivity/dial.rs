@@ -227,6 +227,17 @@ async fn query_server(server: &str, name: &str, kind: Kind) -> Result<Reply, Str
 /// # Errors
 /// Returns a message if the name is invalid, the socket fails or no reply arrives in time.
 pub async fn query_dns(address: SocketAddr, name: &str, kind: Kind, time_limit: Duration) -> Result<Reply, String> {
+    exchange_dns(address, name, kind, time_limit, dns::reply).await
+}
+
+/// Like [`query_dns`], but with `decode` in place of [`dns::reply`].
+pub(in crate::diagnostics) async fn exchange_dns<T>(
+    address: SocketAddr,
+    name: &str,
+    kind: Kind,
+    time_limit: Duration,
+    decode: fn(u16, &[u8]) -> Option<T>,
+) -> Result<T, String> {
     let id = rand::random();
     let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is not a valid DNS name"))?;
     let exchange = async {
@@ -236,9 +247,9 @@ pub async fn query_dns(address: SocketAddr, name: &str, kind: Kind, time_limit: 
         loop {
             socket.send(&question).await?;
             if let Ok(received) = timeout(RESEND_INTERVAL, socket.recv(&mut bytes)).await
-                && let Some(reply) = dns::reply(id, &bytes[..received?])
+                && let Some(reply) = decode(id, &bytes[..received?])
             {
-                return Ok::<Reply, io::Error>(reply);
+                return Ok::<T, io::Error>(reply);
             }
         }
     };

@@ -292,6 +292,7 @@ fn describe_agent_changes(host: &HostFacts) -> Finding {
         (!is_on("net.ipv4.ip_forward")).then_some(forwarding),
         (!is_on("net.netfilter.nf_conntrack_tcp_be_liberal")).then_some("set nf_conntrack_tcp_be_liberal=1"),
         Some("add a route for the Service range if there is none"),
+        Some("add the DNS address 169.254.74.53 to lo, with NAT rules for its port 53"),
         Some("accept translated flows in iptables' INPUT and FORWARD through the chain FAIRLEAD-ACCEPT"),
     ];
     let text = "unless it runs with --host-network off or --host-firewall off, the agent will:";
@@ -578,7 +579,7 @@ mod tests {
         assert!(changes(&results).contains("enable forwarding") && changes(&results).contains("be_liberal"));
         let prepared =
             findings_with(|host| drop(host.sysctls.insert("net.netfilter.nf_conntrack_tcp_be_liberal", "1".into())));
-        assert_eq!(changes(&prepared).lines().count(), 2, "only the route and the firewall changes remain");
+        assert_eq!(changes(&prepared).lines().count(), 3, "only the route, DNS and firewall changes remain");
     }
 
     #[test]

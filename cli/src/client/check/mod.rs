@@ -1,8 +1,8 @@
 //! The checks of `fairlead check`.
 //!
 //! Two modules collect facts, one from this host and one from the servers. Pure functions in [`host`], [`overlaps`],
-//! [`cluster`], [`nodes`] and [`conditions`] turn the facts into findings. Each finding with a hint names a section of
-//! CHECKS.md.
+//! [`cluster`], [`nodes`], [`conditions`] and [`resolution`] turn the facts into findings. Each finding with a hint
+//! names a section of CHECKS.md.
 
 pub mod cluster;
 pub mod cluster_facts;
@@ -11,6 +11,7 @@ pub mod host;
 pub mod host_facts;
 pub mod nodes;
 pub mod overlaps;
+pub mod resolution;
 
 use crate::client::findings::{Finding, Level};
 use serde_json::{Value, json};
@@ -45,6 +46,7 @@ topics! {
     KERNEL = "kernel",
     LEADER = "leader",
     MEMBERS = "members",
+    NAME_RESOLUTION = "name-resolution",
     NODES = "nodes",
     PORTS = "ports",
     PRIVILEGES = "privileges",
@@ -60,6 +62,7 @@ topics! {
     FIREWALL_ALLOWS_SERVICES = "firewallallowsservices",
     FORWARDING_ENABLED = "forwardingenabled",
     NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
+    NODE_LOCAL_DNS_AVAILABLE = "nodelocaldnsavailable",
     SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
     SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
 }

@@ -1,5 +1,6 @@
 //! Evaluates each node's agent, data plane and workloads into findings. Pure.
 
+use crate::client::check::resolution::{self, Expected};
 use crate::client::check::{Section, conditions, topic};
 use crate::client::findings::{Finding, any_wrong};
 use crate::options::duration::format_millis;
@@ -50,6 +51,18 @@ pub fn evaluate(status: &StatusResponse, revision: u64, dataplanes: &[NodeDatapl
         NodeFindings { node: node.name.clone(), mode: node.mode.clone(), findings }
     };
     status.nodes.iter().map(evaluate_node).collect()
+}
+
+/// Adds how each node that responded resolves a Service's name. `expected` is `None` if no name was looked up.
+pub fn add_resolution(evaluated: &mut [NodeFindings], expected: Option<&Expected>, dataplanes: &[NodeDataplane]) {
+    for entry in evaluated {
+        let dataplane = dataplanes.iter().find(|dataplane| dataplane.node == entry.node);
+        let Some(response) = dataplane.and_then(|dataplane| dataplane.answer.as_ref()) else { continue };
+        entry.findings.extend(match expected {
+            Some(expected) => resolution::evaluate(expected, response),
+            None => vec![Finding::note("name resolution was not examined: found no Service with a ClusterIP")],
+        });
+    }
 }
 
 fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDataplane>) -> Vec<Finding> {

@@ -10,7 +10,7 @@ use crate::client::why::{Diagnosis, ServiceFacts, diagnose_service};
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DataplaneRequest, Kind, Object};
+use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery};
 use serde_json::{Value, json};
 
 /// Flags of `why`.
@@ -51,16 +51,23 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     }
     let pods = session.list_stored(Resource::from_kind(Kind::Pod), &unfiltered(namespace)).await?;
     facts.pods = pods.iter().filter_map(Object::as_pod).cloned().collect();
-    let endpoints = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
-    facts.endpoints = endpoints.as_ref().and_then(Object::as_endpoints).cloned();
+    let get_endpoints = async || -> Result<_, Failure> {
+        let object = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
+        Ok(object.as_ref().and_then(Object::as_endpoints).cloned())
+    };
+    facts.endpoints = get_endpoints().await?;
     let status = session.servers.status().await?;
     (facts.nodes, facts.domain) = (status.nodes, status.cluster_domain);
-    let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
+    let resolve = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
+    let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
     // The drift of a node that returns no diff stays unknown. Its progress in `facts.nodes` shows the problem.
     for node in session.servers.dataplane(request).await?.nodes {
-        if let Some(diff) = node.answer.and_then(|answer| answer.diff) {
-            facts.drift.insert(node.node, diff.count);
-        }
+        let Some(response) = node.answer else { continue };
+        facts.drift.extend(response.diff.as_ref().map(|diff| (node.node.clone(), diff.count)));
+        facts.responses.insert(node.node, response);
+    }
+    if facts.service.as_ref().and_then(|service| service.spec.as_ref()).is_some_and(|spec| spec.cluster_ip == "None") {
+        facts.later_endpoints = Some(get_endpoints().await?.unwrap_or_default());
     }
     Ok(facts)
 }

@@ -40,7 +40,8 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
     findings
 }
 
-fn format_node_names(nodes: &[&NodeProgress]) -> String {
+/// Lists the names of the first few `nodes` and counts the rest.
+pub fn format_node_names(nodes: &[&NodeProgress]) -> String {
     let listed = nodes.iter().take(MAX_LISTED).map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     if nodes.len() > MAX_LISTED { format!("{listed} and {} more", nodes.len() - MAX_LISTED) } else { listed }
 }

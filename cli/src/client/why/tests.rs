@@ -5,7 +5,9 @@
 
 use super::*;
 use fairlead_proto::manifest;
-use fairlead_proto::v1::{EndpointPort, HostCondition, HostConditionState};
+use fairlead_proto::v1::{
+    EndpointPort, HostCondition, HostConditionState, LookupOutcome, LookupResolver, NameLookup, ResolveAnswer,
+};
 use serde_json::{Value, json};
 
 fn service(spec: Value) -> Service {
@@ -263,7 +265,7 @@ fn notes_are_not_failures() {
     assert!(output.contains("external traffic is dropped on nodes without a ready endpoint (n2)"), "{output}");
     assert_eq!(first_failure(&local).0, "");
     let output = texts(&healthy_facts());
-    assert!(output.contains("DNS: web.default.svc.cluster.test resolves to 10.96.0.10"), "{output}");
+    assert!(output.contains("DNS: web.default.svc.cluster.test should resolve to 10.96.0.10"), "{output}");
     let half_ready = facts_with(|facts| facts.pods.push(pod("b", "web", probe_failed_condition())));
     assert!(texts(&half_ready).contains("1 of 2 selected pods are ready"), "{}", texts(&half_ready));
     let alias = facts_with_spec(
@@ -273,7 +275,7 @@ fn notes_are_not_failures() {
     assert_eq!(diagnose_service(&alias).next_command, "fairlead describe service web -n default");
     let headless = facts_with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
     assert!(
-        texts(&headless).contains("DNS: web.default.svc.cluster.test resolves to 10.244.0.1"),
+        texts(&headless).contains("DNS: web.default.svc.cluster.test should resolve to 10.244.0.1"),
         "{}",
         texts(&headless)
     );
@@ -326,4 +328,35 @@ fn computes_edit_distance() {
     {
         assert_eq!(edit_distance(left, right), distance, "{left} {right}");
     }
+}
+
+#[test]
+fn dns_passes_only_on_nodes_that_resolved_the_name() {
+    let response = |address: &str| {
+        let lookup = NameLookup {
+            resolver: LookupResolver::NodeLocal.into(),
+            name: "web".into(),
+            outcome: LookupOutcome::Resolved.into(),
+            addresses: vec![address.into()],
+            ..NameLookup::default()
+        };
+        DataplaneAnswer { resolve: Some(ResolveAnswer { lookups: vec![lookup] }), ..DataplaneAnswer::default() }
+    };
+    let facts = facts_with(|facts| {
+        facts.nodes.extend([node("n3", 60), node("n4", 60)]);
+        let answers = [("n1", "10.96.0.10"), ("n2", "10.96.0.10"), ("n3", "10.96.0.11")];
+        facts.responses = answers.map(|(name, address)| (name.to_owned(), response(address))).into();
+    });
+    let diagnosis = diagnose_service(&facts);
+    let dns = diagnosis.findings.iter().filter(|finding| finding.text.starts_with("DNS on"));
+    let dns: Vec<_> = dns.map(|finding| (finding.level, finding.text.as_str())).take(3).collect();
+    assert_eq!(
+        dns,
+        [
+            (Level::Wrong, "DNS on n3: node-local DNS resolves web to 10.96.0.11; expected 10.96.0.10"),
+            (Level::Warn, "DNS on n4: name resolution was not examined: the agent did not respond"),
+            (Level::Ok, "DNS on n1, n2: node-local DNS resolves web"),
+        ]
+    );
+    assert_eq!(diagnosis.next_command, "journalctl -u fairlead-agent");
 }

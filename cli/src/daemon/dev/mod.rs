@@ -8,7 +8,7 @@ mod echo;
 mod exec;
 mod netns;
 
-use crate::daemon::cancel_on_signal;
+use crate::daemon::{cancel_on_signal, dns_flags};
 use crate::dev_discovery;
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::service_cidr;
@@ -76,6 +76,9 @@ pub struct DevArgs {
     /// Listen address for DNS, over UDP and TCP
     #[arg(long, default_value = "127.0.0.1:7453", env = "FAIRLEAD_LISTEN_DNS")]
     listen_dns: SocketAddr,
+    /// Comma-separated resolvers for names outside the cluster, or none [default: the host's resolvers]
+    #[arg(long, env = "FAIRLEAD_DNS_UPSTREAM", value_delimiter = ',', value_name = "[ZONE=]IP[:PORT]")]
+    dns_upstream: Option<Vec<String>>,
     /// Listen address for /metrics, /livez and /readyz
     #[arg(long, default_value = "127.0.0.1:7490", env = "FAIRLEAD_LISTEN_METRICS")]
     listen_metrics: SocketAddr,
@@ -130,6 +133,7 @@ pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<()> {
     let (started, ready) = oneshot::channel();
     let mut options = fairlead_server::RunOptions::default();
     options.find_overlaps = (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps);
+    options.dns = dns_flags::options(args.dns_upstream.as_deref(), None, None)?;
     let config = server_config(&args, &data_dir)?;
     let server = tokio::spawn(fairlead_server::run_with(config, options, cancel.clone(), Some(started)));
     if ready.await.is_err() {
@@ -266,6 +270,7 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
         render_metrics: telemetry::install_metrics(&[
             fairlead_server::metrics::METRICS,
             fairlead_agent::metrics::METRICS,
+            fairlead_server_dns::metrics::METRICS,
         ])?,
         limits: Limits::default(),
         backups: None,

@@ -6,10 +6,3 @@ impl crate::answer::Answer {
         Self::from_code(code)
     }
 }
-
-#[doc(hidden)]
-impl crate::zone::Zone {
-    pub fn place(&self, name: &hickory_proto::rr::Name) -> Option<crate::zone::ZoneName> {
-        Self::parse_name(self, name)
-    }
-}

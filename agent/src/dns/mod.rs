@@ -1,0 +1,127 @@
+//! Node-local DNS: a [`fairlead_server_dns::Server`] on the agent's own copy of the cluster zone.
+//!
+//! `follower` keeps the copy current and passes read barriers to a server, `receiver` applies what it sends, and `store`
+//! saves it, so that names resolve after a restart without any server.
+
+mod follower;
+mod receiver;
+pub(crate) mod standby;
+mod store;
+
+use crate::config::{Config, DnsListen, DnsOptions, Mode};
+use crate::error::{AgentError, run_blocking};
+use crate::host::{self, DnsAddress};
+use crate::kernel::linux::in_namespace;
+use crate::sync::certificate::NodeCertificate;
+use crate::view::store::read_cluster;
+use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
+use follower::{FollowedZone, Follower};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use store::ZoneStore;
+use tokio_util::sync::CancellationToken;
+
+/// An agent's DNS server, with bound sockets.
+pub(crate) struct NodeDns {
+    server: Server,
+    follower: Follower,
+    /// The address at which clients reach it.
+    pub address: SocketAddr,
+}
+
+impl NodeDns {
+    /// Loads the saved zone and then binds the sockets, so that the first query can be answered. Returns `None` if
+    /// node-local DNS is off.
+    ///
+    /// # Errors
+    /// Fails if an address that the user chose cannot be bound.
+    pub async fn open(
+        config: &Config,
+        options: &DnsOptions,
+        certificate: Arc<NodeCertificate>,
+    ) -> Result<Option<Self>, AgentError> {
+        let listen = match options.listen {
+            DnsListen::Off => return Ok(None),
+            DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT)),
+            DnsListen::Address(address) => address,
+        };
+        let zone = load_zone(config).await?;
+        match bind(config, listen, Role::Agent).await {
+            Ok(listeners) => Ok(Some(Self::new(config, options, Role::Agent, listeners, zone, certificate))),
+            // The user did not ask for this port, so Services must keep working without it.
+            Err(error) if options.listen == DnsListen::NodeLocal => {
+                tracing::error!(%error, "node-local DNS is not available");
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn new(
+        config: &Config,
+        options: &DnsOptions,
+        role: Role,
+        listeners: Listeners,
+        zone: Arc<FollowedZone>,
+        certificate: Arc<NodeCertificate>,
+    ) -> Self {
+        let namespace = config.netns.clone();
+        let local_networks =
+            move || in_namespace(namespace.as_deref(), host::local_networks).map_err(std::io::Error::other)?;
+        let mut server_options =
+            Options { role, local_networks: Some(Arc::new(local_networks)), ..options.server.clone() };
+        server_options.allow_recursion.extend(config.pod_cidrs.iter().chain(&config.cluster_cidrs));
+        let stale =
+            fairlead_server_dns::Config { stale: options.stale, max_stale: options.max_stale, ..Default::default() };
+        // Only the agent writes to the state directory.
+        let store = (role == Role::Agent).then(|| ZoneStore::new(config.state_dir.clone()));
+        Self {
+            address: match options.listen {
+                DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, 53)),
+                _ => listeners.address(),
+            },
+            server: Server::new(listeners, &stale, server_options, zone.clone()),
+            follower: Follower::new(zone, certificate, store, options.ttl_seconds),
+        }
+    }
+
+    /// Serves until cancelled. The zone is followed until the last query has been answered.
+    pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
+        tokio::select! {
+            result = self.server.serve(cancel) => result,
+            () = self.follower.run() => Ok(()),
+        }
+    }
+}
+
+async fn load_zone(config: &Config) -> Result<Arc<FollowedZone>, AgentError> {
+    let directory = config.state_dir.clone();
+    run_blocking(move || {
+        let cluster = read_cluster(&directory).ok().flatten().unwrap_or_default();
+        let empty =
+            receiver::empty_zone(&cluster.cluster_domain).map_err(|error| AgentError::Config(error.to_string()))?;
+        let data = store::load(&directory, empty);
+        let cluster_id =
+            if cluster.cluster_id.is_empty() { data.settings().cluster_id.clone() } else { cluster.cluster_id };
+        Ok(Arc::new(FollowedZone::new(data, cluster_id)))
+    })
+    .await
+}
+
+async fn bind(config: &Config, listen: SocketAddr, role: Role) -> Result<Listeners, AgentError> {
+    let namespace = config.netns.clone();
+    let open = move || in_namespace(namespace.as_deref(), || Listeners::open(listen, role));
+    run_blocking(move || open()?.map_err(|error| AgentError::Config(error.to_string()))).await
+}
+
+/// Installs the node-local address if `listen` uses it, and otherwise removes what an earlier run installed. Returns the
+/// address to maintain. A failure is only logged, because maintaining it retries.
+pub(crate) async fn prepare_address(listen: DnsListen, namespace: Option<PathBuf>, mode: Mode) -> Option<DnsAddress> {
+    let address = Some(DnsAddress::new(namespace, mode)).filter(|_| mode != Mode::DryRun)?;
+    let (is_wanted, changed) = (listen == DnsListen::NodeLocal, address.clone());
+    if let Err(error) = run_blocking(move || Ok(if is_wanted { changed.install() } else { changed.remove() }?)).await {
+        tracing::warn!(%error, "failed to update the node-local DNS address");
+    }
+    is_wanted.then_some(address)
+}

@@ -1,0 +1,87 @@
+//! Carries out the steps of a plan.
+
+use super::plan::{RESOLVED_UNIT, STANDBY_UNIT, Step};
+use super::systemd::systemctl;
+use anyhow::Context as _;
+use fairlead_server_dns::host_resolvers::RESOLV_CONF;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+/// Runs one step on the files below `root`.
+pub fn run(root: &Path, step: &Step) -> anyhow::Result<()> {
+    let result = match step {
+        Step::Write(RESOLV_CONF, bytes) if root.join(RESOLV_CONF).exists() => overwrite(&root.join(RESOLV_CONF), bytes),
+        Step::Write(path, bytes) => replace(&root.join(path), bytes),
+        Step::Remove(path) => remove(root, path),
+        Step::RestartResolved => {
+            // Several changes in a row would otherwise hit the start limit and leave the host without a resolver.
+            let _ = systemctl(&["reset-failed", RESOLVED_UNIT]);
+            return systemctl(&["restart", RESOLVED_UNIT]).map(drop);
+        }
+        Step::EnableStandby => return enable_standby(),
+        Step::DisableStandby => return systemctl(&["disable", "--now", STANDBY_UNIT]).map(drop),
+    };
+    result.map_err(|error| {
+        let hint = match error.kind() {
+            ErrorKind::PermissionDenied => "; run this as root, and check that the file is not immutable (lsattr)",
+            _ => "",
+        };
+        anyhow::anyhow!("failed to {step}: {error}{hint}")
+    })
+}
+
+fn enable_standby() -> anyhow::Result<()> {
+    let result = systemctl(&["enable", "--now", STANDBY_UNIT]);
+    if result.is_err() {
+        // Do not leave a unit behind that restarts forever.
+        let _ = systemctl(&["disable", "--now", STANDBY_UNIT]);
+    }
+    result.map(drop).with_context(|| {
+        format!("the resolver was not changed; see `journalctl -u {STANDBY_UNIT}`, or mask the unit to do without it")
+    })
+}
+
+/// Changes a file in place. This keeps its owner, mode and security label, and works if it is a bind mount.
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    // Truncating first would let a concurrent lookup see an empty file.
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(bytes)?;
+    file.set_len(bytes.len() as u64)?;
+    file.sync_all()
+}
+
+/// Creates or replaces a file atomically. Unprivileged daemons must be able to read it, whatever the umask.
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(path);
+    create_directory(directory)?;
+    let temporary = path.with_added_extension("fairlead-new");
+    let write = || {
+        let mut file = File::create(&temporary)?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)
+    };
+    write().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
+    File::open(directory)?.sync_all()
+}
+
+fn create_directory(directory: &Path) -> io::Result<()> {
+    if directory.exists() {
+        return Ok(());
+    }
+    directory.parent().map_or(Ok(()), create_directory)?;
+    fs::create_dir(directory)?;
+    fs::set_permissions(directory, Permissions::from_mode(0o755))
+}
+
+/// Removes a file, and its directory if that is then empty and is not `/etc`.
+fn remove(root: &Path, path: &str) -> io::Result<()> {
+    fs::remove_file(root.join(path))?;
+    if let Some(directory) = Path::new(path).parent().filter(|directory| *directory != Path::new("etc")) {
+        let _ = fs::remove_dir(root.join(directory));
+    }
+    Ok(())
+}

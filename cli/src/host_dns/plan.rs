@@ -1,0 +1,319 @@
+//! Decides which steps take a host from its current resolver configuration to the desired one.
+//!
+//! The steps are ordered so that the original `/etc/resolv.conf` survives an interruption after any of them, and so
+//! that running the command again completes the work.
+
+use super::render::{self, Settings};
+use clap::ValueEnum;
+use fairlead_server_dns::NODE_LOCAL_ADDRESS;
+use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf};
+use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
+use fairlead_server_dns::host_resolvers::{BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, RESOLV_CONF, ROLE_DROP_IN};
+use std::fmt;
+use std::path::Path;
+
+/// The unit that answers on the node-local address while the agent is stopped.
+pub const STANDBY_UNIT: &str = "fairlead-dns-standby.service";
+/// The unit of systemd-resolved.
+pub const RESOLVED_UNIT: &str = "systemd-resolved.service";
+/// Keeps an installed `/etc/resolv.conf` that someone edited. It is outside `/etc/fairlead`, so a purge leaves it.
+pub const EDITED_COPY: &str = "etc/resolv.conf.fairlead-edited";
+/// musl ignores longer lines in resolv.conf.
+const MUSL_MAX_LINE: usize = 254;
+
+/// The values of `--mode`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Mode {
+    /// Detect what the host uses
+    Auto,
+    /// Add a drop-in for systemd-resolved
+    Resolved,
+    /// Rewrite /etc/resolv.conf
+    #[value(alias = "resolv_conf")]
+    ResolvConf,
+}
+
+/// The state of a systemd unit that exists and is not masked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct UnitState {
+    /// Whether it starts at boot.
+    pub is_enabled: bool,
+    /// Whether it runs or is about to.
+    pub is_active: bool,
+}
+
+/// What planning needs to know about the host.
+#[derive(Default)]
+pub struct Host {
+    /// The resolver configuration.
+    pub files: HostFiles,
+    /// The hostname, which may be fully qualified.
+    pub hostname: String,
+    /// Whether dhclient runs. Debian's rewrites `/etc/resolv.conf` without leaving a comment.
+    pub has_dhclient: bool,
+    /// Whether systemd runs.
+    pub has_systemd: bool,
+    /// The state of [`RESOLVED_UNIT`], or `None` if it is unavailable.
+    pub resolved: Option<UnitState>,
+    /// The state of [`STANDBY_UNIT`], or `None` if it is unavailable.
+    pub standby: Option<UnitState>,
+}
+
+/// One change to the host. Paths are relative to the root directory.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Creates or replaces a file.
+    Write(&'static str, Vec<u8>),
+    /// Removes a file.
+    Remove(&'static str),
+    /// Restarts [`RESOLVED_UNIT`].
+    RestartResolved,
+    /// Enables and starts [`STANDBY_UNIT`].
+    EnableStandby,
+    /// Disables and stops [`STANDBY_UNIT`].
+    DisableStandby,
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Write(path, _) => write!(formatter, "write /{path}"),
+            Self::Remove(path) => write!(formatter, "remove /{path}"),
+            Self::RestartResolved => write!(formatter, "restart {RESOLVED_UNIT}"),
+            Self::EnableStandby => write!(formatter, "enable and start {STANDBY_UNIT}"),
+            Self::DisableStandby => write!(formatter, "disable and stop {STANDBY_UNIT}"),
+        }
+    }
+}
+
+/// The changes to make, and what the operator should know about them.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// The steps in order. Empty if the host is already as desired.
+    pub steps: Vec<Step>,
+    /// Messages for standard error.
+    pub warnings: Vec<String>,
+}
+
+/// Resolves [`Mode::Auto`], and checks that the host can be configured in the resulting mode.
+///
+/// # Errors
+/// Fails with an explanation and a remedy if it cannot.
+pub fn select_mode(host: &Host, requested: Mode) -> anyhow::Result<Mode> {
+    let files = &host.files;
+    ensure_readable(files, |_| true)?;
+    if requested == Mode::Resolved || (requested == Mode::Auto && files.uses_resolved()) {
+        ensure_resolved_is_usable(host)?;
+        return Ok(Mode::Resolved);
+    }
+    let Some(target) = &files.resolv_conf_link else { return Ok(Mode::ResolvConf) };
+    let remedy = if files.uses_resolved() {
+        "use --mode resolved"
+    } else {
+        "switch the host to systemd-resolved, or stop that program from managing the file and replace the link with a \
+         copy of its target"
+    };
+    anyhow::bail!("/{RESOLV_CONF} is a symbolic link to {}, which another program manages; {remedy}", target.display())
+}
+
+fn ensure_readable(files: &HostFiles, matters: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
+    match files.problems.iter().find(|(path, _)| matters(path)) {
+        Some((path, reason)) => anyhow::bail!("failed to read /{}: {reason}", path.display()),
+        None => Ok(()),
+    }
+}
+
+fn ensure_resolved_is_usable(host: &Host) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !host.has_systemd || host.resolved.is_some(),
+        "{RESOLVED_UNIT} is masked or not installed; start it, or make /{RESOLV_CONF} a regular file and use --mode \
+         resolv-conf"
+    );
+    let original = host.files.original_resolved_conf();
+    for (is_required, key) in [(original.requires_tls, "DNSOverTLS"), (original.requires_dnssec, "DNSSEC")] {
+        anyhow::ensure!(
+            !is_required,
+            "systemd-resolved has the global setting {key}=yes, which Fairlead's DNS does not support; move the \
+             setting to the network links that need it"
+        );
+    }
+    for (path, bytes) in &host.files.resolved_configs {
+        anyhow::ensure!(
+            path.file_name() <= Path::new(DROP_IN).file_name() || !ResolvedConf::parse([bytes.as_slice()]).sets_routing,
+            "/{} sets DNS= or Domains= and would override /{DROP_IN}; rename it so that it sorts earlier",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
+/// Plans `dns install` in a mode that [`select_mode`] returned. A set-up in the other mode is removed.
+pub fn install(host: &Host, mode: Mode, settings: &Settings) -> Plan {
+    let mut plan = Plan::default();
+    let is_running = |unit: UnitState| unit.is_enabled && unit.is_active;
+    if settings.has_node_local() && host.standby.is_some_and(|unit| !is_running(unit)) {
+        plan.steps.push(Step::EnableStandby);
+    }
+    if mode == Mode::Resolved {
+        plan.restore_resolv_conf(&host.files);
+        plan.install_drop_in(host, settings);
+    } else {
+        plan.install_resolv_conf(host, settings);
+        plan.remove_drop_ins(host);
+    }
+    if !settings.has_node_local() {
+        plan.disable_standby(host);
+    } else if host.standby.is_none() {
+        plan.warnings.push(format!(
+            "{STANDBY_UNIT} is not available; run `fairlead agent dns-standby` to keep {NODE_LOCAL_ADDRESS} answering \
+             while the agent is stopped"
+        ));
+    }
+    plan
+}
+
+/// Plans `dns uninstall`.
+///
+/// # Errors
+/// Fails if a file that the set-up wrote cannot be read.
+pub fn uninstall(host: &Host) -> anyhow::Result<Plan> {
+    let files = &host.files;
+    let has_copies = files.backup.is_some() || files.installed_copy.is_some();
+    ensure_readable(files, |path| {
+        [BACKUP, INSTALLED_COPY, DROP_IN, ROLE_DROP_IN].iter().any(|own| path == Path::new(own))
+            || (has_copies && path == Path::new(RESOLV_CONF))
+    })?;
+    let mut plan = Plan::default();
+    plan.restore_resolv_conf(files);
+    plan.remove_drop_ins(host);
+    plan.disable_standby(host);
+    Ok(plan)
+}
+
+/// Returns whether the host's resolver is configured to use the node-local address.
+pub fn lists_node_local(files: &HostFiles) -> bool {
+    let mut servers = ResolvConf::parse(files.resolv_conf.as_deref().unwrap_or_default()).servers;
+    servers.extend(ResolvedConf::parse(files.resolved_config(DROP_IN)).servers);
+    servers.iter().any(|server| server.ip == NODE_LOCAL_ADDRESS)
+}
+
+impl Plan {
+    /// Adds the step that turns the `current` content of a file into the `desired` one. `None` is a missing file.
+    fn set_file(&mut self, path: &'static str, current: Option<&[u8]>, desired: Option<&[u8]>) {
+        if current != desired {
+            self.steps.push(desired.map_or(Step::Remove(path), |bytes| Step::Write(path, bytes.to_vec())));
+        }
+    }
+
+    fn install_resolv_conf(&mut self, host: &Host, settings: &Settings) {
+        let files = &host.files;
+        let original = ResolvConf::parse(files.original_resolv_conf().unwrap_or_default());
+        let text = render::resolv_conf(settings, &original, &host.hostname);
+        self.set_file(BACKUP, files.backup.as_deref(), files.original_resolv_conf());
+        if files.resolv_conf.as_deref() == Some(text.as_bytes()) {
+            self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(text.as_bytes()));
+        } else {
+            self.keep_edits(files);
+            // Without the copy, the marker identifies the file. An outdated copy would make it look replaced.
+            self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
+            self.steps.extend([RESOLV_CONF, INSTALLED_COPY].map(|path| Step::Write(path, text.clone().into())));
+        }
+        if let Some(manager) = original.manager.or(host.has_dhclient.then_some("dhclient")) {
+            let remedy = match manager {
+                NETWORK_MANAGER => "set rc-manager=unmanaged in the [main] section of NetworkManager.conf",
+                "dhclient" => "define an empty make_resolv_conf function in a dhclient enter hook",
+                _ => "configure it to leave the file alone",
+            };
+            self.warnings.push(format!(
+                "{manager} may overwrite /{RESOLV_CONF}, and Service names then stop resolving; unless you already \
+                 have, {remedy}"
+            ));
+        }
+        if text.lines().any(|line| line.starts_with("search ") && line.len() > MUSL_MAX_LINE) {
+            self.warnings.push(format!(
+                "the search line is longer than {MUSL_MAX_LINE} characters, so musl (Alpine Linux) ignores it; remove \
+                 domains from /{BACKUP} and run this again"
+            ));
+        }
+        if host.resolved.is_some_and(|unit| unit.is_active) && !files.original_resolved_conf().servers.is_empty() {
+            self.warnings.push(format!(
+                "systemd-resolved has its own DNS= setting and ignores /{RESOLV_CONF}, so programs that use \
+                 nss-resolve do not resolve Service names; link the file to /run/systemd/resolve/stub-resolv.conf \
+                 and run this again"
+            ));
+        }
+    }
+
+    fn restore_resolv_conf(&mut self, files: &HostFiles) {
+        if files.is_resolv_conf_installed() {
+            self.keep_edits(files);
+            self.set_file(RESOLV_CONF, files.resolv_conf.as_deref(), files.backup.as_deref());
+            if files.backup.is_none() {
+                self.warnings.push(format!("/{BACKUP} does not exist, so the host is left without /{RESOLV_CONF}"));
+            }
+        } else if (files.backup.is_some() || files.installed_copy.is_some()) && files.resolv_conf != files.backup {
+            self.warnings.push(format!("/{RESOLV_CONF} was replaced after the installation, so it is left as it is"));
+        }
+        self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
+        self.set_file(BACKUP, files.backup.as_deref(), None);
+    }
+
+    /// Saves the installed `/etc/resolv.conf` before it is overwritten, if someone has edited it.
+    fn keep_edits(&mut self, files: &HostFiles) {
+        if let (Some(current), Some(installed)) = (&files.resolv_conf, &files.installed_copy)
+            && current != installed
+            && files.is_resolv_conf_installed()
+        {
+            self.steps.push(Step::Write(EDITED_COPY, current.clone()));
+            self.warnings.push(format!("/{RESOLV_CONF} was edited after the installation; see /{EDITED_COPY}"));
+        }
+    }
+
+    fn install_drop_in(&mut self, host: &Host, settings: &Settings) {
+        let files = &host.files;
+        let fallback = files.recorded_fallback().unwrap_or_else(|| files.original_servers());
+        let text = render::drop_in(settings, &files.original_resolved_conf().domains, &fallback);
+        let steps_before = self.steps.len();
+        self.set_file(DROP_IN, files.resolved_config(DROP_IN), Some(text.as_bytes()));
+        self.set_file(ROLE_DROP_IN, files.resolved_config(ROLE_DROP_IN), None);
+        // An earlier run may have ended between writing the file and the restart.
+        let in_use = ResolvConf::parse(files.resolved_uplinks.as_deref().unwrap_or_default()).servers;
+        let is_loaded = settings.name_servers.iter().all(|address| in_use.iter().any(|server| server.ip == *address));
+        if self.steps.len() > steps_before || !is_loaded {
+            self.restart_resolved(host, true);
+        }
+        if settings.ndots.is_some() {
+            self.warnings.push("--ndots has no effect, because systemd-resolved has no such setting".into());
+        }
+        if !files.links_to_resolved() {
+            self.warnings.push(format!(
+                "/{RESOLV_CONF} is not a link to /run/systemd/resolve/stub-resolv.conf, so programs that read it do \
+                 not get the search domains"
+            ));
+        }
+    }
+
+    fn remove_drop_ins(&mut self, host: &Host) {
+        let steps_before = self.steps.len();
+        for path in [DROP_IN, ROLE_DROP_IN] {
+            self.set_file(path, host.files.resolved_config(path), None);
+        }
+        if self.steps.len() > steps_before {
+            self.restart_resolved(host, false);
+        }
+    }
+
+    fn restart_resolved(&mut self, host: &Host, even_if_stopped: bool) {
+        if !host.has_systemd {
+            self.warnings.push("systemd is not running; restart systemd-resolved to apply the change".into());
+        } else if host.resolved.is_some_and(|unit| unit.is_active || even_if_stopped) {
+            self.steps.push(Step::RestartResolved);
+        }
+    }
+
+    fn disable_standby(&mut self, host: &Host) {
+        if host.standby.is_some_and(|unit| unit.is_enabled || unit.is_active) {
+            self.steps.push(Step::DisableStandby);
+        }
+    }
+}

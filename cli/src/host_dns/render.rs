@@ -1,0 +1,109 @@
+//! Renders `/etc/resolv.conf` and the drop-in for systemd-resolved.
+
+use fairlead_server_dns::NODE_LOCAL_ADDRESS;
+use fairlead_server_dns::host_resolvers::resolv_conf::{ResolvConf, Server};
+use fairlead_server_dns::host_resolvers::{BACKUP, FALLBACK_COMMENT, MARKER};
+use std::net::IpAddr;
+
+/// The number of name servers that glibc and musl use.
+pub const MAX_NAME_SERVERS: usize = 3;
+
+/// What the host's resolver should use.
+pub struct Settings {
+    /// One to [`MAX_NAME_SERVERS`] addresses, in order.
+    pub name_servers: Vec<IpAddr>,
+    /// The cluster domain.
+    pub domain: String,
+    /// The namespace in which short names resolve.
+    pub namespace: String,
+    /// Replaces the host's `ndots` option.
+    pub ndots: Option<u8>,
+}
+
+impl Settings {
+    /// Returns whether the agent's address is one of the name servers.
+    pub fn has_node_local(&self) -> bool {
+        self.name_servers.contains(&NODE_LOCAL_ADDRESS.into())
+    }
+
+    /// Returns the cluster's search domains and then the host's, without duplicates.
+    pub fn search_list(&self, host_domains: &[String]) -> Vec<String> {
+        let Self { domain, namespace, .. } = self;
+        let mut list = vec![format!("{namespace}.svc.{domain}"), format!("svc.{domain}"), domain.clone()];
+        for host_domain in host_domains {
+            // In resolved.conf, `~ZONE` after `ZONE` would turn the search domain into a routing-only domain.
+            let name = host_domain.trim_start_matches('~').trim_end_matches('.');
+            if host_domain != "." && !list.iter().any(|listed| listed.eq_ignore_ascii_case(name)) {
+                list.push(host_domain.clone());
+            }
+        }
+        list
+    }
+}
+
+/// Joins `items` with spaces.
+pub fn join<T: ToString>(items: &[T]) -> String {
+    items.iter().map(T::to_string).collect::<Vec<_>>().join(" ")
+}
+
+/// Renders `/etc/resolv.conf`, keeping what it can of the `original`.
+pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str) -> String {
+    // Without a search list, glibc searches the domain of the hostname.
+    let implied = || hostname.split_once('.').map(|(_, domain)| domain.to_owned()).into_iter().collect();
+    let search = settings.search_list(&original.search.clone().unwrap_or_else(implied));
+    // `rotate` would send most queries past the agent.
+    let is_replaced = |option: &str| {
+        option == "rotate"
+            || option.starts_with("timeout:")
+            || (option.starts_with("ndots:") && settings.ndots.is_some())
+    };
+    let mut options: Vec<String> = original.options.iter().filter(|option| !is_replaced(option)).cloned().collect();
+    // The timeout is the delay that a dead first server adds, but for musl it also limits the whole lookup. The
+    // node-local address fails at once when nothing listens, so it can allow a slow upstream more time.
+    options.push(format!("timeout:{}", if settings.has_node_local() { 2 } else { 1 }));
+    options.extend(settings.ndots.map(|ndots| format!("ndots:{ndots}")));
+    let mut lines = vec![
+        format!("{MARKER} Do not edit. `fairlead dns uninstall` restores the original,"),
+        format!("# /{BACKUP}, whose name servers receive the names outside the cluster."),
+    ];
+    lines.extend(settings.name_servers.iter().map(|address| format!("nameserver {address}")));
+    lines.push(format!("search {}", search.join(" ")));
+    lines.extend_from_slice(&original.other_lines);
+    lines.push(format!("options {}\n", options.join(" ")));
+    lines.join("\n")
+}
+
+/// Renders the drop-in, which replaces the global name servers and puts the cluster's search domains first.
+pub fn drop_in(settings: &Settings, host_domains: &[String], fallback: &[Server]) -> String {
+    let mut lines = vec![
+        format!("{MARKER} Do not edit. `fairlead dns uninstall` removes this file."),
+        "# Fairlead forwards names outside the cluster to the DNS= servers of the other files, and to the links'."
+            .into(),
+        format!("{FALLBACK_COMMENT} {}", join(fallback)).trim_end().into(),
+        "[Resolve]".into(),
+        "DNS=".into(),
+        format!("DNS={}", join(&settings.name_servers)),
+    ];
+    let padding = padding(&settings.name_servers);
+    if !padding.is_empty() {
+        lines.push("# Fills the three entries that containers use, so that none is a link's name server.".into());
+        lines.push(format!("DNS={}", padding.join(" ")));
+    }
+    lines.push("Domains=".into());
+    lines.push(format!("Domains={}\n", settings.search_list(host_domains).join(" ")));
+    lines.join("\n")
+}
+
+/// Returns the entries that make the list three long for containers.
+///
+/// Containers get the global name servers followed by the links'. musl asks the first three at once, and an upstream's
+/// NXDOMAIN could win. systemd-resolved drops a repeated address unless it has a different interface index, which it
+/// leaves out of its resolv.conf. No interface has these indexes, so systemd-resolved itself skips the entries.
+fn padding(name_servers: &[IpAddr]) -> Vec<String> {
+    // Container engines remove loopback addresses, and IPv6 addresses unless the container has IPv6.
+    let reachable: Vec<&IpAddr> = name_servers.iter().filter(|address| !address.is_loopback()).collect();
+    let ipv4: Vec<&IpAddr> = reachable.iter().copied().filter(|address| address.is_ipv4()).collect();
+    let kept = if ipv4.is_empty() { reachable } else { ipv4 };
+    let Some(address) = kept.first() else { return Vec::new() };
+    (kept.len()..MAX_NAME_SERVERS).map(|position| format!("{address}%{}", 2_000_000_000 + position)).collect()
+}

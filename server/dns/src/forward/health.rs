@@ -1,0 +1,195 @@
+//! The state of one upstream: whether it responds, whether it loops, and when to test it next.
+//!
+//! A health check is a query that any response passes. A loop probe is a query for a random name: if that name arrives
+//! as a client's query, the upstream forwards to us, directly or through other servers.
+
+use super::limits::Limits;
+use hickory_proto::rr::Name;
+use std::time::{Duration, Instant};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Status {
+    /// It responds, or has not been used yet.
+    #[default]
+    Up,
+    /// It left a query unanswered and has not responded since.
+    Down,
+    /// Its last loop probe came back.
+    Looping,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    status: Status,
+    last_needed: Option<Instant>,
+    last_response: Option<Instant>,
+    /// Whether a health check has failed since the last response.
+    outage_confirmed: bool,
+    check: Schedule,
+    probe: Schedule,
+    probe_name: Option<Name>,
+    probe_returned: bool,
+}
+
+/// A periodic test of which one runs at a time.
+#[derive(Debug, Default)]
+struct Schedule {
+    running: bool,
+    last_start: Option<Instant>,
+}
+
+impl Schedule {
+    fn start_if_due(&mut self, now: Instant, interval: Duration) -> bool {
+        let due = !self.running && self.last_start.is_none_or(|start| now.saturating_duration_since(start) >= interval);
+        if due {
+            *self = Self { running: true, last_start: Some(now) };
+        }
+        due
+    }
+}
+
+impl Health {
+    pub fn status(&self) -> Status {
+        self.status
+    }
+
+    /// Records that a client's query was sent to the upstream, or would have been if it were up.
+    pub fn record_need(&mut self, now: Instant) {
+        self.last_needed = Some(now);
+    }
+
+    /// Records a response of any kind. Returns true if it ends an outage that a health check had confirmed.
+    pub fn record_response(&mut self, now: Instant) -> bool {
+        self.last_response = Some(now);
+        if self.status == Status::Down {
+            self.status = Status::Up;
+        }
+        std::mem::take(&mut self.outage_confirmed)
+    }
+
+    /// Records an unanswered query. If the upstream has responded to others since it was `sent`, only the name is slow.
+    pub fn record_silence(&mut self, sent: Instant) {
+        if self.status == Status::Up && self.last_response.is_none_or(|response| response < sent) {
+            self.status = Status::Down;
+        }
+    }
+
+    /// Returns true if the caller must send a health check and then call [`Self::finish_check`].
+    pub fn start_check(&mut self, now: Instant, limits: &Limits) -> bool {
+        self.status == Status::Down
+            && self.is_in_use(now, limits)
+            && self.check.start_if_due(now, limits.check_interval)
+    }
+
+    /// Returns true if this is the first check of an outage that fails.
+    pub fn finish_check(&mut self, responded: bool) -> bool {
+        self.check.running = false;
+        !responded && self.status == Status::Down && !std::mem::replace(&mut self.outage_confirmed, true)
+    }
+
+    /// Returns a name from `new_name` if the caller must send a probe for it and then call [`Self::finish_probe`].
+    /// An upstream that is down is probed too, because a loop also looks like silence.
+    pub fn start_probe(
+        &mut self,
+        now: Instant,
+        limits: &Limits,
+        new_name: impl FnOnce() -> Option<Name>,
+    ) -> Option<Name> {
+        let interval = if self.status == Status::Up { limits.probe_interval } else { limits.retest_interval };
+        if !self.is_in_use(now, limits) || !self.probe.start_if_due(now, interval) {
+            return None;
+        }
+        self.probe_returned = false;
+        self.probe_name = new_name();
+        self.probe_name.clone()
+    }
+
+    pub fn is_probe(&self, name: &Name) -> bool {
+        self.probe_name.as_ref() == Some(name)
+    }
+
+    /// Records that the probe came back. Returns true if the loop was not known.
+    pub fn record_loop(&mut self) -> bool {
+        self.probe_returned = true;
+        std::mem::replace(&mut self.status, Status::Looping) != Status::Looping
+    }
+
+    /// Returns true if the probe shows that a loop has ended.
+    pub fn finish_probe(&mut self, responded: bool) -> bool {
+        self.probe.running = false;
+        let ended = self.status == Status::Looping && !self.probe_returned;
+        if ended {
+            self.status = if responded { Status::Up } else { Status::Down };
+        }
+        ended
+    }
+
+    fn is_in_use(&self, now: Instant, limits: &Limits) -> bool {
+        self.last_needed.is_some_and(|needed| now.saturating_duration_since(needed) < limits.idle_after)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn probe(health: &mut Health, now: Instant) -> bool {
+        health.start_probe(now, &Limits::default(), || Some(Name::root())).is_some()
+    }
+
+    #[test]
+    fn tests_run_only_while_the_upstream_is_in_use() {
+        let (mut health, limits, start) = (Health::default(), Limits::default(), Instant::now());
+        assert!(!probe(&mut health, start));
+        health.record_need(start);
+        assert!(!health.start_check(start, &limits), "it is up");
+        assert!(probe(&mut health, start));
+        assert!(!probe(&mut health, start + limits.probe_interval), "one is running");
+        health.finish_probe(true);
+        assert!(!probe(&mut health, start + limits.retest_interval));
+        assert!(probe(&mut health, start + limits.probe_interval));
+        health.finish_probe(true);
+        health.record_silence(start);
+        assert!(!probe(&mut health, start + limits.idle_after));
+        assert!(!health.start_check(start + limits.idle_after, &limits));
+    }
+
+    #[test]
+    fn an_outage_is_reported_once() {
+        let (mut health, limits, start) = (Health::default(), Limits::default(), Instant::now());
+        health.record_need(start);
+        health.record_silence(start);
+        assert!(health.start_check(start, &limits));
+        assert!(health.finish_check(false));
+        assert!(!health.start_check(start, &limits));
+        assert!(health.start_check(start + limits.check_interval, &limits));
+        assert!(!health.finish_check(false));
+        assert!(health.record_response(start));
+        assert!(!health.record_response(start));
+        assert_eq!(health.status(), Status::Up);
+    }
+
+    #[test]
+    fn one_slow_name_is_not_an_outage() {
+        let (mut health, start) = (Health::default(), Instant::now());
+        health.record_response(start + Duration::from_millis(1));
+        health.record_silence(start);
+        assert_eq!(health.status(), Status::Up);
+    }
+
+    #[test]
+    fn a_loop_is_reported_once_and_ends_only_with_a_clean_probe() {
+        let (mut health, limits, start) = (Health::default(), Limits::default(), Instant::now());
+        health.record_need(start);
+        for round in 0..2 {
+            assert!(probe(&mut health, start + limits.retest_interval * round));
+            assert_eq!(health.record_loop(), round == 0);
+            health.record_response(start);
+            assert!(!health.finish_probe(true));
+            assert_eq!(health.status(), Status::Looping);
+        }
+        assert!(probe(&mut health, start + limits.retest_interval * 2));
+        assert!(health.finish_probe(true));
+        assert_eq!(health.status(), Status::Up);
+    }
+}

@@ -1,0 +1,35 @@
+//! Forwards queries for names outside the cluster to upstream name servers, and caches the answers.
+//!
+//! These modules do no IO and read no clock:
+//! - `config` parses `--dns-upstream`, `limits` holds the timings and bounds, and `question` the shared types.
+//! - `wire` encodes queries and matches responses to them.
+//! - `chain` drops the records that do not answer the question.
+//! - `cache` stores the rest.
+//! - `health` tracks whether an upstream is up, down or looping.
+//!
+//! These build on them:
+//! - `exchange` sends one question to one upstream.
+//! - `name_server` adds health checks and loop probes.
+//! - `routes` chooses the upstreams for a name, and `failover` asks them in turn.
+//! - `forwarder` is the entry point.
+//!
+//! The caller decides which clients may use the [`Forwarder`].
+
+mod cache;
+mod chain;
+mod config;
+mod exchange;
+mod failover;
+mod forwarder;
+mod health;
+mod limits;
+mod name_server;
+mod question;
+mod routes;
+#[cfg(test)]
+mod tests;
+mod wire;
+
+pub use config::{ForwardConfig, Upstream, UpstreamError};
+pub use forwarder::Forwarder;
+pub use question::{ForwardError, Question, Resolved};

@@ -1,0 +1,173 @@
+//! Finds the name servers that the host used before `fairlead dns install`. They are the default upstreams.
+//!
+//! The host's configuration is read anew on every call, so DHCP and manual changes take effect wherever the files still
+//! record them. Everything here is readable without privileges.
+
+mod files;
+pub mod resolv_conf;
+pub mod resolved_conf;
+#[cfg(test)]
+mod tests;
+
+pub use files::{
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MAX_FILE_BYTES, RESOLV_CONF, RESOLVED_RUNTIME_DIR, ROLE_DROP_IN,
+};
+
+use crate::NODE_LOCAL_ADDRESS;
+use resolv_conf::{ResolvConf, Server};
+use resolved_conf::ResolvedConf;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+/// Starts the first line of the files that `fairlead dns install` writes.
+pub const MARKER: &str = "# Written by `fairlead dns install`.";
+/// Starts the first line of the files that the Ansible role `dns_client` wrote in version 0.1.0.
+const ROLE_MARKER: &str = "# Written by Ansible (fairlead.fairlead.dns_client).";
+/// Starts the comment in [`DROP_IN`] that records the name servers at the time of installation.
+pub const FALLBACK_COMMENT: &str = "# Upstreams while no link and no DNS= setting has a name server:";
+/// The maximum number of name servers that [`read`] returns.
+pub const MAX_RESOLVERS: usize = 8;
+
+/// Returns up to [`MAX_RESOLVERS`] of the host's original name servers, in order of preference.
+///
+/// The result never includes an address that leads back to Fairlead: the node-local address, the servers that
+/// `fairlead dns install` listed, or the stub listener of systemd-resolved. Unreadable files count as empty.
+#[must_use]
+pub fn read() -> Vec<SocketAddr> {
+    let interface_index = |name: &str| nix::net::if_::if_nametoindex(name).ok();
+    let servers = HostFiles::read(Path::new("/")).original_servers();
+    servers.iter().filter_map(|server| server.socket_address(interface_index)).collect()
+}
+
+impl HostFiles {
+    /// Returns the addresses through which the set-up sends queries to Fairlead, including the node-local address.
+    #[must_use]
+    pub fn fairlead_addresses(&self) -> Vec<IpAddr> {
+        let drop_ins = self.resolved_configs.iter().filter(|(path, _)| is_own_drop_in(path));
+        let drop_ins = ResolvedConf::parse(drop_ins.map(|(_, bytes)| bytes.as_slice()));
+        let mut addresses = self.listed_in_resolv_conf();
+        addresses.extend(drop_ins.all_servers.iter().map(|server| server.ip));
+        addresses
+    }
+
+    /// Returns the node-local address and the Fairlead servers that the set-up wrote to `/etc/resolv.conf`.
+    fn listed_in_resolv_conf(&self) -> Vec<IpAddr> {
+        let listed = match &self.installed_copy {
+            Some(installed) => ResolvConf::parse(installed).servers,
+            // The role kept no copy, and listed one of the original name servers last.
+            None if self.has_marker() => {
+                let original = parse(self.backup.as_deref()).servers;
+                let mut servers = parse(self.resolv_conf.as_deref()).servers;
+                servers.retain(|server| !original.contains(server));
+                servers
+            }
+            None => Vec::new(),
+        };
+        listed.iter().map(|server| server.ip).chain([NODE_LOCAL_ADDRESS.into()]).collect()
+    }
+
+    fn has_marker(&self) -> bool {
+        let text = self.resolv_conf.as_deref().map(resolv_conf::decode).unwrap_or_default();
+        text.lines().any(|line| line.starts_with(MARKER) || line.starts_with(ROLE_MARKER))
+    }
+
+    /// Returns whether `/etc/resolv.conf` is the file that the set-up wrote, possibly with later edits.
+    ///
+    /// A file that someone has replaced, or from which Fairlead's addresses were removed, belongs to the host again.
+    #[must_use]
+    pub fn is_resolv_conf_installed(&self) -> bool {
+        let Some(current) = self.resolv_conf.as_deref().filter(|_| self.resolv_conf_link.is_none()) else {
+            return false;
+        };
+        let Some(installed) = &self.installed_copy else { return self.has_marker() };
+        let listed = self.listed_in_resolv_conf();
+        let lists_fairlead = ResolvConf::parse(current).servers.iter().any(|server| listed.contains(&server.ip));
+        current == installed.as_slice() || (lists_fairlead && self.backup.as_deref() != Some(current))
+    }
+
+    /// Returns the content that `/etc/resolv.conf` would have without the set-up, or `None` if it would not exist.
+    #[must_use]
+    pub fn original_resolv_conf(&self) -> Option<&[u8]> {
+        if self.is_resolv_conf_installed() { self.backup.as_deref() } else { self.resolv_conf.as_deref() }
+    }
+
+    /// Returns whether the host's programs get their answers or their name servers from systemd-resolved.
+    #[must_use]
+    pub fn uses_resolved(&self) -> bool {
+        self.links_to_resolved() || parse(self.original_resolv_conf()).servers.iter().any(Server::is_resolved_stub)
+    }
+
+    /// Returns whether `/etc/resolv.conf` is a link to a file that systemd-resolved generates.
+    #[must_use]
+    pub fn links_to_resolved(&self) -> bool {
+        let directory = self.resolv_conf_link.as_deref().and_then(Path::parent);
+        directory.is_some_and(|directory| directory.ends_with(RESOLVED_RUNTIME_DIR))
+    }
+
+    /// Returns the configuration of systemd-resolved without Fairlead's drop-ins.
+    #[must_use]
+    pub fn original_resolved_conf(&self) -> ResolvedConf {
+        let others = self.resolved_configs.iter().filter(|(path, _)| !is_own_drop_in(path));
+        ResolvedConf::parse(others.map(|(_, bytes)| bytes.as_slice()))
+    }
+
+    /// Returns the content of the systemd-resolved configuration file at `path`, which is relative to the root.
+    #[must_use]
+    pub fn resolved_config(&self, path: &str) -> Option<&[u8]> {
+        self.resolved_configs.iter().find(|(other, _)| other == Path::new(path)).map(|(_, bytes)| bytes.as_slice())
+    }
+
+    /// Returns the name servers that [`FALLBACK_COMMENT`] records, or `None` if [`DROP_IN`] has no such comment.
+    #[must_use]
+    pub fn recorded_fallback(&self) -> Option<Vec<Server>> {
+        let text = resolv_conf::decode(self.resolved_config(DROP_IN)?);
+        let list = text.lines().find_map(|line| line.strip_prefix(FALLBACK_COMMENT))?;
+        Some(list.split_whitespace().filter_map(Server::parse).collect())
+    }
+
+    /// Returns the host's original name servers. See [`read`].
+    #[must_use]
+    pub fn original_servers(&self) -> Vec<Server> {
+        let original = parse(self.original_resolv_conf());
+        let mut sources = Vec::new();
+        if self.uses_resolved() {
+            // systemd-resolved lists the links' name servers here, except those that serve only their own domains.
+            let links = parse(self.resolved_uplinks.as_deref()).servers;
+            sources.push([self.original_resolved_conf().servers, links, original.servers].concat());
+            // systemd-resolved stops listing its FallbackDNS servers once it has Fairlead's.
+            sources.push(self.recorded_fallback().unwrap_or_default());
+        } else {
+            // NetworkManager keeps its own copy current even when it may no longer write /etc/resolv.conf.
+            if self.is_resolv_conf_installed() && original.manager == Some(resolv_conf::NETWORK_MANAGER) {
+                sources.push(parse(self.network_manager.as_deref()).servers);
+            }
+            sources.push(original.servers);
+            // A program that rewrites the file may have kept only Fairlead's addresses.
+            sources.push(parse(self.backup.as_deref()).servers);
+        }
+        let excluded = self.fairlead_addresses();
+        let mut usable = sources.into_iter().map(|servers| select_upstreams(servers, &excluded));
+        usable.find(|servers| !servers.is_empty()).unwrap_or_default()
+    }
+}
+
+fn parse(bytes: Option<&[u8]>) -> ResolvConf {
+    ResolvConf::parse(bytes.unwrap_or_default())
+}
+
+fn is_own_drop_in(path: &Path) -> bool {
+    path == Path::new(DROP_IN) || path == Path::new(ROLE_DROP_IN)
+}
+
+/// Drops duplicates and the servers that would send a query back to Fairlead.
+fn select_upstreams(servers: Vec<Server>, excluded: &[IpAddr]) -> Vec<Server> {
+    let mut selected = Vec::new();
+    for server in servers {
+        let is_fairlead = server.port == resolv_conf::DNS_PORT && excluded.contains(&server.ip);
+        let is_usable = !is_fairlead && !server.is_resolved_stub() && !server.ip.is_multicast();
+        if is_usable && selected.len() < MAX_RESOLVERS && !selected.contains(&server) {
+            selected.push(server);
+        }
+    }
+    selected
+}

@@ -1,0 +1,107 @@
+//! Receives and sends UDP datagrams in batches, with one system call each.
+//!
+//! Invariant: a reply is sent from the address that received the query.
+
+use super::MAX_REQUEST_BYTES;
+use crate::message::Origin;
+use hickory_server::net::xfer::Protocol;
+use nix::errno::Errno;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg,
+};
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
+use std::os::fd::AsRawFd as _;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+
+/// Maximum number of datagrams received at once.
+pub(super) const MAX_BATCH: usize = 32;
+
+/// A message with its client and the local address that the client used.
+pub(super) type Datagram = (Vec<u8>, Origin);
+
+/// Returns a buffer for [`receive`].
+pub(super) fn new_buffer() -> Vec<u8> {
+    vec![0; MAX_BATCH * MAX_REQUEST_BYTES]
+}
+
+/// Receives the queued datagrams, skipping those that are too large or cannot be answered.
+///
+/// # Errors
+/// Returns `WouldBlock` if none is queued.
+pub(super) fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagram>> {
+    // Large enough for the packet info of either address family.
+    let mut headers =
+        MultiHeaders::<SockaddrStorage>::preallocate(MAX_BATCH, Some(nix::cmsg_space!(libc::in6_pktinfo)));
+    let mut slices: Vec<_> = buffer.chunks_mut(MAX_REQUEST_BYTES).map(|chunk| [IoSliceMut::new(chunk)]).collect();
+    let messages = match recvmmsg(socket.as_raw_fd(), &mut headers, &mut slices, MsgFlags::MSG_DONTWAIT, None) {
+        Ok(messages) => messages,
+        // Errors caused by earlier replies are also delivered here.
+        Err(Errno::ECONNREFUSED | Errno::EHOSTUNREACH | Errno::ENETUNREACH) => return Ok(Vec::new()),
+        Err(Errno::EINTR | Errno::ENOBUFS | Errno::ENOMEM) => return Ok(Vec::new()),
+        Err(error) => return Err(error.into()),
+    };
+    let datagrams = messages.filter_map(|message| {
+        // A reply cannot be sent to port 0.
+        let client = message.address.as_ref().and_then(socket_address).filter(|client| client.port() != 0)?;
+        let server = message.cmsgs().ok().and_then(|mut messages| messages.find_map(|cmsg| local_address(&cmsg)));
+        let bytes = message.iovs().next().filter(|_| !message.flags.contains(MsgFlags::MSG_TRUNC))?;
+        Some((bytes.to_vec(), Origin { client, protocol: Protocol::Udp, server }))
+    });
+    Ok(datagrams.collect())
+}
+
+/// Sends replies. One that cannot be sent is dropped, which UDP permits.
+pub(super) async fn send(socket: &UdpSocket, replies: &[Datagram]) {
+    for mut remaining in replies.chunk_by(|(_, left), (_, right)| left.server == right.server) {
+        while let Some((_, origin)) = remaining.first() {
+            let batch = &remaining[..remaining.len().min(2 * MAX_BATCH)];
+            let sent = socket.async_io(Interest::WRITABLE, || send_from(socket, origin.server, batch)).await;
+            let count = sent.unwrap_or_else(|error| {
+                tracing::debug!(client = %origin.client, %error, "failed to send a DNS reply");
+                1
+            });
+            remaining = &remaining[count.max(1)..];
+        }
+    }
+}
+
+/// Sends the first replies from `source`, and returns how many were sent.
+fn send_from(socket: &UdpSocket, source: Option<IpAddr>, replies: &[Datagram]) -> io::Result<usize> {
+    let slices: Vec<_> = replies.iter().map(|(bytes, _)| [IoSlice::new(bytes)]).collect();
+    let clients: Vec<_> = replies.iter().map(|(_, origin)| Some(SockaddrStorage::from(origin.client))).collect();
+    // The kernel parses the whole control buffer, so its size must match the message exactly.
+    let send = |control: &[ControlMessage<'_>], space: Option<Vec<u8>>| {
+        let mut headers = MultiHeaders::preallocate(replies.len(), space);
+        Ok(sendmmsg(socket.as_raw_fd(), &mut headers, &slices, &clients, control, MsgFlags::MSG_DONTWAIT)?.count())
+    };
+    match source {
+        Some(IpAddr::V4(source)) => {
+            let address = libc::in_addr { s_addr: u32::from(source).to_be() };
+            let info =
+                libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: libc::in_addr { s_addr: 0 } };
+            send(&[ControlMessage::Ipv4PacketInfo(&info)], Some(nix::cmsg_space!(libc::in_pktinfo)))
+        }
+        Some(IpAddr::V6(source)) => {
+            let info = libc::in6_pktinfo { ipi6_addr: libc::in6_addr { s6_addr: source.octets() }, ipi6_ifindex: 0 };
+            send(&[ControlMessage::Ipv6PacketInfo(&info)], Some(nix::cmsg_space!(libc::in6_pktinfo)))
+        }
+        None => send(&[], None),
+    }
+}
+
+fn socket_address(address: &SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::V4(SocketAddrV4::from(*v4)));
+    v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::V6(SocketAddrV6::from(*v6))))
+}
+
+fn local_address(message: &ControlMessageOwned) -> Option<IpAddr> {
+    match message {
+        ControlMessageOwned::Ipv4PacketInfo(info) => {
+            Some(Ipv4Addr::from(u32::from_be(info.ipi_spec_dst.s_addr)).into())
+        }
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(Ipv6Addr::from(info.ipi6_addr.s6_addr).into()),
+        _ => None,
+    }
+}

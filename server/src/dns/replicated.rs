@@ -1,0 +1,218 @@
+//! This server's copy of the zone, and the encoded updates that it shares among the agents' streams.
+//!
+//! The zone advances when a read needs it, and otherwise at most every [`FOLLOW_INTERVAL`], so that a burst of writes
+//! is applied in few steps.
+
+use crate::dns::changes;
+use crate::machine::Snapshot;
+use crate::raft::Consensus;
+use bytes::Bytes;
+use fairlead_proto::simulation::spawn_blocking;
+use fairlead_server_dns::zone::Zone;
+use fairlead_server_dns::{ReadFailed, SharedZone, ZoneData, ZoneSource};
+use futures::future::BoxFuture;
+use prost::Message as _;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
+
+/// Minimum time between two updates that no read asked for.
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+/// An update that spans more revisions is computed off the async worker threads.
+const MAX_INLINE_REVISIONS: u64 = 256;
+/// Maximum number of starting revisions for which an update is cached. Agents that keep up share one.
+const MAX_CACHED_UPDATES: usize = 16;
+/// Instead of an update of more bytes, an agent gets the complete zone, which is sent in parts.
+const MAX_UPDATE_BYTES: usize = 2 << 20;
+
+/// The zone at the latest snapshot that was passed to [`Self::advance`].
+pub struct ReplicatedZone {
+    zone: Zone,
+    data: SharedZone,
+    current: Arc<Mutex<Current>>,
+    /// Signals the streams to send their agents what has changed.
+    ticks: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct Current {
+    snapshot: Option<Arc<Snapshot>>,
+    /// The updates to `snapshot`, by starting revision.
+    updates: BTreeMap<u64, EncodedUpdate>,
+    /// The complete zone at some revision, while a stream is sending it.
+    complete: Weak<CompleteZone>,
+}
+
+/// An encoded `ZoneUpdate`.
+#[derive(Clone)]
+pub(super) struct EncodedUpdate {
+    pub revision: u64,
+    pub bytes: Bytes,
+    /// Whether it changes nothing but the revision.
+    pub is_empty: bool,
+}
+
+/// The encoded parts of the complete zone.
+pub(super) struct CompleteZone {
+    pub revision: u64,
+    pub parts: Vec<Bytes>,
+}
+
+impl ReplicatedZone {
+    /// Creates the zone, without content.
+    #[must_use]
+    pub fn new(zone: Zone) -> Arc<Self> {
+        let data = SharedZone::new(ZoneData::new(zone.clone()));
+        Arc::new(Self { zone, data, current: Arc::default(), ticks: watch::Sender::new(()) })
+    }
+
+    /// Returns the zone's content.
+    #[must_use]
+    pub fn data(&self) -> &SharedZone {
+        &self.data
+    }
+
+    /// Brings the zone to `snapshot`, unless it is there or further already.
+    pub async fn advance(self: &Arc<Self>, snapshot: Arc<Snapshot>, history_id: &str) {
+        let mut current = self.current.clone().lock_owned().await;
+        let position = |snapshot: &Snapshot| (snapshot.state.revision(), snapshot.state.applied_entries());
+        let from = current.snapshot.as_deref().map(position);
+        if from >= Some(position(&snapshot)) {
+            return;
+        }
+        let from = from.map(|(revision, _)| revision);
+        let is_large = from.is_none_or(|from| snapshot.state.revision() - from > MAX_INLINE_REVISIONS);
+        let (this, history_id) = (self.clone(), history_id.to_owned());
+        let apply = move || {
+            match from.and_then(|from| changes::changes_since(&snapshot, from)) {
+                Some(update) => {
+                    let settings = changes::settings(&this.zone, &snapshot.state, &history_id);
+                    let mut data = this.data.write();
+                    if *data.settings() != settings {
+                        // The domain comes from a `Zone`, so it is valid.
+                        let _ = data.set_settings(settings);
+                    }
+                    data.apply(&update);
+                }
+                None => this.data.replace(changes::build(&this.zone, &snapshot.state, &history_id)),
+            }
+            current.snapshot = Some(snapshot);
+            current.updates.clear();
+        };
+        run_work(is_large, apply).await;
+    }
+
+    /// Advances the zone to a linearizable read.
+    ///
+    /// # Errors
+    /// Fails if there is no quorum.
+    pub async fn confirm(self: &Arc<Self>, consensus: &Consensus) -> Result<(), ReadFailed> {
+        let snapshot = consensus.read().await.map_err(|error| ReadFailed(error.to_string()))?;
+        self.advance(snapshot, consensus.fingerprint()).await;
+        Ok(())
+    }
+
+    /// Follows this member's state until cancelled.
+    pub async fn follow(self: Arc<Self>, consensus: Consensus, cancel: CancellationToken) {
+        let mut snapshots = consensus.subscribe();
+        let follow = async {
+            loop {
+                let snapshot = snapshots.borrow_and_update().clone();
+                self.advance(snapshot, consensus.fingerprint()).await;
+                self.ticks.send_replace(());
+                tokio::time::sleep(FOLLOW_INTERVAL).await;
+                if snapshots.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        cancel.run_until_cancelled(follow).await;
+        cancel.cancelled().await;
+    }
+
+    pub(super) fn subscribe(&self) -> watch::Receiver<()> {
+        self.ticks.subscribe()
+    }
+
+    /// Returns the update from `revision`, or `None` if an agent at that revision needs the complete zone.
+    pub(super) async fn update_since(&self, revision: u64) -> Option<EncodedUpdate> {
+        let snapshot = {
+            let current = self.current.lock().await;
+            if let Some(update) = current.updates.get(&revision) {
+                return Some(update.clone());
+            }
+            current.snapshot.clone()?
+        };
+        let (latest, is_large) =
+            (snapshot.clone(), snapshot.state.revision().saturating_sub(revision) > MAX_INLINE_REVISIONS);
+        let encode = move || {
+            let update =
+                changes::changes_since(&latest, revision).filter(|update| update.encoded_len() <= MAX_UPDATE_BYTES)?;
+            let bytes = update.encode_to_vec().into();
+            Some(EncodedUpdate { revision: update.revision, bytes, is_empty: changes::is_empty(&update) })
+        };
+        let update = run_work(is_large, encode).await??;
+        let mut current = self.current.lock().await;
+        let is_latest = current.snapshot.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, &snapshot));
+        if is_latest && current.updates.len() < MAX_CACHED_UPDATES {
+            current.updates.insert(revision, update.clone());
+        }
+        Some(update)
+    }
+
+    /// Returns the complete zone at a revision after `after`, or at the latest one. Streams that need it at the same time
+    /// share one copy.
+    pub(super) async fn complete(self: &Arc<Self>, after: u64) -> Option<Arc<CompleteZone>> {
+        let mut current = self.current.clone().lock_owned().await;
+        if let Some(complete) = current.complete.upgrade().filter(|complete| complete.revision > after) {
+            return Some(complete);
+        }
+        let this = self.clone();
+        let encode = move || {
+            let data = this.data.read();
+            let parts = data.to_updates().map(|part| part.encode_to_vec().into()).collect();
+            let complete = Arc::new(CompleteZone { revision: data.revision(), parts });
+            current.complete = Arc::downgrade(&complete);
+            complete
+        };
+        run_work(true, encode).await
+    }
+}
+
+/// Runs `work`, on the blocking pool if it is large. Returns `None` if the runtime is shutting down.
+async fn run_work<T: Send + 'static>(is_large: bool, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    if is_large { spawn_blocking(work).await.ok() } else { Some(work()) }
+}
+
+/// The [`ZoneSource`] of a server, which listens for DNS before it has joined the cluster.
+pub struct ConsensusSource {
+    zone: Arc<ReplicatedZone>,
+    consensus: watch::Receiver<Option<Consensus>>,
+}
+
+impl ConsensusSource {
+    /// Creates the source. Until `consensus` has a value, every query fails at once, so that clients try another server.
+    #[must_use]
+    pub fn new(zone: Arc<ReplicatedZone>, consensus: watch::Receiver<Option<Consensus>>) -> Self {
+        Self { zone, consensus }
+    }
+}
+
+impl ZoneSource for ConsensusSource {
+    fn zone(&self) -> &SharedZone {
+        self.zone.data()
+    }
+
+    fn confirm(&self) -> BoxFuture<'_, Result<(), ReadFailed>> {
+        let consensus =
+            self.consensus.borrow().clone().ok_or_else(|| ReadFailed("this member has no state yet".to_owned()));
+        Box::pin(async move { self.zone.confirm(&consensus?).await })
+    }
+
+    fn ready(&self) -> BoxFuture<'_, ()> {
+        let mut consensus = self.consensus.clone();
+        Box::pin(async move { drop(consensus.wait_for(Option::is_some).await) })
+    }
+}
