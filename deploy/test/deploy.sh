@@ -20,6 +20,7 @@ grace=6 late=$((6 + 4))
 rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_lib.sh
 . ./deploy_phases.sh
+. ./deploy_dns.sh
 
 finish() {
   local status=$?
@@ -35,7 +36,7 @@ trap 'result=stopped; exit 130' INT
 trap 'result=stopped; exit 143' TERM HUP
 trap 'fail "a command failed, as said above"' ERR
 
-phases=${PHASES:-$([ -n "$short" ] && echo "up virgin site again traffic units reset" ||
-  echo "up virgin site again traffic units upgrade add remove power backup rotate quorum reset")}
+phases=${PHASES:-$([ -n "$short" ] && echo "up virgin site again traffic dns units reset" ||
+  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset")}
 for phase in $phases; do "phase_$phase"; done
 result="all held"

@@ -15,6 +15,7 @@ phase_up() {
   prebuilt_rocksdb $all
   inventory "$three" "$three"
   workload $all
+  configure_resolvers
   for one in $all; do picture "$one" > "$run/before-$one"; done
   held "$(echo $all | wc -w) Debian hosts, systemd $(on flh1 systemctl is-system-running --wait), $("$ansible/bin/ansible" --version | head -1)"
 }

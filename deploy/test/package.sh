@@ -101,6 +101,8 @@ ip -n $out link set eth0 up
 ip -n $out route add default via $host
 mkdir -p "$run"/{up,work,root} "$run/up/etc" "$run/up/root"
 echo $name > "$run/up/etc/hostname"
+# Nothing listens at this address. It only has to come back after the removal.
+printf 'nameserver 192.0.2.1\noptions rotate\n' | tee "$run/up/etc/resolv.conf" > "$run/up/root/resolv.conf"
 cp "$old" "$run/up/root/old.deb"
 cp "$new" "$run/up/root/new.deb"
 mount -t overlay overlay -o "lowerdir=$root,upperdir=$run/up,workdir=$run/work" "$run/root"
@@ -125,7 +127,7 @@ refuse "nothing runs" sh_in 'systemctl is-active fairlead-server fairlead-agent 
 expect "both users are there, without a shell" sh_in 'getent passwd fairlead fairlead-agent | grep -c nologin | grep -qx 2'
 expect "the manual is there" sh_in 'zcat /usr/share/man/man1/fairlead-server.1.gz | grep -q initial.*cluster'
 expect "bash completes" sh_in '. /usr/share/bash-completion/bash_completion; . /usr/share/bash-completion/completions/fairlead; complete -p fairlead'
-expect "systemd knows every setting of the units" inside systemd-analyze verify --man=no fairlead-server.service fairlead-agent.service
+expect "systemd knows every setting of the units" inside systemd-analyze verify --man=no fairlead-server.service fairlead-agent.service fairlead-dns-standby.service
 
 echo "package.sh: a server"
 sh_in "printf 'name = \"n1\"\nlisten-dns = \"$host:53\"\ninitial-cluster = \"n1=$host:7401\"\nbackup-dir = \"/var/lib/fairlead/backups\"\n' >> /etc/fairlead/server.toml"
@@ -180,6 +182,14 @@ until_true "auto: nftables again" 60 sh_in "systemctl show -p StatusText --value
 until_true "and the other mode's rules are gone" 60 sh_in '! iptables-legacy-save | grep -q KUBE- && ! iptables-nft-save | grep -q KUBE-'
 refuse "nothing was refused to either by its unit" sh_in "journalctl -q -u fairlead-server -u fairlead-agent | grep -iE 'permi[st]|denied|read-only|EPERM|EACCES'"
 
+echo "package.sh: the host's resolver"
+expect "an upgrade does not change it" sh_in 'dpkg -i /root/old.deb && cmp /root/resolv.conf /etc/resolv.conf && ! systemctl --quiet is-enabled fairlead-dns-standby'
+expect "dns install needs no flags" inside fairlead dns install
+expect "a short name resolves" sh_in 'getent ahostsv4 web | grep -q "^10.96.0.50 "'
+expect "the standby is enabled and runs as fairlead-agent" sh_in 'systemctl --quiet is-enabled fairlead-dns-standby && ps -o user:20= -p $(systemctl show -p MainPID --value fairlead-dns-standby) | grep -qx fairlead-agent'
+refuse "its sandbox denied it nothing" sh_in "journalctl -q -u fairlead-dns-standby | grep -iE 'permi[st]|denied|read-only|EPERM|EACCES'"
+sh_in 'cp /etc/resolv.conf /root/resolv.conf.installed'
+
 echo "package.sh: hung"
 before=$(show fairlead-server NRestarts):$(show fairlead-agent NRestarts)
 sh_in 'kill -STOP $(systemctl show -p MainPID --value fairlead-server) $(systemctl show -p MainPID --value fairlead-agent)'
@@ -193,7 +203,11 @@ echo "package.sh: upgraded"
 # Packets while the agent, and then the server, is replaced: the endpoint is the server itself, so only the agent's counts here.
 before=$(main_pid fairlead-server):$(main_pid fairlead-agent)
 sh_in "echo '# mine' >> /etc/fairlead/server.toml"
+standby_before=$(main_pid fairlead-dns-standby)
 expect "it upgrades" inside dpkg -i /root/new.deb
+expect "the standby was restarted" test "$(main_pid fairlead-dns-standby)" != "$standby_before"
+expect "and was ready before the agent stopped" test "$(show fairlead-dns-standby ActiveEnterTimestampMonotonic)" -lt "$(show fairlead-agent ActiveExitTimestampMonotonic)"
+expect "the resolver is as dns install left it" inside cmp /root/resolv.conf.installed /etc/resolv.conf
 expect "what ran runs the new program" sh_in "systemctl --quiet is-active fairlead-server fairlead-agent && [ \$(systemctl show -p MainPID --value fairlead-server):\$(systemctl show -p MainPID --value fairlead-agent) != $before ]"
 expect "both were restarted" bash -c "[ '$(main_pid fairlead-server)' != '${before%:*}' ] && [ '$(main_pid fairlead-agent)' != '${before#*:}' ]"
 expect "settings are kept" sh_in "grep -qx '# mine' /etc/fairlead/server.toml"
@@ -217,6 +231,7 @@ sh_in 'systemctl --quiet enable fairlead-server; systemctl start fairlead-agent'
 until_true "with rules in the kernel" 60 sh_in 'nft list table ip fairlead'
 expect "it is removed" inside dpkg -r fairlead
 spoke "with a word on the rules that stay" "agent cleanup"
+expect "the host's resolver is restored" sh_in 'cmp /root/resolv.conf /etc/resolv.conf && ! ls /etc/fairlead/resolv.conf.* && ! ls /etc/systemd/system/*.wants/fairlead-dns-standby.service'
 refuse "nothing runs" sh_in 'pgrep -x fairlead'
 expect "the rules stay" sh_in 'nft list table ip fairlead'
 expect "data, settings and users stay" sh_in 'ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml && getent passwd fairlead fairlead-agent'
