@@ -31,6 +31,7 @@ unset "${!FAIRLEAD_@}"
 manifest=../examples/nginx-service.yaml
 servers=10.0.0.11:7400,10.0.0.12:7400,10.0.0.13:7400
 name=nginx-service.default.svc.cluster.local
+node_local=169.254.74.53
 rows=() title="" begun=0 result=FAILED
 server_pid=()
 
@@ -88,14 +89,14 @@ start_server() {
   local n=$1 at=10.0.0.1$1
   start "server$n" "node$n" "$fairlead" --insecure server --name "n$n" --data-dir "$work/server$n" \
     --listen-grpc "$at:7400" --listen-peer "$at:7401" --listen-https "$at:7443" --listen-dns "$at:53" --listen-metrics "$at:7490" \
-    --initial-cluster n1=10.0.0.11:7401,n2=10.0.0.12:7401,n3=10.0.0.13:7401
+    --dns-upstream none --initial-cluster n1=10.0.0.11:7401,n2=10.0.0.12:7401,n3=10.0.0.13:7401
   server_pid[n]=${pids[-1]}
 }
 start_agent() {
   local n=$1
   start "agent$n" "node$n" "$fairlead" --insecure --server "$servers" agent --node-name "node$n" --mode "$mode" \
     --state-dir "$work/agent$n" --node-ip "10.0.0.1$n" --renew-seconds 1 --grace-seconds $((5 * slow)) \
-    --cluster-cidr 10.244.0.0/16 --pod-cidr "10.244.$n.0/24"
+    --cluster-cidr 10.244.0.0/16 --pod-cidr "10.244.$n.0/24" --dns-upstream none
 }
 # pod NAME NODE ADDRESS APP: a namespace with nginx, and its manifest
 pod() {
@@ -160,7 +161,7 @@ serving() {
   done
 }
 # requests FROM URL: sixty, a connection each; the names of the pods that answered
-requests() { ns "$1" curl -s --max-time $((2 * slow)) -H 'Connection: close' "$2?[1-60]" || true; }
+requests() { on "$1" curl -s --max-time $((2 * slow)) -H 'Connection: close' "$2?[1-60]" || true; }
 counted() { sort | uniq -c | awk '{printf "%s%s %d", n++ ? ", " : "", $2, $1}'; }
 # all_from FROM URL POD…: all sixty are answered, by each of these pods and by no other
 all_from() {
@@ -185,7 +186,7 @@ traffic() {
 }
 dns_code() { dig_from node1 "$@" | sed -n 's/.*status: \([A-Z]*\),.*/\1/p'; }
 # A dead server in resolv.conf is passed over, which dig mentions among the answers.
-dig_from() { local from=$1; shift; ns "$from" dig +tries=2 +time=$((2 * slow)) "$@" | sed '/^;; communications error/d'; }
+dig_from() { local from=$1; shift; on "$from" dig +tries=2 +time=$((2 * slow)) "$@" | sed '/^;; communications error/d'; }
 
 step "three nodes, three servers, three agents, three pods"
 net_up
@@ -241,9 +242,24 @@ got=$(dig_from pod1 +short +search nginx-service A)
 [ "$got" = "$vip" ] || fail "A of the bare name is '$got'"
 held "A and SRV from nodes and pods, UDP and TCP"
 
+step "name resolution on the nodes"
+! on node1 curl -s --max-time $((2 * slow)) http://nginx-service > /dev/null || fail "the short name resolves before the set-up"
+say "fairlead dns install        (on each node)"
+for n in 1 2 3; do
+  on "node$n" "$fairlead" dns install --state-dir "$work/agent$n" > "$work/dns-install$n.log" 2>&1 || fail "dns install failed on node$n"
+  got=$(awk '$1 == "nameserver" {print $2; exit}' "$work/etc-node$n/resolv.conf")
+  [ "$got" = "$node_local" ] || fail "the first name server of node$n is '$got'"
+  got=$(dig_from "node$n" +short "@$node_local" "$name" A)
+  [ "$got" = "$vip" ] || fail "the agent of node$n answers '$got'"
+done
+show < "$work/dns-install1.log"
+say "curl http://nginx-service        (from node1)"
+on node1 curl -sSf --max-time $((2 * slow)) http://nginx-service | show
+held "each node asks its own agent, and the short name resolves"
+
 step "requests through name and VIP"
 for from in node1 pod2; do
-  for url in "http://$vip/" "http://$name/"; do all_from $from "$url" pod1 pod2 pod3; done
+  for url in "http://$vip/" "http://$name/" http://nginx-service/; do all_from $from "$url" pod1 pod2 pod3; done
 done
 held "balanced over the three pods"
 
@@ -328,6 +344,8 @@ for n in 1 2 3; do
   got=$(dns_code "@10.0.0.1$n" "$name" A)
   [ "$got" = NXDOMAIN ] || fail "server n$n answers $got"
 done
+got=$(dns_code "@$node_local" "$name" A)
+[ "$got" = NXDOMAIN ] || fail "the agent of node1 answers $got"
 ! ns pod1 curl -s --max-time 1 "http://$vip/" > /dev/null || fail "$vip still answers"
 sed "s/name: nginx-service/name: next-owner/; s/type: ClusterIP/clusterIP: $vip/" "$manifest" | c apply -f - | show
 [ "$(c get service next-owner -o 'jsonpath={.spec.clusterIP}')" = "$vip" ] || fail "the address is not free"

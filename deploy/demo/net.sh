@@ -1,5 +1,5 @@
 # Sourced by demo.sh: hosts and pods as network namespaces, and the way back. Nothing is made outside of namespaces but
-# their resolv.conf files in /etc/netns and one temporary folder.
+# the pods' resolv.conf files in /etc/netns and one temporary folder.
 #
 #   sw: bridge br0 10.0.0.1 ── node1..3: eth0 10.0.0.11-13, routes to each other's pods, default route to the bridge
 #   pod: one cable to its node, 10.244.<node>.<n>/32, routed (no bridge: replies between two pods of a node must pass
@@ -12,6 +12,16 @@ netns=() # namespaces made
 etc_netns_is_ours=""
 
 ns() { local name=$1; shift; ip netns exec "$id-$name" "$@"; }
+
+# on NAME COMMAND…: runs a user's command on a node or in a pod. On a node, it gets a private mount namespace with the
+# node's own /etc and an empty /run, so that `fairlead dns install` reaches neither this machine's files nor its systemd.
+on() {
+  local name=$1; shift
+  case $name in
+    node*) ns "$name" unshare --mount sh -c 'mount -n --bind "$0" /etc && mount -n -t tmpfs none /run && exec "$@"' "$work/etc-$name" "$@" ;;
+    *) ns "$name" "$@" ;;
+  esac
+}
 
 net_namespace() {
   ip netns add "$id-$1"
@@ -44,7 +54,9 @@ net_up() {
     ip -n "$id-node$node" link set eth0 up
     ip -n "$id-node$node" route add default via 10.0.0.1
     ns "node$node" sysctl -qw net.ipv4.ip_forward=1
-    net_resolver "node$node" 10.0.0.11 10.0.0.12 10.0.0.13
+    mkdir "$work/etc-node$node"
+    echo 'hosts: files dns' > "$work/etc-node$node/nsswitch.conf"
+    : > "$work/etc-node$node/resolv.conf"
   done
   for node in 1 2 3; do
     for other in 1 2 3; do
