@@ -48,6 +48,9 @@ def enter(host):
     etc.mkdir()
     for name in ("resolv.conf", "nsswitch.conf", "ld.so.cache"):
         shutil.copy(Path("/etc", name), etc)
+    # systemd-resolved's stub is on n1 only.
+    if (uplinks := Path("/run/systemd/resolve/resolv.conf")).exists():
+        shutil.copy(uplinks, etc)
     Path("/run/systemd").mkdir(exist_ok=True)
     script = f'mount --bind {etc} /etc; mount -t tmpfs tmpfs /run/systemd; exec "$@"'
     return ["ip", "netns", "exec", host.name, "sh", "-ec", script, "sh"]

@@ -6,6 +6,8 @@ import struct
 from dataclasses import dataclass
 
 NOERROR, NXDOMAIN = 0, 3
+STALE_ANSWER, STALE_NXDOMAIN = 3, 19
+_A, _OPT, _EXTENDED_ERROR = 1, 41, 15
 
 
 @dataclass
@@ -46,12 +48,27 @@ def dig(client, server, name, *options, seconds=10):
 
 def address_query(name):
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
-    return struct.pack("!6H", 1, 0x0100, 1, 0, 0, 0) + labels + struct.pack("!BHH", 0, 1, 1)
+    edns = struct.pack("!BHHIH", 0, _OPT, 1232, 0, 0)
+    return struct.pack("!6H", 1, 0x0100, 1, 0, 0, 1) + labels + struct.pack("!BHH", 0, _A, 1) + edns
 
 
 def summarize(response):
-    """Returns (code, address, TTL) for a response to `address_query` that has at most one record."""
-    code = response[3] & 0xF
-    if response[6:12] != struct.pack("!3H", 1, 0, 0):
-        return code, None, None
-    return code, socket.inet_ntoa(response[-4:]), int.from_bytes(response[-10:-6])
+    """Returns (response code, address or None, extended error or None) for a response to `address_query`."""
+
+    def skip_name(offset):
+        while 0 < response[offset] < 0xC0:
+            offset += 1 + response[offset]
+        return offset + (2 if response[offset] else 1)
+
+    address = extended_error = None
+    offset = skip_name(12) + 4
+    while offset < len(response):
+        offset = skip_name(offset)
+        kind, _, _, length = struct.unpack_from("!HHIH", response, offset)
+        data = response[offset + 10 : offset + 10 + length]
+        offset += 10 + length
+        if kind == _A:
+            address = socket.inet_ntoa(data)
+        elif kind == _OPT and int.from_bytes(data[:2]) == _EXTENDED_ERROR:
+            extended_error = int.from_bytes(data[4:6])
+    return response[3] & 0xF, address, extended_error

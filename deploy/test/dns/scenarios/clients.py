@@ -21,7 +21,7 @@ from lab import (
     uncached,
 )
 from outside import WEB_PORT, start_nginx, wait_for_port
-from queries import NOERROR, NXDOMAIN, address_query, dig, summarize
+from queries import NOERROR, NXDOMAIN, STALE_ANSWER, STALE_NXDOMAIN, address_query, dig, summarize
 from sandbox import WORK
 from system import Failure, spawn
 
@@ -111,6 +111,14 @@ def external_name(lab):
     proxy = f"resolver {name_servers()[0]}; set $target {name}; proxy_pass http://$target:{WEB_PORT};"
     start_nginx(lab.n1, 8001, f"location / {{ {proxy} }}")
     lab.expect_output("nginx's resolver", OUTSIDE_ADDRESS, "curl", "-fsS", "http://127.0.0.1:8001")
+
+    def why_problems(service, code):
+        result = lab.cluster.cli("why", service, check=False)
+        return [] if result.returncode == code and "DNS on n1" in result.stdout else result.output.splitlines()
+
+    lab.create_service("dangling", type="ExternalName", externalName="missing.example.net")
+    lab.eventually("why accepts a target that resolves", lambda: why_problems("database", 0))
+    lab.eventually("why reports a target that does not", lambda: why_problems("dangling", 1))
 
 
 HAPROXY_CONFIG = f"""
@@ -206,16 +214,23 @@ def read_after_write(lab):
     client.settimeout(30)
     client.connect((NODE_LOCAL, 53))
 
-    def ask():
-        client.send(address_query(full_name("fresh")))
-        return summarize(client.recv(512))
+    problems, current = [], []
 
-    problems = []
-    for _ in range(50):
-        address = lab.create_service("fresh")
-        if (got := ask())[:2] != (NOERROR, address):
-            problems.append(f"after creating it with {address}: {got}")
-        lab.cluster.api(f"{DEFAULT_NAMESPACE}/services/fresh", method="DELETE")
-        if (got := ask())[0] != NXDOMAIN:
-            problems.append(f"after deleting it: {got}")
-    lab.expect("every answer reflects the last write", problems)
+    def ask(*expected):
+        client.send(address_query(full_name("fresh")))
+        code, address, extended_error = summarize(client.recv(1232))
+        # An overloaded machine can delay the read barrier. The answer may then be old, but must say so.
+        if extended_error not in (STALE_ANSWER, STALE_NXDOMAIN):
+            current.append(code)
+            if (code, address) != expected:
+                problems.append(f"expected code and address {expected}, got {code, address}")
+
+    def more_rounds():
+        for _ in range(50):
+            ask(NOERROR, lab.create_service("fresh"))
+            lab.cluster.api(f"{DEFAULT_NAMESPACE}/services/fresh", method="DELETE")
+            ask(NXDOMAIN, None)
+        return [] if len(current) >= 100 else [f"only {len(current)} answers were not marked stale"]
+
+    lab.eventually("the agent gives 100 current answers", more_rounds)
+    lab.expect("every current answer reflects the last write", problems)

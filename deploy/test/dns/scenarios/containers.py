@@ -34,6 +34,7 @@ def drop_input(lab):
 
 @scenario("podman-rootless", "rootless Podman", engine_type=RootlessPodman, firewall=None)
 @scenario("podman-input-drop", "Podman behind an INPUT policy of DROP", MODES, engine_type=Podman, firewall=drop_input)
+@scenario("podman-ufw", "Podman behind ufw", engine_type=Podman, firewall=enable_ufw)
 @scenario("podman", "Podman's default network, and one with aardvark-dns", engine_type=Podman, firewall=None)
 @scenario("docker-ufw", "Docker behind ufw", MODES, engine_type=Docker, firewall=enable_ufw)
 @scenario("docker", "Docker's default bridge and a user-defined network", engine_type=Docker, firewall=None)
@@ -54,10 +55,16 @@ def containers(lab, engine_type, firewall):
         started.append(("--dns-opt", start_container(engine, "option", "--network=second", "--dns-opt=ndots:1"), True))
         lab.install("--ndots=1")
         started.append(("install --ndots=1", start_container(engine, "later", "--network=second"), True))
-    for name, inside, musl_searches in started:
-        expect_container_resolves(lab, name, inside, musl_searches)
 
+    def expect_all_resolve(when):
+        for name, inside, musl_searches in started:
+            expect_container_resolves(lab, f"{name}, {when}", inside, musl_searches)
+
+    expect_all_resolve("after install")
+    lab.agent.stop()
+    expect_all_resolve("while the agent is stopped")
+    lab.agent.start()
+    lab.wait_for_agent()
     # The server is the containers' second name server, and would hide that they cannot reach the first.
     lab.servers[0].stop()
-    for name, inside, musl_searches in started:
-        expect_container_resolves(lab, f"{name}, through the agent alone", inside, musl_searches)
+    expect_all_resolve("through the agent alone")

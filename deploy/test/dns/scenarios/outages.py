@@ -4,11 +4,10 @@ import statistics
 import time
 
 from lab import LIBRARIES, NODE_LOCAL, OUTSIDE_ADDRESS, SERVICE, full_name, scenario, uncached, wrong_lookups
-from queries import dig
+from queries import STALE_ANSWER, STALE_NXDOMAIN, dig
 from sandbox import WORK
 from system import Failure, spawn, wait_for
 
-STALE_ANSWER, STALE_NXDOMAIN = 3, 19
 # How long a query waits for a quorum before the loss is known.
 QUORUM_WAIT_MILLISECONDS = 500
 
@@ -174,10 +173,10 @@ def agent_restarts(lab, standby):
         lab.servers[0].stop()
         lookups.expect_no_failure("while the standby process starts and the server stops")
     for name, end in (("SIGTERM", lab.agent.stop), ("SIGKILL", lab.agent.kill)):
-        for _ in range(3):
+        for number in (1, 2, 3):
             end()
             start_and_wait(lab, lab.agent)
-        lookups.expect_no_failure(f"across restarts with {name}")
+            lookups.expect_no_failure(f"across restart {number} with {name}")
     for name, end in (("SIGTERM", lab.agent.stop), ("SIGKILL", lab.agent.kill)):
         end()
         lookups.expect_no_failure(f"while the agent stays down after {name}")

@@ -45,13 +45,14 @@ def start_resolved(lab, global_dns):
         run("resolvectl", "domain", "eth0", OWN_DOMAIN)
 
 
-@scenario("resolved-global", "the same with a global DNS=", global_dns=True)
-@scenario("resolved", "systemd-resolved, for the host and a Docker container", global_dns=False)
-def resolved(lab, global_dns):
+@scenario("resolved-global", "the same with a global DNS=", global_dns=True, servers=1)
+@scenario("resolved-three", "the same with three servers, which fill a container's list", global_dns=False, servers=3)
+@scenario("resolved", "systemd-resolved, for the host and a Docker container", global_dns=False, servers=1)
+def resolved(lab, global_dns, servers):
     start_resolved(lab, global_dns)
     original = resolver_files()
     docker = Docker()
-    lab.start()
+    lab.start(servers=servers)
     lab.expect("starting Fairlead changes no resolver file", changed_files(original))
     outside = {name: address for name, address in lab.usual_names().items() if address != lab.cluster_ip}
     lab.expect_lookups("outside names before install", outside)
@@ -63,7 +64,7 @@ def resolved(lab, global_dns):
     container = start_container(docker, "plain")
     expect_container_resolves(lab, "container", container)
 
-    for daemon in (lab.agent, *lab.servers):
+    for daemon in (lab.agent, lab.servers[0]):
         daemon.stop()
         run("resolvectl", "flush-caches")
         lab.expect_lookups(f"while {daemon.name} is stopped")
@@ -73,6 +74,6 @@ def resolved(lab, global_dns):
 
     lab.uninstall()
     lab.expect("uninstall restores the resolver files", changed_files(original))
-    lab.agent.stop()
-    lab.servers[0].stop()
+    for daemon in (lab.agent, *lab.servers):
+        daemon.stop()
     lab.expect_lookups("outside names after uninstall", outside)
