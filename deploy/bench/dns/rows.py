@@ -72,7 +72,9 @@ def busy(median: Callable[[Figure], float]) -> str:
 
 
 def latency(median: Callable[[Figure], float]) -> str:
-    return f"{median(lambda sample: sample.latency):,.0f}"
+    rate = median(lambda sample: sample.rate)
+    shortfall = f" (at only {rate:,.0f}/s)" if rate < 0.95 * RATE else ""
+    return f"{median(lambda sample: sample.latency):,.0f}{shortfall}"
 
 
 def size(median: Callable[[Figure], float]) -> str:
