@@ -87,7 +87,7 @@ fn readme_walkthrough_reaches_process_by_address_and_name() {
     let _dev = shell.start_dev(dev);
     let _process = shell.start(process);
     let output = shell.ok(requests);
-    assert!(requests.contains("http://10.96.0.80/") && requests.contains("http://web.default.svc.cluster.local/"));
+    assert!(requests.contains("http://10.96.0.80/") && requests.contains("curl -s http://web/"));
     assert_eq!(output.matches("served by the reader's process").count(), 2, "{output}");
     assert!(output.lines().any(|line| line.starts_with("web ") && line.contains("10.96.0.80")), "{output}");
 
