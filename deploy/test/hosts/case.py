@@ -13,6 +13,7 @@ from pathlib import Path
 
 import diagnosis
 import host_state
+import node_dns
 from cluster import SERVICE_PORT, Agent, Cluster, write_workload
 from network import FAMILIES, Host, Subnet, family_of
 from sandbox import WORK
@@ -177,6 +178,10 @@ class Case:
             self.expect_exit(f"{name}: check exits 0", 0, "check")
         elif self.report("check").returncode == 0:
             self.expect(f"{name}: check does not report success", ["traffic fails, and check exits 0"])
+
+    def expect_node_dns(self, name, *clients):
+        """Requires that n1 and `clients` reach n1's node-local resolver."""
+        self.eventually(f"{name}: node-local DNS answers", lambda: node_dns.problems(self.n1, *clients))
 
     def report(self, *command):
         return self.cluster.cli(*command, "-o", "json", check=False)

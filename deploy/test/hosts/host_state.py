@@ -37,8 +37,9 @@ def routes(host):
 
 
 def named_objects(host, in_vm):
-    """Returns the rules, chains, sets, devices and virtual servers that are Fairlead's."""
+    """Returns the rules, chains, sets, devices, addresses and virtual servers that are Fairlead's."""
     commands = ["iptables-legacy-save", "ip6tables-legacy-save", "ipset list -name", "ip -brief link"]
+    commands += ["ip -oneline address show dev lo"]
     if not in_vm:
         commands += ["nft --stateless list ruleset"]
     found = [line.strip() for line in host.shell("; ".join(commands)).stdout.splitlines() if _OUR_NAMES.search(line)]

@@ -75,6 +75,7 @@ def published_port(case, engine_type, proxies):
         paths += case.to_cluster_ip(stranger, remote)
     case.expect_working("Service traffic", list(dict.fromkeys(paths)))
     case.expect_exit("connectivity test exits 0", 0, "connectivity", "test", "web")
+    case.expect_node_dns("from containers", neighbour, stranger)
 
     restart_keeps_connections(case, [flow for flow in case.paths(service) if flow.protocol == "TCP"])
     # Docker puts the rules of a new network first in FORWARD.

@@ -82,6 +82,7 @@ def forward_drop(case, backend):
     for command in IPTABLES.values():
         case.n1.run(f"{command}{suffix}-restore", stdin="*filter\n:FORWARD DROP [0:0]\nCOMMIT\n")
     case.expect_working("after the filter table is restored", paths)
+    case.expect_node_dns("after the filter table is restored", case.inner)
 
 
 @profile("ufw", "ufw, enabled before the agent, reloaded and enabled again", short=("nftables",))
@@ -93,6 +94,7 @@ def ufw(case):
     case.expect_working("Service traffic", paths)
     case.n1.shell("ufw reload")
     case.expect_working("after ufw reload", paths)
+    case.expect_node_dns("after ufw reload", case.inner)
     if not case.short:
         case.n1.shell("ufw disable; ufw --force enable")
         case.expect_working("after ufw disable and enable", paths)
@@ -120,6 +122,7 @@ def firewalld(case):
     for flag in ("--reload", "--complete-reload"):
         case.n1.run("firewall-cmd", flag)
         case.expect_working(f"after firewall-cmd {flag}", paths)
+        case.expect_node_dns(f"after firewall-cmd {flag}", case.inner)
 
 
 @profile("firewalld-closed-port", "firewalld without the backend's port", enable=start_firewalld)
