@@ -38,7 +38,8 @@ impl Probe {
         let mut conntrack = self.conntrack.take().map_or_else(ConntrackSocket::open, Ok)?;
         let destination = conntrack.reply_source(&flow)?;
         self.conntrack = Some(conntrack);
-        match destination {
+        // If only the answer is tracked, its entry is found in the opposite direction.
+        match destination.filter(|address| *address != flow.from) {
             Some(address) if address == LISTENER => {
                 self.pending = Some(socket);
                 Ok(())
