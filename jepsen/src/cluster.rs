@@ -213,6 +213,12 @@ impl Cluster {
         (1..=self.servers).map(Host::Server)
     }
 
+    /// Returns the hosts of the agents that serve DNS: those that run the binary under test.
+    pub fn dns_agents(&self) -> Vec<Host> {
+        let old_binaries = lock(&self.old_binaries);
+        self.all_hosts().filter(|host| matches!(host, Host::Agent(_)) && !old_binaries.contains_key(host)).collect()
+    }
+
     fn process(&self, host: Host) -> Option<MutexGuard<'_, Process>> {
         self.processes.get(&host).map(lock)
     }
@@ -266,12 +272,19 @@ impl Cluster {
         }
         process.reap();
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(host))?;
-        let program = lock(&self.old_binaries).get(&host).unwrap_or(&self.program).clone();
-        let mut command = self.hosts.command(host, &program.to_string_lossy());
+        let old_binary = lock(&self.old_binaries).get(&host).cloned();
+        let mut command = self.hosts.command(host, &old_binary.as_ref().unwrap_or(&self.program).to_string_lossy());
         match host {
             Host::Server(number) => self.add_server_args(&mut command, number),
             Host::Agent(number) => self.add_agent_args(&mut command, number),
             Host::Client => return Ok(()),
+        }
+        // Earlier releases neither forward DNS queries nor serve DNS on agents.
+        if old_binary.is_none() {
+            command.env("FAIRLEAD_DNS_UPSTREAM", "none");
+            if matches!(host, Host::Agent(_)) {
+                command.args(["--listen-dns", &format!("{}:53", host.address())]);
+            }
         }
         let variables = lock(&self.environment).get(&host).cloned().unwrap_or_default();
         command

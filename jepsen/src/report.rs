@@ -7,7 +7,7 @@ use crate::history::{Operation, Verdict};
 use crate::nemesis::FaultRecord;
 use crate::scenario::Plan;
 use crate::workload::RunContext;
-use crate::workload::dns::DnsAnswer;
+use crate::workload::dns::{DnsAnswer, Lookup};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -54,6 +54,11 @@ impl Report {
         let lookups = lock(&context.lookups);
         let count_lookups =
             |wanted: &[DnsAnswer]| lookups.iter().filter(|lookup| wanted.contains(&lookup.said)).count();
+        let agent_lookups = lock(&context.agent_lookups);
+        let agent_answers =
+            agent_lookups.iter().filter(|lookup| matches!(lookup.said, DnsAnswer::Addresses(_) | DnsAnswer::Nothing));
+        let (stale_answers, fresh_answers): (Vec<&Lookup>, Vec<&Lookup>) =
+            agent_answers.partition(|lookup| lookup.stale);
         let to_u64 = |count: usize| count as u64;
         let counts = BTreeMap::from([
             ("operations", to_u64(history.len())),
@@ -68,6 +73,9 @@ impl Report {
             ("lookups", to_u64(lookups.len())),
             ("lookups answered stale", to_u64(lookups.iter().filter(|lookup| lookup.stale).count())),
             ("lookups without an answer", to_u64(count_lookups(&[DnsAnswer::Failure, DnsAnswer::Silence]))),
+            ("agent lookups", to_u64(agent_lookups.len())),
+            ("agent lookups answered fresh", to_u64(fresh_answers.len())),
+            ("agent lookups answered stale", to_u64(stale_answers.len())),
             ("connections", context.connections.answered.load(Ordering::Relaxed)),
             ("connections failed", context.connections.failed.load(Ordering::Relaxed)),
             ("pods replaced", context.replaced.load(Ordering::Relaxed)),

@@ -8,7 +8,7 @@ use crate::checker;
 use crate::cluster::{Cluster, lock};
 use crate::history::{Anomaly, Verdict};
 use crate::hosts::{Host, Hosts};
-use crate::nemesis::{self, Class, FaultRecord, PlannedFault, Schedule};
+use crate::nemesis::{self, Class, FaultRecord, Kind, PlannedFault, Schedule};
 use crate::random::Random;
 use crate::report::{Outcome, Report};
 use crate::scenario;
@@ -18,6 +18,7 @@ use crate::workload::{self, RunContext, Worker, dataplane, dns, lists, registers
 use anyhow::{Context as _, ensure};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -89,10 +90,13 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     let schedule =
         schedule.unwrap_or_else(|| nemesis::generate_schedule(plan.scenario.faults, plan.seconds, plan.seed ^ 0x5eed));
     std::fs::write(dir.join("schedule.json"), serde_json::to_vec_pretty(&schedule)?)?;
+    let faults_began = context.now();
     let faults = inject_faults(context, schedule, plan).await;
+    let fault_phase = faults_began..context.now();
     let operator = wait_for_operator(context, operator).await;
     let (converged, dataplanes) = finish(context, &mut random).await;
     let mut checks = run_checks(context);
+    checks.extend(check_names(context, &plan.scenario, fault_phase));
     checks.push(("operator", operator));
     checks.push(("convergence", converged));
     checks.push(("kernels", dataplanes));
@@ -251,6 +255,9 @@ async fn finish(context: &Arc<RunContext>, random: &mut Random) -> (Verdict, Ver
         let mut worker = read_all_from(context, random, server).await;
         dns::resolve_all(&mut worker, Host::Server(server + 1)).await;
     }
+    for agent in context.cluster.dns_agents() {
+        dns::resolve_all(&mut Worker::new(context.clone(), random.fork(), 0), agent).await;
+    }
     (converged, dataplanes)
 }
 
@@ -322,10 +329,34 @@ fn run_checks(context: &RunContext) -> Vec<(&'static str, Verdict)> {
     let sessions = lock(&context.watched);
     checks.push(("watches", validate::watches::check_watches(&sessions, &history)));
     checks.push(("addresses", validate::addresses::check_addresses(&sessions)));
-    checks.push(("names", validate::dns::check_dns(&lock(&context.lookups), &lock(&context.records))));
     checks.push(("leases", validate::leases::check_leases(&lock(&context.sights), &lock(&context.deaths))));
     checks.push(("connections", check_connections(context)));
     checks.push(("logs", check_logs(context)));
+    checks
+}
+
+/// Runs the checks of the DNS answers from servers and agents.
+fn check_names(
+    context: &RunContext,
+    scenario: &scenario::Scenario,
+    fault_phase: Range<u64>,
+) -> Vec<(&'static str, Verdict)> {
+    let (lookups, records) = (lock(&context.lookups), lock(&context.records));
+    // During an upgrade, agents may have no server that can confirm their answers.
+    let disturbs_agents = scenario.faults.iter().any(|kind| matches!(kind, Kind::IsolateLeader | Kind::KillAgent));
+    let period = if disturbs_agents && !scenario.has_upgrades() {
+        validate::dns::period_of_fresh_answers(&lookups, fault_phase)
+    } else {
+        fault_phase.start..u64::MAX
+    };
+    let mut checks = vec![
+        ("names", validate::dns::check_dns(&lookups, &records)),
+        ("agent names", validate::dns::check_agent_dns(&lock(&context.agent_lookups), &records, &period)),
+    ];
+    // Earlier releases give stale NXDOMAIN answers.
+    if !scenario.has_upgrades() {
+        checks.push(("stale denials", validate::dns::check_stale_denials(&lookups)));
+    }
     checks
 }
 
@@ -384,7 +415,6 @@ fn missing_classes(plan: &scenario::Plan, faults: &[FaultRecord]) -> Vec<(Class,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::nemesis::Kind;
     use crate::scenario::find_scenario;
     use std::path::PathBuf;
 

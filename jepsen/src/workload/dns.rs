@@ -1,5 +1,5 @@
-//! The DNS workload: creates and deletes Services and immediately resolves their names on random servers. A query sent
-//! after an acknowledgement must reflect the write, unless the answer is marked stale.
+//! The DNS workload: creates and deletes Services and immediately resolves their names on random servers and agents.
+//! A query sent after an acknowledgement must reflect the write, unless the answer is marked stale.
 
 use super::{RunContext, Worker};
 use crate::client::{CallError, build_service};
@@ -14,11 +14,14 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
 
 /// The namespace of this workload's Services.
 pub const NAMESPACE: &str = "jepsen-names";
 /// A client that owns more Services than this deletes one next.
 const MAX_SERVICES: usize = 6;
+/// Maximum number of unanswered queries from one client to agents.
+const MAX_AGENT_QUERIES: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The lifetime of a Service's DNS name. Names are never reused.
@@ -41,7 +44,7 @@ pub struct NameLifetime {
 pub struct Lookup {
     /// Name of the Service.
     pub name: String,
-    /// The server that was queried, numbered from 1.
+    /// The server or agent that was queried, numbered from 1.
     pub node: u8,
     /// When the query was sent.
     pub asked: u64,
@@ -70,6 +73,7 @@ pub enum DnsAnswer {
 pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
     let mut worker = Worker::new(context.clone(), random, number);
     let mut owned: Vec<NameLifetime> = Vec::new();
+    let mut agent_queries = JoinSet::new();
     let mut round = 0_u64;
     while !context.is_stopped() {
         round += 1;
@@ -79,7 +83,7 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
             match worker.client.delete((NAMESPACE, &record.name), None).await {
                 Ok(_) => {
                     record.removed = context.now();
-                    resolve_on_random_server(&mut worker, &record.name).await;
+                    resolve_on_random_hosts(&mut worker, &mut agent_queries, &record.name).await;
                     lock(&context.records).push(record);
                 }
                 // The Service may or may not exist now, so stop querying it.
@@ -99,7 +103,7 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
                     if let Some(address) = spec.and_then(|spec| spec.cluster_ip.parse().ok()) {
                         let (removing, removed) = (u64::MAX, u64::MAX);
                         owned.push(NameLifetime { name: name.clone(), address, created, removing, removed });
-                        resolve_on_random_server(&mut worker, &name).await;
+                        resolve_on_random_hosts(&mut worker, &mut agent_queries, &name).await;
                     }
                 }
                 Err(_) => worker.back_off().await,
@@ -107,36 +111,52 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
         }
         if let Some(record) = owned.last() {
             let name = record.name.clone();
-            resolve_on_random_server(&mut worker, &name).await;
+            resolve_on_random_hosts(&mut worker, &mut agent_queries, &name).await;
         }
         tokio::time::sleep(Duration::from_millis(2 + worker.random.below(10))).await;
     }
     lock(&context.records).extend(owned);
+    agent_queries.join_all().await;
 }
 
-/// Resolves the name of every Service that still exists on `server`.
-pub async fn resolve_all(worker: &mut Worker, server: Host) {
+/// Resolves the name of every Service that still exists on `host`, a server or an agent.
+pub async fn resolve_all(worker: &mut Worker, host: Host) {
     let records = lock(&worker.stage.records).clone();
-    for record in records.iter().filter(|record| record.removing == u64::MAX) {
-        resolve_and_record(worker, server, &record.name).await;
+    for record in records.into_iter().filter(|record| record.removing == u64::MAX) {
+        let id = random_id(worker);
+        resolve_and_record(worker.stage.clone(), host, record.name, id).await;
     }
 }
 
-async fn resolve_on_random_server(worker: &mut Worker, name: &str) {
+/// Resolves `name` on one agent and one server. Only the server is awaited, so that an unresponsive agent does not
+/// slow down the client.
+async fn resolve_on_random_hosts(worker: &mut Worker, agent_queries: &mut JoinSet<()>, name: &str) {
+    while agent_queries.try_join_next().is_some() {}
+    let (agents, id) = (worker.stage.cluster.dns_agents(), random_id(worker));
+    if let Some(agent) = worker.random.pick(&agents).filter(|_| agent_queries.len() < MAX_AGENT_QUERIES) {
+        agent_queries.spawn(resolve_and_record(worker.stage.clone(), *agent, name.to_owned(), id));
+    }
     let number = u8::try_from(1 + worker.random.below(worker.stage.cluster.servers.into())).unwrap_or(1);
-    resolve_and_record(worker, Host::Server(number), name).await;
+    resolve_and_record(worker.stage.clone(), Host::Server(number), name.to_owned(), id).await;
 }
 
-async fn resolve_and_record(worker: &mut Worker, server: Host, name: &str) {
-    let Host::Server(number) = server else { return };
-    let id = u16::try_from(worker.random.below(65_536)).unwrap_or(0);
-    let asked = worker.stage.now();
-    let (said, stale) = resolve(server, name, id).await.unwrap_or((DnsAnswer::Silence, false));
-    let answered = worker.stage.now();
-    lock(&worker.stage.lookups).push(Lookup { name: name.to_owned(), node: number, asked, answered, said, stale });
+fn random_id(worker: &mut Worker) -> u16 {
+    u16::try_from(worker.random.below(65_536)).unwrap_or(0)
 }
 
-/// Queries a server over UDP for a Service's A record. Returns the answer and whether it is marked stale.
+async fn resolve_and_record(context: Arc<RunContext>, host: Host, name: String, id: u16) {
+    let (node, lookups) = match host {
+        Host::Server(number) => (number, &context.lookups),
+        Host::Agent(number) => (number, &context.agent_lookups),
+        Host::Client => return,
+    };
+    let asked = context.now();
+    let (said, stale) = resolve(host, &name, id).await.unwrap_or((DnsAnswer::Silence, false));
+    let answered = context.now();
+    lock(lookups).push(Lookup { name, node, asked, answered, said, stale });
+}
+
+/// Queries a host over UDP for a Service's A record. Returns the answer and whether it is marked stale.
 pub async fn resolve(host: Host, name: &str, id: u16) -> Option<(DnsAnswer, bool)> {
     let name = Name::from_str(&format!("{name}.{NAMESPACE}.svc.cluster.local.")).ok()?;
     let mut query = Message::new(id, MessageType::Query, OpCode::Query);

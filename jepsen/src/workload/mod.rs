@@ -42,8 +42,10 @@ pub struct RunContext {
     pub history: Mutex<Vec<Operation>>,
     /// The finished watch sessions.
     pub watched: Mutex<Vec<watchers::WatchSession>>,
-    /// The DNS lookups and their answers.
+    /// The DNS lookups at servers and their answers.
     pub lookups: Mutex<Vec<dns::Lookup>>,
+    /// The DNS lookups at agents and their answers.
+    pub agent_lookups: Mutex<Vec<dns::Lookup>>,
     /// The lifetimes of the Services that the DNS workload created.
     pub records: Mutex<Vec<dns::NameLifetime>>,
     /// Number of successful kubectl invocations.
@@ -74,6 +76,7 @@ impl RunContext {
             history: Mutex::default(),
             watched: Mutex::default(),
             lookups: Mutex::default(),
+            agent_lookups: Mutex::default(),
             records: Mutex::default(),
             kubectl: AtomicU64::new(0),
             connections: dataplane::ConnectionStats::default(),
