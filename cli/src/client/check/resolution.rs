@@ -90,7 +90,11 @@ pub fn evaluate(expected: &Expected, response: &DataplaneAnswer) -> Vec<Finding>
         listener: answer.lookups.iter().find(|lookup| lookup.resolver() == LookupResolver::NodeLocal),
         host_is_set_up: answer.lookups.iter().filter(is_host).any(was_made),
     };
-    let mut findings: Vec<Finding> = answer.lookups.iter().map(|lookup| node.judge(lookup)).collect();
+    // If the name rightly does not exist, the host goes on to its other search domains, where any result is possible.
+    let is_absent =
+        node.listener.is_some_and(|lookup| lookup.outcome() == LookupOutcome::NoAddress && expected.is_met_by(lookup));
+    let judged = answer.lookups.iter().filter(|lookup| !(is_absent && is_host(lookup) && was_made(lookup)));
+    let mut findings: Vec<Finding> = judged.map(|lookup| node.judge(lookup)).collect();
     if !answer.lookups.iter().any(|lookup| is_host(&lookup)) {
         findings
             .push(Finding::note("the host's resolver was not examined: the agent serves another network namespace"));
@@ -277,6 +281,12 @@ mod tests {
         assert!(!expected.is_met_by(&lookup(NoAddress, &[])));
         let empty = Expected::ready_endpoints(&[], &[]);
         assert!(empty.is_met_by(&lookup(NoAddress, &[])) && !empty.is_met_by(&lookup(Failed, &[])));
+    }
+
+    #[test]
+    fn host_is_not_judged_by_a_name_that_should_not_exist() {
+        let found = findings(&Expected::ready_endpoints(&[], &[]), lookup(NoAddress, &[]), lookup(Failed, &[]));
+        assert_eq!(found, [Finding::ok("node-local DNS has no address for web, as expected")]);
     }
 
     #[test]
