@@ -172,8 +172,8 @@ impl Follower {
         let first = ZoneRequest {
             cluster_id: known.unwrap_or(&data.settings().cluster_id).clone(),
             history_id: data.settings().history_id.clone(),
-            // A zone that is left from another cluster is replaced.
-            revision: if known.is_none_or(|id| *id == data.settings().cluster_id) { data.revision() } else { 0 },
+            // The saved zone is not resumed: the servers' data may have been replaced with an older copy meanwhile.
+            revision: if self.followed.progress.borrow().passed > 0 { data.revision() } else { 0 },
             barrier: *requested.borrow_and_update(),
         };
         let later =
