@@ -28,6 +28,7 @@ mod members;
 mod metrics;
 mod mock;
 mod name_resolution;
+mod node_dns;
 mod observability;
 mod otlp_tracing;
 mod overload;

@@ -44,7 +44,9 @@ fn collect_sources(dir: &Path, texts: &mut Vec<String>) {
         let path = entry.unwrap().path();
         if path.is_dir() {
             collect_sources(&path, texts);
-        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("server/src/metrics.rs") {
+        } else if path.extension().is_some_and(|extension| extension == "rs")
+            && !path.ends_with("server/src/metrics.rs")
+        {
             texts.push(std::fs::read_to_string(path).unwrap());
         }
     }

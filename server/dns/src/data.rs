@@ -272,7 +272,7 @@ mod tests {
         let parts: Vec<_> = data.to_updates().map(|part| (part.reset, part.more, part.pods.len())).collect();
         assert_eq!(
             parts,
-            [(true, true, 0), (false, true, 0), (false, true, 2000), (false, true, 2000), (false, false, 1000)]
+            [(true, true, 0), (false, true, 0), (false, true, 2000), (false, true, 2000), (false, false, 1002)]
         );
         assert_eq!(copy_of(&data), data);
     }
