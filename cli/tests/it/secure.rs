@@ -583,6 +583,7 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Maintenance/SaveSnapshot", "a"),
     ("Maintenance/Diagnose", "a"),
     ("NodeSync/Sync", "w"),
+    ("NodeDns/Follow", "ow"),
     ("Workloads/WritePod", "w"),
     ("Workloads/DeletePod", "w"),
     ("Workloads/Tell", "w"),
