@@ -26,7 +26,7 @@ pub struct ZoneData {
     servers: Vec<IpAddr>,
     revision: u64,
     namespaces: HashSet<Arc<str>>,
-    /// The Services by `name.namespace`.
+    /// The Services by `name.namespace`. A hash map, because every query looks one up and no result depends on the order.
     services: HashMap<Arc<str>, Service>,
     /// The Services by ClusterIP, and the headless ones by the addresses of their endpoints.
     services_by_address: BTreeSet<(IpAddr, Arc<str>)>,

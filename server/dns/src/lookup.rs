@@ -14,7 +14,7 @@ use crate::name::{self, ClusterName};
 use crate::reverse;
 use crate::service::{Endpoint, Port, Service, Target, parse_external_name};
 use hickory_proto::rr::{Name, RecordType};
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Maximum length of a CNAME chain within the zone. A longer chain is treated as a loop.
@@ -246,7 +246,7 @@ fn endpoint_srv<'a>(
 ) -> SrvSet<'a> {
     let mut records = SrvSet::default();
     // Endpoints with the same hostname, such as the two of a dual-stack pod, share their records.
-    let mut by_hostname: HashMap<(&str, u16), usize> = HashMap::new();
+    let mut by_hostname: BTreeMap<(&str, u16), usize> = BTreeMap::new();
     // Endpoints with the same address and hostname are adjacent. These are the ports seen for the current ones.
     let (mut current, mut ports): (Option<&Endpoint>, Vec<u16>) = (None, Vec::new());
     for endpoint in endpoints {

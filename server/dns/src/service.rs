@@ -2,7 +2,7 @@
 
 use fairlead_proto::v1::{ZoneEndpoint, ZonePort, ZoneService};
 use hickory_proto::rr::Name;
-use std::collections::HashSet;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ pub(crate) enum Target {
 }
 
 /// A port of a Service or an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Port {
     /// The lower-case port name, or empty if the port is unnamed.
     pub name: Box<str>,
@@ -116,7 +116,7 @@ impl Service {
 /// Stores each distinct list of ports once, because most endpoints and many Services have the same.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PortLists {
-    lists: HashSet<Arc<[Port]>>,
+    lists: BTreeSet<Arc<[Port]>>,
     /// The number of lists at which the unused ones are dropped.
     prune_at: usize,
 }

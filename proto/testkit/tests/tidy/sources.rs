@@ -50,7 +50,6 @@ const PURE: &[&str] = &[
     "proto/src/model",
     "proto/src/view.rs",
     "server/dns/src/answer.rs",
-    "server/dns/src/data.rs",
     "server/dns/src/host_resolvers/resolv_conf.rs",
     "server/dns/src/host_resolvers/resolved_conf.rs",
     "server/dns/src/lookup.rs",
