@@ -21,7 +21,7 @@ const SLOW_READ_WAIT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// A round costs as much as dozens of answers. Under sustained load, rounds start this far apart, so that queries share
 /// them.
-const ROUND_INTERVAL: Duration = Duration::from_millis(2);
+const ROUND_INTERVAL: Duration = Duration::from_millis(3);
 /// Number of rounds that may start without that interval after a pause, which covers a lookup with a search list.
 const ROUND_BURST: u32 = 16;
 /// Number of waiting queries for which a round starts without that interval.

@@ -21,35 +21,75 @@ pub(super) const MAX_BATCH: usize = 32;
 /// A message with its client and the local address that the client used.
 pub(super) type Datagram = (Vec<u8>, Origin);
 
-/// Returns a buffer for [`receive`].
-pub(super) fn new_buffer() -> Vec<u8> {
-    vec![0; MAX_BATCH * MAX_REQUEST_BYTES]
+/// Number of datagrams received at once while the socket is quiet. Preparing for a full batch costs more than one query.
+const SMALL_BATCH: usize = 4;
+
+/// Receives the datagrams of one socket.
+pub(super) struct Receiver {
+    buffer: Vec<u8>,
+    /// The size of the next batch.
+    capacity: usize,
+    /// Whether the last batch was full, so that more datagrams may be queued.
+    pub is_busy: bool,
 }
 
-/// Receives the queued datagrams, skipping those that are too large or cannot be answered.
-///
-/// # Errors
-/// Returns `WouldBlock` if none is queued.
-pub(super) fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagram>> {
+impl Receiver {
+    pub fn new() -> Self {
+        Self { buffer: vec![0; MAX_BATCH * MAX_REQUEST_BYTES], capacity: SMALL_BATCH, is_busy: false }
+    }
+
+    /// Waits for the next batch. This method is cancel safe.
+    pub async fn next(&mut self, socket: &UdpSocket) -> io::Result<Vec<Datagram>> {
+        loop {
+            socket.readable().await?;
+            let mut received = None;
+            let result = socket.try_io(Interest::READABLE, || {
+                received = Some(self.try_next(socket)?);
+                // A batch that is not full has emptied the queue. Reporting that saves a system call to find out.
+                if self.is_busy { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+            });
+            match (received, result) {
+                (Some(received), _) => return Ok(received),
+                (None, Err(error)) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
+                (None, _) => {}
+            }
+        }
+    }
+
+    /// Receives a batch, or fails with `WouldBlock` if nothing is queued.
+    pub fn try_next(&mut self, socket: &UdpSocket) -> io::Result<Vec<Datagram>> {
+        let (datagrams, count) = receive(socket, &mut self.buffer[..self.capacity * MAX_REQUEST_BYTES])?;
+        self.is_busy = count.is_none_or(|count| count == self.capacity);
+        self.capacity = if count.is_some_and(|count| count < SMALL_BATCH) { SMALL_BATCH } else { MAX_BATCH };
+        Ok(datagrams)
+    }
+}
+
+/// Receives as many datagrams as fit in `buffer`. Returns those that can be answered, and how many were received, which
+/// is `None` after a transient error.
+fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(Vec<Datagram>, Option<usize>)> {
+    let capacity = buffer.len() / MAX_REQUEST_BYTES;
     // Large enough for the packet info of either address family.
-    let mut headers =
-        MultiHeaders::<SockaddrStorage>::preallocate(MAX_BATCH, Some(nix::cmsg_space!(libc::in6_pktinfo)));
+    let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(capacity, Some(nix::cmsg_space!(libc::in6_pktinfo)));
     let mut slices: Vec<_> = buffer.chunks_mut(MAX_REQUEST_BYTES).map(|chunk| [IoSliceMut::new(chunk)]).collect();
     let messages = match recvmmsg(socket.as_raw_fd(), &mut headers, &mut slices, MsgFlags::MSG_DONTWAIT, None) {
         Ok(messages) => messages,
         // Errors caused by earlier replies are also delivered here.
-        Err(Errno::ECONNREFUSED | Errno::EHOSTUNREACH | Errno::ENETUNREACH) => return Ok(Vec::new()),
-        Err(Errno::EINTR | Errno::ENOBUFS | Errno::ENOMEM) => return Ok(Vec::new()),
+        Err(Errno::ECONNREFUSED | Errno::EHOSTUNREACH | Errno::ENETUNREACH) => return Ok((Vec::new(), None)),
+        Err(Errno::EINTR | Errno::ENOBUFS | Errno::ENOMEM) => return Ok((Vec::new(), None)),
         Err(error) => return Err(error.into()),
     };
+    let mut count = 0;
     let datagrams = messages.filter_map(|message| {
+        count += 1;
         // A reply cannot be sent to port 0.
         let client = message.address.as_ref().and_then(socket_address).filter(|client| client.port() != 0)?;
         let server = message.cmsgs().ok().and_then(|mut messages| messages.find_map(|cmsg| local_address(&cmsg)));
         let bytes = message.iovs().next().filter(|_| !message.flags.contains(MsgFlags::MSG_TRUNC))?;
         Some((bytes.to_vec(), Origin { client, protocol: Protocol::Udp, server }))
     });
-    Ok(datagrams.collect())
+    let datagrams = datagrams.collect();
+    Ok((datagrams, Some(count)))
 }
 
 /// Sends replies. One that cannot be sent is dropped, which UDP permits.

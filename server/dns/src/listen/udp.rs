@@ -14,7 +14,6 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -27,30 +26,29 @@ pub(super) async fn serve(socket: UdpSocket, responder: Arc<Responder>, cancel: 
     let mut outcomes = responder.barrier.subscribe();
     let mut queue =
         Queue { responder, batches: VecDeque::new(), waiting: 0, steps: Vec::new(), forwarding: JoinSet::new() };
-    let (mut buffer, mut replies, mut is_draining) = (datagrams::new_buffer(), Vec::new(), false);
+    let (mut receiver, mut replies, mut is_draining) = (datagrams::Receiver::new(), Vec::new(), false);
     let mut cancelled = std::pin::pin!(cancel.cancelled());
     while !is_draining || !queue.batches.is_empty() || !queue.forwarding.is_empty() {
-        let mut is_busy = false;
         tokio::select! {
-            received = socket.async_io(Interest::READABLE, || datagrams::receive(&socket, &mut buffer)) => {
-                let received = received?;
-                is_busy = received.len() == MAX_BATCH;
-                queue.admit(received);
-            }
+            received = receiver.next(&socket) => queue.admit(received?),
             Ok(()) = outcomes.changed(), if !queue.batches.is_empty() => {}
             Some(reply) = queue.forwarding.join_next() => replies.extend(reply),
             () = &mut cancelled, if !is_draining => {
                 is_draining = true;
                 stop_receiving(&socket).await?;
-                let queued = std::iter::from_fn(|| datagrams::receive(&socket, &mut buffer).ok());
+                let queued = std::iter::from_fn(|| receiver.try_next(&socket).ok());
                 queued.take(MAX_WAITING / MAX_BATCH).for_each(|received| queue.admit(received));
             }
         }
         let outcome = *outcomes.borrow_and_update();
+        if queue.is_partly_released(&outcome) {
+            // Let the next round's request leave first, so that it travels while these queries are answered.
+            tokio::task::yield_now().await;
+        }
         queue.advance(&outcome, &mut replies);
         datagrams::send(&socket, &replies).await;
         replies.clear();
-        if is_busy {
+        if std::mem::take(&mut receiver.is_busy) {
             // Under load the socket is always readable, and the barrier's tasks may share this thread.
             tokio::task::yield_now().await;
         }
@@ -94,6 +92,12 @@ impl Queue {
             self.waiting += waiting.len();
             self.batches.push_back((self.responder.barrier.enter(waiting.len()), now, waiting));
         }
+    }
+
+    /// Returns whether `outcome` releases some queries while others wait for the next round.
+    fn is_partly_released(&self, outcome: &Outcome) -> bool {
+        let is_released = |(ticket, ..): &(Ticket, Instant, Waiting)| outcome.freshness(*ticket).is_some();
+        self.batches.front().is_some_and(is_released) && !self.batches.back().is_some_and(is_released)
     }
 
     /// Answers the queries that `outcome` releases, and adds all finished replies to `replies`.
