@@ -135,6 +135,20 @@ fn removal_keeps_address_of_administrator() {
     assert!(on_node(&net, "ip -o address").contains(ADDRESS));
 }
 
+#[test]
+fn install_deletes_flow_that_a_late_reply_opened() {
+    let net = Net::build("do");
+    let address = dns_address(&net, Mode::Nftables);
+    address.install().unwrap();
+    serve(&net, LISTENER, "listener");
+    let (other, socket) = (net.inside("node", || UdpSocket::bind(FRONTEND).unwrap()), client(&net, "pod1"));
+    other.send_to(b"late", socket.local_addr().unwrap()).unwrap();
+    assert_eq!(ask(&socket, RESPONSE_TIMEOUT), "late");
+    assert!(!ask(&socket, DROP_TIMEOUT).starts_with("listener"));
+    address.install().unwrap();
+    assert_eq!(ask(&socket, RESPONSE_TIMEOUT), format!("listener {POD}"));
+}
+
 async fn check_repairs(mode: Mode, damages: &[&str]) {
     let net = Net::build("dr");
     let (address, reporter, cancel) = (dns_address(&net, mode), Reporter::default(), CancellationToken::new());

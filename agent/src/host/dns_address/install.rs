@@ -10,7 +10,9 @@ use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 
 /// Label of the address. An address with another label is the administrator's, and is not removed.
 const LABEL: &str = "lo:fairlead";
-/// Maximum number of iptables transactions for one change.
+/// How long to wait for replies to queries that were not translated.
+const REPLY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
+/// Maximum number of iptables transactions, or of conntrack scans, for one change.
 const MAX_ATTEMPTS: usize = 4;
 const IPTABLES_NFT: &str = "iptables-nft";
 const IPTABLES_LEGACY: &str = "iptables-legacy";
@@ -35,10 +37,20 @@ pub fn add(backend: Backend) -> Result<(), KernelError> {
         Backend::Iptables => sync_chain("iptables", rules::iptables_install)?,
     };
     // A client that keeps its socket, as nginx does, would keep its untranslated conntrack entry too.
-    if has_changed
-        && let Err(error) = ConntrackSocket::open().and_then(|mut socket| socket.delete_bypassing(FRONTEND, LISTENER))
-    {
+    if has_changed && let Err(error) = delete_untranslated_flows() {
         tracing::warn!(%error, "cannot delete stale conntrack entries of the node-local DNS address");
+    }
+    Ok(())
+}
+
+/// Repeats until none is left, because a reply that was in flight creates its flow again.
+fn delete_untranslated_flows() -> std::io::Result<()> {
+    let mut conntrack = ConntrackSocket::open()?;
+    for _ in 0..MAX_ATTEMPTS {
+        if conntrack.delete_bypassing(FRONTEND, LISTENER)? == 0 {
+            break;
+        }
+        std::thread::sleep(REPLY_DELAY);
     }
     Ok(())
 }

@@ -23,6 +23,9 @@ impl ConntrackSocket {
     }
 
     /// Deletes the flows to `destination` that were not translated to `endpoint`, and returns how many there were.
+    ///
+    /// That includes UDP flows that were opened in the opposite direction, by a late reply from `destination`. The
+    /// client's next queries count as replies in such a flow, and are not translated either.
     pub(crate) fn delete_bypassing(&mut self, destination: SocketAddr, endpoint: SocketAddr) -> io::Result<usize> {
         if self.0.count()? == 0 {
             return Ok(0);
@@ -33,9 +36,14 @@ impl ConntrackSocket {
             frontend: Frontend { protocol, address: Some(destination.ip()), port: destination.port() },
             answered: ReplySource::ByOthersThan(BTreeSet::new()),
         });
-        self.0.delete_where(family, Filter::common(selectors.iter()), |mut entries, delete| {
+        let forward = self.0.delete_where(family, Filter::common(selectors.iter()), |mut entries, delete| {
             entries.retain(|entry| entry.flow.destination == destination && entry.flow.answered_from != endpoint);
             delete(&entries)
-        })
+        })?;
+        let opposite = self.0.delete_where(family, Filter::udp_from(destination), |mut entries, delete| {
+            entries.retain(|entry| entry.source == destination);
+            delete(&entries)
+        })?;
+        Ok(forward + opposite)
     }
 }

@@ -77,6 +77,8 @@ pub(super) struct Entry<'a> {
     pub(super) flow: Flow,
     /// Whether this is a TCP connection that both ends have closed.
     closed: bool,
+    /// The original source.
+    pub(super) source: SocketAddr,
     tuple: &'a [u8],
     id: &'a [u8],
 }
@@ -86,6 +88,8 @@ pub(super) struct Entry<'a> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Filter {
     protocol: Option<Protocol>,
+    /// If set, it is compared instead of the destination.
+    source: Option<SocketAddr>,
     destination: (Option<IpAddr>, Option<u16>),
     reply_source: (Option<IpAddr>, Option<u16>),
 }
@@ -97,11 +101,17 @@ impl Filter {
             let port = if let ReplySource::By(endpoint) = flows.answered { Some(endpoint.port()) } else { None };
             Self {
                 protocol: Some(flows.frontend.protocol),
+                source: None,
                 destination: (flows.frontend.address, Some(flows.frontend.port)),
                 reply_source: (flows.reply_address(), port),
             }
         };
         flows.map(filter_for).reduce(Self::common_with).unwrap_or_default()
+    }
+
+    /// Returns the filter for the UDP flows that start at `source`.
+    pub(super) fn udp_from(source: SocketAddr) -> Self {
+        Self { protocol: Some(Protocol::Udp), source: Some(source), ..Self::default() }
     }
 
     /// Keeps only the fields on which both filters agree.
@@ -116,13 +126,15 @@ impl Filter {
         };
         Self {
             protocol,
+            source: same(self.source, other.source),
             destination: common_end(self.destination, other.destination),
             reply_source: common_end(self.reply_source, other.reply_source),
         }
     }
 
     fn write(self, family: Family, out: &mut Vec<u8>) {
-        let original = self.write_tuple(out, TUPLE_ORIGINAL, self.destination, family, false);
+        let end = self.source.map_or(self.destination, |source| (Some(source.ip()), Some(source.port())));
+        let original = self.write_tuple(out, TUPLE_ORIGINAL, end, family, self.source.is_some());
         let reply = self.write_tuple(out, TUPLE_REPLY, self.reply_source, family, true);
         if original == 0 && reply == 0 {
             return;
@@ -341,7 +353,7 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         destination: parse_tuple_end(tuple, family, false)?,
         answered_from: parse_tuple_end(reply?, family, true)?,
     };
-    Some(Entry { flow, closed, tuple, id })
+    Some(Entry { flow, closed, source: parse_tuple_end(tuple, family, true)?, tuple, id })
 }
 
 /// Parses a tuple's source or destination.
@@ -398,13 +410,19 @@ mod tests {
         let vip = Some("10.96.0.10".parse().unwrap());
         let pod = Some("10.244.0.1".parse().unwrap());
         let udp = Some(Protocol::Udp);
-        assert_eq!(exact, Filter { protocol: udp, destination: (vip, Some(53)), reply_source: (pod, Some(53)) });
+        assert_eq!(
+            exact,
+            Filter { protocol: udp, source: None, destination: (vip, Some(53)), reply_source: (pod, Some(53)) }
+        );
         let node_port = flows(None, "10.244.0.1:53", Protocol::Udp);
         let common = Filter::common([&first, &node_port].into_iter());
         assert_eq!(common, Filter { destination: (None, Some(53)), ..exact });
         let tcp = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Tcp);
         let common = Filter::common([&first, &tcp].into_iter());
-        assert_eq!(common, Filter { protocol: None, destination: (vip, None), reply_source: (pod, None) });
+        assert_eq!(
+            common,
+            Filter { protocol: None, source: None, destination: (vip, None), reply_source: (pod, None) }
+        );
         assert_eq!(Filter::common([&first, &node_port, &tcp].into_iter()).reply_source, (pod, None));
         let unrelated = flows(None, "10.244.0.2:53", Protocol::Tcp);
         assert_eq!(Filter::common([&first, &unrelated].into_iter()), Filter::default());
