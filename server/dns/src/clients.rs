@@ -1,5 +1,5 @@
 //! Decides which clients are trusted. Only they may use recursion and receive large UDP replies, because either would
-//! let a stranger use the server against others.
+//! let any host use the server for amplification attacks.
 
 use crate::config::{LocalNetworksFn, NODE_LOCAL_ADDRESS};
 use crate::data::ZoneData;

@@ -1,6 +1,6 @@
 //! Finds the name servers that the host used before `fairlead dns install`. They are the default upstreams.
 //!
-//! The host's configuration is read anew on every call, so DHCP and manual changes take effect wherever the files still
+//! The host's configuration is read on every call, so DHCP and manual changes take effect wherever the files still
 //! record them. Everything here is readable without privileges.
 
 mod files;

@@ -7,7 +7,7 @@
 //! - [`forward`] resolves other names, by default through the [`host_resolvers`].
 //! - `responder` chooses among these for each query, and `listen` owns the sockets.
 //!
-//! The modules of the first three lines are pure.
+//! The modules of the first three lines do no IO.
 //!
 //! By default, an answer reflects every write acknowledged before the query arrived. Without a quorum, [`StalePolicy`]
 //! decides whether the query fails or is answered from the last known zone and marked stale.

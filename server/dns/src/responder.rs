@@ -1,7 +1,7 @@
 //! Decides how each query is answered, independently of the transport: from the zone, by an upstream, or with an error.
 //!
 //! Invariants:
-//! - A name in the cluster zone is never forwarded, and an upstream's records for it are never passed on.
+//! - A query for the cluster zone is never forwarded, and an upstream's records for that zone are never passed on.
 //! - Nothing is forwarded for a client that is not trusted.
 //! - A zone that has not arrived is never treated as an empty one.
 
