@@ -4,12 +4,18 @@
 //!
 //! Invariant: the round that serves a reader started after the reader arrived, and a quorum confirmed its index during
 //! the round. The returned state is at least as new as that index.
+//!
+//! A follower's request carries its vote, which confirms the leader just as the response to a heartbeat would. Where the
+//! two are a quorum, the leader responds without contacting anyone.
 
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
+use crate::storage::codec;
+use crate::storage::raft_types::{LogId, Vote};
 use fairlead_proto::internal::v1::ReadIndexRequest;
 use fairlead_proto::mutant::{self, Mutant};
-use openraft::ReadPolicy;
+use openraft::{ReadPolicy, ServerState};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
@@ -107,8 +113,23 @@ impl Consensus {
         }
     }
 
-    /// Returns a read index that a quorum confirmed after this call. The leader uses it to serve followers' reads.
-    pub(crate) async fn confirmed_index(&self) -> Result<u64, ReadError> {
+    /// Returns a read index for the member `follower`, which had `follower_vote` after its readers arrived.
+    pub(crate) async fn confirmed_index(&self, follower: u64, follower_vote: Option<Vote>) -> Result<u64, ReadError> {
+        if let Some(follower_vote) = follower_vote {
+            let id = self.inner.id;
+            let index = self.inner.raft.with_raft_state(move |state| {
+                let leader = LeaderState {
+                    id,
+                    vote: *state.vote_ref(),
+                    committed: state.local_committed().copied(),
+                    voter_sets: state.membership_state.effective().membership().get_joint_config(),
+                };
+                leader.index_confirmed_by(follower, follower_vote).filter(|_| state.server_state == ServerState::Leader)
+            });
+            if let Ok(Some(index)) = index.await {
+                return Ok(index);
+            }
+        }
         self.read_index(Instant::now() + READ_TIMEOUT).await
     }
 
@@ -166,10 +187,40 @@ impl Consensus {
     async fn remote_read_index(&self, leader: u64) -> Result<u64, String> {
         let peer = self.inner.peers.client(leader);
         let mut peer = peer.ok_or("the leader's address is not known to this member")?;
-        let request = ReadIndexRequest { header: Some(self.peer_header(leader)) };
+        // A rejoining member may have forgotten a later vote. The metrics would not do: they trail the votes granted.
+        let vote = match self.is_rejoining() {
+            true => None,
+            false => self.inner.raft.with_raft_state(|state| codec::encode_vote(state.vote_ref())).await.ok(),
+        };
+        let request = ReadIndexRequest { header: Some(self.peer_header(leader)), vote };
         let response = peer.read_index(request).await;
         let response = response.map_err(|status| status.message().to_owned())?;
         Ok(response.into_inner().index)
+    }
+}
+
+/// What the leader knows at one instant after a follower's request has arrived.
+struct LeaderState<'a> {
+    id: u64,
+    vote: Vote,
+    committed: Option<LogId>,
+    /// The voters: two sets during a membership change, and otherwise one.
+    voter_sets: &'a [BTreeSet<u64>],
+}
+
+impl LeaderState<'_> {
+    /// Returns the read index if the leader and `follower` alone confirm it.
+    ///
+    /// A later leader needs the vote of one of them, so none had been elected when the follower's readers arrived.
+    fn index_confirmed_by(&self, follower: u64, follower_vote: Vote) -> Option<u64> {
+        let is_majority = |voters: &BTreeSet<u64>| {
+            voters.iter().filter(|voter| [self.id, follower].contains(voter)).count() > voters.len() / 2
+        };
+        let is_quorum = !self.voter_sets.is_empty() && self.voter_sets.iter().all(is_majority);
+        let is_confirmed = is_quorum && follower_vote == self.vote && self.vote.leader_id.node_id == self.id;
+        // Until it has committed an entry of its own, a leader does not know what its predecessors committed.
+        let committed = self.committed.filter(|committed| committed.leader_id == self.vote.leader_id)?;
+        is_confirmed.then_some(committed.index)
     }
 }
 
@@ -195,7 +246,41 @@ async fn batch_reads<F: Future<Output = Result<u64, ReadError>>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fairlead_proto::internal::v1 as wire;
     use std::sync::atomic::{AtomicU64, Ordering};
+
+    fn vote(term: u64, node_id: u64) -> Vote {
+        codec::decode_vote(&wire::Vote { term, node_id, committed: true })
+    }
+
+    /// Returns the index that member 1, the leader of term 5, gives to member 2 without a heartbeat.
+    fn index_for(voter_sets: &[&[u64]], committed_term: u64, follower_vote: Vote) -> Option<u64> {
+        let voter_sets: Vec<BTreeSet<u64>> = voter_sets.iter().map(|voters| voters.iter().copied().collect()).collect();
+        let committed = Some(codec::decode_log_id(&wire::LogId { term: committed_term, node_id: 1, index: 70 }));
+        LeaderState { id: 1, vote: vote(5, 1), committed, voter_sets: &voter_sets }.index_confirmed_by(2, follower_vote)
+    }
+
+    #[test]
+    fn follower_confirms_the_leader_only_if_the_two_are_a_quorum() {
+        for voter_sets in [&[&[1, 2, 3][..]][..], &[&[1, 2]], &[&[1]], &[&[1, 2, 3], &[1, 2, 4]]] {
+            assert_eq!(index_for(voter_sets, 5, vote(5, 1)), Some(70), "{voter_sets:?}");
+        }
+        for voter_sets in [&[&[1, 2, 3, 4][..]][..], &[&[1, 3, 4]], &[&[2, 3, 4]], &[&[1, 2, 3], &[1, 3, 4]], &[]] {
+            assert_eq!(index_for(voter_sets, 5, vote(5, 1)), None, "{voter_sets:?}");
+        }
+    }
+
+    #[test]
+    fn follower_with_another_vote_does_not_confirm_the_leader() {
+        for other in [vote(4, 1), vote(6, 1), vote(5, 3), vote(6, 2)] {
+            assert_eq!(index_for(&[&[1, 2, 3]], 5, other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn new_leader_gives_no_index_before_its_first_commit() {
+        assert_eq!(index_for(&[&[1, 2, 3]], 4, vote(5, 1)), None);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn reader_never_joins_round_in_progress() {

@@ -302,7 +302,8 @@ impl peer_server::Peer for PeerService {
         if !consensus.is_leader() {
             return Err(Status::failed_precondition("this member is not the leader"));
         }
-        let index = consensus.confirmed_index().await.map_err(unavailable)?;
+        let (from, vote) = (request.header.map_or(0, |header| header.from), request.vote.as_ref());
+        let index = consensus.confirmed_index(from, vote.map(codec::decode_vote)).await.map_err(unavailable)?;
         Ok(Response::new(wire::ReadIndexResponse { index }))
     }
 

@@ -211,7 +211,7 @@ async fn rejects_invalid_peer_requests_as_not_proposed() {
         assert!(client.vote(vote.clone()).await.is_err());
         assert!(client.pre_vote(vote).await.is_err());
         let read_header = header.clone();
-        assert!(client.read_index(wire::ReadIndexRequest { header: read_header }).await.is_err());
+        assert!(client.read_index(wire::ReadIndexRequest { header: read_header, vote: None }).await.is_err());
         let append = wire::AppendRequest { header: header.clone(), ..wire::AppendRequest::default() };
         let responses = client.append(futures::stream::iter([append])).await.unwrap();
         assert_eq!(responses.into_inner().message().await.unwrap(), None, "the stream should end");
