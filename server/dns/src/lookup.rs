@@ -244,7 +244,9 @@ fn endpoint_srv<'a>(
     endpoints: impl IntoIterator<Item = &'a Endpoint>,
     matches: impl Fn(&Port) -> bool,
 ) -> SrvSet<'a> {
-    let mut records = SrvSet::default();
+    let endpoints = endpoints.into_iter();
+    let count = endpoints.size_hint().0;
+    let mut records = SrvSet { targets: Vec::with_capacity(count), glue: Vec::with_capacity(count) };
     // Endpoints with the same hostname, such as the two of a dual-stack pod, share their records.
     let mut by_hostname: BTreeMap<(&str, u16), usize> = BTreeMap::new();
     // Endpoints with the same address and hostname are adjacent. These are the ports seen for the current ones.

@@ -46,16 +46,16 @@ pub(crate) fn relative_name(apex: &Name, name: &Name) -> Option<String> {
     if !is_in_zone(apex, name) {
         return None;
     }
-    let mut text = String::with_capacity(name.len());
+    let mut text = Vec::with_capacity(name.len());
     for label in name.iter().take(name.iter().len() - apex.iter().len()) {
         if !text.is_empty() {
-            text.push('.');
+            text.push(b'.');
         }
         // No object's name has a `?`, so a label with other bytes, including a dot, matches nothing.
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-        text.extend(label.iter().map(|byte| if is_plain(*byte) { char::from(byte.to_ascii_lowercase()) } else { '?' }));
+        text.extend(label.iter().map(|byte| if is_plain(*byte) { byte.to_ascii_lowercase() } else { b'?' }));
     }
-    Some(text)
+    String::from_utf8(text).ok()
 }
 
 /// Returns whether `name` is `apex` or below it. Unlike [`Name::zone_of`], this copies neither name.

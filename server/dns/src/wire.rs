@@ -21,6 +21,7 @@ const HEADER_BYTES: usize = 12;
 /// The size of a record without its data, if its owner is a compression pointer.
 const RECORD_BYTES: usize = 12;
 const MAX_NAME_BYTES: usize = 255;
+const TYPICAL_NAME_BYTES: usize = 64;
 const MAX_LABEL_BYTES: usize = 63;
 /// The largest offset that a compression pointer can hold.
 const MAX_POINTER: usize = 0x3fff;
@@ -58,7 +59,7 @@ impl Resolution<'_> {
 
 /// Encodes the response to `query`.
 pub(crate) fn encode(data: &ZoneData, query: &Query, resolution: &Resolution<'_>, envelope: Envelope<'_>) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(256);
+    let mut bytes = Vec::with_capacity(expected_size(&resolution.found).min(envelope.limit));
     bytes.resize(HEADER_BYTES, 0);
     push_name(&mut bytes, &query.name);
     bytes.extend([u16::from(query.kind), CLASS_IN].map(u16::to_be_bytes).as_flattened());
@@ -89,6 +90,15 @@ pub(crate) fn encode(data: &ZoneData, query: &Query, resolution: &Resolution<'_>
     let header = [envelope.id, flags, 1, answers, authority, additionals + u16::from(!envelope.opt.is_empty())];
     bytes[..HEADER_BYTES].copy_from_slice(header.map(u16::to_be_bytes).as_flattened());
     bytes
+}
+
+/// Returns a typical size of the message, so that a large one is not copied as it grows.
+fn expected_size(found: &Found<'_>) -> usize {
+    256 + match found {
+        Found::Addresses(addresses) => addresses.len() * (RECORD_BYTES + 4),
+        Found::Srv(records) => records.targets.len() * (3 * RECORD_BYTES + TYPICAL_NAME_BYTES),
+        _ => 0,
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -144,7 +154,7 @@ impl Writer<'_> {
 
     /// Returns the indexes of the first records that fit, rotated. `data_bytes` is the size of a record's data.
     fn select(&mut self, indexes: impl Iterator<Item = usize>, data_bytes: impl Fn(usize) -> usize) -> Vec<usize> {
-        let (mut selected, mut size) = (Vec::new(), self.bytes.len());
+        let (mut selected, mut size) = (Vec::with_capacity(indexes.size_hint().1.unwrap_or(0)), self.bytes.len());
         for index in indexes {
             size += RECORD_BYTES + data_bytes(index);
             if size > self.limit || selected.len() == MAX_RECORDS {
@@ -277,7 +287,9 @@ struct EncodedNames {
 
 impl EncodedNames {
     fn new<'a>(data: &ZoneData, hosts: impl Iterator<Item = Host<'a>>) -> Self {
-        let (mut bytes, mut offsets) = (Vec::new(), vec![0]);
+        let count = hosts.size_hint().0;
+        let (mut bytes, mut offsets) = (Vec::with_capacity(count * TYPICAL_NAME_BYTES), Vec::with_capacity(count + 1));
+        offsets.push(0);
         let (mut service, mut service_name) = ("", Vec::new());
         for host in hosts {
             if service != host.service {

@@ -16,7 +16,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 /// Maximum number of datagrams received at once.
-pub(super) const MAX_BATCH: usize = 32;
+pub(super) const MAX_BATCH: usize = 64;
 
 /// A message with its client and the local address that the client used.
 pub(super) type Datagram = (Vec<u8>, Origin);

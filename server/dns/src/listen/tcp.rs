@@ -157,7 +157,17 @@ impl Connection {
 
     async fn write(&mut self, reply: &[u8]) -> io::Result<()> {
         let length = u16::try_from(reply.len()).map_err(io::Error::other)?;
-        timeout(IDLE_TIMEOUT, self.stream.write_all(&[&length.to_be_bytes()[..], reply].concat())).await?
+        let length = length.to_be_bytes();
+        let (mut message, stream) = ([io::IoSlice::new(&length), io::IoSlice::new(reply)], &mut self.stream);
+        let write = async {
+            let mut rest = &mut message[..];
+            while !rest.is_empty() {
+                let written = stream.write_vectored(rest).await?;
+                io::IoSlice::advance_slices(&mut rest, written);
+            }
+            Ok(())
+        };
+        timeout(IDLE_TIMEOUT, write).await?
     }
 }
 
