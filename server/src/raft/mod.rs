@@ -16,6 +16,7 @@ pub(crate) mod peers;
 mod propose;
 pub mod proposer;
 mod read;
+mod read_stream;
 mod rejoin;
 mod service;
 mod start;

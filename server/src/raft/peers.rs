@@ -140,10 +140,12 @@ impl Peers {
         self.removed.subscribe()
     }
 
+    pub(crate) fn channel(&self, id: u64) -> Option<Channel> {
+        Some(self.get(id)?.channel.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
     pub(crate) fn client(&self, id: u64) -> Option<PeerClient<Channel>> {
-        let peer = self.get(id)?;
-        let channel = peer.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        let client = PeerClient::new(channel.clone());
+        let client = PeerClient::new(self.channel(id)?);
         Some(client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 

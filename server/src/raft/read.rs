@@ -10,6 +10,7 @@
 
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
+use crate::raft::read_stream::ReadIndexClient;
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, Vote};
 use fairlead_proto::internal::v1::ReadIndexRequest;
@@ -146,13 +147,14 @@ impl Consensus {
 
     /// Serves queued readers until this member shuts down.
     pub(crate) async fn serve_reads(self, queue: mpsc::Receiver<Waiter>) {
+        let client = ReadIndexClient::default();
         tokio::select! {
             () = self.inner.cancel.cancelled() => {}
-            () = batch_reads(queue, || self.run_round()) => {}
+            () = batch_reads(queue, || self.run_round(&client)) => {}
         }
     }
 
-    async fn run_round(&self) -> Result<u64, ReadError> {
+    async fn run_round(&self, client: &ReadIndexClient) -> Result<u64, ReadError> {
         let deadline = Instant::now() + READ_TIMEOUT;
         let mut last_error = String::from("no leader is elected");
         while Instant::now() < deadline {
@@ -165,7 +167,7 @@ impl Consensus {
                 if leader == self.inner.id {
                     self.local_read_index().await
                 } else {
-                    self.remote_read_index(leader).await
+                    self.remote_read_index(client, leader).await
                 }
             };
             match timeout(ATTEMPT_TIMEOUT, attempt).await {
@@ -184,18 +186,14 @@ impl Consensus {
         Ok(linearizer.read_log_id().index())
     }
 
-    async fn remote_read_index(&self, leader: u64) -> Result<u64, String> {
-        let peer = self.inner.peers.client(leader);
-        let mut peer = peer.ok_or("the leader's address is not known to this member")?;
+    async fn remote_read_index(&self, client: &ReadIndexClient, leader: u64) -> Result<u64, String> {
         // A rejoining member may have forgotten a later vote. The metrics would not do: they trail the votes granted.
         let vote = match self.is_rejoining() {
             true => None,
             false => self.inner.raft.with_raft_state(|state| codec::encode_vote(state.vote_ref())).await.ok(),
         };
         let request = ReadIndexRequest { header: Some(self.peer_header(leader)), vote };
-        let response = peer.read_index(request).await;
-        let response = response.map_err(|status| status.message().to_owned())?;
-        Ok(response.into_inner().index)
+        client.request(&self.inner.peers, leader, request).await.map_err(|status| status.message().to_owned())
     }
 }
 

@@ -93,6 +93,21 @@ impl PeerService {
         }
     }
 
+    pub(super) async fn serve_read_index(
+        &self,
+        caller: &Identity,
+        request: wire::ReadIndexRequest,
+    ) -> Result<wire::ReadIndexResponse, Status> {
+        self.check_sender(caller, request.header.as_ref())?;
+        let consensus = self.consensus()?;
+        if !consensus.is_leader() {
+            return Err(Status::failed_precondition("this member is not the leader"));
+        }
+        let (from, vote) = (request.header.map_or(0, |header| header.from), request.vote.as_ref());
+        let index = consensus.confirmed_index(from, vote.map(codec::decode_vote)).await.map_err(unavailable)?;
+        Ok(wire::ReadIndexResponse { index })
+    }
+
     fn check_can_vote(&self) -> Result<(), Status> {
         if self.rejoining.load(Ordering::Acquire) {
             return Err(Status::unavailable("this member lost its data and has not caught up yet"));
@@ -161,7 +176,7 @@ fn encode_append_response(result: openraft::raft::StreamAppendResult<TypeConfig>
 }
 
 /// Splits a request into the caller's identity and the message.
-fn split_request<T>(request: Request<T>) -> (Identity, T) {
+pub(super) fn split_request<T>(request: Request<T>) -> (Identity, T) {
     let caller = request.extensions().get::<Caller>();
     (caller.map_or(Identity::Anonymous, |caller| caller.identity.clone()), request.into_inner())
 }
@@ -297,14 +312,7 @@ impl peer_server::Peer for PeerService {
         request: Request<wire::ReadIndexRequest>,
     ) -> Result<Response<wire::ReadIndexResponse>, Status> {
         let (caller, request) = split_request(request);
-        self.check_sender(&caller, request.header.as_ref())?;
-        let consensus = self.consensus()?;
-        if !consensus.is_leader() {
-            return Err(Status::failed_precondition("this member is not the leader"));
-        }
-        let (from, vote) = (request.header.map_or(0, |header| header.from), request.vote.as_ref());
-        let index = consensus.confirmed_index(from, vote.map(codec::decode_vote)).await.map_err(unavailable)?;
-        Ok(Response::new(wire::ReadIndexResponse { index }))
+        self.serve_read_index(&caller, request).await.map(Response::new)
     }
 
     async fn report_nodes(

@@ -25,6 +25,7 @@ use crate::transport::grpc;
 use crate::transport::listener::{Connection, ListenSocket, Security, connections};
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
+use fairlead_proto::internal::v1::peer_reads_server::PeerReadsServer;
 use fairlead_proto::internal::v1::{InitCluster, Member, SetMember, command, peer_server::PeerServer};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::Transport;
@@ -411,10 +412,11 @@ fn validate_initial_cluster(config: &ConsensusConfig) -> Result<(), StartError> 
 }
 
 async fn serve(connections: ReceiverStream<Connection>, service: PeerService, cancel: CancellationToken) {
+    let reads = PeerReadsServer::new(service.clone());
     let service = PeerServer::new(service)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let service = TraceLayer { begins: false }.layer(service);
+    let service = TraceLayer { begins: false }.layer(tonic::service::Routes::new(service).add_service(reads).prepare());
     let serving = grpc::run_server(connections, service, grpc::Limits::MEMBERS, cancel.clone());
     // Peer streams never end on their own, so cut them off after a grace period.
     let grace_period = async {
