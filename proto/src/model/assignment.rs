@@ -1,0 +1,72 @@
+//! The form in which a Service's address assignments reach agents: one entry of `ServiceItem.annotations`.
+//!
+//! An agent that does not know the entry keeps it like any other annotation, and so computes the same view digest as
+//! the server. The value is a JSON list, in which readers ignore unknown fields.
+
+use crate::v1::{AddressAssignment, ServiceItem};
+use serde::{Deserialize, Serialize};
+
+/// The key of the entry. It is not a valid annotation name, so no user's annotation can have it.
+pub const ITEM_KEY: &str = "fairlead.io/internal/assignments";
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Entry {
+    ip: String,
+    pool: String,
+    nodes: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    interfaces: Vec<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    routed: bool,
+}
+
+/// Returns the value for [`ITEM_KEY`]. Equal assignments give equal values.
+#[must_use]
+pub fn encode(assignments: &[AddressAssignment]) -> String {
+    let entry =
+        |AddressAssignment { ip, pool, nodes, interfaces, routed }| Entry { ip, pool, nodes, interfaces, routed };
+    // Serializing strings and booleans cannot fail.
+    serde_json::to_string(&assignments.iter().cloned().map(entry).collect::<Vec<_>>()).unwrap_or_default()
+}
+
+/// Returns the assignments of a Service. Empty if it has none, or if the value is malformed.
+#[must_use]
+pub fn from_item(item: &ServiceItem) -> Vec<AddressAssignment> {
+    let entries = item.annotations.get(ITEM_KEY).and_then(|value| serde_json::from_str::<Vec<Entry>>(value).ok());
+    let assignment =
+        |Entry { ip, pool, nodes, interfaces, routed }| AddressAssignment { ip, pool, nodes, interfaces, routed };
+    entries.into_iter().flatten().map(assignment).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn item(value: &str) -> ServiceItem {
+        ServiceItem { annotations: [(ITEM_KEY.to_owned(), value.to_owned())].into(), ..ServiceItem::default() }
+    }
+
+    #[test]
+    fn assignments_round_trip() {
+        let layer2 = AddressAssignment {
+            ip: "192.0.2.200".into(),
+            pool: "lan".into(),
+            nodes: vec!["n1".into()],
+            ..AddressAssignment::default()
+        };
+        assert_eq!(encode(std::slice::from_ref(&layer2)), r#"[{"ip":"192.0.2.200","pool":"lan","nodes":["n1"]}]"#);
+        let routed = AddressAssignment { interfaces: vec!["a\",b".into()], routed: true, ..layer2.clone() };
+        let both = [layer2, routed];
+        assert_eq!(from_item(&item(&encode(&both))), both);
+    }
+
+    #[test]
+    fn ignores_unknown_fields_and_malformed_values() {
+        assert_eq!(from_item(&item(r#"[{"ip":"192.0.2.200","later":1}]"#))[0].ip, "192.0.2.200");
+        for value in ["", "[", "{}", "[1]"] {
+            assert_eq!(from_item(&item(value)), [], "{value}");
+        }
+        assert_eq!(from_item(&ServiceItem::default()), []);
+    }
+}
