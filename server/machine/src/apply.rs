@@ -5,7 +5,7 @@ use crate::delete::BUILTIN_NAMESPACES;
 use crate::outcome::CommandResult;
 use crate::state::State;
 use crate::transaction::Transaction;
-use crate::{access_commands, dedupe, delete, hosts, members, nodes, outcome, put, version};
+use crate::{access_commands, dedupe, delete, hosts, members, nodes, outages, outcome, put, version};
 use fairlead_proto::internal::v1::{Entry, InitCluster, Rejection, command};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Namespace, NamespaceStatus, ObjectMeta, WriteEffect};
@@ -24,16 +24,20 @@ pub fn apply(state: &mut State, entry: Entry) -> Applied {
     // Keep a copy for rollback. Cloning is cheap, but makes later writes copy the tree nodes that they change. A Put
     // needs no copy because it is rejected before it writes anything.
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
-    let used_host_ips = state.rules().host_ips;
+    let old_rules = state.rules();
     let mut txn = Transaction::new(state);
     let mut applied = match execute(&mut txn, command) {
         Ok(result) => {
-            if txn.state.rules().host_ips != used_host_ips {
+            if txn.state.rules().host_ips != old_rules.host_ips {
                 txn.mark_pods_at_host_ips();
             }
+            if txn.state.rules().outages != old_rules.outages {
+                txn.mark_nodes_no_longer_lost(old_rules);
+            }
             txn.reconcile();
+            let object = result.object.clone().map(|object| txn.with_addresses(object));
             let applied = txn.finish(&by.into());
-            Applied { outcome: result.to_outcome(state.revision()), object: result.object, ..applied }
+            Applied { outcome: result.to_outcome(state.revision()), object, ..applied }
         }
         Err(rejection) => {
             debug_assert!(before.is_some() || txn.is_empty(), "a put wrote before it was rejected");
@@ -66,7 +70,7 @@ fn execute(txn: &mut Transaction<'_>, command: Option<command::Kind>) -> Result<
         command::Kind::ReportPods(report) => nodes::report_pods(txn, &report),
         command::Kind::ReportHost(report) => hosts::report_host(txn, &report),
         command::Kind::NodeUp(node_up) => nodes::node_up(txn, &node_up),
-        command::Kind::ExpireNode(expire) => Ok(nodes::expire_node(txn, &expire)),
+        command::Kind::ExpireNode(expire) => Ok(outages::expire_node(txn, &expire)),
         command::Kind::SetMember(set) => members::set(txn, &set),
         command::Kind::RemoveMember(remove) => members::remove(txn, &remove),
         command::Kind::SetDrained(set) => members::set_drained(txn, &set),

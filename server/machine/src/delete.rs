@@ -3,6 +3,7 @@
 //! An object is either removed immediately or marked as terminating. It stays marked while it has finalizers or, for a
 //! pod, while its node's agent still has to stop it. Deleting a namespace deletes its contents in the same entry.
 
+use crate::balancer::pools;
 use crate::derive;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
@@ -49,6 +50,10 @@ pub(super) fn delete(txn: &mut Transaction<'_>, delete: &Delete) -> Result<Comma
         Kind::Endpoints => {
             check_endpoints_writable(txn, &key)?;
             check_not_from_slices(txn, &current)?;
+            Ok(remove_or_mark(txn, &current, delete.grace_period_seconds))
+        }
+        Kind::AddressPool => {
+            pools::check_unused(txn.state, &key)?;
             Ok(remove_or_mark(txn, &current, delete.grace_period_seconds))
         }
         _ => Ok(remove_or_mark(txn, &current, delete.grace_period_seconds)),

@@ -29,12 +29,14 @@ pub struct Rules {
     pub stack: Stack,
     /// Whether a container port's `hostIP` is taken into account. True from machine version 9 on.
     pub host_ips: bool,
+    /// Whether the reason of a node's Ready condition decides if it is lost. True from machine version 10 on.
+    pub outages: bool,
 }
 
 impl From<Stack> for Rules {
     /// The rules before machine version 9.
     fn from(stack: Stack) -> Self {
-        Self { stack, host_ips: false }
+        Self { stack, host_ips: false, outages: false }
     }
 }
 
@@ -99,7 +101,8 @@ pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl 
             && !has_condition(pod_conditions(pod), address_conflict_type(*address, stack))
     };
     let addresses = pod_addresses(pod, stack).into_iter().filter(is_served);
-    addresses.filter_map(|address| endpoint(service, pod, node, Location::new(pod, node, address, rules))).collect()
+    let lost = node.is_some_and(|node| is_lost(node, rules));
+    addresses.filter_map(|ip| endpoint(service, pod, node, Location::new(pod, node, ip, rules), lost)).collect()
 }
 
 /// One of a pod's addresses, and how its ports are reached there.
@@ -131,7 +134,7 @@ impl Location {
 }
 
 /// Returns the pod's endpoint at one of its addresses, or `None` if a pod CIDR conflict excludes it.
-fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location) -> Option<Endpoint> {
+fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location, lost: bool) -> Option<Endpoint> {
     let publish_not_ready = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
     if !location.at_node && node.is_some_and(is_conflicted) {
         return None;
@@ -159,7 +162,7 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
         terminating,
         ports,
         weight: weight(metadata),
-        lost: node.is_some_and(is_lost),
+        lost,
         slice: String::new(),
     })
 }
@@ -238,14 +241,17 @@ pub(super) fn is_conflicted(node: &Node) -> bool {
     node.status.as_ref().is_some_and(|status| has_condition(&status.conditions, CIDR_CONFLICT))
 }
 
-/// Returns true if the node's Ready condition is Unknown, which means that its lease expired.
-fn is_lost(node: &Node) -> bool {
+/// Returns true if the node's Ready condition is Unknown, which means that its lease expired, and its reason is not
+/// that of an outage in which connections are kept.
+pub(super) fn is_lost(node: &Node, rules: Rules) -> bool {
+    let keeps_connections = |reason: &str| matches!(reason, AGENT_NOT_RESPONDING | HOST_UNREACHABLE | NODE_SHUTDOWN);
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
-    conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "Unknown")
+    let mut unknown = conditions.filter(|condition| condition.r#type == "Ready" && condition.status == "Unknown");
+    unknown.any(|condition| !(rules.outages && keeps_connections(&condition.reason)))
 }
 
 /// Returns true if the node is being drained, so that its pods get no new connections.
-fn is_draining(node: &Node) -> bool {
+pub(super) fn is_draining(node: &Node) -> bool {
     node.metadata.as_ref().is_some_and(|metadata| metadata.annotations.contains_key(annotations::DRAIN))
 }
 
@@ -304,15 +310,24 @@ fn protocol(declared: &str) -> &str {
 }
 
 /// Returns true if two versions of a node produce the same endpoints.
-pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>) -> bool {
+pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>, rules: Rules) -> bool {
     let relevant_fields = |node: &Node| {
         let zone = node.metadata.as_ref().and_then(|metadata| metadata.labels.get(ZONE_LABEL).cloned());
         let addresses: Vec<String> =
             node.status.iter().flat_map(|status| &status.addresses).map(|entry| entry.address.clone()).collect();
-        (zone, addresses, is_conflicted(node), is_lost(node), is_draining(node))
+        (zone, addresses, is_conflicted(node), is_lost(node, rules), is_draining(node))
     };
     old.map(relevant_fields) == new.map(relevant_fields)
 }
+
+/// Reason of a node's Ready condition while its agent is silent and its endpoints stay in service.
+pub const AGENT_NOT_RESPONDING: &str = "AgentNotResponding";
+
+/// Reason of the Ready condition of a node, and of its pods, while its host does not respond.
+pub const HOST_UNREACHABLE: &str = "HostUnreachable";
+
+/// Reason of the Ready condition of a node, and of its pods, after its host has announced a shutdown.
+pub const NODE_SHUTDOWN: &str = "NodeShutdown";
 
 /// Node condition that is True if the node's pod CIDR overlaps another node's. Its pods are then not endpoints, except
 /// at the node's own addresses.

@@ -9,6 +9,7 @@
 //!   allocated.
 //! - The Endpoints of a Service with a selector equal [`derive::derive`] of its pods and nodes. The Endpoints of every
 //!   Service end with the endpoints from its EndpointSlices (see [`slices`]).
+//! - A LoadBalancer address belongs to one Service, or to Services that may share it, and has at most one owner.
 //! - `from_records(records(s)) == s`, with the same digest.
 
 pub mod access;
@@ -16,6 +17,8 @@ mod access_commands;
 pub mod allocate;
 mod applied;
 mod apply;
+mod balancer;
+mod balancer_index;
 mod change;
 mod chunked_queue;
 mod conflicts;
@@ -27,6 +30,7 @@ pub mod history;
 pub mod hosts;
 pub mod members;
 mod nodes;
+mod outages;
 mod outcome;
 mod packed;
 mod put;

@@ -39,7 +39,10 @@ pub(super) fn set(txn: &mut Transaction<'_>, set: &SetMember) -> Result<CommandR
     // Preserve the fields that other commands set. In particular, a member cannot undrain itself.
     let drained = txn.state.members().any(|existing| existing.id == member.id && existing.drained);
     let overlaps = txn.state.member(member.id).map(|existing| existing.overlaps.clone()).unwrap_or_default();
-    Ok(CommandResult::configured(txn.state.set_member(Member { drained, overlaps, ..member.clone() })))
+    let old = txn.state.member(member.id).cloned();
+    let changed = txn.state.set_member(Member { drained, overlaps, ..member.clone() });
+    txn.mark_member(member.id, old.as_ref());
+    Ok(CommandResult::configured(changed))
 }
 
 /// Returns the part of a member's record that `SetMember` sets.
@@ -67,9 +70,11 @@ pub(super) fn set_drained(txn: &mut Transaction<'_>, set: &SetDrained) -> Result
 
 /// Removes a member and retires its ID.
 pub(super) fn remove(txn: &mut Transaction<'_>, remove: &RemoveMember) -> Result<CommandResult, Rejection> {
+    let old = txn.state.member(remove.id).cloned();
     if !txn.state.remove_member(remove.id) && !txn.state.is_retired(remove.id) {
         return Err(rejection(Code::NotFound, format!("member {} not found", remove.id)));
     }
+    txn.mark_member(remove.id, old.as_ref());
     Ok(CommandResult::effect(WriteEffect::Deleted))
 }
 

@@ -1,4 +1,4 @@
-//! Commands for node leases and pod reports: NodeUp, ExpireNode and ReportPods.
+//! Commands for node leases and pod reports: NodeUp and ReportPods. `outages` ends leases.
 //!
 //! A lease's epoch is the position of the entry that opened or reopened it. Epochs are therefore never reused, even if
 //! the node was deleted in between.
@@ -14,9 +14,8 @@ use crate::ranges::{Stack, family_of};
 use crate::transaction::Transaction;
 use crate::version::HOST_NETWORKS_VERSION;
 use crate::{State, hosts, outcome, readdress};
-use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
-use fairlead_proto::model::{Invalid, Key, ObjectRef};
-use fairlead_proto::mutant::{self, Mutant};
+use fairlead_proto::internal::v1::{LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
+use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEffect};
 use ipnet::IpNet;
 use std::net::IpAddr;
@@ -52,39 +51,6 @@ pub(super) fn node_up(txn: &mut Transaction<'_>, command: &NodeUp) -> Result<Com
     };
     let object = written.or(current);
     Ok(object.map_or_else(|| CommandResult::effect(effect), |object| CommandResult::object(effect, object)))
-}
-
-/// Expires a lease, and marks the node as Unknown and its pods as not ready. Does nothing unless the current lease is
-/// the one whose timeout the proposer observed.
-pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> CommandResult {
-    let lease = txn.state.lease(&expire.node).filter(|lease| !lease.expired && lease.epoch == expire.observed_lease);
-    let Some(lease) = lease.cloned() else {
-        return CommandResult::effect(WriteEffect::Unchanged);
-    };
-    txn.put_lease(LeaseEpoch { expired: true, ..lease });
-    let now = txn.now();
-    let key = Key::new(Kind::Node, "", &expire.node);
-    if let Some(mut node) = txn.state.peek(&key).and_then(|object| object.as_node()).cloned() {
-        let status = node.status.get_or_insert_default();
-        let message = "the node's agent stopped renewing its lease";
-        set_condition(&mut status.conditions, condition("Ready", "Unknown", "NodeStatusUnknown", message, &now));
-        txn.write(node.into());
-    }
-    if mutant::is_on(Mutant::DeadNodeServes) {
-        return CommandResult::effect(WriteEffect::Configured);
-    }
-    let pods: Vec<ObjectRef> = txn.state.pods_on_node(&expire.node).collect();
-    for pod in pods.iter().filter_map(|object| object.as_pod()).filter(|pod| !derive::is_finished(pod)) {
-        let mut pod = pod.clone();
-        let status = pod.status.get_or_insert_default();
-        if status.conditions.iter().any(|existing| existing.r#type == "Ready" && existing.status == "False") {
-            continue;
-        }
-        let message = format!("node {:?} is silent: its pods are not known to be ready", expire.node);
-        set_condition(&mut status.conditions, condition("Ready", "False", "NodeLost", &message, &now));
-        txn.write(pod.into());
-    }
-    CommandResult::effect(WriteEffect::Configured)
 }
 
 /// Applies an agent's pod reports. Ignores reports for pods on other nodes and for pods whose UID has changed.
@@ -226,7 +192,7 @@ fn open_lease(txn: &mut Transaction<'_>, command: &NodeUp) -> bool {
     let old = txn.state.lease(&command.node).cloned();
     let epoch = old.as_ref().filter(|lease| !lease.expired).map_or(txn.state.applied_entries(), |lease| lease.epoch);
     let stream = if txn.state.machine_version() >= HOST_NETWORKS_VERSION { command.uid.clone() } else { String::new() };
-    let lease = LeaseEpoch { node: command.node.clone(), epoch, expired: false, grace_seconds, stream };
+    let lease = LeaseEpoch { node: command.node.clone(), epoch, expired: false, grace_seconds, stream, outage: 0 };
     let changed = old.as_ref() != Some(&lease);
     if changed {
         txn.put_lease(lease);
@@ -234,7 +200,7 @@ fn open_lease(txn: &mut Transaction<'_>, command: &NodeUp) -> bool {
     changed
 }
 
-fn condition(name: &str, status: &str, reason: &str, message: &str, now: &str) -> Condition {
+pub(super) fn condition(name: &str, status: &str, reason: &str, message: &str, now: &str) -> Condition {
     Condition {
         r#type: name.to_owned(),
         status: status.to_owned(),

@@ -17,7 +17,7 @@ const CACHE_WAYS: usize = 4;
 /// Returns true for the kinds that the state stores decoded, because they are few and are read constantly.
 #[must_use]
 pub const fn is_stored_decoded(kind: Kind) -> bool {
-    matches!(kind, Kind::Node | Kind::Namespace)
+    matches!(kind, Kind::Node | Kind::Namespace | Kind::AddressPool)
 }
 
 /// A protobuf-encoded [`Object`]. Cloning is cheap.

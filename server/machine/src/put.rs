@@ -4,6 +4,7 @@
 //! The proposer admitted the object against a state that may be out of date, so it is validated again here against the
 //! current state. A Put that changes nothing takes no revision.
 
+use crate::balancer::{pools, status};
 use crate::delete::check_endpoints_writable;
 use crate::delete::{self, Removable};
 use crate::outcome::CommandResult;
@@ -79,8 +80,10 @@ fn create(txn: &mut Transaction<'_>, key: &Key, mut object: Object) -> Result<Co
     check_namespace(txn, key)?;
     match &mut object.kind {
         Some(object::Kind::Service(new)) => {
-            service::complete(txn.state, new, None).map_err(|error| error.into_rejection(key))?
+            service::complete(txn.state, new, None).map_err(|error| error.into_rejection(key))?;
+            status::prepare_create(txn.state, new);
         }
+        Some(object::Kind::AddressPool(new)) => pools::complete(txn.state, key, new)?,
         Some(object::Kind::Endpoints(new)) => *new = txn.merge_manual_endpoints(std::mem::take(new), key, None),
         Some(object::Kind::Namespace(new)) => new.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
         Some(object::Kind::Event(_)) => check_event_limit(txn, key)?,
@@ -116,6 +119,7 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
             new.status.clone_from(&old.status);
             service::carry_over(new, old, txn.state.stack());
+            status::prepare_update(txn.state, new, old);
         }
         (Some(object::Kind::Endpoints(new)), Some(object::Kind::Endpoints(old))) => {
             *new = txn.merge_manual_endpoints(std::mem::take(new), &key, Some(old));
@@ -129,6 +133,9 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
     }
     if let (Some(object::Kind::Service(new)), Some(old)) = (&mut object.kind, current.as_service()) {
         service::complete(txn.state, new, Some(old)).map_err(|error| error.into_rejection(&key))?;
+    }
+    if let Some(object::Kind::AddressPool(new)) = &mut object.kind {
+        pools::complete(txn.state, &key, new)?;
     }
     if spec_changed(&object, current)
         && let Some(metadata) = object.metadata_mut()
@@ -147,7 +154,16 @@ fn update_status(txn: &mut Transaction<'_>, object: &Object, current: &ObjectRef
         }
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(requested))) => new.status.clone_from(&requested.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(requested))) => {
-            new.status.clone_from(&requested.status)
+            new.status.clone_from(&requested.status);
+            if let Some(old) = current.as_service() {
+                status::prepare_update(txn.state, new, old);
+            }
+        }
+        (Some(object::Kind::AddressPool(_)), _) => {
+            return Err(outcome::invalid(
+                &key,
+                &[Invalid::forbidden("status", "only the servers set a pool's status")],
+            ));
         }
         // A namespace's phase reflects whether it is being deleted, so only the servers set it.
         (Some(object::Kind::Namespace(_)), Some(object::Kind::Namespace(_))) => {}
@@ -283,6 +299,9 @@ fn spec_changed(new: &Object, old: &Object) -> bool {
         (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => extras_differ || new.spec != old.spec,
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => extras_differ || new.spec != old.spec,
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => extras_differ || new.spec != old.spec,
+        (Some(object::Kind::AddressPool(new)), Some(object::Kind::AddressPool(old))) => {
+            extras_differ || new.spec != old.spec
+        }
         // An EndpointSlice has no `spec`, so all its content counts, as do the labels that select its Service.
         (Some(object::Kind::EndpointSlice(new)), Some(object::Kind::EndpointSlice(old_slice))) => {
             let labels_differ = new.metadata.as_ref().map(|metadata| &metadata.labels)

@@ -1,15 +1,17 @@
 //! A [`Transaction`] collects the changes of one log entry.
 //!
 //! Every write gets its revision here. Before the entry ends, the transaction reconciles the state that depends on the
-//! writes: network conflicts, endpoints and terminating namespaces that became empty.
+//! writes: network conflicts, endpoints, LoadBalancer addresses and terminating namespaces that became empty.
 //!
 //! Invariant: a write and its effects belong to the same entry. Effects follow their causes, Endpoints are written in
 //! key order, and an unchanged object is not written.
 
+use crate::balancer::Backlog;
+use crate::balancer_index::entries::member_entries;
 use crate::{Applied, Change, State, TouchedRecords};
 use crate::{access, conflicts};
 use crate::{derive, slices};
-use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch};
+use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Endpoint, EndpointSlice, Endpoints, Kind, Node, Object, ObjectMeta, Pod, Service, object};
 use sha2::{Digest as _, Sha256};
@@ -40,6 +42,8 @@ struct DirtySet {
     pod_cidrs_changed: bool,
     /// Namespaces from which an object was removed.
     namespaces: BTreeSet<String>,
+    /// LoadBalancer addresses and their owners.
+    balancers: Backlog,
 }
 
 /// Which of a Service's endpoints must be recomputed.
@@ -80,9 +84,7 @@ impl<'a> Transaction<'a> {
 
     /// Returns the entry's timestamp plus `seconds`, in RFC 3339 format.
     pub(super) fn after_seconds(&self, seconds: i64) -> String {
-        let now = i64::try_from(self.state.at_ms() / 1000).unwrap_or(MAX_UNIX_SECONDS);
-        let second = now.saturating_add(seconds.max(0)).min(MAX_UNIX_SECONDS);
-        jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
+        timestamp(self.state.at_ms(), seconds)
     }
 
     /// Creates or replaces an object, updating its conflict conditions and assigning its revision. Returns `None` if it
@@ -142,7 +144,28 @@ impl<'a> Transaction<'a> {
     /// Writes a lease.
     pub(super) fn put_lease(&mut self, lease: LeaseEpoch) {
         self.leases.insert(lease.node.clone());
+        if self.state.is_live(&lease.node) == lease.expired {
+            self.dirty.balancers.record_lease(self.state, &lease.node);
+        }
         self.state.put_lease(lease);
+    }
+
+    /// Prefers these nodes for the addresses that this entry moves.
+    pub(super) fn prefer_owners(&mut self, witnesses: &[String]) {
+        self.dirty.balancers.prefer(witnesses);
+    }
+
+    /// Marks the pools that contain an old or new address of a member as dirty.
+    pub(super) fn mark_member(&mut self, id: u64, old: Option<&Member>) {
+        let new = member_entries(self.state.member(id));
+        self.dirty.balancers.record_entries(self.state, &member_entries(old), &new);
+    }
+
+    /// Returns the stored version of a Service that the command wrote, which has its LoadBalancer addresses. Returns
+    /// any other object as it is.
+    pub(super) fn with_addresses(&self, object: ObjectRef) -> ObjectRef {
+        let may_have_changed = object.as_service().is_some() && self.state.balancers().has_pools();
+        may_have_changed.then(|| self.state.get(&object.key())).flatten().unwrap_or(object)
     }
 
     /// Writes an access record, or removes it if `record` is `None`.
@@ -166,6 +189,7 @@ impl<'a> Transaction<'a> {
         for ((namespace, name), scope) in std::mem::take(&mut self.dirty.services) {
             self.reconcile_service(&namespace, &name, &scope);
         }
+        self.reconcile_balancers();
         for namespace in std::mem::take(&mut self.dirty.namespaces) {
             let key = Key::new(Kind::Namespace, "", &namespace);
             let is_terminating = self.state.peek(&key).is_some_and(|object| {
@@ -175,6 +199,18 @@ impl<'a> Transaction<'a> {
                 self.remove(&key);
             }
         }
+    }
+
+    /// Assigns LoadBalancer addresses and their owners. Endpoints must be up to date, because owners depend on them.
+    fn reconcile_balancers(&mut self) {
+        let at_ms = self.state.at_ms();
+        while let Some(objects) = self.dirty.balancers.next_writes(self.state, || timestamp(at_ms, 0)) {
+            for object in objects {
+                self.store(object);
+            }
+        }
+        // Endpoints do not depend on what these writes change.
+        self.dirty.services.clear();
     }
 
     /// Appends a change and marks the state that depends on it as dirty.
@@ -201,6 +237,7 @@ impl<'a> Transaction<'a> {
         if new.is_none() && change.key.kind.is_namespaced() {
             self.dirty.namespaces.insert(change.key.namespace.clone());
         }
+        self.dirty.balancers.record(self.state, &change);
         self.changes.push(change);
     }
 
@@ -225,6 +262,19 @@ impl<'a> Transaction<'a> {
         let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
         let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
         let pods: Vec<ObjectRef> = pods.collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+        }
+    }
+
+    /// Marks the endpoints that change when [`derive::Rules::outages`] takes effect: those on nodes whose Ready
+    /// condition a client wrote with the reason of an outage.
+    pub(super) fn mark_nodes_no_longer_lost(&mut self, old_rules: derive::Rules) {
+        let state = &*self.state;
+        let nodes =
+            state.nodes().filter(|node| derive::is_lost(node, old_rules) != derive::is_lost(node, state.rules()));
+        let names = nodes.filter_map(|node| node.metadata.as_ref()).map(|metadata| &metadata.name);
+        let pods: Vec<ObjectRef> = names.flat_map(|name| state.pods_on_node(name)).collect();
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
         }
@@ -295,7 +345,7 @@ impl<'a> Transaction<'a> {
     /// Services of its pods.
     fn mark_node(&mut self, name: &str, old: Option<&Node>, new: Option<&Node>) {
         self.dirty.pod_cidrs_changed |= conflicts::pod_cidrs_differ(old, new);
-        if derive::same_for_endpoints(old, new) {
+        if derive::same_for_endpoints(old, new, self.state.rules()) {
             return;
         }
         let pods: Vec<ObjectRef> = self.state.pods_on_node(name).collect();
@@ -372,6 +422,13 @@ impl<'a> Transaction<'a> {
         };
         record
     }
+}
+
+/// Returns the time `at_ms` plus `seconds`, in RFC 3339 format.
+fn timestamp(at_ms: u64, seconds: i64) -> String {
+    let now = i64::try_from(at_ms / 1000).unwrap_or(MAX_UNIX_SECONDS);
+    let second = now.saturating_add(seconds.max(0)).min(MAX_UNIX_SECONDS);
+    jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
 }
 
 /// Returns the UID of a generated Endpoints object. No entry supplies one, so it is derived from the Service's UID.

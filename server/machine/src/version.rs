@@ -9,25 +9,31 @@
 use crate::access;
 use crate::ranges::Cidrs;
 use fairlead_proto::internal::v1::{InitCluster, command};
-use fairlead_proto::v1::{Endpoints, Object};
+use fairlead_proto::model::annotations::{ADDRESS_POOL, ALLOW_SHARED_IP, LOAD_BALANCER_IPS, OUTLIER_EJECTION};
+use fairlead_proto::v1::{Endpoints, Kind, Object, Service};
 
 #[doc(hidden)]
 pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 9;
+pub const MACHINE_VERSION: u32 = 10;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
 /// host ports can be dual-stack.
 pub const HOST_NETWORKS_VERSION: u32 = 9;
 
+/// The machine version from which address pools assign LoadBalancer addresses, host reports describe a node's part in
+/// failover, and an expired lease has a kind of outage.
+pub const FAILOVER_VERSION: u32 = 10;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
     match command {
+        command if uses_failover(command) => FAILOVER_VERSION,
         command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS_VERSION,
         command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => {
@@ -63,6 +69,26 @@ pub fn required_version(command: &command::Kind) -> u32 {
         | command::Kind::DeleteAccess(_)
         | command::Kind::UseToken(_) => 1,
     }
+}
+
+fn uses_failover(command: &command::Kind) -> bool {
+    match command {
+        command::Kind::Put(put) => put.object.as_deref().is_some_and(|object| {
+            object.as_address_pool().is_some() || object.as_service().is_some_and(has_failover_fields)
+        }),
+        command::Kind::Delete(delete) => delete.key.as_ref().is_some_and(|key| key.kind() == Kind::AddressPool),
+        command::Kind::ReportHost(host) => host.report.as_ref().is_some_and(|report| report.failover.is_some()),
+        command::Kind::ExpireNode(expire) => expire.outage != 0 || !expire.witnesses.is_empty(),
+        _ => false,
+    }
+}
+
+/// Returns true if an older binary would drop a field of the Service, or reject one of its annotations as unknown.
+fn has_failover_fields(service: &Service) -> bool {
+    let mut names = service.metadata.iter().flat_map(|metadata| metadata.annotations.keys());
+    !service.assignments.is_empty()
+        || names
+            .any(|name| matches!(name.as_str(), OUTLIER_EJECTION | LOAD_BALANCER_IPS | ADDRESS_POOL | ALLOW_SHARED_IP))
 }
 
 fn is_dual_stack(init: &InitCluster) -> bool {

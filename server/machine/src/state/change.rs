@@ -6,6 +6,7 @@
 use super::{SelectorIndexKey, SessionHeader, Settings, SliceIndexKey, State};
 use crate::Encoded;
 use crate::allocate::Pool;
+use crate::balancer_index::entries::{entries_of, member_entries};
 use crate::derive;
 use crate::packed::{Packed, is_stored_decoded};
 use crate::ranges::{Cidrs, Ranges, Stack};
@@ -57,6 +58,7 @@ impl State {
                 self.index(key, after);
             }
         }
+        self.balancers.replace(&entries_of(key, old.map(Arc::as_ref)), &entries_of(key, new.as_deref()));
         let encoded = Encoded {
             old: old.map(|old| self.subtract_from_totals(key, old)),
             new: new.as_ref().map(|new| self.add_to_totals(new)),
@@ -107,6 +109,7 @@ impl State {
         let changed = self.members.get(&member.id) != Some(&member);
         self.unindex_member(member.id);
         self.reservations.insert(&member_host(&member), reservations::overlap_networks(&member.overlaps));
+        self.balancers.replace(&BTreeSet::new(), &member_entries(Some(&member)));
         self.members.insert_mut(member.id, member);
         changed
     }
@@ -114,6 +117,7 @@ impl State {
     fn unindex_member(&mut self, id: u64) {
         if let Some(member) = self.members.get(&id) {
             self.reservations.remove(&member_host(member), reservations::overlap_networks(&member.overlaps));
+            self.balancers.replace(&member_entries(Some(member)), &BTreeSet::new());
         }
     }
 

@@ -4,7 +4,7 @@ use super::State;
 use crate::derive::Rules;
 use crate::ranges::family_of;
 use crate::reservations::Reservation;
-use crate::version::HOST_NETWORKS_VERSION;
+use crate::version::{FAILOVER_VERSION, HOST_NETWORKS_VERSION};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Node};
 use std::net::IpAddr;
@@ -19,7 +19,8 @@ impl State {
     /// Returns the rules by which endpoints are derived.
     #[must_use]
     pub fn rules(&self) -> Rules {
-        Rules { stack: self.stack(), host_ips: self.machine_version >= HOST_NETWORKS_VERSION }
+        let version = self.machine_version;
+        Rules { stack: self.stack(), host_ips: version >= HOST_NETWORKS_VERSION, outages: version >= FAILOVER_VERSION }
     }
 
     /// Returns the host networks that prevent `address` from being allocated, widest first.

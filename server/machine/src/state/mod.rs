@@ -5,6 +5,7 @@
 //! mutations are in `state/change.rs`, which maintains the invariant. Neither contains command logic.
 
 mod change;
+mod failover;
 mod hosts;
 mod sessions;
 
@@ -13,6 +14,7 @@ use bytes::Bytes;
 pub(super) use change::{cluster_addresses, node_ports};
 
 use crate::allocate::Pool;
+use crate::balancer_index::BalancerIndex;
 use crate::derive;
 use crate::ranges::{Ranges, Stack};
 use crate::reservations::Reservations;
@@ -83,6 +85,7 @@ pub struct State {
     /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
     slices_by_service: Map<SliceIndexKey, ()>,
     reservations: Reservations,
+    balancers: BalancerIndex,
     addresses: Ranges,
     node_ports: Pool,
 }
@@ -120,6 +123,7 @@ impl Default for State {
             services_by_address: Map::new_sync(),
             slices_by_service: Map::new_sync(),
             reservations: Reservations::new(),
+            balancers: BalancerIndex::default(),
             addresses: Ranges::empty(),
             node_ports: Pool::empty(),
         }
@@ -179,7 +183,7 @@ impl State {
         }
     }
 
-    /// Returns a reference to a Node or Namespace. Must not be called for other kinds, which are stored encoded.
+    /// Returns a reference to an object of a kind that [`is_stored_decoded`]. Must not be called for other kinds.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<&ObjectRef> {
         debug_assert!(is_stored_decoded(key.kind), "{key} is not stored decoded");
@@ -475,7 +479,7 @@ mod fixtures {
             let services = self.services_by_address.keys().map(|key| format!("{key:?}"));
             let sessions = self.session_order.keys().map(|key| format!("{key:?}"));
             let slices = self.slices_by_service.keys().map(|key| format!("{key:?}"));
-            let others = sessions.chain(slices).chain([self.reservations.dump()]);
+            let others = sessions.chain(slices).chain([self.reservations.dump(), self.balancers.dump()]);
             pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
         }
     }

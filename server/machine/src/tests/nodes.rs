@@ -88,7 +88,9 @@ fn lease_expiry_marks_pods_unready_until_next_report() {
 fn expires_only_observed_lease_epoch() {
     let mut world = world_with_pod();
     let epoch = world.state().lease("n1").unwrap().epoch;
-    let expire = |observed_lease| command::Kind::ExpireNode(ExpireNode { node: "n1".into(), observed_lease });
+    let expire = |observed_lease| {
+        command::Kind::ExpireNode(ExpireNode { node: "n1".into(), observed_lease, ..ExpireNode::default() })
+    };
     assert_eq!(world.run(expire(epoch + 1)).outcome.effect(), WriteEffect::Unchanged);
     assert_eq!(world.run(expire(epoch)).outcome.effect(), WriteEffect::Configured);
     assert_eq!(world.run(expire(epoch)).outcome.effect(), WriteEffect::Unchanged);
@@ -97,7 +99,8 @@ fn expires_only_observed_lease_epoch() {
     assert_eq!(world.state().lease("n1"), None);
     world.node_up("n1", "192.168.0.1");
     assert_eq!(world.run(expire(epoch)).outcome.effect(), WriteEffect::Unchanged);
-    let missing = command::Kind::ExpireNode(ExpireNode { node: "none".into(), observed_lease: 1 });
+    let missing =
+        command::Kind::ExpireNode(ExpireNode { node: "none".into(), observed_lease: 1, ..ExpireNode::default() });
     assert_eq!(world.run(missing).outcome.effect(), WriteEffect::Unchanged);
 }
 

@@ -1,0 +1,94 @@
+//! Executes the ExpireNode command: ends a lease, and records the kind of outage in the Node and its pods.
+//!
+//! | Outage | Pods | Established connections |
+//! |---|---|---|
+//! | agent silent | unchanged | kept |
+//! | host unreachable, shutdown | not ready | kept |
+//! | lost | not ready | cut |
+//!
+//! Within one lease epoch an outage only moves down this table. Only NodeUp ends it.
+
+use crate::conflicts::set_condition;
+use crate::derive::{self, AGENT_NOT_RESPONDING, HOST_UNREACHABLE, NODE_SHUTDOWN};
+use crate::nodes::condition;
+use crate::outcome::CommandResult;
+use crate::transaction::Transaction;
+use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
+use fairlead_proto::model::ObjectRef;
+use fairlead_proto::mutant::{self, Mutant};
+use fairlead_proto::v1::{Condition, WriteEffect};
+
+/// Expires a lease or makes its outage more severe. Does nothing unless the current lease is the one that the proposer
+/// observed.
+pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> CommandResult {
+    let outage = expire.outage();
+    let previous = txn.state.outage(&expire.node);
+    let lease = txn.state.lease(&expire.node).filter(|lease| lease.epoch == expire.observed_lease);
+    let Some(lease) = lease.filter(|_| previous.map(severity) < Some(severity(outage))).cloned() else {
+        return CommandResult::effect(WriteEffect::Unchanged);
+    };
+    txn.prefer_owners(&expire.witnesses);
+    txn.put_lease(LeaseEpoch { expired: true, outage: outage.into(), ..lease });
+    let now = txn.now();
+    if let Some(mut node) = txn.state.node(&expire.node).cloned() {
+        set_condition(&mut node.status.get_or_insert_default().conditions, node_condition(outage, &now));
+        txn.write(node.into());
+    }
+    if let Some(not_ready) = pod_condition(&expire.node, outage, &now)
+        && !mutant::is_on(Mutant::DeadNodeServes)
+    {
+        let replaced = previous.and_then(|previous| pod_condition(&expire.node, previous, &now));
+        mark_pods(txn, &expire.node, &not_ready, replaced.as_ref());
+    }
+    CommandResult::effect(WriteEffect::Configured)
+}
+
+fn severity(outage: NodeOutage) -> u8 {
+    match outage {
+        NodeOutage::AgentSilent => 0,
+        NodeOutage::HostUnreachable | NodeOutage::Shutdown => 1,
+        NodeOutage::Lost => 2,
+    }
+}
+
+/// Marks a node's pods as not ready. A pod that is not ready already keeps its reason, unless that is the one that
+/// the `replaced` outage gave it.
+fn mark_pods(txn: &mut Transaction<'_>, node: &str, not_ready: &Condition, replaced: Option<&Condition>) {
+    let has_own_reason = |existing: &Condition| {
+        existing.r#type == "Ready"
+            && existing.status == "False"
+            && replaced.is_none_or(|replaced| replaced.reason != existing.reason)
+    };
+    let pods: Vec<ObjectRef> = txn.state.pods_on_node(node).collect();
+    for pod in pods.iter().filter_map(|object| object.as_pod()).filter(|pod| !derive::is_finished(pod)) {
+        let mut pod = pod.clone();
+        let status = pod.status.get_or_insert_default();
+        if !status.conditions.iter().any(has_own_reason) {
+            set_condition(&mut status.conditions, not_ready.clone());
+            txn.write(pod.into());
+        }
+    }
+}
+
+fn node_condition(outage: NodeOutage, now: &str) -> Condition {
+    let (reason, message) = match outage {
+        NodeOutage::AgentSilent => {
+            (AGENT_NOT_RESPONDING, "the node's agent is not responding; its endpoints stay in service for now")
+        }
+        NodeOutage::HostUnreachable => (HOST_UNREACHABLE, "the node's host does not respond to the other hosts"),
+        NodeOutage::Shutdown => (NODE_SHUTDOWN, "the node's host is shutting down"),
+        NodeOutage::Lost => ("NodeStatusUnknown", "the node's agent stopped renewing its lease"),
+    };
+    condition("Ready", "Unknown", reason, message, now)
+}
+
+/// Returns the Ready condition that an outage gives to the node's pods, or `None` if they stay as they are.
+fn pod_condition(node: &str, outage: NodeOutage, now: &str) -> Option<Condition> {
+    let (reason, message) = match outage {
+        NodeOutage::AgentSilent => return None,
+        NodeOutage::HostUnreachable => (HOST_UNREACHABLE, format!("the host of node {node:?} is unreachable")),
+        NodeOutage::Shutdown => (NODE_SHUTDOWN, format!("the host of node {node:?} is shutting down")),
+        NodeOutage::Lost => ("NodeLost", format!("node {node:?} is silent: its pods are not known to be ready")),
+    };
+    Some(condition("Ready", "False", reason, &message, now))
+}
