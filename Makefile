@@ -14,13 +14,13 @@ PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-dns test-hosts fuzz build deb tarball test-package bench bench-dataplane bench-dns jepsen \
-	jepsen-smoke lint lint-rust lint-other rocksdb clean
+.PHONY: help demo test check test-deploy test-dns test-failover test-hosts fuzz build deb tarball test-package bench bench-dataplane \
+	bench-dns bench-failover jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
 
-demo: ## run a demo with three servers, three nodes, an nginx Service and a leader failover (needs root)
+demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBalancer address and failovers (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
 	@$(BUILD) dev
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
@@ -50,6 +50,11 @@ test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker
 	@$(PREPARE) build run host-profiles dns-clients
 	@$(BUILD) $(PROFILE)
 	@deploy/test/dns/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
+
+test-failover: ## test dead hosts, dead backends and LoadBalancer addresses on three hosts (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs)
+	@$(PREPARE) build run vm hosts failover
+	@$(BUILD) $(PROFILE)
+	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
 
 fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build
@@ -91,6 +96,11 @@ bench-dns: ## benchmark DNS against CoreDNS and Knot (needs root; ARGS='--rows l
 	@$(PREPARE) build run bench-dns
 	@$(BUILD) release
 	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(ARGS)
+
+bench-failover: ## benchmark failover against HAProxy and keepalived (needs root; ARGS='--rows link --rounds 1' shortens it)
+	@$(PREPARE) build run bench-failover
+	@$(BUILD) release
+	@deploy/bench/failover/bench_failover.py $(FAIRLEAD) $(ARGS)
 
 jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen

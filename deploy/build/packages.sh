@@ -4,7 +4,7 @@
 # the machine is left as it is), and what the packages enabled is disabled again.
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
-# Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · ci ·
+# Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns`
 set -euo pipefail
 packages=()
@@ -29,9 +29,11 @@ for purpose in "$@"; do
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     dns-clients)
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
+    failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
     ci) packages+=(rsync) ;;
     bench) packages+=(etcd-server curl procps) ;;
     bench-dns) packages+=(dnsperf knot bind9-dnsutils util-linux) ;;
+    bench-failover) packages+=(haproxy keepalived util-linux) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;
   esac
 done
@@ -73,7 +75,7 @@ if ! install 2> /dev/null; then
   install
 fi
 # What a package enabled would start at the next boot.
-for daemon in nginx:nginx haproxy:haproxy etcd-server:etcd knot:knot prometheus:prometheus; do
+for daemon in nginx:nginx haproxy:haproxy keepalived:keepalived bird2:bird etcd-server:etcd knot:knot prometheus:prometheus; do
   case " ${missing[*]} " in
     *" ${daemon%%:*} "*)
       if command -v systemctl > /dev/null; then systemctl -q disable "${daemon##*:}" > /dev/null 2>&1 || true; fi

@@ -8,6 +8,7 @@
 #        hosts.sh cut NAME         the power goes: every process at once, and what its kernel held (rules, connections)
 #        hosts.sh boot NAME        the same disk again
 #        hosts.sh folder           where the key, known_hosts and the hosts' logs are
+#        hosts.sh root             prints the shared root's path, after making it if necessary
 #        hosts.sh down             everything goes: processes, mounts, namespaces, control groups, files
 set -euo pipefail
 cache=${FAIRLEAD_CACHE:-$HOME/.cache/fairlead}/hosts
@@ -147,11 +148,12 @@ case ${1:-} in
   cut) power_off "${2:-}" ;;
   boot) boot "${2:-}"; await "$2" ;;
   folder) echo "$run" ;;
+  root) rootfs ;;
   from) shift; exec nsenter --net=/run/netns/flh-sw "$@" ;;
   in) number "${2:-}" > /dev/null; exec nsenter --net="/run/netns/$2" "${@:3}" ;;
   ssh)
     n=$(number "${2:-}")
     exec nsenter --net=/run/netns/flh-sw ssh -i "$run/key" -o UserKnownHostsFile="$run/known_hosts" -o BatchMode=yes -o LogLevel=ERROR \
       -o ControlMaster=auto -o ControlPersist=60 -o ControlPath="$run/ssh-%r@%h" "root@$net.1$n" "${@:3}" ;;
-  *) die "usage: hosts.sh up [N] | ssh NAME [CMD] | in NAME CMD | from CMD | cut NAME | boot NAME | folder | down" ;;
+  *) die "usage: hosts.sh up [N] | ssh NAME [CMD] | in NAME CMD | from CMD | cut NAME | boot NAME | folder | root | down" ;;
 esac

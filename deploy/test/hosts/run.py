@@ -32,7 +32,7 @@ VM_SECONDS = 3600
 OPTIONAL_SUITES = {"unstable"}
 
 
-def parse_arguments():
+def parse_arguments(description, jobs):
     def list_of(choices):
         def parse(text):
             if unknown := [name for name in text.split(",") if name not in choices]:
@@ -43,13 +43,13 @@ def parse_arguments():
 
     listing = "\n".join(f"  {profile.name:26}{profile.summary}" for profile in PROFILES.values())
     parser = argparse.ArgumentParser(
-        description=__doc__, epilog=f"profiles:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
+        description=description, epilog=f"profiles:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("binary", type=lambda path: Path(path).resolve(), help="the fairlead binary")
     parser.add_argument("--short", action="store_true", help="fewer requests and, without --only, fewer cases")
     parser.add_argument("--only", type=list_of(PROFILES), metavar="PROFILE,...", help="default: all")
     parser.add_argument("--modes", type=list_of(MODES), default=MODES, metavar="MODE,...", help=", ".join(MODES))
-    parser.add_argument("--jobs", type=int, default=min(2 * os.cpu_count(), 8), help="cases that run at the same time")
+    parser.add_argument("--jobs", type=int, default=jobs, help="cases that run at the same time")
     parser.add_argument("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
     parser.add_argument("--in-vm", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
@@ -151,7 +151,7 @@ def start_vm(names, cpu, arguments, results):
     """Starts a kernel that runs these profiles one at a time: see Agent._mode."""
     # The kernel and its processes take turns, and handing over between CPUs is slow.
     command = ["taskset", "--cpu-list", str(cpu), DEPLOY / "vm/run.sh", "-m", "2G", "-t", str(VM_SECONDS)]
-    command += ["-w", results.parent, "--", sys.executable, Path(__file__).resolve(), arguments.binary]
+    command += ["-w", results.parent, "--", sys.executable, Path(sys.argv[0]).resolve(), arguments.binary]
     command += ["--in-vm", results, "--modes=ipvs", "--jobs=1", f"--timeout={arguments.timeout}"]
     command += ["--only", ",".join(names), *(["--short"] if arguments.short else [])]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL)
@@ -187,14 +187,16 @@ def run_all(cases, tools, arguments):
     return results + [reported.get(name) or missing_result(name, "ipvs", lost) for name in in_vm]
 
 
-def main():
-    arguments = parse_arguments()
+def main(description=__doc__, jobs_per_cpu=2, prepare=lambda cases: None):
+    """Runs the cases of the catalog. `prepare` can download what they need, which a sandbox cannot."""
+    arguments = parse_arguments(description, min(jobs_per_cpu * os.cpu_count(), 8))
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     started = time.monotonic()
     cases, not_run, tools = select(arguments)
     if arguments.in_vm:
         return run_in_vm(cases, arguments)
+    prepare(cases)
     results = run_all(cases, tools, arguments)
     failed = [result for result in results if result["failures"]]
     for result in failed:

@@ -1,0 +1,121 @@
+"""Conditions that must neither remove a healthy endpoint nor move an address."""
+
+import contextlib
+import os
+import signal
+import time
+
+from daemons import Daemon
+from lab import BACKEND_PORT, NOT_IN_IPVS, differs, scenario
+from sandbox import WORK
+from system import Failure, wait_for
+
+SECONDS = 40
+
+
+@contextlib.contextmanager
+def expect_no_alarm(lab):
+    """Runs the body under load, and requires that no connection fails and that no stored object changes."""
+    lab.start()
+    lab.create_pool()
+    addresses = lab.create_load_balancer()
+    loads = [lab.start_load(lab.client, addresses[4]), lab.start_load(lab.nodes[0].host, lab.web.cluster_ip[6])]
+    before = lab.versions("web", "public")
+    yield addresses
+    lab.expect_no_failures("no connection fails", *loads)
+    lab.eventually(
+        "no endpoint was removed and no address moved", lambda: differs(lab.versions("web", "public"), before)
+    )
+
+
+@scenario("busy-cpus", "eight busy processes for each CPU", excluded=NOT_IN_IPVS)
+def busy_cpus(lab):
+    with expect_no_alarm(lab):
+        spinners = [Daemon("spinner", "sh", "-c", "while :; do :; done") for _ in range(8 * os.cpu_count())]
+        for spinner in spinners:
+            spinner.start()
+        time.sleep(SECONDS)
+        for spinner in spinners:
+            spinner.kill()
+
+
+@scenario("stalled-daemons", "each host's agent and server freeze for seconds", excluded=NOT_IN_IPVS)
+def stalled_daemons(lab):
+    with expect_no_alarm(lab):
+        for node in lab.nodes:
+            for number in (signal.SIGSTOP, signal.SIGCONT):
+                node.agent.process.send_signal(number)
+                node.server.process.send_signal(number)
+                time.sleep(4)
+
+
+@scenario("packet-loss", "the switch drops 2 % of all packets", excluded=NOT_IN_IPVS)
+def packet_loss(lab):
+    with expect_no_alarm(lab):
+        for host in (lab.client, *(node.host for node in lab.nodes)):
+            chain = f'type filter hook ingress device "{host.name}" priority 0; numgen random mod 100 < 2 counter drop;'
+            lab.lan.run("nft", f"table netdev loss {{ chain {host.name} {{ {chain} }}; }}")
+        time.sleep(SECONDS)
+        if "packets 0 " in lab.lan.run("nft", "list table netdev loss").stdout:
+            raise Failure("the switch dropped nothing on one of its ports")
+
+
+def add_delay_line(lab, node, milliseconds):
+    """Returns a bridge whose frames reach the switch, and come from it, after a delay. It needs no netem."""
+    bridge, near, far = (f"{node.name}-{part}" for part in ("delay", "near", "far"))
+    lab.lan.configure(
+        f"link add {bridge} up type bridge mcast_snooping 0",
+        *(f"tuntap add {tap} mode tap" for tap in (near, far)),
+        f"link set {near} master {bridge} up",
+        f"link set {far} master br0 up",
+    )
+    hub = WORK / bridge
+    # Both programs exit at the end of their standard input.
+    Daemon(f"hub-{node.name}", "sh", "-c", f"sleep infinity | vde_switch --hub --tap {near} --sock {hub}").start()
+    wait_for("the hub", (hub / "ctl").exists)
+    Daemon(
+        f"wire-{node.name}", "sh", "-c", f"sleep infinity | wirefilter -v {hub}:tap://{far} -d {milliseconds}"
+    ).start()
+    wait_for("the wire", lambda: "LOWER_UP" in lab.lan.run("ip", "link", "show", far).stdout)
+    return bridge
+
+
+@scenario("long-round-trip", "the round trip to the owner jumps to 200 ms", excluded=NOT_IN_IPVS)
+def long_round_trip(lab):
+    bridges = {node: add_delay_line(lab, node, 100) for node in lab.nodes}
+    with expect_no_alarm(lab) as addresses:
+        # The other two servers stay close. Without their quorum, nothing could be removed anyway.
+        distant = lab.owner(addresses[4])
+        near = lab.others(distant)[0]
+        lab.move_leader(near)
+        lab.use_server_of(near)
+        lab.lan.configure(f"link set {distant.name} master {bridges[distant]}")
+        time.sleep(SECONDS)
+        started = time.monotonic()
+        lab.reach_problems(near.host, distant.ip[4], BACKEND_PORT)
+        if time.monotonic() - started < 0.4:
+            raise Failure("a connection and a request took less than two round trips of 200 ms")
+
+
+@scenario("slow-backend", "a backend takes seconds to accept and answer")
+def slow_backend(lab):
+    with expect_no_alarm(lab):
+        backend = lab.nodes[2].backend.process
+        for _ in range(4):
+            backend.send_signal(signal.SIGSTOP)
+            time.sleep(4)
+            backend.send_signal(signal.SIGCONT)
+            time.sleep(1)
+
+
+@scenario("elections", "the leader is killed again and again", excluded=NOT_IN_IPVS)
+def elections(lab):
+    with expect_no_alarm(lab):
+        for _ in range(6):
+            lab.require("a leader", lambda: [] if lab.leader() else ["none"])
+            leader = lab.leader()
+            leader.server.kill()
+            lab.require("another leader", lambda: [] if lab.leader() else ["none"])
+            time.sleep(2)
+            leader.server.start()
+            lab.cluster.wait_until_ready()
