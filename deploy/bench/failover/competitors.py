@@ -1,0 +1,75 @@
+"""HAProxy and keepalived, each with its default timing and tuned for fast failover."""
+
+import contextlib
+from collections.abc import Iterator
+from functools import partial
+
+from lab import BenchError, Host, Process, run
+from testbed import PEER_PORT, Target, Testbed
+
+# HAProxy has no default for `timeout connect`; 5 s is the value in Debian's configuration.
+HAPROXY = {
+    "HAProxy": "timeout connect 5s\ndefault-server check",
+    "HAProxy tuned": (
+        "timeout connect 300ms\noption redispatch 1\n"
+        "default-server check observe layer4 error-limit 3 on-error mark-down"
+    ),
+}
+KEEPALIVED = {"keepalived": "", "keepalived tuned": "version 3\nadvert_int 0.1"}
+
+
+@contextlib.contextmanager
+def haproxy(testbed: Testbed, host: Host) -> Iterator[dict[str, Target]]:
+    """Runs each variant on `host`, in front of the three backends."""
+    servers = "".join(f"server {backend.name} {backend.address}:{PEER_PORT}\n" for backend in testbed.hosts)
+    targets, processes = {}, []
+    for port, (name, settings) in enumerate(HAPROXY.items(), 9000):
+        file = testbed.lab.work / f"haproxy-{port}.cfg"
+        file.write_text(
+            f"global\nmaxconn 1000\nlisten web\nbind 127.0.0.1:{port}\nbalance roundrobin\n"
+            f"timeout client 50s\ntimeout server 50s\n{settings}\n{servers}"
+        )
+        processes.append(testbed.lab.start(file.stem, host, "haproxy", "-db", "-f", file))
+        targets[name] = Target(host, "127.0.0.1", port)
+    for target in targets.values():
+        testbed.lab.wait_until(partial(target.check, backends=3))
+    yield targets
+    testbed.lab.stop(*processes)
+
+
+class Keepalived:
+    """Runs each variant on the three hosts, with an address of its own whose master is `master`."""
+
+    def __init__(self, testbed: Testbed, master: Host) -> None:
+        self._lab = testbed.lab
+        self.targets = {
+            name: Target(testbed.client, f"10.0.0.{number}", PEER_PORT) for number, name in enumerate(KEEPALIVED, 220)
+        }
+        ranked = zip([master, *testbed.others(master)], (150, 100, 50), strict=True)
+        self._processes = {host: self._start(host, priority) for host, priority in ranked}
+
+        def check_master() -> None:
+            for host in testbed.hosts:
+                addresses = run("ip", "-netns", host.name, "address")
+                if any((target.address in addresses) != (host == master) for target in self.targets.values()):
+                    raise BenchError(f"{master.name} is not keepalived's only master")
+
+        self._lab.wait_until(check_master)
+        # It may still have the previous trial's master.
+        run("ip", "-netns", testbed.client.name, "neighbour", "flush", "to", "10.0.0.220/31")
+
+    def stop(self, *hosts: Host) -> None:
+        """Stops it in order, on `hosts` or wherever it still runs."""
+        self._lab.stop(*(self._processes.pop(host) for host in hosts or list(self._processes)))
+
+    def _start(self, host: Host, priority: int) -> Process:
+        file = self._lab.work / f"keepalived-{host.name}.conf"
+        file.write_text(
+            "".join(
+                f"vrrp_instance v{number} {{\ninterface eth0\nvirtual_router_id {number}\npriority {priority}\n"
+                f"{settings}\nvirtual_ipaddress {{\n{self.targets[name].address}/24\n}}\n}}\n"
+                for number, (name, settings) in enumerate(KEEPALIVED.items(), 1)
+            )
+        )
+        flags = ["--dont-fork", "--log-console", "--no-syslog", "--vrrp", f"--use-file={file}"]
+        return self._lab.start(file.stem, host, "keepalived", *flags, f"--pid={file}.pid", f"--vrrp_pid={file}.vrrp")

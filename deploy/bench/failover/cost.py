@@ -1,0 +1,146 @@
+"""What failover costs while nothing fails: probe traffic, connection set-up and idle CPU time."""
+
+import contextlib
+import ctypes
+import os
+import socket
+import statistics
+import struct
+import time
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+from figures import FAIRLEAD, Figure, Figures
+from lab import BenchError, Host, Process, run
+from measure import idle_cpu
+from testbed import Testbed, service
+
+SAMPLE_SECONDS = 5
+# Long enough to include the agent's periodic checks of its rules.
+IDLE_SECONDS = 30
+FIRST_TARGET_PORT = 20_000
+MEASURED_IP, MEASURED_PORT = "10.96.0.81", 8082
+BURSTS, BURST_CONNECTIONS = 60, 250
+_CLONE_NEWNET = 0x40000000
+
+
+def probes_sent(testbed: Testbed, host: Host) -> int:
+    """Returns the number of echo requests and connection attempts that the host has sent."""
+    lines = Path(f"/proc/{testbed.agents[host].child.pid}/net/snmp").read_text().splitlines()
+    counters = {
+        (names.split()[0], name): value
+        for names, values in zip(lines[::2], lines[1::2], strict=True)
+        for name, value in zip(names.split(), values.split(), strict=True)
+    }
+    return int(counters["Icmp:", "OutEchos"]) + int(counters["Tcp:", "ActiveOpens"])
+
+
+def busiest_prober(testbed: Testbed) -> float:
+    """Returns the highest rate of probes of any node."""
+    before = {host: probes_sent(testbed, host) for host in testbed.agents}
+    time.sleep(SAMPLE_SECONDS)
+    return max(probes_sent(testbed, host) - sent for host, sent in before.items()) / SAMPLE_SECONDS
+
+
+def add_nodes(testbed: Testbed, prefix: str, count: int) -> list[Host]:
+    hosts = [testbed.lab.add_host(f"{prefix}-{number}") for number in range(count)]
+    for host in hosts:
+        testbed.start_agent(host)
+    for host in hosts:
+        testbed.lab.wait_until(partial(testbed.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
+    return hosts
+
+
+def remove_node(testbed: Testbed, host: Host) -> None:
+    """Leaves the node's rules in place."""
+    testbed.lab.stop(testbed.agents.pop(host))
+    testbed.cluster.cli("delete", "node", host.name)
+
+
+def probe_traffic(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -> None:
+    small = [busiest_prober(testbed) for _ in range(rounds)]
+    added = add_nodes(testbed, "extra", nodes - len(testbed.hosts))
+    # The agents need a moment to settle on their neighbours.
+    time.sleep(3)
+    # The margin is for the phase of the probes in a sample.
+    figure = Figure(f"probe traffic with {nodes} nodes", "probes per second and node", 1, ratio_at_most=1.1)
+    for rate in small:
+        figures.add(figure, {FAIRLEAD: busiest_prober(testbed), "3 nodes": rate})
+    for host in added:
+        remove_node(testbed, host)
+
+
+@contextlib.contextmanager
+def entered(host: Host) -> Iterator[None]:
+    def enter(descriptor: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).setns(descriptor, _CLONE_NEWNET):
+            raise BenchError(f"cannot enter {host.name}: {os.strerror(ctypes.get_errno())}")
+
+    with open("/proc/thread-self/ns/net") as previous, open(f"/run/netns/{host.name}") as target:
+        enter(target.fileno())
+        try:
+            yield
+        finally:
+            enter(previous.fileno())
+
+
+def connect_microseconds(client: Host, listeners: list[socket.socket]) -> float:
+    """Returns the median duration of connect(), which includes the kernel's work on both hosts."""
+    durations = []
+    with entered(client):
+        for _ in range(BURST_CONNECTIONS):
+            with socket.socket() as connection:
+                # Closing with a reset leaves nothing in TIME_WAIT.
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                started = time.perf_counter()
+                if error := connection.connect_ex((MEASURED_IP, 80)):
+                    raise BenchError(f"cannot connect from {client.name}: {os.strerror(error)}")
+                durations.append(time.perf_counter() - started)
+                for listener in listeners:
+                    with contextlib.suppress(BlockingIOError):
+                        listener.accept()[0].close()
+    return 1e6 * statistics.median(durations)
+
+
+def cpu_seconds_with_children(process: Process) -> float:
+    """Includes the programs that the process has run, such as nft."""
+    fields = Path(f"/proc/{process.child.pid}/stat").read_text().rpartition(")")[2].split()
+    return process.cpu_seconds() + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
+
+
+def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> None:
+    with_feature, without = add_nodes(testbed, "caller", 2)
+    # Each Service has a target port of its own, so that no two share an endpoint.
+    testbed.cluster.create([service(f"app-{index}", FIRST_TARGET_PORT + index) for index in range(services)])
+    testbed.create(service("measured", MEASURED_PORT, clusterIP=MEASURED_IP))
+    testbed.cluster.cli("wait", "service/measured", "--for=programmed", "--timeout=10m")
+    remove_node(testbed, without)
+    run(*without.command("nft", "delete table ip fairlead-outlier"))
+    listeners = []
+    for host in testbed.hosts:
+        with entered(host):
+            listeners.append(socket.create_server(("", MEASURED_PORT), backlog=4096))
+        listeners[-1].setblocking(False)
+
+    def check_quiet() -> None:
+        if (used := idle_cpu({"all": testbed.lab.processes}, 1)["all"]) > 500_000:
+            raise BenchError(f"the idle processes use {used / 1e6:.0%} of a core")
+
+    testbed.lab.wait_until(check_quiet)
+    event = f"cost at {services:,} Services"
+    for _ in range(rounds):
+        before = {host: cpu_seconds_with_children(agent) for host, agent in testbed.agents.items()}
+        time.sleep(IDLE_SECONDS)
+        used = max(cpu_seconds_with_children(agent) - before[host] for host, agent in testbed.agents.items())
+        percent = 100 * used / IDLE_SECONDS
+        figures.add(Figure(event, "busiest idle agent (% of a core)", at_most=2), {FAIRLEAD: percent})
+    for _ in range(rounds):
+        bursts: dict[Host, list[float]] = {with_feature: [], without: []}
+        for number in range(BURSTS):
+            # Alternate the order, so that a machine that speeds up or slows down favours neither.
+            for host in reversed(bursts) if number % 2 else bursts:
+                bursts[host].append(connect_microseconds(host, listeners))
+        ours, plain = map(statistics.median, bursts.values())
+        figure = Figure(event, "connection set-up (µs)", 1, ratio_at_most=1.1)
+        figures.add(figure, {FAIRLEAD: ours, "without ejection": plain})

@@ -1,0 +1,131 @@
+"""One trial for each kind of failure. Fairlead and the programs that it is compared with suffer the same event."""
+
+import itertools
+import math
+import random
+import time
+from collections.abc import Callable
+from functools import partial
+
+from competitors import Keepalived, haproxy
+from figures import FAIRLEAD, Figure, Figures
+from testbed import CLUSTER_IP, PUBLIC_IP, Attempt, Target, Testbed
+
+# A healthy connection takes a millisecond, and the quickest retry of any program comes after 300 ms.
+SLOW_SECONDS = 0.25
+# Long enough for the slowest program to recover.
+LINK_SECONDS, KILL_SECONDS, OWNER_SECONDS, MOVE_SECONDS = 14, 8, 7, 3
+
+Results = dict[str, list[Attempt]]
+
+
+def failed(results: Results) -> dict[str, float]:
+    return {name: sum(bool(attempt.error) for attempt in attempts) for name, attempts in results.items()}
+
+
+def last_opened(results: Results, since: float, matches: Callable[[Attempt], bool]) -> dict[str, float]:
+    """Returns how long after `since` the last matching connection was opened."""
+    return {
+        name: max([0, *(attempt.started - since for attempt in attempts if matches(attempt))])
+        for name, attempts in results.items()
+    }
+
+
+def gap(results: Results, end: float) -> dict[str, float]:
+    """Returns the longest time before `end` in which no connection got its answer."""
+
+    def longest(attempts: list[Attempt]) -> float:
+        times = sorted(attempt.ended for attempt in attempts if attempt.backend and attempt.ended < end)
+        return max(later - earlier for earlier, later in itertools.pairwise([*times, end]))
+
+    return {name: longest(attempts) for name, attempts in results.items()}
+
+
+def sleep_until(moment: float) -> None:
+    time.sleep(max(0, moment - time.monotonic()))
+
+
+def random_moment() -> float:
+    """Waits for a random phase of the programs' timers, and returns the time."""
+    time.sleep(random.uniform(0, 2))
+    return time.monotonic()
+
+
+def link_down(testbed: Testbed, figures: Figures, leads: bool) -> None:
+    client, other, victim = testbed.hosts
+    testbed.move_leader(victim if leads else other)
+    with haproxy(testbed, client) as peers, testbed.load({FAIRLEAD: Target(client, CLUSTER_IP, 80)} | peers) as results:
+        cut = random_moment()
+        testbed.set_link(victim, up=False)
+        in_dns = math.inf
+        while time.monotonic() < cut + LINK_SECONDS:
+            if testbed.has_left_dns(victim):
+                in_dns = time.monotonic() - cut
+                break
+            time.sleep(0.02)
+        sleep_until(cut + LINK_SECONDS)
+    testbed.set_link(victim, up=True)
+    event = "backend host's link goes down" + (", with the leader" if leads else "")
+    chosen = last_opened(results, cut, lambda a: bool(a.error) or a.ended - a.started > SLOW_SECONDS)
+    figures.add(Figure(event, "failed connections", 0, at_most=0), failed(results))
+    figures.add(Figure(event, "chosen for (s)", at_most=1), chosen)
+    figures.add(Figure(event, "in DNS for (s)", at_most=3), {FAIRLEAD: in_dns})
+    testbed.wait_until_healthy()
+
+
+def process_killed(testbed: Testbed, figures: Figures) -> None:
+    client, _, victim = testbed.hosts
+    with haproxy(testbed, client) as peers, testbed.load({FAIRLEAD: Target(client, CLUSTER_IP, 80)} | peers) as results:
+        killed = random_moment()
+        testbed.lab.stop(testbed.backends[victim], kill=True)
+        sleep_until(killed + KILL_SECONDS)
+    testbed.start_backend(victim)
+    event = "backend process is killed"
+    figures.add(
+        Figure(event, "last failure after (s)", at_most=1), last_opened(results, killed, lambda a: bool(a.error))
+    )
+    figures.add(Figure(event, "failed connections", 0), failed(results))
+    testbed.wait_until_healthy()
+
+
+def owner_dies(testbed: Testbed, figures: Figures, leads: bool) -> None:
+    owner = testbed.owner()
+    testbed.move_leader(owner if leads else testbed.others(owner)[0])
+    keepalived = Keepalived(testbed, owner)
+    with testbed.load({FAIRLEAD: Target(testbed.client, PUBLIC_IP, 80)} | keepalived.targets) as results:
+        end = random_moment() + OWNER_SECONDS
+        testbed.set_link(owner, up=False)
+        sleep_until(end)
+    keepalived.stop()
+    testbed.set_link(owner, up=True)
+    event = "address owner dies" + (", with the leader" if leads else "")
+    figure = Figure(event, "gap (s)") if leads else Figure(event, "gap (s)", at_most=1, ratio_at_most=1 / 3)
+    figures.add(figure, gap(results, end))
+    figures.add(Figure(event, "failed connections", 0), failed(results))
+    testbed.wait_until_healthy()
+
+
+def planned_move(testbed: Testbed, figures: Figures) -> None:
+    owner = testbed.owner()
+    keepalived = Keepalived(testbed, owner)
+    with testbed.load({FAIRLEAD: Target(testbed.client, PUBLIC_IP, 80)} | keepalived.targets) as results:
+        random_moment()
+        testbed.cluster.cli("drain", "node", owner.name, "--grace", "2s")
+        keepalived.stop(owner)
+        end = time.monotonic() + MOVE_SECONDS
+        sleep_until(end)
+    keepalived.stop()
+    testbed.cluster.cli("drain", "node", owner.name, "--undo")
+    figures.add(Figure("planned move", "failed connections", 0, at_most=0), failed(results))
+    figures.add(Figure("planned move", "gap (s)"), gap(results, end))
+    testbed.wait_until_healthy()
+
+
+TRIALS: dict[str, Callable[[Testbed, Figures], None]] = {
+    "link": partial(link_down, leads=False),
+    "link-leader": partial(link_down, leads=True),
+    "kill": process_killed,
+    "owner": partial(owner_dies, leads=False),
+    "owner-leader": partial(owner_dies, leads=True),
+    "move": planned_move,
+}

@@ -1,0 +1,66 @@
+"""The measured values, their targets and the table."""
+
+import statistics
+from dataclasses import dataclass
+
+FAIRLEAD = "Fairlead"
+
+
+@dataclass(frozen=True)
+class Figure:
+    """One line of the table. Less is better."""
+
+    event: str
+    name: str
+    decimals: int = 2
+    # The target for Fairlead's value. Every round must meet it.
+    at_most: float | None = None
+    # The target for the median ratio to the first program that Fairlead is compared with.
+    ratio_at_most: float | None = None
+
+
+class Figures:
+    def __init__(self) -> None:
+        self._rounds: dict[Figure, list[dict[str, float]]] = {}
+
+    def add(self, figure: Figure, values: dict[str, float]) -> None:
+        """Records one round's value for each program."""
+        self._rounds.setdefault(figure, []).append(values)
+
+    def table(self) -> str:
+        lines = []
+        for event in dict.fromkeys(figure.event for figure in self._rounds):
+            lines.append([event, f"{FAIRLEAD} (range)", "target", "compared with (ratio)"])
+            lines += [_cells(figure, rounds) for figure, rounds in self._rounds.items() if figure.event == event]
+        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+        return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+
+
+def _cells(figure: Figure, rounds: list[dict[str, float]]) -> list[str]:
+    def number(value: float) -> str:
+        return f"{value:,.{figure.decimals}f}"
+
+    def ratio(peer: str) -> float | None:
+        ratios = [values[FAIRLEAD] / values[peer] for values in rounds if values[peer]]
+        return statistics.median(ratios) if len(ratios) == len(rounds) else None
+
+    def verdict(met: bool) -> str:
+        return "met" if met else "MISSED"
+
+    ours = [values[FAIRLEAD] for values in rounds]
+    ratios = {peer: ratio(peer) for peer in rounds[0] if peer != FAIRLEAD}
+    targets = []
+    if figure.at_most is not None:
+        targets.append(f"<= {figure.at_most:g} {verdict(max(ours) <= figure.at_most)}")
+    if figure.ratio_at_most is not None:
+        first = next(iter(ratios.values()))
+        targets.append(
+            f"ratio <= {figure.ratio_at_most:.2f} {verdict(first is not None and first <= figure.ratio_at_most)}"
+        )
+    peers = [
+        f"{peer} {number(statistics.median(values[peer] for values in rounds))}"
+        + ("" if by is None else f" ({by:.2f})")
+        for peer, by in ratios.items()
+    ]
+    summary = f"{number(statistics.median(ours))} ({number(min(ours))}-{number(max(ours))})"
+    return [f"  {figure.name}", summary, ", ".join(targets), ", ".join(peers)]
