@@ -335,6 +335,60 @@ back() { [ "$(dig_from sw +short "@10.0.0.1${first#n}" "$name" A 2> /dev/null)" 
 within 15 "the killed server does not come back" back
 held "$second leads, the next write took $written ms, 0 of $asked requests failed; $first is back"
 
+step "a LoadBalancer address"
+net_outside
+say "$client apply -f pool.yaml        (10.0.0.200-10.0.0.210)"
+c apply -f - <<YAML | show
+apiVersion: fairlead.io/v1
+kind: AddressPool
+metadata:
+  name: lan
+spec:
+  addresses: [10.0.0.200-10.0.0.210]
+YAML
+say "$client apply -f -${wait[*]:+ ${wait[*]}}        (type: LoadBalancer)"
+sed 's/name: nginx-service/name: public/; s/type: ClusterIP/type: LoadBalancer/' "$manifest" | c apply -f - "${wait[@]}" | show
+c get service public | show
+public=$(c get service public -o 'jsonpath={.status.loadBalancer.ingress[0].ip}')
+[[ $public == 10.0.0.2[01]? ]] || fail "its address is '$public'"
+owner() { c get service public -o json | sed -n 's/.* from node \(node[1-3]\).*/\1/p'; }
+reachable() { ns outside curl -sf -o /dev/null --max-time "$slow" "http://$public/"; }
+within 10 "$public does not answer" reachable
+all_from outside "http://$public/" pod1 pod3 pod4
+held "$(owner) announces $public to a client outside the cluster"
+
+step "that host's link is cut under load"
+dead=$(owner)
+for n in 1 2 3; do [ "node$n" = "$dead" ] || lives=$n; done
+servers=10.0.0.1$lives:7400
+case $dead in node1) left=(pod3) ;; node2) left=(pod1 pod3 pod4) ;; node3) left=(pod1 pod4) ;; esac
+# New connections by the clock, whatever becomes of earlier ones.
+ns outside python3 ../test/failover/client.py "$public" 80 --rate $((100 / slow / slow + 1)) --timeout $((10 * slow)) \
+  --seconds $((5 * slow)) > "$work/connections" &
+load=$!
+pids+=("$load")
+within 5 "the load does not start" test -s "$work/connections"
+say "ip link set $dead down        (on the switch)"
+ip -n "$id-sw" link set "$dead" down
+cut=$(now)
+within 15 "$public does not answer again" reachable
+moved() { local to; to=$(owner 2> /dev/null) && [ -n "$to" ] && [ "$to" != "$dead" ]; }
+within 10 "the address stays with $dead" moved
+back=$(($(now) - cut))
+wait "$load"
+asked=$(wc -l < "$work/connections")
+failed=$(grep -c '"connected": false' "$work/connections" || true)
+[ "$failed" = 0 ] || fail "$failed of $asked new connections failed"
+all_from outside "http://$public/" "${left[@]}"
+successor=$(owner)
+say "ip link set $dead up"
+ip -n "$id-sw" link set "$dead" up
+within 30 "$dead does not return" nodes_ready
+within 30 "its pods do not return" serving 10.244.1.2 10.244.3.2 10.244.1.3
+[ "$(owner)" = "$successor" ] || fail "the address moved again"
+c delete service public | show
+held "$successor had taken over within $back ms, 0 of $asked new connections failed; $dead is back"
+
 step "delete"
 say "$client delete service nginx-service"
 c delete service nginx-service | show

@@ -65,6 +65,15 @@ net_up() {
   done
 }
 
+# A host on the bridge that is no part of the cluster.
+net_outside() {
+  net_namespace outside
+  ip link add outside netns "$id-sw" type veth peer name eth0 netns "$id-outside"
+  ip -n "$id-sw" link set outside master br0 up
+  ip -n "$id-outside" addr add 10.0.0.100/24 dev eth0
+  ip -n "$id-outside" link set eth0 up
+}
+
 # net_pod NAME NODE ADDRESS
 net_pod() {
   local name=$1 node=$2 address=$3
