@@ -87,3 +87,5 @@ pub const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 74, 53);
 pub const DNS_CHAIN: &str = "FAIRLEAD-DNS";
 /// Name of the nftables table that does the same in nftables mode.
 pub const DNS_TABLE: &str = "fairlead-dns";
+/// Name of the nftables table that observes the handshakes of Service connections, in every mode. No data plane owns it.
+pub const OUTLIER_TABLE: &str = "fairlead-outlier";

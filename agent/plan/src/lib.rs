@@ -6,6 +6,7 @@
 
 pub mod chain_names;
 mod compat;
+pub mod ejection;
 mod facts;
 mod family;
 pub mod flows;

@@ -158,36 +158,21 @@ pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
     }
 }
 
-/// Returns the endpoints that serve `port`, keyed by address. A published port of this host is replaced by its
-/// container's address.
-fn port_backends<'a>(
+/// Returns the endpoints that serve `port`, keyed by [`target_address`].
+pub(crate) fn port_backends<'a>(
     endpoints: &'a [Endpoint],
     port: &ServicePort,
     facts: &NodeFacts,
     family: Family,
 ) -> BTreeMap<SocketAddr, &'a Endpoint> {
-    let protocol = Protocol::from_kubernetes(&port.protocol);
     let mut by_address: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
     for endpoint in endpoints {
-        // Skip addresses that no host can have: some data planes would reject the whole update.
-        let address = endpoint.address.parse::<IpAddr>().ok();
-        let Some(address) = address.filter(|address| !address.is_unspecified() && !address.is_multicast()) else {
-            continue;
-        };
-        let endpoint_port = endpoint.ports.iter().find(|candidate| {
-            candidate.name == port.name && Protocol::from_kubernetes(&candidate.protocol) == protocol
-        });
-        let Some(target) = endpoint_port
-            .and_then(|candidate| parse_port(candidate.port))
-            .filter(|_| Family::from_ip(address) == family)
+        let Some(address) = target_address(endpoint, port, facts).filter(|to| Family::from_ip(to.ip()) == family)
         else {
             continue;
         };
-        let address = SocketAddr::new(address, target);
-        let container =
-            protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
         // Host-network pods can share an address and port. Use the one that is most eligible for traffic.
-        let existing = by_address.entry(container.unwrap_or(address)).or_insert(endpoint);
+        let existing = by_address.entry(address).or_insert(endpoint);
         if rank(endpoint) > rank(existing) {
             *existing = endpoint;
         }
@@ -195,8 +180,23 @@ fn port_backends<'a>(
     by_address
 }
 
+/// Returns the address to which this node sends the traffic of `port` for `endpoint`. A published port of this host is
+/// replaced by its container's address.
+pub(crate) fn target_address(endpoint: &Endpoint, port: &ServicePort, facts: &NodeFacts) -> Option<SocketAddr> {
+    let protocol = Protocol::from_kubernetes(&port.protocol);
+    // Skip addresses that no host can have: some data planes would reject the whole update.
+    let ip = endpoint.address.parse::<IpAddr>().ok().filter(|ip| !ip.is_unspecified() && !ip.is_multicast())?;
+    let endpoint_port = endpoint
+        .ports
+        .iter()
+        .find(|candidate| candidate.name == port.name && Protocol::from_kubernetes(&candidate.protocol) == protocol)?;
+    let address = SocketAddr::new(ip, parse_port(endpoint_port.port)?);
+    let container = protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
+    Some(container.unwrap_or(address))
+}
+
 /// Ranks an endpoint's eligibility for new connections: 2 if ready, 1 if usable as a fallback, otherwise 0.
-fn rank(endpoint: &Endpoint) -> u8 {
+pub(crate) fn rank(endpoint: &Endpoint) -> u8 {
     match weight(endpoint) {
         0 => 0,
         _ if endpoint.ready => 2,
@@ -291,7 +291,7 @@ fn preferred_backends(
     }
 }
 
-fn parse_addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
+pub(crate) fn parse_addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
     let mut addresses: Vec<IpAddr> = texts
         .iter()
         .filter_map(|text| text.parse().ok())
@@ -329,7 +329,7 @@ fn source_ranges(item: &ServiceItem, family: Family) -> Vec<IpNet> {
     ranges
 }
 
-fn node_port(item: &ServiceItem, port: &ServicePort) -> Option<u16> {
+pub(crate) fn node_port(item: &ServiceItem, port: &ServicePort) -> Option<u16> {
     parse_port(port.node_port).filter(|_| matches!(item.r#type.as_str(), "NodePort" | "LoadBalancer"))
 }
 

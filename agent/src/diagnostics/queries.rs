@@ -4,6 +4,7 @@
 use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
 use crate::diagnostics::resolution;
+use crate::outlier::Ejections;
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
@@ -14,8 +15,9 @@ use fairlead_proto::v1::{
     DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ReachAnswer, ReachQuery, TraceAnswer, TraceEnd, TraceQuery,
     TraceStep, Traced as TracedWire,
 };
-use fairlead_proto::view::{NodeView, ServiceView};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use ipnet::IpNet;
+use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,12 +54,20 @@ impl DataplaneQueries {
     /// Answers a query. Blocks while it reads the kernel.
     #[must_use]
     pub fn answer(&self, query: &DataplaneQuery) -> DataplaneAnswer {
+        self.answer_with_ejections(query, &Ejections::default())
+    }
+
+    /// Like [`Self::answer`], for a node that has ejected endpoints. The answer lists them, and no traffic is expected
+    /// to reach them.
+    #[must_use]
+    pub fn answer_with_ejections(&self, query: &DataplaneQuery, ejections: &Ejections) -> DataplaneAnswer {
         let progress = self.progress.borrow().clone();
         let mut answer = DataplaneAnswer {
             query_id: query.query_id,
             mode: self.mode.to_owned(),
             revision: progress.applied,
             error: progress.failed.map(|(_, error)| error).unwrap_or_default(),
+            ejections: ejections.list(),
             ..DataplaneAnswer::default()
         };
         let (listener, namespace) = (self.shared.dns_address(), self.namespace.as_deref());
@@ -65,7 +75,7 @@ impl DataplaneQueries {
             // Resolve while the kernel is read, because either can take most of the time that the server waits.
             let request = query.resolve.as_ref().filter(|_| self.mode != "dry-run");
             let lookups = request.map(|request| scope.spawn(move || resolution::resolve(request, listener, namespace)));
-            if let Err(error) = self.fill_answer(query, &mut answer) {
+            if let Err(error) = self.fill_answer(query, ejections, &mut answer) {
                 answer.error = error;
             }
             answer.resolve = lookups.and_then(|thread| thread.join().ok());
@@ -77,7 +87,12 @@ impl DataplaneQueries {
         self.shared.facts().unwrap_or_else(|| self.facts.clone())
     }
 
-    fn fill_answer(&self, query: &DataplaneQuery, answer: &mut DataplaneAnswer) -> Result<(), String> {
+    fn fill_answer(
+        &self,
+        query: &DataplaneQuery,
+        ejections: &Ejections,
+        answer: &mut DataplaneAnswer,
+    ) -> Result<(), String> {
         if query.rules {
             answer.rules = truncate_rules(self.inspect.rules().map_err(|error| error.to_string())?);
         }
@@ -88,12 +103,12 @@ impl DataplaneQueries {
             answer.trace = Some(self.trace(request)?);
         }
         if let Some(request) = &query.reach {
-            answer.reach = Some(self.test_connectivity(request)?);
+            answer.reach = Some(self.test_connectivity(request, ejections)?);
         }
         if !query.diff && query.trace.is_none() && query.reach.is_none() && query.resolve.is_none() {
             let facts = self.facts();
             let (mut frontends, packets): (Vec<_>, Vec<_>) =
-                self.shared.with_view(|view| frontends(view, &facts)).into_iter().unzip();
+                self.shared.with_view(|view| frontends_after(ejections, view, &facts)).into_iter().unzip();
             if query.observed {
                 let (_, traces) = self.inspect.trace(&packets).map_err(|error| error.to_string())?;
                 for ((frontend, packet), traces) in frontends.iter_mut().zip(&packets).zip(traces) {
@@ -106,7 +121,7 @@ impl DataplaneQueries {
         Ok(())
     }
 
-    fn test_connectivity(&self, request: &ReachQuery) -> Result<ReachAnswer, String> {
+    fn test_connectivity(&self, request: &ReachQuery, ejections: &Ejections) -> Result<ReachAnswer, String> {
         if self.mode == "dry-run" {
             return Err("cannot test connectivity in dry-run mode, which installs no rules".to_owned());
         }
@@ -115,7 +130,17 @@ impl DataplaneQueries {
         // DNS queries are sent from the process's own namespace, so a listener in another one is out of reach.
         let listener = self.shared.dns_address().filter(|_| self.namespace.is_none());
         request.dns.extend(listener.map(|address| address.to_string()));
-        let planned = self.shared.with_view(|view| connectivity::plan::plan(view, &facts, &request));
+        let planned = self.shared.with_view(|view| {
+            let mut tested = NodeView::default();
+            tested.nodes = view.nodes.clone();
+            for name in request.services.iter().map(|name| NamespacedName::parse(name)) {
+                if let Some(service) = view.services.get(&name) {
+                    let service = ejections.apply(&name, Cow::Borrowed(service), &facts).into_owned();
+                    tested.services.insert(name, service);
+                }
+            }
+            connectivity::plan::plan(&tested, &facts, &request)
+        });
         connectivity::run_attempts(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
     }
 
@@ -194,8 +219,16 @@ fn find_service_by_address(view: &NodeView, facts: &NodeFacts, address: IpAddr) 
 /// source that it is meant to serve.
 #[must_use]
 pub fn frontends(view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
+    frontends_after(&Ejections::default(), view, facts)
+}
+
+/// Like [`frontends`], without the ejected endpoints.
+fn frontends_after(ejections: &Ejections, view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
     let zone = crate::plan::compile::node_zone(view, facts);
-    view.services.values().flat_map(|service| service_frontends(service, facts, &zone)).take(MAX_FRONTENDS).collect()
+    let of_service = |(name, service): (&NamespacedName, &ServiceView)| -> Vec<_> {
+        service_frontends(&ejections.apply(name, Cow::Borrowed(service), facts), facts, &zone).collect()
+    };
+    view.services.iter().flat_map(of_service).take(MAX_FRONTENDS).collect()
 }
 
 fn service_frontends<'a>(

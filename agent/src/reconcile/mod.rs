@@ -19,6 +19,7 @@ use crate::host::{HostController, Invalidated};
 use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{Kernel, KernelError};
 use crate::metrics::now;
+use crate::outlier::Ejections;
 use crate::plan::compile::ServiceAdjuster;
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
@@ -74,6 +75,8 @@ pub struct Reconciler<P: Plane> {
     recheck_needed: bool,
     slow_starts: SlowStartTracker,
     releases: ReleasedEndpoints,
+    /// The endpoints that outlier detection leaves out of `desired`, if it runs.
+    ejections: Option<Ejections>,
     /// Origin of the millisecond timestamps in `slow_starts` and `releases`.
     epoch: Instant,
     /// When `desired` was last compiled, in milliseconds since `epoch`.
@@ -133,6 +136,7 @@ impl<P: Plane> Reconciler<P> {
             recheck_needed: false,
             slow_starts: SlowStartTracker::default(),
             releases: ReleasedEndpoints::default(),
+            ejections: None,
             epoch: Instant::now(),
             compiled_at_ms: 0,
             recompile_at: None,
@@ -171,6 +175,13 @@ impl<P: Plane> Reconciler<P> {
         self
     }
 
+    /// Leaves the endpoints in `ejections` out of the rules, and tells outlier detection which endpoints they have.
+    #[must_use]
+    pub fn with_ejections(mut self, ejections: Ejections) -> Self {
+        self.ejections = Some(ejections);
+        self
+    }
+
     /// Overrides the interval between drift checks.
     #[must_use]
     pub fn with_check_interval(mut self, interval: Duration) -> Self {
@@ -192,6 +203,9 @@ impl<P: Plane> Reconciler<P> {
                 self.apply_host_settings();
                 self.publish_version();
             }
+            if let Some(ejections) = self.ejections.as_ref().filter(|_| self.in_sync) {
+                ejections.mark_programmed();
+            }
             // Subscribe only after the first sync, which notifications for thousands of elements would slow by half.
             if self.in_sync && notifications.is_none() {
                 notifications = Some(self.subscribe_to_kernel());
@@ -202,6 +216,7 @@ impl<P: Plane> Reconciler<P> {
                 () = cancel.cancelled() => return,
                 changed = version.changed() => if changed.is_err() { return },
                 () = host_changed(&mut self.host) => {}
+                () = ejections_changed(self.ejections.as_ref()) => {}
                 () = sleep_until(retry_at) => self.retry_at = None,
                 () = sleep_until(recompile_at) => self.recompile_at = None,
                 outcome = drift_check::next_outcome(&mut self.drift_check) => {
@@ -316,8 +331,17 @@ impl<P: Plane> Reconciler<P> {
                 self.releases.remove(name);
             }
         }
-        let adjust_service: ServiceAdjuster<'_> =
-            &|name, service| self.releases.add_to_service(name, self.slow_starts.apply_weights(name, service, now));
+        if let Some(ejections) = &self.ejections {
+            due.append(&mut ejections.take_outdated());
+            ejections.plan(view, (!recompile_all).then(|| touched.services.union(&due)), &self.facts);
+        }
+        let adjust_service: ServiceAdjuster<'_> = &|name, service| {
+            let mut service = self.slow_starts.apply_weights(name, service, now);
+            if let Some(ejections) = &self.ejections {
+                service = ejections.apply(name, service, &self.facts);
+            }
+            self.releases.add_to_service(name, service)
+        };
         let services_to_update = || touched.services.union(&due).cloned().collect();
         let KernelUpdate { ops, complete } = match (self.in_sync, recompile_all) {
             (true, true) => desired.update_all_with(view, adjust_service),
@@ -424,6 +448,13 @@ async fn next_notification(notifications: &mut Option<mpsc::Receiver<()>>) -> Op
 async fn host_changed(host: &mut Option<HostController>) {
     match host {
         Some(host) => host.changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn ejections_changed(ejections: Option<&Ejections>) {
+    match ejections {
+        Some(ejections) => ejections.outdated().await,
         None => std::future::pending().await,
     }
 }

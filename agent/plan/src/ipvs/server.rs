@@ -121,6 +121,8 @@ impl VirtualServer {
     #[must_use]
     pub fn from_plan(plan: &PortPlan, active: &[Backend]) -> Option<Self> {
         let mut reals: BTreeMap<SocketAddr, u32> = plan.kept.iter().map(|address| (*address, 0)).collect();
+        // The `Local` policy can fall back to an endpoint that the `Cluster` policy drains.
+        reals.extend(plan.local.iter().map(|backend| (backend.address, 0)));
         reals.extend(active.iter().map(|backend| (backend.address, backend.weight)));
         (!reals.is_empty()).then(|| Self { balance: scheduler_config(plan, active), reals })
     }

@@ -10,7 +10,7 @@ mod nftables;
 mod program;
 mod save;
 pub mod sysctl;
-mod wire;
+pub(crate) mod wire;
 
 pub(crate) use conntrack::ConntrackSocket;
 pub use conntrack::{FlowTuple, lookup_reply_sources};
@@ -19,6 +19,7 @@ pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};
 pub use nftables::Nftables;
+pub(crate) use nftables::handshakes::{HandshakeTable, remove_handshake_tables};
 pub(crate) use nftables::netlink::Watch as NftablesWatch;
 pub use program::in_namespace;
 pub(crate) use program::run;

@@ -12,21 +12,21 @@ use std::io;
 use std::net::IpAddr;
 
 /// `NLMSG_ERROR`: the message type of an acknowledgement or an error.
-pub(super) const ERROR: u16 = 2;
+pub(crate) const ERROR: u16 = 2;
 /// `NLMSG_DONE`: the message type that ends a dump.
-pub(super) const DONE: u16 = 3;
+pub(crate) const DONE: u16 = 3;
 /// `NLM_F_REQUEST`: set on every request.
-pub(super) const REQUEST: u16 = 1;
+pub(crate) const REQUEST: u16 = 1;
 /// `NLM_F_ACK`: requests an acknowledgement.
-pub(super) const ACK: u16 = 4;
+pub(crate) const ACK: u16 = 4;
 /// `NLM_F_EXCL`: fails if the object exists.
-pub(super) const EXCLUSIVE: u16 = 0x200;
+pub(crate) const EXCLUSIVE: u16 = 0x200;
 /// `NLM_F_CREATE`: creates the object if it is missing.
-pub(super) const CREATE: u16 = 0x400;
+pub(crate) const CREATE: u16 = 0x400;
 /// `NLM_F_DUMP`: lists all objects.
-pub(super) const DUMP: u16 = 0x300;
+pub(crate) const DUMP: u16 = 0x300;
 /// `NLA_F_NESTED`: set in the type of an attribute that contains other attributes.
-pub(super) const NESTED: u16 = 0x8000;
+pub(crate) const NESTED: u16 = 0x8000;
 const HEADER_BYTES: usize = 16;
 
 /// Maximum bytes and maximum requests per send. The responses to all of them must fit in the socket's buffer.
@@ -38,24 +38,24 @@ type Message = (u16, Vec<u8>);
 
 /// A netlink request.
 #[derive(Clone, Debug)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// Message type.
-    pub(super) kind: u16,
+    pub(crate) kind: u16,
     /// Flags in addition to [`REQUEST`].
-    pub(super) flags: u16,
+    pub(crate) flags: u16,
     /// The payload that follows the netlink header.
-    pub(super) body: Vec<u8>,
+    pub(crate) body: Vec<u8>,
 }
 
 /// A netlink socket for requests and dumps.
-pub(super) struct NetlinkSocket {
+pub(crate) struct NetlinkSocket {
     socket: Socket,
     sequence: u32,
 }
 
 impl NetlinkSocket {
     /// Opens a socket for `protocol`. It stays in the calling thread's network namespace.
-    pub(super) fn open(protocol: isize) -> io::Result<Self> {
+    pub(crate) fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
@@ -68,13 +68,13 @@ impl NetlinkSocket {
     }
 
     /// Enables strict checking, so that the kernel applies the filters in dump requests.
-    pub(super) fn filter_dumps(&self) -> io::Result<()> {
+    pub(crate) fn filter_dumps(&self) -> io::Result<()> {
         self.socket.set_netlink_get_strict_chk(true)
     }
 
     /// Sends `requests` in batches, and returns the index and error of each that failed. Requests succeed or fail
     /// independently.
-    pub(super) fn send_batch(&mut self, requests: &[Request]) -> io::Result<Vec<(usize, io::Error)>> {
+    pub(crate) fn send_batch(&mut self, requests: &[Request]) -> io::Result<Vec<(usize, io::Error)>> {
         let mut failures = Vec::new();
         let mut sent = 0;
         while sent < requests.len() {
@@ -98,12 +98,12 @@ impl NetlinkSocket {
     }
 
     /// Sends one request and returns the messages that precede its acknowledgement.
-    pub(super) fn request(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    pub(crate) fn request(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
         Ok(self.exchange(request.kind, request.flags | ACK, &request.body)?.0)
     }
 
     /// Returns every message of a dump. An interrupted dump is repeated.
-    pub(super) fn dump(&mut self, kind: u16, body: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    pub(crate) fn dump(&mut self, kind: u16, body: &[u8]) -> io::Result<Vec<(u16, Vec<u8>)>> {
         dump::retry(|| self.exchange(kind, DUMP, body))
     }
 
@@ -154,13 +154,13 @@ impl NetlinkSocket {
 }
 
 /// Sends `bytes` as one datagram. A partial send is an error.
-pub(super) fn send(socket: &Socket, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn send(socket: &Socket, bytes: &[u8]) -> io::Result<()> {
     let sent = socket.send(bytes, 0)?;
     if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("a netlink message was truncated while sending")) }
 }
 
 /// Appends an attribute.
-pub(super) fn put_attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
+pub(crate) fn put_attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
     let length = u16::try_from(value.len() + 4).unwrap_or(u16::MAX);
     out.extend_from_slice(&length.to_ne_bytes());
     out.extend_from_slice(&kind.to_ne_bytes());
@@ -169,14 +169,14 @@ pub(super) fn put_attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
 }
 
 /// Appends a NUL-terminated string attribute.
-pub(super) fn put_string(out: &mut Vec<u8>, kind: u16, value: &str) {
+pub(crate) fn put_string(out: &mut Vec<u8>, kind: u16, value: &str) {
     let mut bytes = value.as_bytes().to_vec();
     bytes.push(0);
     put_attribute(out, kind, &bytes);
 }
 
 /// Appends a nested attribute whose content `body` writes.
-pub(super) fn put_nested(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn put_nested(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; 2]);
     out.extend_from_slice(&(kind | NESTED).to_ne_bytes());
@@ -186,7 +186,7 @@ pub(super) fn put_nested(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Ve
 }
 
 /// Returns the header and body of each message in a datagram.
-pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER_BYTES], &[u8])> {
+pub(crate) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER_BYTES], &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         let length = parse_u32(header) as usize;
@@ -197,12 +197,12 @@ pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER_BYT
 }
 
 /// Returns the type, sequence number and body of each message in a datagram.
-pub(super) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+pub(crate) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), parse_u32(&header[8..]), body))
 }
 
 /// Returns the type, without flags, and the value of each attribute.
-pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+pub(crate) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
         let kind = u16::from_ne_bytes(bytes.get(2..4)?.try_into().ok()?) & 0x3fff;
@@ -213,17 +213,17 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 }
 
 /// Returns the value of the first attribute of type `kind`, or an empty slice if there is none.
-pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> &[u8] {
+pub(crate) fn find_attribute(bytes: &[u8], kind: u16) -> &[u8] {
     attributes(bytes).find(|(attribute_kind, _)| *attribute_kind == kind).map(|(_, value)| value).unwrap_or_default()
 }
 
 /// Parses a `u32` in native byte order. Returns 0 if there are too few bytes.
-pub(super) fn parse_u32(bytes: &[u8]) -> u32 {
+pub(crate) fn parse_u32(bytes: &[u8]) -> u32 {
     bytes.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 
 /// Returns the bytes of an address in network order.
-pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
+pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -236,12 +236,12 @@ pub(crate) fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
 }
 
 /// Parses a string and removes its NUL terminator.
-pub(super) fn parse_string(bytes: &[u8]) -> String {
+pub(crate) fn parse_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
 /// Converts the status code in the body of an [`ERROR`] or [`DONE`] message to a result.
-pub(super) fn check_status(body: &[u8]) -> io::Result<()> {
+pub(crate) fn check_status(body: &[u8]) -> io::Result<()> {
     let code = body.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.wrapping_neg())) }
 }

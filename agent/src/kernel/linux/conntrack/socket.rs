@@ -22,6 +22,40 @@ impl ConntrackSocket {
         self.0.reply_source(flow)
     }
 
+    /// Deletes the Service connections whose SYN one of `endpoints` has not answered, and returns how many there were.
+    /// The client's next SYN then selects an endpoint again.
+    pub(crate) fn delete_unanswered(&mut self, endpoints: &BTreeSet<SocketAddr>) -> io::Result<usize> {
+        let families: BTreeSet<Family> = endpoints.iter().map(|endpoint| Family::from_ip(endpoint.ip())).collect();
+        let delete_in = |family| {
+            self.0.dump_service_connections(family, true, |mut entries, delete| {
+                entries.retain(|entry| {
+                    entry.unanswered && entry.is_service_flow && endpoints.contains(&entry.flow.answered_from)
+                });
+                delete(&entries)
+            })
+        };
+        families.into_iter().map(delete_in).sum()
+    }
+
+    /// Returns up to `limit` endpoints that have open or recently closed Service connections over TCP.
+    pub(crate) fn endpoints_in_use(&mut self, families: &[Family], limit: usize) -> io::Result<BTreeSet<SocketAddr>> {
+        let mut endpoints = BTreeSet::new();
+        if self.0.count()? == 0 {
+            return Ok(endpoints);
+        }
+        for family in families {
+            self.0.dump_service_connections(*family, false, |entries, _| {
+                for entry in entries {
+                    if entry.is_service_flow && entry.flow.protocol == Protocol::Tcp && endpoints.len() < limit {
+                        endpoints.insert(entry.flow.answered_from);
+                    }
+                }
+                Ok(0)
+            })?;
+        }
+        Ok(endpoints)
+    }
+
     /// Deletes the flows to `destination` that were not translated to `endpoint`, and returns how many there were.
     ///
     /// That includes UDP flows that were opened in the opposite direction, by a late reply from `destination`. The

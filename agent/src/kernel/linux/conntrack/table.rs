@@ -14,6 +14,7 @@ use crate::kernel::linux::wire::{
 };
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, ReplySource};
+use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::service::Protocol;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
@@ -38,10 +39,14 @@ const NFGENMSG_BYTES: usize = 4;
 // linux/netfilter/nfnetlink_conntrack.h
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
 const PROTOCOL_STATE: u16 = 4;
+const MARK: u16 = 8;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
+const MARK_MASK: u16 = 21;
 const FILTER: u16 = 25;
+const STATUS_MASK: u16 = 26;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
@@ -49,6 +54,10 @@ const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 const TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
+/// IPS_SEEN_REPLY.
+const SEEN_REPLY: u32 = 1 << 1;
+/// TCP_CONNTRACK_SYN_SENT: the client's SYN has not been answered.
+const SYN_SENT: u8 = 1;
 /// TCP_CONNTRACK_TIME_WAIT: both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
 
@@ -77,6 +86,10 @@ pub(super) struct Entry<'a> {
     pub(super) flow: Flow,
     /// Whether this is a TCP connection that both ends have closed.
     closed: bool,
+    /// Whether this is a TCP connection whose SYN has not been answered.
+    pub(super) unanswered: bool,
+    /// Whether a Service's rules have marked the flow.
+    pub(super) is_service_flow: bool,
     /// The original source.
     pub(super) source: SocketAddr,
     tuple: &'a [u8],
@@ -179,6 +192,9 @@ impl Filter {
     }
 }
 
+/// Deletes entries and returns how many still existed.
+type Delete<'f> = &'f mut dyn FnMut(&[Entry<'_>]) -> io::Result<usize>;
+
 /// The conntrack table. It uses two sockets, so that entries can be deleted while a dump is in progress.
 pub(super) struct Table {
     dump_socket: Socket,
@@ -258,12 +274,48 @@ impl Table {
         &mut self,
         family: Family,
         filter: Filter,
-        mut on_entries: impl FnMut(Vec<Entry<'_>>, &mut dyn FnMut(&[Entry<'_>]) -> io::Result<usize>) -> io::Result<usize>,
+        mut on_entries: impl FnMut(Vec<Entry<'_>>, Delete<'_>) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        self.dump(
+            family,
+            |out| filter.write(family, out),
+            |mut entries, delete| {
+                entries.retain(|entry| !entry.closed);
+                if entries.is_empty() { Ok(0) } else { on_entries(entries, delete) }
+            },
+        )
+    }
+
+    /// Like [`Self::delete_where`], for the TCP connections to Services, including closed ones. The kernel is asked to
+    /// leave out the others, and answered ones too if `only_unanswered`, but an old kernel returns them anyway.
+    pub(super) fn dump_service_connections(
+        &mut self,
+        family: Family,
+        only_unanswered: bool,
+        on_entries: impl FnMut(Vec<Entry<'_>>, Delete<'_>) -> io::Result<usize>,
+    ) -> io::Result<usize> {
+        let write_filter = |out: &mut Vec<u8>| {
+            Filter { protocol: Some(Protocol::Tcp), ..Filter::default() }.write(family, out);
+            put_attribute(out, MARK, &SERVICE_FLOW_MARK.to_be_bytes());
+            put_attribute(out, MARK_MASK, &SERVICE_FLOW_MARK.to_be_bytes());
+            if only_unanswered {
+                put_attribute(out, STATUS, &0_u32.to_be_bytes());
+                put_attribute(out, STATUS_MASK, &SEEN_REPLY.to_be_bytes());
+            }
+        };
+        self.dump(family, write_filter, on_entries)
+    }
+
+    fn dump(
+        &mut self,
+        family: Family,
+        write_filter: impl FnOnce(&mut Vec<u8>),
+        mut on_entries: impl FnMut(Vec<Entry<'_>>, Delete<'_>) -> io::Result<usize>,
     ) -> io::Result<usize> {
         self.sequence = self.sequence.wrapping_add(1);
         let dump = self.sequence;
         let mut request = Vec::new();
-        put_message(&mut request, GET, REQUEST | DUMP, dump, family_number(family), 0, |out| filter.write(family, out));
+        put_message(&mut request, GET, REQUEST | DUMP, dump, family_number(family), 0, write_filter);
         send(&self.dump_socket, &request)?;
         let mut count = 0;
         // The kernel sizes a dump's datagrams by the largest receive buffer that it has seen.
@@ -277,7 +329,7 @@ impl Table {
                 match kind {
                     DONE => done = true,
                     ERROR => check_status(body)?,
-                    NEW => entries.extend(parse_entry(body, family).filter(|entry| !entry.closed)),
+                    NEW => entries.extend(parse_entry(body, family)),
                     _ => {}
                 }
             }
@@ -335,13 +387,14 @@ fn receive_acks(socket: &Socket, last: u32) -> io::Result<usize> {
 /// Parses an entry. Returns `None` for a protocol that Services do not use, or for an entry in a conntrack zone, since
 /// Fairlead's rules use only the default zone.
 fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
-    let (mut original, mut reply, mut id, mut closed) = (None, None, None, false);
+    let (mut original, mut reply, mut id, mut state, mut mark) = (None, None, None, None, 0);
     for (kind, value) in attributes(body.get(NFGENMSG_BYTES..)?) {
         match kind {
             TUPLE_ORIGINAL => original = Some(value),
             TUPLE_REPLY => reply = Some(value),
             ID => id = Some(value),
-            PROTOCOL_STATE => closed = find_attribute(find_attribute(value, TCP), TCP_STATE) == [TIME_WAIT],
+            PROTOCOL_STATE => state = find_attribute(find_attribute(value, TCP), TCP_STATE).first().copied(),
+            MARK => mark = value.try_into().map_or(0, u32::from_be_bytes),
             ZONE => return None,
             _ => {}
         }
@@ -353,7 +406,15 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         destination: parse_tuple_end(tuple, family, false)?,
         answered_from: parse_tuple_end(reply?, family, true)?,
     };
-    Some(Entry { flow, closed, source: parse_tuple_end(tuple, family, true)?, tuple, id })
+    Some(Entry {
+        flow,
+        closed: state == Some(TIME_WAIT),
+        unanswered: state == Some(SYN_SENT),
+        is_service_flow: mark & SERVICE_FLOW_MARK != 0,
+        source: parse_tuple_end(tuple, family, true)?,
+        tuple,
+        id,
+    })
 }
 
 /// Parses a tuple's source or destination.

@@ -11,6 +11,7 @@ use crate::kernel::linux::wire::{
     put_attribute, put_nested, put_string, send,
 };
 use crate::plan::Family;
+use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::nftables::structure::TABLE;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
@@ -18,6 +19,7 @@ use nix::sys::socket::{MsgFlags, setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
 use socket2::{SockFilter, SockRef};
 use std::io;
+use std::time::Duration;
 
 /// Maximum bytes of elements in one message. Attribute lengths are limited to 16 bits.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
@@ -143,6 +145,18 @@ impl NftSocket {
             let interrupted = dump::receive(&self.socket, |_, body| parse_elements(body, &mut dumped))?;
             Ok((dumped, interrupted))
         })
+    }
+
+    /// Returns the key and the remaining lifetime of every element of a set in any table. A concurrent change can make
+    /// the kernel skip elements.
+    ///
+    /// # Errors
+    /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
+    pub fn dump_expiring(&mut self, family: Family, table: &str, set: &str) -> io::Result<Vec<(Vec<u8>, Duration)>> {
+        self.request_dump(family, GET_ELEMENT, &[table, set])?;
+        let mut dumped = Vec::new();
+        dump::receive(&self.socket, |_, body| dumped.extend(parse_expiring(body)))?;
+        Ok(dumped)
     }
 
     /// Returns the attributes of every table, chain, rule or set. `message` is the number of the `NFT_MSG_GET*`
@@ -288,7 +302,8 @@ impl Watch {
                 6..=8 => find_attribute(fields, 2),
                 _ => return false,
             };
-            parse_string(find_attribute(fields, 1)) != TABLE && !ignores(&parse_string(chain))
+            let table = parse_string(find_attribute(fields, 1));
+            table != TABLE && table != OUTLIER_TABLE && !ignores(&parse_string(chain))
         })
     }
 
@@ -384,6 +399,14 @@ fn parse_elements(body: &[u8], dumped: &mut Vec<DumpedElement>) {
     }
 }
 
+fn parse_expiring(body: &[u8]) -> impl Iterator<Item = (Vec<u8>, Duration)> {
+    attributes(find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), 3)).map(|(_, element)| {
+        // NFTA_SET_ELEM_EXPIRATION.
+        let remaining_ms = find_attribute(element, 5).try_into().map_or(0, u64::from_be_bytes);
+        (find_attribute(find_attribute(element, 1), 1).to_vec(), Duration::from_millis(remaining_ms))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -418,6 +441,7 @@ mod tests {
             assert!(messages(garbage).count() <= 1);
             let _ = attributes(garbage).count();
             parse_elements(garbage, &mut Vec::new());
+            let _ = parse_expiring(garbage).count();
         }
     }
 }

@@ -1,0 +1,163 @@
+//! The handle through which the reconciler, outlier detection and diagnostics share the ejections.
+
+use crate::outlier::state::{Change, State};
+use crate::plan::NodeFacts;
+use crate::plan::ejection::eject;
+use fairlead_proto::v1::{Ejection, EjectionReport};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
+use std::borrow::Cow;
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+use tokio::sync::Notify;
+
+/// Maximum number of ejections in [`Ejections::list`].
+const MAX_LISTED: usize = 1_000;
+/// Maximum number of changes that wait for a server. The oldest are dropped.
+const MAX_UNREPORTED: usize = 1_000;
+/// Maximum number of changes in one report.
+const MAX_REPORTED: usize = 100;
+
+/// The endpoints that this node has ejected. Clones share their state.
+#[derive(Clone, Default)]
+pub struct Ejections(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    unreported: Mutex<VecDeque<Change>>,
+    /// Wakes the reconciler.
+    outdated: Notify,
+    /// Wakes outlier detection.
+    programmed: Notify,
+}
+
+impl Ejections {
+    /// Returns up to 1,000 of the ejections that are in the kernel.
+    #[must_use]
+    pub fn list(&self) -> Vec<Ejection> {
+        lock(&self.0.state).list(Instant::now()).take(MAX_LISTED).collect()
+    }
+
+    /// Waits until [`Self::take_outdated`] may have something to return. Cancel safe.
+    pub(crate) async fn outdated(&self) {
+        self.0.outdated.notified().await;
+    }
+
+    /// Returns the Services that must be planned and compiled again.
+    pub(crate) fn take_outdated(&self) -> BTreeSet<NamespacedName> {
+        std::mem::take(&mut lock(&self.0.state).outdated)
+    }
+
+    /// Selects the endpoints to eject for the `changed` Services, or for all if that is `None`.
+    pub(crate) fn plan<'a>(
+        &self,
+        view: &NodeView,
+        changed: Option<impl Iterator<Item = &'a NamespacedName>>,
+        facts: &NodeFacts,
+    ) {
+        let plan = |name: &NamespacedName| lock(&self.0.state).plan(name, view.services.get(name), facts);
+        if let Some(changed) = changed {
+            return changed.for_each(plan);
+        }
+        let is_deleted = |name: &&NamespacedName| !view.services.contains_key(*name);
+        let deleted: Vec<NamespacedName> = lock(&self.0.state).index.names().filter(is_deleted).cloned().collect();
+        view.services.keys().chain(&deleted).for_each(plan);
+    }
+
+    /// Returns `service` with the endpoints that [`Self::plan`] selected drained.
+    pub(crate) fn apply<'a>(
+        &self,
+        name: &NamespacedName,
+        service: Cow<'a, ServiceView>,
+        facts: &NodeFacts,
+    ) -> Cow<'a, ServiceView> {
+        match lock(&self.0.state).planned(name) {
+            [] => service,
+            ejected => Cow::Owned(eject(&service, ejected, facts)),
+        }
+    }
+
+    /// Records that the kernel holds everything that was planned.
+    pub(crate) fn mark_programmed(&self) {
+        let changes = lock(&self.0.state).mark_programmed(Instant::now());
+        if changes.is_empty() {
+            return;
+        }
+        self.0.programmed.notify_one();
+        for change in &changes {
+            match change {
+                Change::Ejected(Ejection { service, endpoint, reason, .. }) => {
+                    tracing::warn!(service, endpoint, reason, "ejected an endpoint because connections to it fail");
+                    metrics::counter!("fairlead_agent_ejections_total", "reason" => reason.clone()).increment(1);
+                }
+                Change::Readmitted(Ejection { service, endpoint, duration_ms, .. }) => {
+                    tracing::info!(service, endpoint, duration_ms, "readmitted an endpoint");
+                }
+            }
+        }
+        let mut unreported = lock(&self.0.unreported);
+        unreported.extend(changes);
+        let excess = unreported.len().saturating_sub(MAX_UNREPORTED);
+        unreported.drain(..excess);
+    }
+
+    /// Waits until an ejection has started or ended in the kernel. Cancel safe.
+    pub(super) async fn programmed(&self) {
+        self.0.programmed.notified().await;
+    }
+
+    /// Calls `update` with the state, and wakes the reconciler if a Service is outdated afterwards.
+    pub(super) fn update<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = lock(&self.0.state);
+        let was_current = state.outdated.is_empty();
+        let result = update(&mut state);
+        if was_current && !state.outdated.is_empty() {
+            self.0.outdated.notify_one();
+        }
+        result
+    }
+
+    /// Passes the oldest unreported changes to `send`, and keeps them if it returns `false`.
+    pub(super) fn report(&self, send: impl FnOnce(EjectionReport) -> bool) {
+        let mut unreported = lock(&self.0.unreported);
+        let mut report = EjectionReport::default();
+        // A report does not order its two lists, so it has only changes of one kind.
+        for change in unreported.iter().take(MAX_REPORTED) {
+            match change {
+                Change::Ejected(ejection) if report.readmitted.is_empty() => report.ejected.push(ejection.clone()),
+                Change::Readmitted(ejection) if report.ejected.is_empty() => report.readmitted.push(ejection.clone()),
+                _ => break,
+            }
+        }
+        let count = report.ejected.len() + report.readmitted.len();
+        if count > 0 && send(report) {
+            unreported.drain(..count);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_keep_order_and_wait_for_a_server() {
+        let ejections = Ejections::default();
+        let ejected = std::iter::repeat_n(Change::Ejected(Ejection::default()), 101);
+        let others = [Change::Readmitted(Ejection::default()), Change::Ejected(Ejection::default())];
+        lock(&ejections.0.unreported).extend(ejected.chain(others));
+        let mut sizes = Vec::new();
+        for is_connected in [false, true, true, true, true, true] {
+            ejections.report(|report| {
+                sizes.push((report.ejected.len(), report.readmitted.len()));
+                is_connected
+            });
+        }
+        assert_eq!(sizes, [(100, 0), (100, 0), (1, 0), (0, 1), (1, 0)]);
+    }
+}

@@ -1,0 +1,72 @@
+//! Local outlier ejection: stops choosing an endpoint that fails on this node, without waiting for the servers.
+//!
+//! 1. The kernel records the endpoints that leave a SYN unanswered (`signal`). Where it cannot, endpoints are checked
+//!    in turn (`active`).
+//! 2. The agent connects to a suspect itself (`probe`), and `detector` tracks which endpoints are failing.
+//! 3. The reconciler leaves those out of the rules, within the limits of [`crate::plan::ejection`]. [`Ejections`] is the
+//!    state that it shares with this module.
+//! 4. Once the rules have changed, connections that still wait for the endpoint are released (`rescue`).
+//!
+//! Invariants:
+//! - An ejection is desired state. Only the reconciler changes the data plane's rules.
+//! - Ejections are kept in memory only. A restarted agent serves every endpoint of its view again.
+//! - The number of probes per second has a fixed limit.
+
+mod active;
+mod detector;
+mod ejections;
+mod index;
+mod probe;
+mod rescue;
+mod signal;
+mod state;
+mod task;
+
+pub use ejections::Ejections;
+
+use crate::kernel::KernelError;
+use crate::kernel::linux::{in_namespace, remove_handshake_tables};
+use crate::server_link::ServerLink;
+use crate::view::shared::SharedView;
+use fairlead_proto::tasks::Tasks;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// What outlier detection needs from the rest of the agent.
+pub struct Context {
+    /// Name of the data plane mode.
+    pub mode: &'static str,
+    /// Network namespace of the rules, or `None` for the process's own.
+    pub namespace: Option<PathBuf>,
+    /// The node's view.
+    pub shared: Arc<SharedView>,
+    /// Carries reports and suspicions to the servers.
+    pub link: ServerLink,
+    /// The state that is shared with the reconciler.
+    pub ejections: Ejections,
+}
+
+/// Starts outlier detection. It has its own thread, because its sockets belong in the rules' network namespace and its
+/// probes are timed.
+pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
+    let cancel = cancel.clone();
+    let run = move || -> Result<(), String> {
+        let namespace = context.namespace.clone();
+        let detect = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.map(|runtime| runtime.block_on(task::run(context, cancel)))
+        };
+        let result = in_namespace(namespace.as_deref(), detect).map_err(|error| error.to_string())?;
+        result.map_err(|error| error.to_string())
+    };
+    tasks.spawn("outlier", async move { tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())? });
+}
+
+/// Removes what outlier detection installed in the kernel. Blocks.
+///
+/// # Errors
+/// Returns [`KernelError`] if its tables cannot be listed or removed.
+pub fn clean(namespace: Option<&Path>) -> Result<(), KernelError> {
+    remove_handshake_tables(namespace)
+}
