@@ -1,13 +1,16 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
 //! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
-//! pods, ports, hosts, nodes and DNS, in that order.
+//! pods, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes and DNS, in that order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 
+mod addresses;
 mod dns;
+pub mod ejections;
 mod hosts;
 mod missing;
+mod outages;
 mod pods;
 
 use crate::client::findings::{Finding, Level};
@@ -39,6 +42,8 @@ pub struct ServiceFacts {
     pub endpoints: Option<Endpoints>,
     /// The progress of every node.
     pub nodes: Vec<NodeProgress>,
+    /// The reason of the Ready condition by node name, for the nodes that are not live. Empty if Nodes cannot be read.
+    pub outages: BTreeMap<String, String>,
     /// The number of drifted kernel rules by node name, for the nodes that responded.
     pub drift: BTreeMap<String, u64>,
     /// The responses of the nodes by node name, which include how they resolve the Service's name.
@@ -77,6 +82,8 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         checks.check_manual_endpoint_ports(&mut findings);
         checks.check_ip_families(&mut findings);
         checks.check_traffic_policies(&mut findings);
+        findings.extend(addresses::check_addresses(facts, service));
+        findings.extend(ejections::check_ejections(facts));
         findings.extend(hosts::check_host_conditions(facts));
         checks.check_nodes(&mut findings);
     }
@@ -370,10 +377,7 @@ impl<'a> ServiceChecks<'a> {
         for node in &self.facts.nodes {
             let drift = self.facts.drift.get(&node.name).copied().unwrap_or_default();
             if !node.live {
-                problems.push(format!(
-                    "node {} has stopped sending heartbeats and may still be using the rules of revision {}",
-                    node.name, node.acknowledged
-                ));
+                problems.push(outages::describe_outage(self.facts, node));
             } else if !node.error.is_empty() {
                 problems.push(format!("node {}: {}", node.name, node.error));
             } else if node.acknowledged < self.revision {

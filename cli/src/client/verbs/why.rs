@@ -58,6 +58,11 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     facts.endpoints = get_endpoints().await?;
     let status = session.servers.status().await?;
     (facts.nodes, facts.domain) = (status.nodes, status.cluster_domain);
+    if facts.nodes.iter().any(|node| !node.live) {
+        // A user who may not list Nodes gets the diagnosis without the kind of each outage.
+        let nodes = session.list_stored(Resource::from_kind(Kind::Node), &unfiltered("")).await.unwrap_or_default();
+        facts.outages = nodes.iter().filter_map(outage).collect();
+    }
     let resolve = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
     let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
     // The drift of a node that returns no diff stays unknown. Its progress in `facts.nodes` shows the problem.
@@ -70,6 +75,13 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
         facts.later_endpoints = Some(get_endpoints().await?.unwrap_or_default());
     }
     Ok(facts)
+}
+
+/// Returns the name of a Node that is not ready, and the reason.
+fn outage(node: &Object) -> Option<(String, String)> {
+    let conditions = &node.as_node()?.status.as_ref()?.conditions;
+    let ready = conditions.iter().find(|condition| condition.r#type == "Ready" && condition.status != "True")?;
+    Some((node.metadata().name.clone(), ready.reason.clone()))
 }
 
 fn unfiltered(namespace: &str) -> Filter {

@@ -360,3 +360,76 @@ fn dns_passes_only_on_nodes_that_resolved_the_name() {
     );
     assert_eq!(diagnosis.next_command, "journalctl -u fairlead-agent");
 }
+
+fn load_balancer(status: Value) -> ServiceFacts {
+    let mut facts = facts_with_spec(json!({"type": "LoadBalancer"}));
+    facts.service.as_mut().unwrap().status = Some(serde_json::from_value(status).unwrap());
+    facts
+}
+
+fn rendered(facts: &ServiceFacts) -> String {
+    diagnose_service(facts).findings.iter().map(|finding| finding.render(false)).collect()
+}
+
+#[test]
+fn explains_load_balancer_address() {
+    let condition =
+        |kind, status, reason, message| json!({"type": kind, "status": status, "reason": reason, "message": message});
+    let pending = condition("AddressAssigned", "False", "PoolExhausted", "pool lan has no free address");
+    let (text, _, next) = first_failure(&load_balancer(json!({"conditions": [pending]})));
+    assert_eq!(text, "the LoadBalancer address is pending (PoolExhausted): pool lan has no free address");
+    assert_eq!(next, "fairlead describe addresspools");
+
+    let assigned = condition("AddressAssigned", "True", "Assigned", "192.0.2.200 from pool lan");
+    let unannounced = condition("AddressAnnounced", "False", "NoEligibleNode", "no node for 192.0.2.200");
+    let (text, ..) = first_failure(&load_balancer(json!({"conditions": [assigned, unannounced]})));
+    assert_eq!(text, "the LoadBalancer address is not announced (NoEligibleNode): no node for 192.0.2.200");
+
+    let announced = condition("AddressAnnounced", "True", "Announced", "192.0.2.200 from node n1");
+    let working = load_balancer(json!({"conditions": [assigned, announced]}));
+    assert_eq!(first_failure(&working).0, "");
+    assert!(rendered(&working).contains("announced: 192.0.2.200 from node n1"), "{}", rendered(&working));
+
+    let without_pool = load_balancer(json!({}));
+    assert_eq!(first_failure(&without_pool).0, "", "its ClusterIP and NodePorts work");
+    assert!(rendered(&without_pool).contains("no address pool serves"), "{}", rendered(&without_pool));
+    let manual = load_balancer(json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}));
+    assert!(!rendered(&manual).contains("pool"), "{}", rendered(&manual));
+}
+
+#[test]
+fn warns_about_ejected_endpoints_of_this_service() {
+    let ejection = |service: &str, endpoint: &str| fairlead_proto::v1::Ejection {
+        service: service.into(),
+        endpoint: endpoint.into(),
+        reason: "Refused".into(),
+        duration_ms: 12_300,
+    };
+    let ejections = vec![ejection("default/web", "10.244.0.1:8080"), ejection("default/db", "10.244.0.2:5432")];
+    let facts = facts_with(|facts| {
+        let answer = DataplaneAnswer { ejections, ..DataplaneAnswer::default() };
+        facts.responses = [("n1".into(), answer.clone()), ("n2".into(), answer)].into();
+    });
+    let finding = ejections::check_ejections(&facts).unwrap();
+    assert_eq!(finding.level, Level::Warn);
+    assert_eq!(finding.details, ["10.244.0.1:8080 is ejected on n1, n2 for 12s: connection refused"]);
+    assert!(rendered(&facts).contains(&finding.details[0]));
+    assert_eq!(ejections::check_ejections(&healthy_facts()), None);
+}
+
+#[test]
+fn distinguishes_node_outages() {
+    for (reason, expected) in [
+        ("AgentNotResponding", "its endpoints stay in service"),
+        ("HostUnreachable", "its host is unreachable"),
+        ("NodeShutdown", "its host has shut down"),
+        ("NodeStatusUnknown", "has stopped sending heartbeats"),
+    ] {
+        let facts = facts_with(|facts| {
+            facts.nodes[1].live = false;
+            facts.outages.insert("n2".into(), reason.into());
+        });
+        let (_, details, _) = first_failure(&facts);
+        assert!(details.starts_with("node n2") && details.contains(expected), "{details}");
+    }
+}

@@ -1,6 +1,8 @@
 //! The `describe` command: shows objects in detail, with fields in kubectl's order. It adds recent events and, for a
-//! Service, how many nodes have programmed it.
+//! Service, how many nodes have programmed it and which endpoints they have ejected.
 
+mod addresses;
+mod ejections;
 mod endpoints;
 mod hosts;
 
@@ -17,6 +19,7 @@ use crate::client::table::rows::{programmed, service_endpoints};
 use crate::client::targets::Targets;
 use crate::options::GlobalOptions;
 use clap::{ArgAction, Args};
+use ejections::NodeEjections;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use jiff::Timestamp;
@@ -89,19 +92,25 @@ pub async fn run(global: &GlobalOptions, args: &DescribeArgs) -> Result<(), Fail
             if args.all_namespaces { String::new() } else { format!(" in {} namespace.", session.namespace) };
         eprintln!("No resources found{namespace_suffix}");
     }
-    let mut descriptions = Vec::new();
+    let (mut descriptions, ejections) = (Vec::new(), NodeEjections::default());
     for object in &selected.objects {
-        descriptions.push(describe(&session, object, args.show_events).await?.render());
+        descriptions.push(describe(&session, object, &ejections, args.show_events).await?.render());
     }
     print(&descriptions.join("\n\n"))?;
     Failure::combine(selected.failures)
 }
 
-async fn describe(session: &Session, object: &DisplayObject, with_events: bool) -> Result<Description, Failure> {
+async fn describe(
+    session: &Session,
+    object: &DisplayObject,
+    ejections: &NodeEjections,
+    with_events: bool,
+) -> Result<Description, Failure> {
     let value = &object.value;
     let mut description = Description::default();
     match object.resource.kind {
-        Kind::Service => describe_service(session, value, &mut description).await?,
+        Kind::Service => describe_service(session, value, ejections, &mut description).await?,
+        Kind::AddressPool => addresses::describe_pool(session, value, &mut description).await,
         Kind::Pod => hosts::describe_pod(value, &mut description),
         Kind::Node => hosts::describe_node(session, value, &mut description).await?,
         Kind::Namespace => {
@@ -162,7 +171,12 @@ fn join_or_none(list: &[Value]) -> String {
     or_none(&texts.join(",")).to_owned()
 }
 
-async fn describe_service(session: &Session, value: &Value, description: &mut Description) -> Result<(), Failure> {
+async fn describe_service(
+    session: &Session,
+    value: &Value,
+    ejections: &NodeEjections,
+    description: &mut Description,
+) -> Result<(), Failure> {
     let (namespace, name) = (str_at(value, "/metadata/namespace"), str_at(value, "/metadata/name"));
     let filter = Filter {
         namespace: namespace.to_owned(),
@@ -186,6 +200,10 @@ async fn describe_service(session: &Session, value: &Value, description: &mut De
             }
         },
     );
+    // The only endpoint of a Service is never ejected.
+    if slices.iter().map(|slice| array_at(slice, "/endpoints").len()).sum::<usize>() > 1 {
+        ejections.describe(session, &format!("{namespace}/{name}"), description).await;
+    }
     Ok(())
 }
 
@@ -216,6 +234,7 @@ fn add_service_fields(value: &Value, slices: &[Value], description: &mut Descrip
         })
         .collect();
     add_if_set(description, "LoadBalancer Ingress", &ingress.join(", "));
+    addresses::add_address_conditions(value, description);
     for port in array_at(spec, "/ports") {
         let (name, protocol) = (str_at(port, "/name"), str_at(port, "/protocol"));
         let port_name = if name.is_empty() { "<unset>" } else { name };
