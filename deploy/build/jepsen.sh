@@ -36,6 +36,7 @@ if [ "$form" = full ]; then
   SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} deploy/build/rocksdb.sh source cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
   crash 300
   upgrade_from_release 300
+  # Without names, this runs every scenario except "crash" and "all".
   "$harness" run --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 300 --seed "$seed" --store "$store"
   "$harness" run all --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 1200 --seed "$seed" --store "$store"
   "$harness" mutants --fairlead "$target/mutants/fairlead" --seconds 60 --seed "$seed" --store "$store/mutants"
@@ -44,6 +45,6 @@ else
   upgrade_from_release 16
   # Not "disk": it damages members' files, and what it finds needs hours to be rare.
   "$harness" run kill pause partition one-way loss clock power behind replace members upgrade clients agents five \
-    --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
+    pools owners silence --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
   "$harness" mutants --count 3 --fairlead "$target/mutants/fairlead" --seconds 20 --seed "$seed" --store "$store/mutants"
 fi

@@ -1,6 +1,7 @@
 //! The processes under test: one server or agent per host, each with its own data directory. Signals are only sent to
 //! processes that this module started.
 
+use crate::detection::Detection;
 use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
 use anyhow::{Context as _, ensure};
@@ -76,6 +77,8 @@ pub struct Cluster {
     pub admin: Option<PathBuf>,
     /// Transport (TLS or plaintext) that the harness's own clients use.
     pub transport: Transport,
+    /// How node failures are detected.
+    pub(crate) detection: Detection,
     program: PathBuf,
     /// The old binary of each host that has not been upgraded yet.
     old_binaries: Mutex<BTreeMap<Host, PathBuf>>,
@@ -111,6 +114,7 @@ impl Cluster {
             dir: dir.to_owned(),
             admin: None,
             transport: Transport::plain(),
+            detection: Detection::default(),
             program: program.to_owned(),
             old_binaries: Mutex::default(),
             processes: process_hosts.map(|host| (host, Mutex::default())).collect(),
@@ -139,6 +143,7 @@ impl Cluster {
             dir: PathBuf::new(),
             admin: None,
             transport: Transport::plain(),
+            detection: Detection::default(),
             program: PathBuf::new(),
             old_binaries: Mutex::default(),
             processes: BTreeMap::new(),
@@ -311,6 +316,7 @@ impl Cluster {
             }
             None => drop(command.args(["--initial-cluster", &members.join(",")])),
         }
+        command.args(self.detection.server_args());
         command.args(["--service-cidr", SERVICE_CIDR]);
         command.args(["--node-port-range", &format!("{}-{}", NODE_PORTS.0, NODE_PORTS.1), "--min-free-mib", "8"]);
         for (flag, port) in
@@ -325,7 +331,7 @@ impl Cluster {
         self.configure_transport(command, host);
         command.args(["--server", &self.server_addresses(), "agent", "--mode", "nftables"]);
         command.args(["--node-name", &host.name(), "--node-ip", &host.address().to_string()]);
-        let grace = if host == self.lease_test_host() { "3" } else { "40" };
+        let grace = if !self.detection.equal_leases && host == self.lease_test_host() { "3" } else { "40" };
         command.args(["--renew-seconds", "1", "--grace-seconds", grace, "--state-dir"]).arg(self.data_dir(host));
     }
 

@@ -6,6 +6,7 @@
 //! | Servers | `n1`, `n2`, … | from 10.77.0.11 |
 //! | Agents | `a1`, `a2`, … | from 10.77.0.51 |
 //! | Harness | `c0` | 10.77.0.90 |
+//! | Address pool | | from 10.77.0.200 |
 //!
 //! Invariant: dropping [`Hosts`] deletes every namespace that it created, even after an error.
 
@@ -55,6 +56,19 @@ impl Host {
         };
         Ipv4Addr::new(10, 77, 0, last_octet)
     }
+
+    /// Returns the host's MAC address, which ends with its IP address.
+    #[must_use]
+    pub fn mac(self) -> [u8; 6] {
+        let [a, b, c, d] = self.address().octets();
+        [2, 0, a, b, c, d]
+    }
+
+    /// Returns [`Host::mac`] in the form that `ip` and `nft` accept.
+    #[must_use]
+    pub fn mac_text(self) -> String {
+        self.mac().map(|byte| format!("{byte:02x}")).join(":")
+    }
 }
 
 /// The namespaces of one run.
@@ -101,6 +115,10 @@ impl Hosts {
         for agent in 1..=agents {
             hosts.prepare_node(agent, agents)?;
         }
+        // The leader connects to a silent node's pods.
+        for server in 1..=servers {
+            hosts.add_pod_routes(Host::Server(server), agents)?;
+        }
         Ok(hosts)
     }
 
@@ -118,16 +136,23 @@ impl Hosts {
         run_command(&format!("ip link add {name} netns {switch} type veth peer name eth0 netns {namespace}"))?;
         run_command(&format!("ip -n {switch} link set {name} master br0 up"))?;
         run_command(&format!("ip -n {namespace} addr add {}/24 dev eth0", host.address()))?;
-        run_command(&format!("ip -n {namespace} link set eth0 up"))
+        run_command(&format!("ip -n {namespace} link set eth0 address {} up", host.mac_text()))
+    }
+
+    /// Adds routes to the pods on other hosts.
+    fn add_pod_routes(&self, host: Host, agents: u8) -> anyhow::Result<()> {
+        let namespace = self.namespace(&host.name());
+        for other in (1..=agents).filter(|other| Host::Agent(*other) != host) {
+            let via = Host::Agent(other).address();
+            run_command(&format!("ip -n {namespace} route add 10.244.{other}.0/24 via {via}"))?;
+        }
+        Ok(())
     }
 
     /// Adds routes to the other nodes' pods, and a default route so that the node itself can connect to VIPs.
     fn prepare_node(&self, agent: u8, agents: u8) -> anyhow::Result<()> {
         let namespace = self.namespace(&Host::Agent(agent).name());
-        for other in (1..=agents).filter(|other| *other != agent) {
-            let via = Host::Agent(other).address();
-            run_command(&format!("ip -n {namespace} route add 10.244.{other}.0/24 via {via}"))?;
-        }
+        self.add_pod_routes(Host::Agent(agent), agents)?;
         run_command(&format!("ip -n {namespace} route add default via {}", Host::Client.address()))?;
         run_command(&format!(
             "ip netns exec {namespace} sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0"
@@ -165,6 +190,14 @@ impl Hosts {
         run_command(&format!("ip netns exec {} {command}", self.namespace(&host.name())))
     }
 
+    /// Like [`Hosts::exec`], on the switch. Its bridge is `br0`, and each port has the name of its host.
+    ///
+    /// # Errors
+    /// Fails if the command fails. The error includes its standard error.
+    pub fn exec_on_switch(&self, command: &str) -> anyhow::Result<()> {
+        run_command(&format!("ip netns exec {} {command}", self.namespace("sw")))
+    }
+
     /// Moves the calling thread into a host's namespace. Threads that it spawns afterwards inherit the namespace.
     ///
     /// # Errors
@@ -180,6 +213,15 @@ impl Hosts {
 #[must_use]
 pub fn pod_address(agent: u8, generation: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 244, agent, 2 + generation % 250)
+}
+
+/// Number of addresses in the pool for LoadBalancer Services. It is small, so that they run out.
+pub const POOL_SIZE: u8 = 4;
+
+/// Returns an address of the pool, numbered from 0.
+#[must_use]
+pub fn pool_address(number: u8) -> Ipv4Addr {
+    Ipv4Addr::new(10, 77, 0, 200 + number)
 }
 
 impl Drop for Hosts {

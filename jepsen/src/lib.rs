@@ -15,6 +15,7 @@ pub mod checker;
 pub mod client;
 pub mod cluster;
 mod compat;
+mod detection;
 pub mod disk;
 pub mod edn;
 pub mod history;

@@ -8,7 +8,7 @@ use fairlead_jepsen::random::Random;
 use fairlead_jepsen::report::{Outcome, Report};
 use fairlead_jepsen::run::run;
 use fairlead_jepsen::scenario::Plan;
-use fairlead_jepsen::scenario::{ALL, Scenario, find_scenario};
+use fairlead_jepsen::scenario::{self, Scenario, find_scenario};
 use fairlead_jepsen::{cluster, disk, hosts, mutants};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -92,7 +92,7 @@ struct RunArgs {
 fn main() -> anyhow::Result<ExitCode> {
     match Args::parse().what {
         Command::List => {
-            for scenario in ALL {
+            for scenario in scenario::all() {
                 println!("{:10} {} ({} servers)", scenario.name, scenario.about, scenario.servers);
             }
             Ok(ExitCode::SUCCESS)
@@ -115,7 +115,7 @@ fn main() -> anyhow::Result<ExitCode> {
 fn run_scenarios(args: RunArgs) -> anyhow::Result<ExitCode> {
     let chosen: Vec<Scenario> = if args.scenarios.is_empty() {
         let excluded = ["all", "crash", if args.earlier.is_none() { "upgrade" } else { "" }];
-        ALL.iter().filter(|scenario| !excluded.contains(&scenario.name)).copied().collect()
+        scenario::all().filter(|scenario| !excluded.contains(&scenario.name)).copied().collect()
     } else {
         let named = args.scenarios.iter().map(|name| {
             find_scenario(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`"))
@@ -172,9 +172,9 @@ fn prepare(fairlead: &Path, store: &Path) -> anyhow::Result<(PathBuf, PathBuf)> 
 
 fn select_mutants(names: &[String]) -> anyhow::Result<Vec<(&'static str, &'static str)>> {
     if names.is_empty() {
-        return Ok(mutants::ALL.to_vec());
+        return Ok(mutants::all().collect());
     }
-    let find_mutant = |name: &String| mutants::ALL.iter().find(|(mutant, _)| mutant == name).copied();
+    let find_mutant = |name: &String| mutants::all().find(|(mutant, _)| mutant == name);
     names.iter().map(|name| find_mutant(name).with_context(|| format!("unknown mutant {name}"))).collect()
 }
 

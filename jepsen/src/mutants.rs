@@ -1,6 +1,6 @@
 //! The mutants (deliberate bugs) in a build with the `mutants` feature, and the scenario that must detect each.
 
-/// Pairs of mutant name and scenario name.
+/// Pairs of mutant name and scenario name in release 0.1.0. The length is part of its API; see [`all`].
 pub const ALL: [(&str, &str); 28] = [
     ("StaleRead", "pause"),
     ("StaleList", "pause"),
@@ -32,6 +32,15 @@ pub const ALL: [(&str, &str); 28] = [
     ("FlushOnDisconnect", "agents"),
 ];
 
+/// The same for address pools and failover.
+const FAILOVER: [(&str, &str); 3] =
+    [("PoolAddressTwice", "pools"), ("OwnerNeverYields", "owners"), ("SilenceIsDeath", "silence")];
+
+/// Returns the name of every mutant and of its scenario.
+pub fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
+    ALL.into_iter().chain(FAILOVER)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -39,14 +48,15 @@ mod tests {
     #[test]
     fn every_mutant_has_a_scenario() {
         let source = include_str!("../../proto/src/mutant.rs");
-        let body = source.split("pub enum Mutant {").nth(1).unwrap().split('}').next().unwrap();
-        let names = body.lines().map(str::trim).filter(|line| line.ends_with(',') && !line.starts_with("//"));
+        let bodies = source.split("pub enum ").skip(1).map(|rest| rest.split('}').next().unwrap());
+        let names =
+            bodies.flat_map(str::lines).map(str::trim).filter(|line| line.ends_with(',') && !line.starts_with("//"));
         let mut defined: Vec<&str> = names.map(|line| line.trim_end_matches(',')).collect();
-        let mut covered: Vec<&str> = ALL.iter().map(|(name, _)| *name).collect();
+        let mut covered: Vec<&str> = all().map(|(name, _)| name).collect();
         defined.sort_unstable();
         covered.sort_unstable();
         assert_eq!(covered, defined);
-        for (name, scenario) in ALL {
+        for (name, scenario) in all() {
             assert!(crate::scenario::find_scenario(scenario).is_some(), "{name} in {scenario}");
         }
     }

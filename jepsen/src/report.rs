@@ -60,7 +60,7 @@ impl Report {
         let (stale_answers, fresh_answers): (Vec<&Lookup>, Vec<&Lookup>) =
             agent_answers.partition(|lookup| lookup.stale);
         let to_u64 = |count: usize| count as u64;
-        let counts = BTreeMap::from([
+        let mut counts = BTreeMap::from([
             ("operations", to_u64(history.len())),
             ("operations done", to_u64(done)),
             ("operations refused", to_u64(refused)),
@@ -81,6 +81,15 @@ impl Report {
             ("pods replaced", context.replaced.load(Ordering::Relaxed)),
             ("deaths of a node", to_u64(lock(&context.deaths).len())),
         ]);
+        let periods = lock(&context.failover.periods);
+        let in_some_scenarios = [
+            ("agents silent with a live pod", lock(&context.silences).len()),
+            ("pool lists", lock(&context.pool_snapshots).len()),
+            ("host faults", lock(&context.failover.disturbances).len()),
+            ("ARP surveys", periods.iter().map(|period| period.surveys.len()).sum()),
+        ];
+        let occurred = in_some_scenarios.into_iter().filter(|(_, count)| *count > 0);
+        counts.extend(occurred.map(|(label, count)| (label, to_u64(count))));
         Self { scenario: plan.scenario.name.to_owned(), seed: plan.seed, checks, faults, counts }
     }
 

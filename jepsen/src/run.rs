@@ -12,10 +12,12 @@ use crate::nemesis::{self, Class, FaultRecord, Kind, PlannedFault, Schedule};
 use crate::random::Random;
 use crate::report::{Outcome, Report};
 use crate::scenario;
-use crate::setup::{AGENTS, set_up};
+use crate::setup::{AGENTS, set_up, set_up_failover};
 use crate::validate;
-use crate::workload::{self, RunContext, Worker, dataplane, dns, lists, registers, set};
+use crate::workload::{self, RunContext, Worker, dataplane, dns, failover, lists, registers, set};
 use anyhow::{Context as _, ensure};
+use fairlead_proto::v1::Kind as ObjectKind;
+use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Range;
@@ -31,6 +33,8 @@ pub use crate::compat::run::*;
 /// Time limit, after the last fault, for the operator workload to finish its current step and then replace one more pod
 /// and fail one more node.
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for the failover workload, which waits up to seven times for the cluster to settle.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time limit for the servers to converge after the last fault.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the agents' data planes to match the servers' state.
@@ -64,7 +68,8 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
         std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
     }
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
-    let cluster = Cluster::create(hosts, plan.scenario.servers, AGENTS, &plan.program, &dir, plan.scenario.disks)?;
+    let mut cluster = Cluster::create(hosts, plan.scenario.servers, AGENTS, &plan.program, &dir, plan.scenario.disks)?;
+    cluster.detection = plan.scenario.detection();
     let cluster = Arc::new(if plan.scenario.uses_tls() { cluster.with_certificates()? } else { cluster });
     let context = Arc::new(RunContext::new(cluster.clone()));
     let report = run_phases(plan, &context, &dir).await;
@@ -80,8 +85,10 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
 async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path) -> anyhow::Result<Report> {
     let vip = set_up(plan, context).await.context("setup failed")?;
     let mut random = Random::new(plan.seed);
-    start_workloads(context, &mut random, vip);
-    let operator = tokio::spawn(workload::operator::run_operator(context.clone(), random.fork()));
+    let operator = start_node_workloads(context, &plan.scenario, &mut random, vip).await.context("setup failed")?;
+    start_api_workloads(context, &mut random);
+    let pools =
+        plan.scenario.has_pool_workload().then(|| tokio::spawn(workload::pools::run(context.clone(), random.fork())));
     if let Some(program) = &plan.kubectl {
         tokio::spawn(workload::kubectl::run_client(context.clone(), random.fork(), 1, program.clone()));
     }
@@ -93,9 +100,15 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     let faults_began = context.now();
     let faults = inject_faults(context, schedule, plan).await;
     let fault_phase = faults_began..context.now();
-    let operator = wait_for_operator(context, operator).await;
+    let operator = wait_for_operator(context, &plan.scenario, operator).await;
+    let pools = match pools {
+        Some(pools) => Some(wait_for_pools(context, pools).await),
+        None => None,
+    };
     let (converged, dataplanes) = finish(context, &mut random).await;
     let mut checks = run_checks(context);
+    checks.extend(check_nodes(context, &plan.scenario));
+    checks.extend(pools.map(|verdict| ("pools", verdict)));
     checks.extend(check_names(context, &plan.scenario, fault_phase));
     checks.push(("operator", operator));
     checks.push(("convergence", converged));
@@ -103,11 +116,30 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     checks.push(("coverage", check_coverage(plan, &faults)));
     let report = Report::from_parts(plan, context, faults, checks);
     report.save(dir, &lock(&context.history))?;
+    std::fs::write(dir.join("nodes.txt"), failover::render_log(&context.failover))?;
     Ok(report)
 }
 
-/// Starts every workload.
-fn start_workloads(context: &Arc<RunContext>, random: &mut Random, vip: IpAddr) {
+/// Starts the workloads that act on the nodes. Returns the task that fails nodes, which ends after the faults.
+async fn start_node_workloads(
+    context: &Arc<RunContext>,
+    scenario: &scenario::Scenario,
+    random: &mut Random,
+    vip: IpAddr,
+) -> anyhow::Result<JoinHandle<anyhow::Result<()>>> {
+    failover::changes::spawn_watchers(context, ObjectKind::Node);
+    if let Some(faults) = scenario.host_faults() {
+        set_up_failover(context, random.fork()).await?;
+        return Ok(tokio::spawn(failover::run(context.clone(), random.fork(), faults)));
+    }
+    for agent in 1..=AGENTS {
+        dataplane::spawn_client(context, agent, vip);
+    }
+    Ok(tokio::spawn(workload::operator::run_operator(context.clone(), random.fork()).map(Ok)))
+}
+
+/// Starts the workloads that every scenario has.
+fn start_api_workloads(context: &Arc<RunContext>, random: &mut Random) {
     for number in 0..8 {
         tokio::spawn(registers::run_client(context.clone(), random.fork(), number));
     }
@@ -121,9 +153,6 @@ fn start_workloads(context: &Arc<RunContext>, random: &mut Random, vip: IpAddr) 
     }
     for number in 0..context.cluster.servers + 3 {
         tokio::spawn(workload::watchers::run_watcher(context.clone(), random.fork(), number));
-    }
-    for agent in 1..=AGENTS {
-        dataplane::spawn_client(context, agent, vip);
     }
 }
 
@@ -227,17 +256,32 @@ async fn run_lane(
 }
 
 /// Keeps the load running without faults until the operator workload has replaced one more pod and run one more node
-/// failure and recovery.
-async fn wait_for_operator(context: &RunContext, operator: JoinHandle<()>) -> Verdict {
+/// failure and recovery, or until the failover workload has ended.
+async fn wait_for_operator(
+    context: &RunContext,
+    scenario: &scenario::Scenario,
+    operator: JoinHandle<anyhow::Result<()>>,
+) -> Verdict {
     context.mark_faults_ended();
-    if tokio::time::timeout(OPERATOR_TIMEOUT, operator).await.is_ok() {
-        return Verdict::Valid;
+    let timeout = if scenario.host_faults().is_some() { FAILOVER_TIMEOUT } else { OPERATOR_TIMEOUT };
+    if let Ok(ended) = tokio::time::timeout(timeout, operator).await {
+        let result = ended.context("the workload panicked").flatten();
+        return result.map_or_else(|error| Verdict::Unknown(format!("{error:#}")), |()| Verdict::Valid);
     }
-    let message = format!(
-        "the operator workload has not finished {OPERATOR_TIMEOUT:?} after the last fault: {}",
-        lock(&context.occupied)
-    );
+    let message =
+        format!("the operator workload has not finished {timeout:?} after the last fault: {}", lock(&context.occupied));
     Verdict::Broken(vec![Anomaly { kind: "operator-stuck", what: message, operations: Vec::new() }])
+}
+
+/// Waits for the address pool workload to end, and checks its lists.
+async fn wait_for_pools(context: &RunContext, pools: JoinHandle<()>) -> Verdict {
+    let has_ended = tokio::time::timeout(OPERATOR_TIMEOUT, pools).await.is_ok();
+    let verdict = validate::pools::check_pools(&lock(&context.pool_snapshots));
+    if has_ended || matches!(verdict, Verdict::Broken(_)) {
+        return verdict;
+    }
+    let message = "the pool or a LoadBalancer Service cannot be written after the last fault".to_owned();
+    Verdict::Broken(vec![Anomaly { kind: "pools-stuck", what: message, operations: Vec::new() }])
 }
 
 /// Stops the load, waits for convergence and reads all data from every server. Returns the verdicts on convergence and
@@ -329,10 +373,26 @@ fn run_checks(context: &RunContext) -> Vec<(&'static str, Verdict)> {
     let sessions = lock(&context.watched);
     checks.push(("watches", validate::watches::check_watches(&sessions, &history)));
     checks.push(("addresses", validate::addresses::check_addresses(&sessions)));
-    checks.push(("leases", validate::leases::check_leases(&lock(&context.sights), &lock(&context.deaths))));
-    checks.push(("connections", check_connections(context)));
     checks.push(("logs", check_logs(context)));
     checks
+}
+
+/// Runs the checks of the workloads that act on the nodes.
+fn check_nodes(context: &RunContext, scenario: &scenario::Scenario) -> Vec<(&'static str, Verdict)> {
+    let changes = lock(&context.failover.changes);
+    if scenario.host_faults().is_some() {
+        return vec![
+            ("outages", validate::outages::check_outages(&changes, &lock(&context.failover.disturbances))),
+            ("owners", validate::owners::check_owners(&lock(&context.failover.periods))),
+        ];
+    }
+    let (observations, short_lease) = (lock(&context.sights), context.cluster.lease_test_host().name());
+    vec![
+        ("leases", validate::leases::check_leases(&observations, &lock(&context.deaths))),
+        ("silent agents", validate::leases::check_silent_agents(&observations, &lock(&context.silences))),
+        ("outages", validate::outages::check_live_nodes(&changes, &short_lease, scenario.has_pool_workload())),
+        ("connections", check_connections(context)),
+    ]
 }
 
 /// Runs the checks of the DNS answers from servers and agents.
@@ -344,7 +404,7 @@ fn check_names(
     let (lookups, records) = (lock(&context.lookups), lock(&context.records));
     // During an upgrade, agents may have no server that can confirm their answers.
     let disturbs_agents = scenario.faults.iter().any(|kind| matches!(kind, Kind::IsolateLeader | Kind::KillAgent));
-    let period = if disturbs_agents && !scenario.has_upgrades() {
+    let period = if disturbs_agents && !scenario.has_upgrades() && scenario.host_faults().is_none() {
         validate::dns::period_of_fresh_answers(&lookups, fault_phase)
     } else {
         fault_phase.start..u64::MAX

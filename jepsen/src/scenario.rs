@@ -1,7 +1,9 @@
 //! Scenarios: named sets of faults, with the cluster size and features that they need.
 
+use crate::detection::Detection;
 use crate::nemesis::Kind;
 use crate::nemesis::Schedule;
+use crate::nemesis::hosts::HostFault;
 use std::path::PathBuf;
 
 #[doc(hidden)]
@@ -24,7 +26,7 @@ pub struct Scenario {
     pub disks: bool,
 }
 
-/// All scenarios.
+/// The scenarios of release 0.1.0. The length is part of its API; [`all`] also returns the later ones.
 pub const ALL: [Scenario; 17] = [
     Scenario {
         name: "kill",
@@ -207,7 +209,71 @@ pub const ALL: [Scenario; 17] = [
     Scenario { name: "all", about: "every kind of fault", faults: &Kind::ALL, servers: 3, clocks: true, disks: true },
 ];
 
+/// The scenarios for address pools and failover.
+const FAILOVER: [Scenario; 3] = [
+    Scenario {
+        name: "pools",
+        about: "LoadBalancer Services compete for a small address pool during kills, pauses and partitions",
+        faults: &[
+            Kind::KillLeader,
+            Kind::KillAll,
+            Kind::PauseLeader,
+            Kind::IsolateLeader,
+            Kind::LeaderIsNotHeard,
+            Kind::TransferLeader,
+        ],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
+    Scenario {
+        name: "owners",
+        about: "the owners of addresses are cut off and return while servers are killed and partitioned",
+        faults: &[Kind::KillLeader, Kind::KillFollower, Kind::IsolateLeader, Kind::TransferLeader],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
+    Scenario {
+        name: "silence",
+        about: "live hosts suffer packet loss and stopped agents while servers are killed and paused",
+        faults: &[Kind::KillLeader, Kind::PauseLeader, Kind::PauseFollower, Kind::LossEverywhere, Kind::TransferLeader],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
+];
+
+/// Returns every scenario.
+pub fn all() -> impl Iterator<Item = &'static Scenario> {
+    let lists: [&'static [Scenario]; 2] = [&ALL, &FAILOVER];
+    lists.into_iter().flatten()
+}
+
 impl Scenario {
+    /// Returns whether the address pool workload runs.
+    #[must_use]
+    pub fn has_pool_workload(&self) -> bool {
+        self.name == "pools" || self.has_upgrades()
+    }
+
+    /// Returns the faults that the failover workload injects on the agents' hosts, if it runs. It replaces the
+    /// connection, operator and node failure workloads, which need those hosts to be reachable.
+    #[must_use]
+    pub fn host_faults(&self) -> Option<&'static [HostFault]> {
+        match self.name {
+            "owners" => Some(&HostFault::CUTS),
+            "silence" => Some(&HostFault::SURVIVABLE),
+            _ => None,
+        }
+    }
+
+    /// Returns how failed nodes are detected. `members` runs without host checks, which could hide that a new leader
+    /// gives the nodes no fresh grace period.
+    pub(crate) fn detection(&self) -> Detection {
+        Detection { equal_leases: self.host_faults().is_some(), lease_only: self.name == "members" }
+    }
+
     /// Returns whether the scenario includes upgrades.
     #[must_use]
     pub fn has_upgrades(&self) -> bool {
@@ -225,7 +291,7 @@ impl Scenario {
 /// Looks up a scenario by name.
 #[must_use]
 pub fn find_scenario(name: &str) -> Option<&'static Scenario> {
-    ALL.iter().find(|scenario| scenario.name == name)
+    all().find(|scenario| scenario.name == name)
 }
 
 /// The parameters of a run.

@@ -6,12 +6,15 @@ use crate::cluster::{Cluster, POD_PORT, lock};
 use crate::history::{Call, Operation};
 use crate::hosts::Host;
 use crate::nemesis::{disk, process};
+use crate::random::Random;
 use crate::scenario::Plan;
-use crate::workload::{NAMESPACES, RunContext, dataplane, lease, lists, registers};
+use crate::workload::{NAMESPACES, RunContext, Worker, dataplane, failover, lease, lists, pools, registers};
 use anyhow::{Context as _, bail, ensure};
+use fairlead_proto::model::host::stored_report;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
-use fairlead_proto::v1::{ApplyRequest, Input, Object, WaitProgrammedRequest, WriteOptions, input};
+use fairlead_proto::v1::{ApplyRequest, Input, Kind, Object, WaitProgrammedRequest, WriteOptions, input};
+use serde_json::json;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -73,10 +76,48 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
     vip.context("the web Service has no ClusterIP")
 }
 
+/// Creates the failover workload's pool, pods and Services, starts its watchers, and waits until they serve.
+pub(crate) async fn set_up_failover(context: &Arc<RunContext>, random: Random) -> anyhow::Result<()> {
+    // Keeps these pods' addresses apart from those of the other workloads' pods.
+    const GENERATION: u8 = 100;
+    let mut worker = Worker::new(context.clone(), random, 1);
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    while !(all_nodes_support_failover(&mut worker).await && pools::create(&mut worker, pools::pool()).await) {
+        ensure!(Instant::now() < deadline, "the servers refuse address pools, or an agent does not support failover");
+        worker.back_off().await;
+    }
+    let app = failover::APP;
+    for agent in 1..=AGENTS + 1 {
+        dataplane::start_pod(context, agent, GENERATION)?;
+        apply(&context.cluster, &pod_manifest(app, agent, GENERATION)).await?;
+    }
+    for (name, policy) in failover::SERVICES {
+        let spec = json!({
+            "type": "LoadBalancer",
+            "externalTrafficPolicy": policy,
+            "selector": {"app": app},
+            "ports": [{"port": 80, "targetPort": POD_PORT}],
+        });
+        let manifest = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
+        apply(&context.cluster, &manifest.to_string()).await?;
+    }
+    failover::changes::spawn_watchers(context, Kind::Service);
+    failover::changes::spawn_watchers(context, Kind::Endpoints);
+    failover::settle(&mut worker, None).await;
+    Ok(())
+}
+
+async fn all_nodes_support_failover(worker: &mut Worker) -> bool {
+    let Ok((nodes, _)) = worker.client.list_objects(Kind::Node, "").await else { return false };
+    let supports = |node: &Object| stored_report(node.as_node()?).failover;
+    nodes.iter().all(|node| supports(node).is_some_and(|support| support.host_checks && support.layer2))
+}
+
 /// Returns the manifests of the workload namespaces, the `web` Service, and one pod per node that faults may target.
 pub(crate) fn initial_manifests() -> Vec<String> {
     let mut objects: Vec<String> = NAMESPACES
         .iter()
+        .chain(&[pools::NAMESPACE])
         .map(|name| format!(r#"{{"apiVersion":"v1","kind":"Namespace","metadata":{{"name":"{name}"}}}}"#))
         .collect();
     objects.push(service_manifest("web"));

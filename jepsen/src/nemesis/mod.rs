@@ -6,6 +6,7 @@
 
 pub mod clients;
 pub mod disk;
+pub mod hosts;
 mod members;
 pub mod network;
 mod power;

@@ -45,7 +45,7 @@ impl NetworkFault {
     }
 }
 
-fn nft(cluster: &Cluster, host: Host, script: &str) -> anyhow::Result<()> {
+pub(super) fn nft(cluster: &Cluster, host: Host, script: &str) -> anyhow::Result<()> {
     let mut command = cluster.hosts.command(host, "nft");
     command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
@@ -61,7 +61,7 @@ fn add_table(cluster: &Cluster, filter: &InputFilter, table: &str) -> anyhow::Re
     nft(cluster, filter.host, &format!("table ip {table} {{\n{chain}\n}}\n"))
 }
 
-fn remove_table(cluster: &Cluster, host: Host, table: &str) -> anyhow::Result<()> {
+pub(super) fn remove_table(cluster: &Cluster, host: Host, table: &str) -> anyhow::Result<()> {
     nft(cluster, host, &format!("table ip {table}\ndelete table ip {table}\n"))
 }
 

@@ -168,6 +168,7 @@ async fn run_clients(context: Arc<RunContext>, mut random: Random, progress: Arc
     for number in 0..=SERVERS {
         tokio::spawn(workload::watchers::run_watcher(context.clone(), random.fork(), number));
     }
+    let pools = tokio::spawn(workload::pools::run(context.clone(), random.fork()));
     progress.phase.store(INJECTING, Ordering::Relaxed);
     tokio::time::sleep(FAULT_PHASE).await;
     progress.phase.store(HEALING, Ordering::Relaxed);
@@ -176,6 +177,8 @@ async fn run_clients(context: Arc<RunContext>, mut random: Random, progress: Arc
     }
     let recovery = wait_for_recovery(&context.cluster).await;
     progress.recovery_ms.store(u64::try_from(recovery.as_millis())?, Ordering::Relaxed);
+    context.mark_faults_ended();
+    tokio::time::timeout(Duration::from_secs(60), pools).await??;
     tokio::time::sleep(Duration::from_secs(1)).await;
     context.stop();
     let converged = wait_for_convergence(&context).await;
@@ -257,6 +260,7 @@ fn check_and_summarize(seed: u64, context: &RunContext) -> String {
     let mut verdicts = checker::check(&history);
     verdicts.push(("watches", validate::watches::check_watches(&sessions, &history)));
     verdicts.push(("addresses", validate::addresses::check_addresses(&sessions)));
+    verdicts.push(("pools", validate::pools::check_pools(&lock(&context.pool_snapshots))));
     for (check, verdict) in verdicts {
         assert_eq!(verdict, Verdict::Valid, "seed {seed}, {check}");
     }

@@ -1,9 +1,10 @@
-//! Checks address allocation, using the events that watchers received. At every revision, each ClusterIP and NodePort
-//! belongs to at most one Service and lies in the configured range.
+//! Checks address allocation, using the events that watchers received. At every revision, each ClusterIP, NodePort
+//! and LoadBalancer address belongs to at most one Service and lies in the configured range.
 
 use super::{anomaly, verdict};
 use crate::cluster;
 use crate::history::{Anomaly, Verdict};
+use crate::hosts::{POOL_SIZE, pool_address};
 use crate::workload::watchers::{WatchEvent, WatchSession};
 use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
@@ -34,7 +35,7 @@ pub fn check_addresses(sessions: &[WatchSession]) -> Verdict {
     if saw_allocation { verdict(anomalies) } else { Verdict::Unknown("no watcher saw an allocated address".to_owned()) }
 }
 
-/// The owner of each ClusterIP and NodePort, and the allocations of each Service.
+/// The owner of each address and NodePort, and the allocations of each Service.
 #[derive(Default)]
 struct Allocations {
     owners: BTreeMap<String, String>,
@@ -72,6 +73,9 @@ fn in_range(allocation: &str) -> bool {
     if let Some(port) = allocation.strip_prefix("port ") {
         return port.parse::<u16>().is_ok_and(|port| (cluster::NODE_PORTS.0..=cluster::NODE_PORTS.1).contains(&port));
     }
+    if let Some(address) = allocation.strip_prefix("ingress ") {
+        return (0..POOL_SIZE).any(|number| address.parse() == Ok(pool_address(number)));
+    }
     allocation.parse::<Ipv4Addr>().is_ok_and(|address| {
         let [a, b, c, d] = address.octets();
         (a, b, c) == (10, 96, 0) && (1..127).contains(&d)
@@ -107,5 +111,14 @@ mod tests {
         assert!(matches!(check_events(vec![event(EventType::Added, "a", "10.97.0.7")]), Verdict::Broken(_)));
         assert!(matches!(check_events(vec![event(EventType::Added, "a", "port 29999")]), Verdict::Broken(_)));
         assert!(matches!(check_events(Vec::new()), Verdict::Unknown(_)));
+    }
+
+    #[test]
+    fn pool_address_is_released_before_it_is_reused() {
+        let [a, b] = ["a", "b"].map(|key| event(EventType::Modified, key, "ingress 10.77.0.203"));
+        let type_changed = event(EventType::Modified, "a", "10.96.0.7");
+        assert_eq!(check_events(vec![a.clone(), type_changed.clone(), b.clone()]), Verdict::Valid);
+        assert!(matches!(check_events(vec![a, b, type_changed]), Verdict::Broken(_)));
+        assert!(matches!(check_events(vec![event(EventType::Added, "a", "ingress 10.77.0.204")]), Verdict::Broken(_)));
     }
 }

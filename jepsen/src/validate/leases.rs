@@ -1,19 +1,21 @@
 //! Checks node failure handling. A dead node's endpoint is removed, stays removed until the node reports again, and
 //! then returns. A live node is never declared dead, however often the leader changes.
 //!
+//! A node whose pod still accepts connections is not dead: it is marked not ready, but keeps its endpoint.
+//!
 //! During faults, a dead node's last heartbeat can be delayed by seconds and restore its endpoint for one more lease.
 //! Outages are therefore only checked if they start after the faults have ended.
 
 use super::{anomaly, verdict};
 use crate::history::Verdict;
-use crate::workload::lease::{EndpointObservation, NodeOutage};
+use crate::workload::lease::{EndpointObservation, NodeOutage, SilentAgent};
 
 #[doc(hidden)]
 pub use crate::compat::validate::leases::*;
 
 /// Time limit for removing a dead node's endpoint when there are no faults. It allows for the 3 s lease, a new leader's
-/// grace period and a busy machine.
-const MAX_REMOVAL_NANOS: u64 = 12_000_000_000;
+/// grace period, three checks of the pod (4.5 s) and a busy machine.
+const MAX_REMOVAL_NANOS: u64 = 16_000_000_000;
 /// Time limit for the endpoint to return after the node recovers.
 const MAX_RETURN_NANOS: u64 = 12_000_000_000;
 
@@ -66,6 +68,23 @@ pub fn check_leases(observations: &[EndpointObservation], outages: &[NodeOutage]
     }
 }
 
+/// Checks the observed endpoint states against the periods in which only the node's agent was stopped.
+#[must_use]
+pub fn check_silent_agents(observations: &[EndpointObservation], silences: &[SilentAgent]) -> Verdict {
+    let mut anomalies = Vec::new();
+    for silence in silences {
+        let mut during =
+            observations.iter().filter(|seen| seen.asked >= silence.began && seen.answered <= silence.ended);
+        if let Some(removed) = during.find(|seen| !seen.ready) {
+            anomalies.push(anomaly("live-endpoint-removed", format!("{removed:?} within {silence:?}")));
+        }
+        if !silence.marked_not_ready {
+            anomalies.push(anomaly("silent-node-stays-ready", format!("{silence:?}")));
+        }
+    }
+    verdict(anomalies)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,11 +103,18 @@ mod tests {
 
     fn anomaly_kinds(observations: &[EndpointObservation], after_faults: bool) -> Vec<&'static str> {
         let outage = NodeOutage { died: 10 * SECOND, revived: 40 * SECOND, peace: after_faults };
-        match check_leases(observations, &[outage]) {
-            Verdict::Valid => Vec::new(),
-            Verdict::Unknown(_) => vec!["unknown"],
-            Verdict::Broken(anomalies) => anomalies.iter().map(|anomaly| anomaly.kind).collect(),
-        }
+        crate::validate::anomaly_kinds(check_leases(observations, &[outage]))
+    }
+
+    #[test]
+    fn silent_agent_keeps_its_endpoint() {
+        let kinds = |observations: &[EndpointObservation], marked_not_ready| {
+            let silence = SilentAgent { began: 10 * SECOND, ended: 15 * SECOND, marked_not_ready };
+            crate::validate::anomaly_kinds(check_silent_agents(observations, &[silence]))
+        };
+        assert_eq!(kinds(&[observation(9, false), observation(14, true), observation(16, false)], true), [""; 0]);
+        assert_eq!(kinds(&[observation(14, false)], true), ["live-endpoint-removed"]);
+        assert_eq!(kinds(&[observation(14, true)], false), ["silent-node-stays-ready"]);
     }
 
     #[test]

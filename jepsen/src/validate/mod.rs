@@ -1,9 +1,12 @@
-//! Validators for the observations outside the operation history: watches, address allocation, DNS answers and node
-//! leases. Pure.
+//! Validators for the observations outside the operation history: watches, address allocation, DNS answers, node
+//! leases and failover. Pure.
 
 pub mod addresses;
 pub mod dns;
 pub mod leases;
+pub mod outages;
+pub mod owners;
+pub mod pools;
 pub mod watches;
 
 use crate::history::{Anomaly, Verdict};
@@ -25,4 +28,14 @@ fn verdict(anomalies: Vec<Anomaly>) -> Verdict {
 
 fn anomaly(kind: &'static str, message: String) -> Anomaly {
     Anomaly { kind, what: message, operations: Vec::new() }
+}
+
+/// Returns the kinds of a verdict's anomalies, or `unknown`.
+#[cfg(test)]
+fn anomaly_kinds(verdict: Verdict) -> Vec<&'static str> {
+    match verdict {
+        Verdict::Valid => Vec::new(),
+        Verdict::Unknown(_) => vec!["unknown"],
+        Verdict::Broken(anomalies) => anomalies.iter().map(|anomaly| anomaly.kind).collect(),
+    }
 }

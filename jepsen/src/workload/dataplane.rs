@@ -17,6 +17,8 @@ pub use crate::compat::workload::dataplane::*;
 
 /// Timeout for connecting, and for each read.
 const IO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long one connection may keep a pod from accepting others.
+const MAX_STALL: Duration = Duration::from_millis(20);
 /// Maximum number of failure messages to retain.
 const MAX_FAILURE_MESSAGES: usize = 20;
 
@@ -56,7 +58,7 @@ pub fn start_pod(context: &Arc<RunContext>, agent: u8, generation: u8) -> anyhow
         let _ = ready_sender.send(Ok(()));
         while !thread_context.is_stopped() {
             match listener.accept() {
-                Ok((stream, _)) => drop(serve_connection(stream, agent)),
+                Ok((stream, _)) => serve_without_stalling(stream, agent),
                 // Stop only once the accept queue is empty, so that established connections get a response.
                 Err(error) if error.kind() == ErrorKind::WouldBlock && stop_flag.load(Ordering::Acquire) => return,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(Duration::from_micros(300)),
@@ -74,9 +76,17 @@ pub fn stop_pod(context: &RunContext, agent: u8) {
     }
 }
 
-fn serve_connection(mut stream: TcpStream, agent: u8) -> std::io::Result<()> {
+/// Serves a connection, on another thread if its request is late. Servers and agents check pods with connections that
+/// send nothing, and a fault can keep one of those open.
+fn serve_without_stalling(stream: TcpStream, agent: u8) {
+    if serve_connection(&stream, agent, MAX_STALL).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+        std::thread::spawn(move || serve_connection(&stream, agent, IO_TIMEOUT));
+    }
+}
+
+fn serve_connection(mut stream: &TcpStream, agent: u8, timeout: Duration) -> std::io::Result<()> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(IO_TIMEOUT))?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.read_exact(&mut [0])?;
     stream.write_all(&[agent])
 }
@@ -108,7 +118,7 @@ pub fn spawn_client(context: &Arc<RunContext>, agent: u8, vip: IpAddr) {
 }
 
 /// Connects, sends one byte and reads the one-byte response.
-fn connect_once(vip: SocketAddr) -> anyhow::Result<()> {
+pub(super) fn connect_once(vip: SocketAddr) -> anyhow::Result<()> {
     let mut stream = TcpStream::connect_timeout(&vip, IO_TIMEOUT).context("connecting")?;
     let local_address = stream.local_addr()?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;

@@ -4,10 +4,12 @@
 pub mod allocate;
 pub mod dataplane;
 pub mod dns;
+pub mod failover;
 pub mod kubectl;
 pub mod lease;
 pub mod lists;
 pub mod operator;
+pub mod pools;
 pub mod registers;
 pub mod set;
 pub mod watchers;
@@ -58,6 +60,12 @@ pub struct RunContext {
     pub sights: Mutex<Vec<lease::EndpointObservation>>,
     /// The outages of that node.
     pub deaths: Mutex<Vec<lease::NodeOutage>>,
+    /// The periods in which only that node's agent was stopped.
+    pub silences: Mutex<Vec<lease::SilentAgent>>,
+    /// The lists of the address pool workload.
+    pub pool_snapshots: Mutex<Vec<pools::PoolSnapshot>>,
+    /// The changes of the Nodes, and the records of the failover workload.
+    pub failover: failover::Records,
     /// The operator workload's current activity, or the error of its last command.
     pub occupied: Mutex<String>,
 }
@@ -83,6 +91,9 @@ impl RunContext {
             replaced: AtomicU64::new(0),
             sights: Mutex::default(),
             deaths: Mutex::default(),
+            silences: Mutex::default(),
+            pool_snapshots: Mutex::default(),
+            failover: failover::Records::default(),
             occupied: Mutex::default(),
         }
     }

@@ -9,6 +9,7 @@ use crate::client::{pod_manifest, pod_name};
 use crate::cluster::lock;
 use crate::nemesis::process;
 use crate::random::Random;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,13 +22,17 @@ const DRAIN_GRACE: &str = "10s";
 /// Delay between attempts of a command.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Alternates pod replacements and node failures until one more of each has run after the fault phase.
+/// Alternates two pod replacements with one node failure, which takes longer, until one more of each has run after the
+/// fault phase.
 pub async fn run_operator(context: Arc<RunContext>, random: Random) {
     let mut worker = Worker::new(context.clone(), random, 1);
-    let (mut agent, mut generation, mut steps_after_faults) = (1, 1, 0);
-    for is_replacement in [true, false].into_iter().cycle() {
-        if context.is_stopped() || steps_after_faults == 2 {
+    let (mut agent, mut generation, mut steps_after_faults) = (1, 1, BTreeSet::new());
+    for is_replacement in [true, true, false].into_iter().cycle() {
+        if context.is_stopped() || steps_after_faults.len() == 2 {
             return;
+        }
+        if steps_after_faults.contains(&is_replacement) {
+            continue;
         }
         let after_faults = context.have_faults_ended();
         if is_replacement {
@@ -37,7 +42,7 @@ pub async fn run_operator(context: Arc<RunContext>, random: Random) {
         } else {
             lease::fail_and_recover_node(&mut worker).await;
         }
-        steps_after_faults += u8::from(after_faults);
+        steps_after_faults.extend(after_faults.then_some(is_replacement));
     }
 }
 

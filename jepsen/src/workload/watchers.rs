@@ -1,7 +1,7 @@
 //! The watch workload, which watches all Services. One watcher stays with each server. The others move between servers
 //! and either resume at their last revision or start over.
 
-use super::RunContext;
+use super::{RunContext, pools};
 use crate::client::{CALL_TIMEOUT, VALUE_ANNOTATION};
 use crate::cluster::lock;
 use crate::hosts::Host;
@@ -48,7 +48,7 @@ pub struct WatchEvent {
     pub initial: bool,
     /// The object's value annotation.
     pub value: String,
-    /// The Service's ClusterIPs and NodePorts, the latter formatted as `port N`.
+    /// The Service's ClusterIPs, its NodePorts as `port N`, and its LoadBalancer addresses as `ingress ADDRESS`.
     pub held: Vec<String>,
     /// The object's UID.
     pub uid: String,
@@ -153,5 +153,6 @@ fn allocations(object: &Object) -> Vec<String> {
     let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) else { return Vec::new() };
     let addresses = spec.cluster_ips.iter().filter(|address| *address != "None").cloned();
     let ports = spec.ports.iter().filter(|port| port.node_port > 0).map(|port| format!("port {}", port.node_port));
-    addresses.chain(ports).collect()
+    let ingress = pools::ingress_addresses(object).map(|address| format!("ingress {address}"));
+    addresses.chain(ports).chain(ingress).collect()
 }
