@@ -10,6 +10,8 @@ pub mod digest;
 #[cfg(feature = "rpc")]
 pub mod enroll;
 pub mod failpoint;
+#[cfg(feature = "rpc")]
+pub mod host_check;
 pub mod json;
 pub mod manifest;
 pub mod metric;
