@@ -30,6 +30,26 @@ pub const METRICS: &[Metric] = &[
     counter("fairlead_agent_stream_ends_total", "Streams to a server that ended or failed to open."),
     counter("fairlead_agent_flows_forgotten_total", "Conntrack entries deleted because their endpoint is gone."),
     histogram("fairlead_agent_flows_look_seconds", "Duration of one scan of the conntrack table."),
+    gauge("fairlead_agent_monitored_hosts", "Other nodes' hosts that this agent pings and that respond, at most 2."),
+    counter("fairlead_agent_host_suspicions_total", "Times that a monitored host stopped responding."),
+    gauge("fairlead_agent_addresses", "LoadBalancer addresses that this node announces or exports, by state."),
+    counter("fairlead_agent_address_packets_total", "ARP and NDP packets sent for LoadBalancer addresses, by type."),
+    counter(
+        "fairlead_agent_address_conflicts_total",
+        "Times that this node yielded an address to another host's claim.",
+    ),
+    counter("fairlead_agent_address_errors_total", "Failures to announce, export or filter addresses, by operation."),
+    gauge("fairlead_agent_ejected_endpoints", "Endpoints that this node has ejected, counted once per Service."),
+    counter("fairlead_agent_ejections_total", "Endpoints that this node ejected from a Service, by reason."),
+    counter("fairlead_agent_outlier_probes_total", "Checks of suspected or ejected endpoints, and active checks."),
+    counter(
+        "fairlead_agent_connections_rescued_total",
+        "Pending connections that were released from a failed endpoint.",
+    ),
+    gauge(
+        "fairlead_agent_outlier_active_checks",
+        "1 if handshakes cannot be observed, so endpoints are checked actively.",
+    ),
 ];
 
 /// Returns the current Unix time in seconds, for timestamp metrics.

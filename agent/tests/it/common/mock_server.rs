@@ -2,7 +2,8 @@
 
 use fairlead_proto::v1::node_sync_server::{NodeSync, NodeSyncServer};
 use fairlead_proto::v1::{
-    AgentMessage, Hello, NodeDelta, PodReadiness, ServerMessage, Welcome, agent_message::Kind, server_message,
+    AgentMessage, DataplaneAnswer, DataplaneQuery, Hello, NodeDelta, PodReadiness, ServerMessage, Welcome,
+    agent_message::Kind, server_message,
 };
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -46,6 +47,29 @@ impl AgentStream {
             .await
             .expect("timed out waiting for a message")
             .expect("the agent closed the stream")
+    }
+
+    /// Returns the first value that `select` finds in a message, and discards the messages before it.
+    pub async fn find<T>(&mut self, mut select: impl FnMut(Kind) -> Option<T>) -> T {
+        let search = async {
+            loop {
+                if let Some(found) = select(self.inbound.recv().await.expect("the agent closed the stream")) {
+                    return found;
+                }
+            }
+        };
+        tokio::time::timeout(TIMEOUT * 3, search).await.expect("timed out waiting for a matching message")
+    }
+
+    /// Sends a query and returns its answer.
+    pub async fn query(&mut self, query: DataplaneQuery) -> DataplaneAnswer {
+        let id = query.query_id;
+        self.send(server_message::Kind::DataplaneQuery(query)).await;
+        self.find(|message| match message {
+            Kind::Dataplane(answer) if answer.query_id == id => Some(answer),
+            _ => None,
+        })
+        .await
     }
 
     /// Returns the revision of the next acknowledgement. Buffers pod reports and discards other messages.
@@ -104,7 +128,13 @@ impl NodeSync for MockSync {
 
 /// Starts a mock server. Returns its address and a receiver of incoming streams.
 pub async fn start_server() -> (String, mpsc::Receiver<AgentStream>) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    start_server_on(std::net::TcpListener::bind("127.0.0.1:0").unwrap())
+}
+
+/// Like [`start_server`], on a listener that may be in another network namespace.
+pub fn start_server_on(listener: std::net::TcpListener) -> (String, mpsc::Receiver<AgentStream>) {
+    listener.set_nonblocking(true).unwrap();
+    let listener = TcpListener::from_std(listener).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (streams, received) = mpsc::channel(10);
     let service = NodeSyncServer::new(MockSync(streams));

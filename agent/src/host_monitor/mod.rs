@@ -1,0 +1,99 @@
+//! Notices within a fraction of a second that another node's host has died.
+//!
+//! `ring` decides which hosts to ping over `icmp`. Their kernels reply, so a stopped or overloaded agent looks alive.
+//! [`check_host`] gives the leader this node's opinion of a suspected host.
+//!
+//! Invariant: a suspicion removes nothing. Only the leader's check can, so a node whose own link is down does no harm.
+
+mod check;
+mod icmp;
+mod ring;
+
+pub use check::check_host;
+
+use crate::server_link::ServerLink;
+use crate::view::shared::SharedView;
+use fairlead_proto::tasks::Tasks;
+use icmp::EchoSockets;
+use ring::{Ring, Tick};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// The addresses of the watched hosts that have stopped responding.
+pub type SilentHosts = watch::Receiver<BTreeSet<IpAddr>>;
+
+/// Starts the monitor. Returns `None`, and logs why, if the agent may not send echo requests.
+pub fn start(
+    node_name: String,
+    shared: Arc<SharedView>,
+    link: ServerLink,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> Option<SilentHosts> {
+    if let Err(error) = EchoSockets::check_permission() {
+        tracing::warn!(
+            %error,
+            "host monitoring is off because the agent cannot open an ICMP socket; a failure of this host is detected \
+             only when its lease expires. Grant CAP_NET_RAW, or set --host-monitor off"
+        );
+        return None;
+    }
+    let (silent, receiver) = watch::channel(BTreeSet::new());
+    let (monitor, cancel) = (Monitor { node_name, shared, link, silent }, cancel.clone());
+    tasks.spawn_infallible("host monitor", async move {
+        cancel.run_until_cancelled(monitor.run()).await;
+    });
+    Some(receiver)
+}
+
+struct Monitor {
+    node_name: String,
+    shared: Arc<SharedView>,
+    link: ServerLink,
+    silent: watch::Sender<BTreeSet<IpAddr>>,
+}
+
+impl Monitor {
+    async fn run(self) {
+        let (mut ring, mut sockets, mut nodes) = (Ring::default(), EchoSockets::new(), self.shared.subscribe_local());
+        let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
+        metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
+        nodes.mark_changed();
+        loop {
+            if nodes.has_changed().unwrap_or(false) {
+                nodes.mark_unchanged();
+                // A view that was discarded says nothing about the nodes.
+                let successors = self
+                    .shared
+                    .with_view(|view| (view.revision > 0).then(|| ring::successors(&view.nodes, &self.node_name)));
+                successors.into_iter().for_each(|successors| ring.set_successors(successors));
+            }
+            let tick = ring.tick(&sockets.receive());
+            for probe in &tick.probes {
+                // A host that cannot be sent to is as useless to this node as one that does not reply.
+                let _ = sockets.send(*probe);
+            }
+            let silent = ring.silent_addresses();
+            self.silent.send_if_modified(|old| std::mem::replace(old, silent.clone()) != silent);
+            self.report(&tick);
+            responding.set(u32::try_from(ring.responding()).unwrap_or(u32::MAX));
+            tokio::time::sleep(tick.delay).await;
+        }
+    }
+
+    fn report(&self, tick: &Tick) {
+        for suspicion in &tick.suspicions {
+            if suspicion.is_new {
+                metrics::counter!("fairlead_agent_host_suspicions_total").increment(1);
+                tracing::info!(node = suspicion.node, "a host stopped responding; asking the leader to check it");
+            }
+            self.link.suspect_host(&suspicion.node, Some(suspicion.rtt));
+        }
+        for node in &tick.recovered {
+            tracing::info!(node, "a host responds again");
+        }
+    }
+}

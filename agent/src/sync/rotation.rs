@@ -1,0 +1,118 @@
+//! Decides which server to try next, and after what delay.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Consecutive failed attempts after which the node tries to rejoin, in case its certificate is the cause.
+const FAILURES_BEFORE_REJOIN: u32 = 4;
+/// Initial and maximum delay before the next server is tried.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
+/// A stream that lasts longer than this resets the backoff.
+pub(super) const STABLE_AFTER: Duration = Duration::from_secs(5);
+/// How long after an [`Outcome::Interrupted`] the backoff does not grow. It covers the election of a new leader.
+const FAILOVER_PERIOD: Duration = Duration::from_secs(4);
+/// How long after the last stream silent servers are passed over. They are tried again afterwards, because only the
+/// probes may be blocked.
+const AVOID_PERIOD: Duration = Duration::from_secs(10);
+
+/// How an attempt ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Failed,
+    /// The server refused this node, so its certificate works.
+    Rejected,
+    /// The agent ended it, because the server's host fell silent or the network came back.
+    Interrupted,
+}
+
+/// The position in the list of servers, and the backoff.
+pub(super) struct Rotation {
+    index: usize,
+    backoff: Duration,
+    failures: u32,
+    failover_until: Instant,
+    avoid_until: Instant,
+}
+
+impl Rotation {
+    pub(super) fn new(index: usize, now: Instant) -> Self {
+        Self { index, backoff: BACKOFF.0, failures: 0, failover_until: now, avoid_until: now }
+    }
+
+    /// Returns the next server, or `None` if there are none.
+    pub(super) fn next<'a>(
+        &mut self,
+        servers: &'a [String],
+        is_silent: impl Fn(&str) -> bool,
+        now: Instant,
+    ) -> Option<&'a String> {
+        let at = |offset: usize| (self.index + offset) % servers.len().max(1);
+        let usable = (0..servers.len()).map(at).find(|index| now >= self.avoid_until || !is_silent(&servers[*index]));
+        let index = usable.unwrap_or(at(0));
+        self.index = index + 1;
+        servers.get(index)
+    }
+
+    /// Records that a stream which a server had accepted has ended.
+    pub(super) fn on_disconnect(&mut self, now: Instant) {
+        self.avoid_until = now + AVOID_PERIOD;
+    }
+
+    /// Records the end of an attempt that took `lasted`. Returns the delay before the next one, without jitter.
+    pub(super) fn on_end(&mut self, outcome: Outcome, lasted: Duration, now: Instant) -> Duration {
+        if outcome == Outcome::Interrupted {
+            (self.failover_until, self.avoid_until) = (now + FAILOVER_PERIOD, now + AVOID_PERIOD);
+        }
+        let starts_over = lasted > STABLE_AFTER || now < self.failover_until;
+        self.failures = if starts_over || outcome == Outcome::Rejected { 0 } else { self.failures.wrapping_add(1) };
+        let delay = if starts_over { BACKOFF.0 } else { self.backoff };
+        self.backoff = (delay * 2).min(BACKOFF.1);
+        if outcome == Outcome::Interrupted { Duration::ZERO } else { delay }
+    }
+
+    /// Returns whether the last attempt was one failure too many.
+    pub(super) fn should_rejoin(&self) -> bool {
+        self.failures > 0 && self.failures.is_multiple_of(FAILURES_BEFORE_REJOIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backoff_grows_until_a_stream_is_stable() {
+        let now = Instant::now();
+        let mut rotation = Rotation::new(0, now);
+        let mut fail = || (rotation.on_end(Outcome::Failed, Duration::ZERO, now).as_millis(), rotation.should_rejoin());
+        let expected = [(100, false), (200, false), (400, false), (800, true), (1_600, false), (3_000, false)];
+        assert_eq!(expected.map(|_| fail()), expected);
+        assert_eq!(rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now), BACKOFF.0);
+    }
+
+    #[test]
+    fn failover_retries_quickly_during_an_election() {
+        let now = Instant::now();
+        let mut rotation = Rotation::new(0, now);
+        assert_eq!(rotation.on_end(Outcome::Interrupted, Duration::ZERO, now), Duration::ZERO);
+        for _ in 0..10 {
+            assert_eq!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD / 2), BACKOFF.0);
+            assert!(!rotation.should_rejoin());
+        }
+        assert!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD) > BACKOFF.0);
+    }
+
+    #[test]
+    fn silent_servers_are_passed_over_for_a_while() {
+        let (now, servers) = (Instant::now(), ["a", "b", "c"].map(str::to_owned));
+        let mut rotation = Rotation::new(0, now);
+        rotation.on_disconnect(now);
+        let mut order = |silent: &str, now| -> String {
+            (0..3).map(|_| rotation.next(&servers, |server| silent.contains(server), now).unwrap().as_str()).collect()
+        };
+        assert_eq!(order("b", now), "aca");
+        assert_eq!(order("abc", now), "bca");
+        assert_eq!(order("b", now + AVOID_PERIOD), "bca");
+        assert_eq!(rotation.next(&[], |_| false, now), None);
+    }
+}

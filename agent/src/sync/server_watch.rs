@@ -1,0 +1,208 @@
+//! Notices that a server's host has died, or that the network is back, seconds before the connection would.
+
+use crate::host_monitor::SilentHosts;
+use fairlead_proto::host_check::connect_to_endpoints;
+use fairlead_proto::v1::{FailoverSupport, HostSuspicion};
+use futures::future::BoxFuture;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Time limit for resolving a server's name, and how long the result is used.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest window of a check of the server.
+const CHECK_WINDOW: Duration = Duration::from_millis(400);
+/// Minimum time between the starts of two checks of the server.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A reason not to wait for a timeout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Interruption {
+    #[error("the server's host stopped responding")]
+    ServerSilent,
+    #[error("the network changed while connecting")]
+    NetworkRestored,
+}
+
+/// Follows what the agent knows about the network between it and the servers.
+pub(super) struct ServerWatch {
+    /// `None` if host monitoring is off.
+    silent_hosts: Option<SilentHosts>,
+    silent: BTreeSet<IpAddr>,
+    support: Option<watch::Receiver<FailoverSupport>>,
+    /// The interfaces that have a carrier.
+    interfaces: BTreeSet<String>,
+    /// The servers' addresses, and when they were resolved.
+    addresses: BTreeMap<String, (Vec<SocketAddr>, Instant)>,
+    /// The server in use, if there is another one to move to.
+    current: Option<String>,
+    /// The server that failed a check, until the next stream is accepted.
+    failed: Option<String>,
+    /// Resolves to whether the current server is silent.
+    check: Option<BoxFuture<'static, bool>>,
+    next_check: Instant,
+}
+
+impl ServerWatch {
+    pub(super) fn new(silent_hosts: Option<SilentHosts>, support: Option<watch::Receiver<FailoverSupport>>) -> Self {
+        Self {
+            silent_hosts,
+            silent: BTreeSet::new(),
+            interfaces: support.as_ref().map(|support| interface_names(&support.borrow())).unwrap_or_default(),
+            support,
+            addresses: BTreeMap::new(),
+            current: None,
+            failed: None,
+            check: None,
+            next_check: Instant::now(),
+        }
+    }
+
+    /// Resolves the names among `servers` that are new or due.
+    pub(super) async fn resolve(&mut self, servers: &[String]) {
+        if self.silent_hosts.is_none() {
+            return;
+        }
+        // During a failover the old addresses must do, because the resolver may have been on the dead host.
+        let is_failover = !self.silent.is_empty() || self.failed.is_some();
+        self.addresses.retain(|server, (_, resolved)| {
+            servers.contains(server) && (is_failover || resolved.elapsed() < RESOLVE_INTERVAL)
+        });
+        let unknown = servers.iter().filter(|server| !self.addresses.contains_key(*server));
+        let lookups = futures::future::join_all(unknown.cloned().map(lookup));
+        self.addresses.extend(lookups.await);
+    }
+
+    /// Returns whether `server` is probably unreachable.
+    pub(super) fn is_silent(&self, server: &str) -> bool {
+        self.failed.as_deref() == Some(server) || self.is_on(server, &self.silent)
+    }
+
+    /// Sets the server whose silence interrupts.
+    pub(super) fn set_current(&mut self, server: Option<&str>) {
+        (self.current, self.check) = (server.map(str::to_owned), None);
+    }
+
+    /// Records that a server has accepted a stream, which ends the failover.
+    pub(super) fn on_connected(&mut self) {
+        self.failed = None;
+    }
+
+    /// Checks that the current server still responds. The suspected host may be that server under another address, or
+    /// in a network that drops echo requests.
+    pub(super) fn on_suspicion(&mut self, suspicion: &HostSuspicion) {
+        let Some((addresses, _)) = self.current.as_ref().and_then(|server| self.addresses.get(server)) else { return };
+        if self.check.is_some() || Instant::now() < self.next_check {
+            return;
+        }
+        self.next_check = Instant::now() + CHECK_INTERVAL;
+        let window = CHECK_WINDOW.max(Duration::from_millis(suspicion.rtt_ms.into()) * 3);
+        let addresses = addresses.clone();
+        self.check = Some(Box::pin(async move {
+            let answer = connect_to_endpoints(&addresses, window, false).await;
+            answer.conclusive && !answer.host_responded
+        }));
+    }
+
+    /// Waits until the current server falls silent. Cancel safe.
+    pub(super) async fn server_silent(&mut self) {
+        while self.interruption().await != Interruption::ServerSilent {}
+    }
+
+    /// Waits for the next interruption. A host that stays silent interrupts only once. Cancel safe.
+    pub(super) async fn interruption(&mut self) -> Interruption {
+        loop {
+            tokio::select! {
+                biased;
+                silent = next_value(&mut self.silent_hosts) => {
+                    let old = std::mem::replace(&mut self.silent, silent);
+                    let fell_silent = &self.silent - &old;
+                    if self.current.as_ref().is_some_and(|server| self.is_on(server, &fell_silent)) {
+                        return Interruption::ServerSilent;
+                    }
+                    if !old.is_subset(&self.silent) {
+                        return Interruption::NetworkRestored;
+                    }
+                }
+                support = next_value(&mut self.support) => {
+                    let old = std::mem::replace(&mut self.interfaces, interface_names(&support));
+                    if !self.interfaces.is_subset(&old) {
+                        return Interruption::NetworkRestored;
+                    }
+                }
+                is_silent = finish(&mut self.check) => if is_silent {
+                    self.failed.clone_from(&self.current);
+                    return Interruption::ServerSilent;
+                },
+            }
+        }
+    }
+
+    fn is_on(&self, server: &str, hosts: &BTreeSet<IpAddr>) -> bool {
+        let addresses = self.addresses.get(server).map(|(addresses, _)| addresses.as_slice()).unwrap_or_default();
+        addresses.iter().any(|address| hosts.contains(&address.ip()))
+    }
+}
+
+async fn lookup(server: String) -> (String, (Vec<SocketAddr>, Instant)) {
+    let authority = server.split_once("://").map_or(server.as_str(), |(_, authority)| authority).to_owned();
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(authority)).await;
+    let addresses = found.ok().and_then(Result::ok).map(Iterator::collect).unwrap_or_default();
+    (server, (addresses, Instant::now()))
+}
+
+fn interface_names(support: &FailoverSupport) -> BTreeSet<String> {
+    support.interfaces.iter().map(|interface| interface.name.clone()).collect()
+}
+
+/// Waits for a change and returns the new value. Never returns without a receiver or a sender. Cancel safe.
+pub(super) async fn next_value<T: Clone>(receiver: &mut Option<watch::Receiver<T>>) -> T {
+    if let Some(receiver) = receiver
+        && receiver.changed().await.is_ok()
+    {
+        return receiver.borrow_and_update().clone();
+    }
+    std::future::pending().await
+}
+
+/// Waits for the check, if there is one, and removes it. Cancel safe.
+async fn finish(check: &mut Option<BoxFuture<'static, bool>>) -> bool {
+    let Some(running) = check else { return std::future::pending().await };
+    let is_silent = running.await;
+    *check = None;
+    is_silent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::HostInterface;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn only_changes_interrupt() {
+        let (silent, support) = (watch::Sender::default(), watch::Sender::default());
+        let mut watch = ServerWatch::new(Some(silent.subscribe()), Some(support.subscribe()));
+        let servers = ["192.0.2.1:7400", "https://192.0.2.2:7400"].map(str::to_owned);
+        watch.resolve(&servers).await;
+        watch.set_current(Some(&servers[1]));
+        let after = |watch: &mut ServerWatch, hosts: &[u8]| {
+            silent.send_replace(hosts.iter().map(|host| IpAddr::from([192, 0, 2, *host])).collect());
+            watch.interruption().now_or_never()
+        };
+        assert_eq!(after(&mut watch, &[1]), None);
+        assert!(watch.is_silent(&servers[0]) && !watch.is_silent(&servers[1]));
+        assert_eq!(after(&mut watch, &[1, 2]), Some(Interruption::ServerSilent));
+        assert_eq!(after(&mut watch, &[1, 2, 3]), None, "a server may block echo requests for good");
+        assert_eq!(after(&mut watch, &[2]), Some(Interruption::NetworkRestored));
+
+        let interfaces = vec![HostInterface { name: "eth0".into(), ..HostInterface::default() }];
+        support.send_replace(FailoverSupport { interfaces, ..FailoverSupport::default() });
+        assert_eq!(watch.interruption().now_or_never(), Some(Interruption::NetworkRestored));
+        support.send_replace(FailoverSupport::default());
+        assert_eq!(watch.interruption().now_or_never(), None);
+    }
+}
