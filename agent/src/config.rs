@@ -1,6 +1,7 @@
 //! The agent's configuration.
 
 use crate::reconcile::status::AgentStatus;
+use crate::shutdown::StopHandle;
 use crate::workload::Settings;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
@@ -156,11 +157,24 @@ pub struct RunOptions {
     pub manage_network: bool,
     /// Node-local DNS. With `None` the agent serves no DNS and leaves the node-local address as it is.
     pub dns: Option<DnsOptions>,
+    /// Ping other nodes' hosts to detect their failure, and let the cluster check this host.
+    pub monitor_hosts: bool,
+    /// The kernel routing table to which the addresses of routed pools are exported.
+    pub export_table: u32,
+    /// Stops the agent after it has handed its traffic over to other nodes.
+    pub stop: StopHandle,
 }
 
 impl Default for RunOptions {
     fn default() -> Self {
-        Self { manage_firewall: true, manage_network: true, dns: None }
+        Self {
+            manage_firewall: true,
+            manage_network: true,
+            dns: None,
+            monitor_hosts: true,
+            export_table: 7453,
+            stop: StopHandle::default(),
+        }
     }
 }
 

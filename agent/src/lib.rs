@@ -3,8 +3,12 @@
 //! [`sync`] applies the servers' deltas to the [`view`], [`reconcile`] brings the kernel to that view, and [`probe`]
 //! checks the node's pods. [`plan`] alone decides what the rules are, and [`kernel`] installs them.
 //!
+//! For fast failover, [`outlier`] ejects failing endpoints, [`host_monitor`] detects dead hosts, [`announce`] attracts
+//! the traffic of LoadBalancer addresses, and [`shutdown`] hands it over. They reach the servers through [`server_link`].
+//!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
+pub mod announce;
 mod compat;
 pub mod config;
 pub mod diagnostics;
@@ -12,11 +16,15 @@ mod dns;
 mod error;
 pub mod health;
 pub mod host;
+pub mod host_monitor;
 pub mod kernel;
 pub mod metrics;
+pub mod outlier;
 pub mod probe;
 pub mod reconcile;
 mod run;
+pub mod server_link;
+pub mod shutdown;
 pub mod sync;
 pub mod view;
 pub mod workload;

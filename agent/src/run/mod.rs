@@ -1,5 +1,6 @@
 //! Starts the agent's tasks and connects them, and removes what an agent installed.
 
+mod failover;
 pub mod modes;
 
 use crate::config::{Config, DnsListen, Mode, RunOptions};
@@ -29,7 +30,7 @@ use crate::workload::hold::{self, HoldContext};
 use crate::workload::report::WorkloadReporter;
 use crate::workload::systemd::Bus;
 use crate::workload::{LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
-use crate::{host, sync};
+use crate::{announce, host, outlier, shutdown, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Hello;
@@ -50,7 +51,7 @@ const READ_REQUEST_CAPACITY: usize = 4;
 
 /// Runs an agent until `cancel` is cancelled. Its rules stay in the kernel afterwards.
 ///
-/// At shutdown:
+/// Cancelling hands nothing over to other nodes; [`RunOptions::stop`] does. At shutdown:
 /// 1. The sync stream closes, and the node's lease starts to run out. DNS answers the queries in flight.
 /// 2. A kernel update in progress completes.
 /// 3. Probes stop.
@@ -78,6 +79,7 @@ pub fn run_with(
 async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -> Result<(), AgentError> {
     let names = ChainNames::new(&config.chain_prefix)?;
     validate_config(&config)?;
+    failover::validate_export_table(options.export_table)?;
     if mutant::is_on(Mutant::FlushOnStart) {
         mutant::flush();
     }
@@ -157,12 +159,7 @@ impl Startup {
         let Self { config, options, store, loaded, facts, node_ip, namespace, certificate, dns, mut tasks, cancel } =
             self;
         let (mode, names) = (kernel.mode(), facts.names.clone());
-        let prefix_history = PrefixHistory::read(&config.state_dir, &names);
-        if mode != "dry-run"
-            && let Err(error) = prefix_history.save()
-        {
-            tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
-        }
+        let prefix_history = record_chain_prefix(&config, &names, mode);
         let status = config.standing.clone();
         tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
         let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
@@ -190,18 +187,22 @@ impl Startup {
         if let Some(address) = dns.node_local {
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
         }
+        let failover = failover::start(&config, &options, &dataplane, &mut tasks, &cancel);
+        let (link, ejections) = (failover.link.clone(), failover.ejections.clone());
         let sync =
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
                 .with_status(status.clone());
-        let sync = sync.with_host(host.node_ip.clone(), host.report);
+        let sync = sync.with_host(host.node_ip.clone(), host.report).with_failover(failover);
         let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
         let (sync, local_workloads) =
             start_workload_discovery(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
+        tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
         let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
             .with_node_ip_updates(host.node_ip);
         let reconcile = Reconciler::new(shared, kernel, facts, progress)
             .with_diagnostics(read_rx, drift_reports)
+            .with_ejections(ejections)
             .with_status(status);
         tasks.spawn_on_thread("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
         tasks.spawn_infallible("sync", sync.run(cancel.clone()));
@@ -213,13 +214,22 @@ impl Startup {
             "switch",
             modes::clean_previous_modes(mode, namespace, names, prefix_history, progress_rx, cancel.clone()),
         );
-        if let Some(opened) = &config.opened {
-            opened.notify_one();
-        }
+        config.opened.iter().for_each(|opened| opened.notify_one());
         let result = tasks.wait().await;
         tasks.drain(SHUTDOWN_TIMEOUT).await;
         Ok(result?)
     }
+}
+
+/// Adds the current chain prefix to those that earlier runs used, and returns them.
+fn record_chain_prefix(config: &Config, names: &ChainNames, mode: &str) -> PrefixHistory {
+    let prefix_history = PrefixHistory::read(&config.state_dir, names);
+    if mode != "dry-run"
+        && let Err(error) = prefix_history.save()
+    {
+        tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
+    }
+    prefix_history
 }
 
 /// What the other tasks need to know about the DNS server.
@@ -319,6 +329,8 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
     let previous_prefixes = PrefixHistory::read(state_dir, &names).previous;
     let state_dir = state_dir.to_owned();
     run_blocking(move || {
+        announce::clean(None)?;
+        outlier::clean(None)?;
         host::clean(&state_dir)?;
         modes::clean_all(None, &names, &previous_prefixes)
     })

@@ -3,11 +3,12 @@
 
 use crate::common::mock_server::{accept_stream, start_server};
 use crate::common::{endpoint, endpoint_changes, full_delta, service};
-use fairlead_agent::{Config, Mode, run};
+use fairlead_agent::shutdown::StopHandle;
+use fairlead_agent::{Config, Mode, RunOptions, run_with};
 use fairlead_proto::v1::{
-    Condition, Container, DataplaneQuery, EndpointRef, ExecAction, Goodbye, HttpGetAction, IntOrString, NodeDelta,
-    ObjectMeta, Pod, PodReadiness, PodSpec, PodStatus, Probe, TcpSocketAction, Welcome, agent_message::Kind,
-    int_or_string, server_message,
+    Condition, Container, DataplaneQuery, EndpointRef, ExecAction, Goodbye, HostCheckAnswer, HostCheckQuery,
+    HttpGetAction, IntOrString, Leave, NodeDelta, ObjectMeta, Pod, PodReadiness, PodSpec, PodStatus, Probe,
+    TcpSocketAction, Welcome, agent_message::Kind, int_or_string, server_message,
 };
 use fairlead_proto::view::NodeView;
 use std::path::Path;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 /// An agent running as a task of the test's runtime.
 struct Agent {
     cancel: CancellationToken,
+    handle: StopHandle,
     task: tokio::task::JoinHandle<()>,
 }
 
@@ -34,8 +36,10 @@ impl Agent {
             ..Config::default()
         };
         let cancel = CancellationToken::new();
-        let running = run(config, cancel.clone());
-        Self { cancel, task: tokio::spawn(async move { running.await.unwrap() }) }
+        let options = RunOptions::default();
+        let handle = options.stop.clone();
+        let running = run_with(config, options, cancel.clone());
+        Self { cancel, handle, task: tokio::spawn(async move { running.await.unwrap() }) }
     }
 
     async fn stop(self) {
@@ -242,6 +246,60 @@ async fn rejects_server_of_another_cluster() {
     while let Ok(message) = second.inbound.try_recv() {
         assert!(!matches!(message, Kind::Applied(_)));
     }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn host_shutdown_waits_for_goodbye_and_does_not_reconnect() {
+    let (address, mut streams) = start_server().await;
+    let state = tempfile::tempdir().unwrap();
+    let agent = Agent::start(&[&address], state.path());
+    // The request is kept until a server has accepted a stream.
+    let mut stream = accept_stream(&mut streams).await;
+    agent.handle.shut_down_host();
+    stream.send_welcome().await;
+    stream.find(|message| (message == Kind::Leave(Leave { host_shutdown: true })).then_some(())).await;
+    stream.send_delta(example_view().to_delta()).await;
+    assert_eq!(stream.next_applied().await, 7, "the agent must keep working during the handover");
+    stream.send(server_message::Kind::Goodbye(Goodbye::default())).await;
+    agent.task.await.unwrap();
+    assert!(streams.try_recv().is_err(), "a new stream would make the node ready again");
+}
+
+#[tokio::test]
+async fn stop_for_an_unknown_reason_hands_nothing_over() {
+    let (address, mut streams) = start_server().await;
+    let state = tempfile::tempdir().unwrap();
+    for stop in [|agent: &Agent| agent.handle.terminate(), |agent: &Agent| agent.cancel.cancel()] {
+        let agent = Agent::start(&[&address], state.path());
+        let mut stream = accept_stream(&mut streams).await;
+        stream.send_welcome().await;
+        stream.send_delta(example_view().to_delta()).await;
+        assert_eq!(stream.next_applied().await, 7);
+        stop(&agent);
+        agent.task.await.unwrap();
+        while let Some(message) = stream.inbound.recv().await {
+            assert!(!matches!(message, Kind::Leave(_)));
+        }
+    }
+}
+
+#[tokio::test]
+async fn dry_run_agent_answers_failover_queries_without_probing() {
+    let (address, mut streams) = start_server().await;
+    let state = tempfile::tempdir().unwrap();
+    let agent = Agent::start(&[&address], state.path());
+    let mut stream = accept_stream(&mut streams).await;
+    stream.send_welcome().await;
+    stream.send_delta(example_view().to_delta()).await;
+    assert_eq!(stream.next_applied().await, 7);
+    for endpoints in [vec![], vec![address.clone()]] {
+        let host_check = Some(HostCheckQuery { endpoints, window_ms: 400, ..HostCheckQuery::default() });
+        let answer = stream.query(DataplaneQuery { query_id: 1, host_check, ..DataplaneQuery::default() }).await;
+        assert_eq!((answer.host_check, answer.frontends.len()), (Some(HostCheckAnswer::default()), 0));
+    }
+    let answer = stream.query(DataplaneQuery { query_id: 2, only_ejections: true, ..DataplaneQuery::default() }).await;
+    assert_eq!((answer.revision, answer.frontends.len(), answer.ejections.len()), (7, 0, 0));
     agent.stop().await;
 }
 

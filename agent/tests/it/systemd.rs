@@ -1,5 +1,6 @@
-//! Tests systemd units as workloads, using a private D-Bus daemon and a mock systemd.
+//! Tests systemd units as workloads and the reason for a stop, using a private D-Bus daemon and a mock systemd.
 
+use fairlead_agent::shutdown::{StopReason, ask_systemd};
 use fairlead_agent::workload::ScanResult;
 use fairlead_agent::workload::desired::{SourceSnapshot, WorkloadState};
 use fairlead_agent::workload::systemd::Bus;
@@ -10,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
+use zbus::zvariant::OwnedObjectPath;
 
 /// Receives the workload source's readings, one [`ScanResult`] per scan.
 struct ReadingStream(mpsc::Receiver<ScanResult>);
@@ -138,4 +140,74 @@ async fn follows_unit_states_and_reports_lost_bus() {
     readings.wait_for_state("web.service", WorkloadState::Stopped).await;
     drop(readings);
     tokio::time::timeout(Duration::from_secs(10), follower).await.unwrap().unwrap();
+}
+
+const JOB_PATH: &str = "/org/freedesktop/systemd1/job/7";
+
+struct SystemState(&'static str);
+
+#[zbus::interface(name = "org.freedesktop.systemd1.Manager")]
+impl SystemState {
+    #[zbus(property)]
+    fn system_state(&self) -> String {
+        self.0.to_owned()
+    }
+}
+
+struct OwnUnit {
+    has_job: bool,
+}
+
+#[zbus::interface(name = "org.freedesktop.systemd1.Unit")]
+impl OwnUnit {
+    #[zbus(property)]
+    fn job(&self) -> (u32, OwnedObjectPath) {
+        let (id, path) = if self.has_job { (7, JOB_PATH) } else { (0, "/") };
+        (id, OwnedObjectPath::try_from(path).unwrap())
+    }
+}
+
+struct Job(&'static str);
+
+#[zbus::interface(name = "org.freedesktop.systemd1.Job")]
+impl Job {
+    #[zbus(property)]
+    fn job_type(&self) -> String {
+        self.0.to_owned()
+    }
+}
+
+/// Serves a mock systemd in `state`, with a job of this type for the caller's unit, until the result is dropped.
+pub async fn serve_job(daemon: &Daemon, state: &'static str, job: Option<&'static str>) -> zbus::Connection {
+    let builder = zbus::connection::Builder::address(daemon.address().as_str()).unwrap();
+    let builder = builder.serve_at(ROOT, SystemState(state)).unwrap();
+    let builder = builder.serve_at(unit_path("self"), OwnUnit { has_job: job.is_some() }).unwrap();
+    let builder = builder.serve_at(JOB_PATH, Job(job.unwrap_or_default())).unwrap();
+    builder.name("org.freedesktop.systemd1").unwrap().build().await.unwrap()
+}
+
+#[tokio::test]
+async fn tells_shutdown_stop_and_restart_apart() {
+    for (state, job, expected) in [
+        ("stopping", Some("stop"), StopReason::HostShutdown),
+        ("running", Some("stop"), StopReason::UnitStop),
+        ("degraded", Some("restart"), StopReason::Other),
+        ("running", None, StopReason::Other),
+    ] {
+        let daemon = Daemon::start();
+        let _systemd = serve_job(&daemon, state, job).await;
+        assert_eq!(ask_systemd(&Bus::At(daemon.address())).await, expected, "{state} {job:?}");
+    }
+}
+
+#[tokio::test]
+async fn missing_or_hanging_bus_counts_as_a_restart() {
+    let mut daemon = Daemon::start();
+    let bus = Bus::At(daemon.address());
+    assert_eq!(ask_systemd(&bus).await, StopReason::Other, "systemd is not on the bus");
+    daemon.stop();
+    assert_eq!(ask_systemd(&bus).await, StopReason::Other, "there is no bus");
+    // As dbus.socket does after dbus.service has stopped.
+    let _listener = std::os::unix::net::UnixListener::bind(daemon.dir.path().join("bus")).unwrap();
+    assert_eq!(ask_systemd(&bus).await, StopReason::Other, "the bus does not respond");
 }

@@ -1,7 +1,7 @@
 //! The `fairlead agent` command and its subcommands. Builds the agent's configuration
 //! from flags, environment variables and the TOML file.
 
-use crate::daemon::{cancel_on_signal, dns_flags, systemd};
+use crate::daemon::{cancel_on_signal, dns_flags, stop_agent_on_signal, systemd};
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 /// Default for `--state-dir`.
 const DEFAULT_STATE_DIR: &str = "/var/lib/fairlead/agent";
@@ -68,6 +69,13 @@ pub struct AgentArgs {
     /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
     host_network: Option<HostChanges>,
+    /// Ping two other nodes' hosts, so that the cluster detects a dead host within a second [default: auto]
+    #[arg(long, env = "FAIRLEAD_HOST_MONITOR")]
+    host_monitor: Option<HostMonitor>,
+    /// Kernel routing table to which the addresses of Routed pools are exported, for a routing daemon such as BIRD
+    /// [default: 7453]
+    #[arg(long, env = "FAIRLEAD_EXPORT_TABLE", value_name = "NUMBER")]
+    export_table: Option<u32>,
     /// Where to serve DNS: auto (169.254.74.53, which the agent adds to the host), off or IP:PORT. auto means off with
     /// --mode dry-run or --host-network off [default: auto]
     #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_DNS")]
@@ -112,7 +120,8 @@ pub struct AgentArgs {
     /// /etc/fairlead/workloads.d]
     #[arg(long, env = "FAIRLEAD_WORKLOADS_DIR")]
     workloads_dir: Option<PathBuf>,
-    /// Discover workloads in systemd units: auto, off or a D-Bus address [default: auto]
+    /// Discover workloads in systemd units, and ask systemd why the agent stops: auto, off or a D-Bus address
+    /// [default: auto]
     #[arg(long, env = "FAIRLEAD_SYSTEMD")]
     systemd: Option<String>,
     /// Discover labelled Podman and Docker containers: auto, off or comma-separated API socket paths. auto tries
@@ -150,6 +159,16 @@ enum HostChanges {
     /// Make the changes that Service traffic needs
     Auto,
     /// Change nothing, and report problems in the node's conditions
+    Off,
+}
+
+/// Whether the agent takes part in the detection of dead hosts.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum HostMonitor {
+    /// Monitor other hosts if the agent has CAP_NET_RAW
+    Auto,
+    /// Send no probes. This host is not checked either, so it counts as failed only when its lease expires
     Off,
 }
 
@@ -240,7 +259,9 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     let metrics_port = bind_metrics(listen_metrics).await?;
     let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?;
     let config = Config { security, metrics, opened: Some(ready.clone()), ..build_config(global, args, file)? };
-    let cancel = cancel_on_signal()?;
+    stop_agent_on_signal(&options.stop)?;
+    // The agent cancels it once it has handed its traffic over.
+    let cancel = CancellationToken::new();
     let (liveness, status) = (config.standing.clone(), config.standing.clone());
     let is_alive = move || {
         let agent_status = liveness.clone();
@@ -288,6 +309,8 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
     let mut options = RunOptions::default();
     options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
     options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
+    options.monitor_hosts = args.host_monitor.or(file.host_monitor) != Some(HostMonitor::Off);
+    options.export_table = args.export_table.or(file.export_table).unwrap_or(options.export_table);
     options.dns = Some(DnsOptions {
         listen,
         server,

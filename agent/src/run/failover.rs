@@ -1,0 +1,72 @@
+//! Starts the tasks of fast failover: outlier ejection, address announcement and host monitoring.
+
+use crate::config::{Config, RunOptions};
+use crate::diagnostics::queries::DataplaneQueries;
+use crate::error::AgentError;
+use crate::sync::Failover;
+use crate::{announce, host_monitor, outlier};
+use fairlead_proto::tasks::Tasks;
+use tokio_util::sync::CancellationToken;
+
+/// The routing tables that the kernel itself uses: unspecified, compat, default, main and local.
+const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
+
+/// Starts the tasks, except in dry-run mode, and returns their connections to the sync stream.
+pub(super) fn start(
+    config: &Config,
+    options: &RunOptions,
+    dataplane: &DataplaneQueries,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> Failover {
+    let (mut failover, DataplaneQueries { mode, namespace, shared, progress, .. }) = (Failover::default(), dataplane);
+    if *mode == "dry-run" {
+        return failover;
+    }
+    let context = outlier::Context {
+        mode,
+        namespace: namespace.clone(),
+        shared: shared.clone(),
+        link: failover.link.clone(),
+        ejections: failover.ejections.clone(),
+    };
+    outlier::start(context, tasks, cancel);
+    let context = announce::Context {
+        node_name: config.node_name.clone(),
+        mode,
+        namespace: namespace.clone(),
+        state_dir: config.state_dir.clone(),
+        shared: shared.clone(),
+        progress: progress.clone(),
+        link: failover.link.clone(),
+        export_table: options.export_table,
+    };
+    failover.support = Some(announce::start(context, tasks, cancel));
+    // A node in a namespace of its own is not a host that other nodes could check.
+    if options.monitor_hosts && namespace.is_none() {
+        let (node_name, link) = (config.node_name.clone(), failover.link.clone());
+        failover.silent_hosts = host_monitor::start(node_name, shared.clone(), link, tasks, cancel);
+    }
+    failover
+}
+
+/// Rejects the tables in which the exported routes would affect the host's own traffic.
+pub(super) fn validate_export_table(table: u32) -> Result<(), AgentError> {
+    if RESERVED_TABLES.contains(&table) {
+        return Err(AgentError::Config(format!(
+            "--export-table {table} is reserved by the kernel; choose an unused routing table, not 0 or 252 to 255"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn main_table_cannot_be_the_export_table() {
+        assert!(validate_export_table(RunOptions::default().export_table).is_ok());
+        assert!(validate_export_table(254).unwrap_err().to_string().contains("--export-table 254"));
+    }
+}
