@@ -12,7 +12,7 @@ from figures import FAIRLEAD, Figure, Figures
 from testbed import CLUSTER_IP, PUBLIC_IP, Attempt, Target, Testbed
 
 # A healthy connection takes a millisecond, and the quickest retry of any program comes after 300 ms.
-SLOW_SECONDS = 0.25
+RETRY_SECONDS = 0.2
 # Long enough for the slowest program to recover.
 LINK_SECONDS, KILL_SECONDS, OWNER_SECONDS, MOVE_SECONDS = 14, 8, 7, 3
 
@@ -20,15 +20,26 @@ Results = dict[str, list[Attempt]]
 
 
 def failed(results: Results) -> dict[str, float]:
-    return {name: sum(bool(attempt.error) for attempt in attempts) for name, attempts in results.items()}
+    return {name: len(failures(attempts)) for name, attempts in results.items()}
 
 
-def last_opened(results: Results, since: float, matches: Callable[[Attempt], bool]) -> dict[str, float]:
-    """Returns how long after `since` the last matching connection was opened."""
-    return {
-        name: max([0, *(attempt.started - since for attempt in attempts if matches(attempt))])
-        for name, attempts in results.items()
-    }
+def last_opened(results: Results, since: float, select: Callable[[list[Attempt]], list[Attempt]]) -> dict[str, float]:
+    """Returns how long after `since` the last selected connection was opened."""
+    return {name: max([0, *(a.started - since for a in select(attempts))]) for name, attempts in results.items()}
+
+
+def failures(attempts: list[Attempt]) -> list[Attempt]:
+    return [attempt for attempt in attempts if attempt.error]
+
+
+def failed_or_retried(attempts: list[Attempt]) -> list[Attempt]:
+    """A retried connection ends long after a later one. A stall of the machine, in contrast, delays them all."""
+    selected, first_later_end = [], math.inf
+    for attempt in sorted(attempts, key=lambda attempt: attempt.started, reverse=True):
+        if attempt.error or attempt.ended - first_later_end > RETRY_SECONDS:
+            selected.append(attempt)
+        first_later_end = min(first_later_end, attempt.ended)
+    return selected
 
 
 def gap(results: Results, end: float) -> dict[str, float]:
@@ -66,8 +77,11 @@ def link_down(testbed: Testbed, figures: Figures, leads: bool) -> None:
         sleep_until(cut + LINK_SECONDS)
     testbed.set_link(victim, up=True)
     event = "backend host's link goes down" + (", with the leader" if leads else "")
-    chosen = last_opened(results, cut, lambda a: bool(a.error) or a.ended - a.started > SLOW_SECONDS)
+    chosen = last_opened(results, cut, failed_or_retried)
     figures.add(Figure(event, "failed connections", 0, at_most=0), failed(results))
+    # No load balancer can save a request that the host had accepted when it died.
+    in_flight = sum(attempt.connected for attempt in failures(results[FAIRLEAD]))
+    figures.add(Figure(event, "of them, established before", 0), {FAIRLEAD: in_flight})
     figures.add(Figure(event, "chosen for (s)", at_most=1), chosen)
     figures.add(Figure(event, "in DNS for (s)", at_most=3), {FAIRLEAD: in_dns})
     testbed.wait_until_healthy()
@@ -81,9 +95,7 @@ def process_killed(testbed: Testbed, figures: Figures) -> None:
         sleep_until(killed + KILL_SECONDS)
     testbed.start_backend(victim)
     event = "backend process is killed"
-    figures.add(
-        Figure(event, "last failure after (s)", at_most=1), last_opened(results, killed, lambda a: bool(a.error))
-    )
+    figures.add(Figure(event, "last failure after (s)", at_most=1), last_opened(results, killed, failures))
     figures.add(Figure(event, "failed connections", 0), failed(results))
     testbed.wait_until_healthy()
 
