@@ -135,7 +135,12 @@ static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
 fn from_stored(kind: StoredKind) -> Kind {
     let info = kind.info();
     let version = info.api_version.rsplit('/').next().unwrap_or_default();
-    let package = info.group.split_once('.').map_or("core", |(package, _)| package);
+    let package = match info.group.split_once('.') {
+        None => "io.k8s.api.core".to_owned(),
+        Some((package, "k8s.io")) => format!("io.k8s.api.{package}"),
+        // The reversed group, as for custom resources.
+        Some(_) => info.group.rsplit('.').collect::<Vec<_>>().join("."),
+    };
     Kind {
         group: info.group,
         version,
@@ -148,7 +153,7 @@ fn from_stored(kind: StoredKind) -> Kind {
         categories: if info.in_all { &["all"] } else { &[] },
         subresources: if info.has_status { &[STATUS] } else { &[] },
         // Leaked once per kind, for a static table.
-        definition: format!("io.k8s.api.{package}.{version}.{}", info.title).leak(),
+        definition: format!("{package}.{version}.{}", info.title).leak(),
     }
 }
 
@@ -290,6 +295,7 @@ mod tests {
             "authorization.k8s.io",
             "coordination.k8s.io",
             "discovery.k8s.io",
+            "fairlead.io",
             "networking.k8s.io",
         ];
         assert_eq!(groups, [&[""][..], &others].concat());

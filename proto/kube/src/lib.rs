@@ -2,7 +2,8 @@
 //! server-side apply, OpenAPI documents and the protobuf encoding.
 
 pub mod accept;
-mod compat;
+#[doc(hidden)]
+pub mod compat;
 pub mod discovery;
 pub mod fields;
 pub mod kinds;

@@ -4,6 +4,7 @@
 //!
 //! Invariant: defaulting is idempotent.
 
+mod address_pool;
 mod endpoints;
 mod event;
 mod meta;
@@ -36,6 +37,7 @@ pub fn default_object(object: &mut Object) {
         Some(object::Kind::Pod(inner)) => pod::default(inner),
         Some(object::Kind::Service(inner)) => service::default(inner),
         Some(object::Kind::EndpointSlice(inner)) => slice::default(inner),
+        Some(object::Kind::AddressPool(inner)) => address_pool::default(inner),
     }
 }
 
@@ -64,6 +66,7 @@ pub fn validate_create(object: &Object) -> Vec<Invalid> {
         Some(object::Kind::Endpoints(inner)) => endpoints::validate(inner, &mut problems),
         Some(object::Kind::Event(inner)) => event::validate(inner, &mut problems),
         Some(object::Kind::EndpointSlice(inner)) => slice::validate(inner, &mut problems),
+        Some(object::Kind::AddressPool(inner)) => address_pool::validate(inner, &mut problems),
     }
     problems
 }

@@ -2,7 +2,7 @@
 
 use crate::convert::{meta, probe};
 use crate::model::{DisplayValue, Invalid};
-use crate::model::{ip, names};
+use crate::model::{annotations, ip, names};
 use crate::v1::{ClientIpConfig, IntOrString, Service, ServicePort, ServiceSpec, SessionAffinityConfig, int_or_string};
 use std::collections::BTreeSet;
 
@@ -361,7 +361,7 @@ fn validate_load_balancer(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Returns Kubernetes' warnings for a Service (pkg/api/service/warnings.go).
+/// Returns Kubernetes' warnings for a Service (pkg/api/service/warnings.go), and those about ignored annotations.
 pub fn warnings(service: &Service) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(spec) = &service.spec else { return warnings };
@@ -385,6 +385,12 @@ pub fn warnings(service: &Service) -> Vec<String> {
     }
     if spec.traffic_distribution.as_deref() == Some("PreferClose") {
         warnings.push("spec.trafficDistribution: \"PreferClose\" is deprecated; use \"PreferSameZone\"".to_owned());
+    }
+    for key in [annotations::LOAD_BALANCER_IPS, annotations::ADDRESS_POOL, annotations::ALLOW_SHARED_IP] {
+        let is_set = service.metadata.as_ref().is_some_and(|metadata| metadata.annotations.contains_key(key));
+        if is_set && spec.r#type != "LoadBalancer" {
+            warnings.push(format!("the annotation {key} is ignored when spec.type is not \"LoadBalancer\""));
+        }
     }
     warnings
 }

@@ -9,6 +9,7 @@ mod codec;
 mod decode;
 mod documents;
 mod endpoints;
+mod fairlead_kinds;
 mod merge;
 pub mod merge_keys;
 mod overlay;

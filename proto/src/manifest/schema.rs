@@ -1,4 +1,4 @@
-//! Checks manifests against the Kubernetes schema. A field is unknown if the `k8s_openapi` types ignore it.
+//! Checks manifests against the Kubernetes schema. A field is unknown if the kind's schema type ignores it.
 
 use crate::model::Invalid;
 use crate::model::kinds::stored_kinds;
@@ -6,6 +6,12 @@ use crate::v1::Kind;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::Value;
+
+/// The schema types that the table of kinds names.
+mod api {
+    pub(super) use crate::manifest::fairlead_kinds as fairlead;
+    pub(super) use k8s_openapi::api::{core, discovery};
+}
 
 /// Maximum number of fields in a document for which a type error is located. The search decodes the document once per
 /// candidate field.
@@ -20,7 +26,7 @@ pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Inval
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
                 Kind::Unspecified => Ok(Vec::new()),
-                $(Kind::$kind => ignored_fields::<k8s_openapi::api::$($schema)::+>(manifest),)*
+                $(Kind::$kind => ignored_fields::<api::$($schema)::+>(manifest),)*
             }
         };
     }

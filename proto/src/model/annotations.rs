@@ -3,7 +3,7 @@
 //!
 //! Unknown annotations with this prefix are rejected, so that a typo is not silently ignored.
 
-use crate::model::Invalid;
+use crate::model::{Invalid, names, pool};
 use crate::v1::{Kind, ObjectMeta};
 
 #[doc(hidden)]
@@ -19,6 +19,15 @@ pub const WEIGHT: &str = "fairlead.io/weight";
 pub const SLOW_START: &str = "fairlead.io/slow-start";
 /// Service annotation: the load-balancing algorithm, as an IPVS scheduler name.
 pub const SCHEDULER: &str = "fairlead.io/scheduler";
+/// Service annotation: `false` stops nodes from ejecting endpoints to which their connections fail.
+pub const OUTLIER_EJECTION: &str = "fairlead.io/outlier-ejection";
+/// Service annotation: the addresses to assign from a pool, separated by commas, at most one per IP family.
+pub const LOAD_BALANCER_IPS: &str = "fairlead.io/load-balancer-ips";
+/// Service annotation: the name of the AddressPool to assign addresses from.
+pub const ADDRESS_POOL: &str = "fairlead.io/address-pool";
+/// Service annotation: a sharing key. Services in one namespace with the same key and distinct ports may share an
+/// address.
+pub const ALLOW_SHARED_IP: &str = "fairlead.io/allow-shared-ip";
 /// Node annotation: `true` drains the node. Its endpoints are treated as terminating, so they keep existing connections
 /// and get no new ones while any other endpoint is ready.
 pub const DRAIN: &str = "fairlead.io/drain";
@@ -27,6 +36,8 @@ pub const DRAIN: &str = "fairlead.io/drain";
 pub const MAX_WEIGHT: u32 = 1_000;
 /// Maximum value of [`SLOW_START`], in seconds.
 pub const MAX_SLOW_START_SECONDS: u32 = 3_600;
+/// Maximum length of [`ALLOW_SHARED_IP`], in bytes.
+const MAX_SHARING_KEY_BYTES: usize = 253;
 
 /// A load-balancing algorithm. A data plane that does not support the requested one balances by weight. Consistent
 /// hashing (`mh`) is supported by IPVS and nftables.
@@ -114,7 +125,7 @@ pub fn parse_slow_start(text: &str) -> Option<u32> {
 pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) {
     let supported: &[&str] = match kind {
         Kind::Pod => &[WEIGHT],
-        Kind::Service => &[SLOW_START, SCHEDULER],
+        Kind::Service => &[SLOW_START, SCHEDULER, OUTLIER_EJECTION, LOAD_BALANCER_IPS, ADDRESS_POOL, ALLOW_SHARED_IP],
         Kind::Node => &[DRAIN],
         _ => &[],
     };
@@ -132,6 +143,14 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
             SCHEDULER if Scheduler::from_name(value).is_none() => {
                 let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
                 format!("must be one of {}", names.join(", "))
+            }
+            OUTLIER_EJECTION if value != "true" && value != "false" => "must be \"true\" or \"false\"".to_owned(),
+            LOAD_BALANCER_IPS if pool::parse_load_balancer_ips(value).is_none() => {
+                "must be an IP address, or an IPv4 and an IPv6 address separated by a comma".to_owned()
+            }
+            ADDRESS_POOL if !names::is_dns1123_subdomain(value) => "must be the name of an AddressPool".to_owned(),
+            ALLOW_SHARED_IP if value.is_empty() || value.len() > MAX_SHARING_KEY_BYTES => {
+                format!("must be a sharing key of 1 to {MAX_SHARING_KEY_BYTES} bytes")
             }
             DRAIN if value != "true" => "must be \"true\"; remove the annotation to stop draining".to_owned(),
             _ => continue,
@@ -159,6 +178,12 @@ mod tests {
             (Kind::Service, SLOW_START, "30s"),
             (Kind::Service, SLOW_START, "60m"),
             (Kind::Service, SCHEDULER, "mh"),
+            (Kind::Service, OUTLIER_EJECTION, "false"),
+            (Kind::Service, OUTLIER_EJECTION, "true"),
+            (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200"),
+            (Kind::Service, LOAD_BALANCER_IPS, "2001:db8::1, 192.0.2.200"),
+            (Kind::Service, ADDRESS_POOL, "lan"),
+            (Kind::Service, ALLOW_SHARED_IP, "DNS over TCP and UDP"),
             (Kind::Node, DRAIN, "true"),
             (Kind::Service, "example.com/weight", "heavy"),
         ] {
@@ -172,6 +197,15 @@ mod tests {
             (Kind::Service, SLOW_START, "61m"),
             (Kind::Service, SLOW_START, "99999999999m"),
             (Kind::Service, SCHEDULER, "random"),
+            (Kind::Service, OUTLIER_EJECTION, "off"),
+            (Kind::Service, LOAD_BALANCER_IPS, ""),
+            (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200,"),
+            (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200,192.0.2.201"),
+            (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200/32"),
+            (Kind::Service, ADDRESS_POOL, "LAN"),
+            (Kind::Service, ALLOW_SHARED_IP, ""),
+            (Kind::Service, crate::model::assignment::ITEM_KEY, "[]"),
+            (Kind::AddressPool, ADDRESS_POOL, "lan"),
             (Kind::Service, WEIGHT, "1"),
             (Kind::Pod, "fairlead.io/wieght", "1"),
             (Kind::Node, SCHEDULER, "rr"),

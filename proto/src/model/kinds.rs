@@ -12,7 +12,7 @@ pub struct KindInfo {
     pub plural: &'static str,
     /// The singular resource name, such as `service`.
     pub singular: &'static str,
-    /// Kubernetes' abbreviations, such as `svc`.
+    /// Abbreviations, such as `svc`.
     pub short_names: &'static [&'static str],
     /// The API group; empty for the core group.
     pub group: &'static str,
@@ -57,8 +57,8 @@ impl KindInfo {
 
 /// Invokes `$consumer!` with the table of stored kinds.
 ///
-/// Each row has the protobuf message, the name of its accessor on `Object`, the `k8s_openapi::api` type that defines its
-/// schema, and the fields in which it differs from [`KindInfo::CORE`].
+/// Each row has the protobuf message, the name of its accessor on `Object`, the type that defines its schema (see
+/// `manifest::schema`), and the fields in which it differs from [`KindInfo::CORE`].
 macro_rules! stored_kinds {
     ($consumer:ident) => {
         $consumer! {
@@ -143,6 +143,16 @@ macro_rules! stored_kinds {
                 group: "discovery.k8s.io",
                 api_version: "discovery.k8s.io/v1",
                 has_generation: true,
+            }
+            AddressPool, as_address_pool, fairlead::AddressPool {
+                plural: "addresspools",
+                singular: "addresspool",
+                short_names: &["pool", "pools"],
+                group: "fairlead.io",
+                api_version: "fairlead.io/v1",
+                namespaced: false,
+                has_generation: true,
+                selectable_fields: &["metadata.name"],
             }
         }
     };

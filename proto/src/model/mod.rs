@@ -1,12 +1,14 @@
 //! The object model shared by all components: object keys, validation errors, the table of kinds, selectors,
-//! annotations, host reports and workloads.
+//! annotations, address pools, host reports and workloads.
 
 pub mod annotations;
+pub mod assignment;
 pub mod host;
 pub(crate) mod ip;
 pub mod kinds;
 pub(crate) mod names;
 mod object;
+pub mod pool;
 pub mod selector;
 pub mod workload;
 

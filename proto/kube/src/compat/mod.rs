@@ -2,3 +2,4 @@
 #![allow(missing_docs, clippy::all)]
 
 mod methods;
+pub mod table;

@@ -1,10 +1,11 @@
-//! Builds the OpenAPI definitions: k8s-openapi's schemas adjusted to match Kubernetes, a list definition for each kind,
-//! and the `x-kubernetes-*` extensions.
+//! Builds the OpenAPI definitions: k8s-openapi's schemas adjusted to match Kubernetes, Fairlead's own kinds, a list
+//! definition for each kind, and the `x-kubernetes-*` extensions.
 //!
 //! A reference is `{"$ref": "#/components/schemas/NAME"}`, wrapped in an `allOf` if the schema has other keywords.
 
 use serde_json::{Map, Value, json};
 
+use super::address_pool;
 use super::merges::{DEFAULTS, add_extensions};
 use crate::kinds::{Kind, group_versions, kinds};
 use crate::schema_cursor::Definitions;
@@ -36,6 +37,7 @@ const OPTIONAL_FIELDS: &[(&str, &str)] = &[
 pub(super) fn build_all() -> Definitions {
     let mut definitions: Definitions = serde_json::from_str(GENERATED_JSON).unwrap_or_default();
     definitions.values_mut().for_each(rewrite_references);
+    definitions.extend(address_pool::definitions());
     definitions.values_mut().for_each(|schema| make_optional(schema, "metadata"));
     for (definition, field) in OPTIONAL_FIELDS {
         if let Some(schema) = definitions.get_mut(&format!("io.k8s.{definition}")) {

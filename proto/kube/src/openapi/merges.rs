@@ -112,7 +112,9 @@ mod tests {
 
     #[test]
     fn every_list_has_a_row() {
-        for (name, schema) in definitions().iter().filter(|(name, _)| !name.ends_with("List")) {
+        for (name, schema) in
+            definitions().iter().filter(|(name, _)| name.starts_with("io.k8s.") && !name.ends_with("List"))
+        {
             for (field, schema) in schema["properties"].as_object().into_iter().flatten() {
                 if schema["type"] == "array" {
                     let definition = name.trim_start_matches("io.k8s.");

@@ -9,6 +9,7 @@
 //! - All three formats describe each definition identically.
 //! - Served documents are built once, on first use.
 
+mod address_pool;
 mod definitions;
 mod gnostic;
 mod merges;

@@ -323,7 +323,7 @@ fn patch_operations_advertise_features_for_kubectl() {
         assert_eq!(v2_operations[route]["consumes"], json!(types));
         patches += 1;
     }
-    assert_eq!(patches, 7 + 4, "expected one PATCH per patchable kind and per status subresource");
+    assert_eq!(patches, 8 + 4, "expected one PATCH per patchable kind and per status subresource");
 }
 
 #[test]
@@ -337,5 +337,26 @@ fn path_placeholders_are_declared_as_parameters() {
                 path.split('/').filter(|segment| segment.starts_with('{')).map(str::to_owned).collect();
             assert_eq!(declared, placeholders, "{path}");
         }
+    }
+}
+
+#[test]
+fn address_pool_definitions_list_the_fields_of_the_message() {
+    use fairlead_proto::v1::{AddressPool, AddressPoolSpec, AddressPoolStatus};
+    let spec = AddressPoolSpec {
+        addresses: vec!["192.0.2.200".into()],
+        mode: "Routed".into(),
+        auto_assign: Some(false),
+        load_balancer_class: "edge".into(),
+        node_selector: [("edge".to_owned(), "true".to_owned())].into(),
+        interfaces: vec!["eth1".into()],
+    };
+    let status = AddressPoolStatus { assigned: 1, available: 1 };
+    let pool = AddressPool { spec: Some(spec), status: Some(status), ..AddressPool::default() };
+    let rendered = fairlead_proto::manifest::render(&pool.into());
+    let names = |object: &Value| object.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
+    for (field, definition) in [("spec", "AddressPoolSpec"), ("status", "AddressPoolStatus")] {
+        let schema = &definitions()[&format!("io.fairlead.v1.{definition}")];
+        assert_eq!(names(&schema["properties"]), names(&rendered[field]));
     }
 }

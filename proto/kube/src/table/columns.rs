@@ -29,6 +29,8 @@ pub enum TableKind {
     ServiceCidr,
     /// IPAddresses.
     IpAddress,
+    /// AddressPools.
+    AddressPool,
 }
 
 impl TableKind {
@@ -43,6 +45,7 @@ impl TableKind {
             Kind::Endpoints => Self::Endpoints,
             Kind::Event => Self::Event,
             Kind::EndpointSlice => Self::EndpointSlice,
+            Kind::AddressPool => Self::AddressPool,
         }
     }
 }
@@ -61,6 +64,7 @@ pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
         TableKind::Lease => node::lease_cells(object, now),
         TableKind::ServiceCidr => network::service_cidr_cells(object, now),
         TableKind::IpAddress => network::ip_address_cells(object, now),
+        TableKind::AddressPool => network::address_pool_cells(object, now),
     }
 }
 
@@ -132,6 +136,7 @@ pub fn column_list(kind: TableKind) -> &'static [Column] {
         // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
         // has one.
         TableKind::IpAddress => const { &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE] },
+        TableKind::AddressPool => ADDRESS_POOL,
     }
 }
 
@@ -189,4 +194,17 @@ const ENDPOINT_SLICE: &[Column] = &[
     narrow("Ports", "Ports of each endpoint in the slice."),
     narrow("Endpoints", "Addresses of the endpoints in the slice."),
     AGE,
+];
+
+const ADDRESS_POOL: &[Column] = &[
+    NAME,
+    narrow("Mode", "How the addresses are announced: Layer2 or Routed."),
+    narrow("Addresses", "Addresses, CIDRs and ranges of the pool."),
+    narrow("Assigned", "Number of addresses in use."),
+    narrow("Available", "Number of free addresses."),
+    AGE,
+    wide("Auto-Assign", "Whether Services get an address without asking for this pool."),
+    wide("Class", "The loadBalancerClass of the Services that the pool serves."),
+    wide("Interfaces", "Network interfaces to announce on."),
+    wide("Node-Selector", "Labels that a node must have to announce the addresses."),
 ];

@@ -1,6 +1,6 @@
-//! Table rows for Services, Endpoints, EndpointSlices, ServiceCIDRs and IPAddresses.
+//! Table rows for Services, Endpoints, EndpointSlices, ServiceCIDRs, IPAddresses and AddressPools.
 
-use crate::table::{NONE, age_cell, array_at, int_at, name_cell, str_at, strings_at, value_at};
+use crate::table::{NONE, age_cell, array_at, int_at, name_cell, str_at, str_at_or, strings_at, value_at};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ pub(super) fn service_cells(object: &Value, now: i64) -> Vec<Value> {
         external_addresses(object).into(),
         format_ports(object).into(),
         age_cell(object, now),
-        format_selector(object).into(),
+        format_selector(value_at(object, &["spec", "selector"])).into(),
     ]
 }
 
@@ -54,8 +54,8 @@ fn format_ports(object: &Value) -> String {
     if ports.is_empty() { NONE.to_owned() } else { ports }
 }
 
-fn format_selector(object: &Value) -> String {
-    let labels = value_at(object, &["spec", "selector"]).as_object().into_iter().flatten();
+fn format_selector(selector: &Value) -> String {
+    let labels = selector.as_object().into_iter().flatten();
     let mut pairs: Vec<_> = labels.map(|(key, value)| (key, value.as_str().unwrap_or_default())).collect();
     pairs.sort_unstable();
     let pairs = pairs.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
@@ -151,4 +151,22 @@ pub(super) fn ip_address_cells(object: &Value, now: i64) -> Vec<Value> {
         format!("{resource}{}/{}", part("namespace", "/"), str_at(parent, &["name"]))
     };
     vec![name_cell(object), reference.into(), age_cell(object, now)]
+}
+
+pub(super) fn address_pool_cells(object: &Value, now: i64) -> Vec<Value> {
+    let mut addresses = TruncatedList::default();
+    addresses.add(array_at(object, &["spec", "addresses"]), |entry| entry.as_str().unwrap_or_default().to_owned());
+    let interfaces = strings_at(object, &["spec", "interfaces"]).join(",");
+    vec![
+        name_cell(object),
+        str_at(object, &["spec", "mode"]).into(),
+        addresses.render().into(),
+        int_at(object, &["status", "assigned"]).to_string().into(),
+        int_at(object, &["status", "available"]).to_string().into(),
+        age_cell(object, now),
+        value_at(object, &["spec", "autoAssign"]).as_bool().unwrap_or(true).to_string().into(),
+        str_at_or(object, &["spec", "loadBalancerClass"], NONE).into(),
+        if interfaces.is_empty() { NONE.into() } else { interfaces.into() },
+        format_selector(value_at(object, &["spec", "nodeSelector"])).into(),
+    ]
 }

@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 
 const NOW: i64 = 1_700_000_000;
-const ALL_KINDS: [TableKind; 10] = [
+const ALL_KINDS: [TableKind; 11] = [
     TableKind::Namespace,
     TableKind::Node,
     TableKind::Pod,
@@ -15,6 +15,7 @@ const ALL_KINDS: [TableKind; 10] = [
     TableKind::Lease,
     TableKind::ServiceCidr,
     TableKind::IpAddress,
+    TableKind::AddressPool,
 ];
 
 /// Returns an object that is five days and three hours old, with the fields of `overrides` merged in.
@@ -72,6 +73,19 @@ fn columns_match_kubernetes_names_and_priorities() {
         }
         assert!(columns.as_array().unwrap().iter().all(|column| column["type"] == "string"));
     }
+}
+
+#[test]
+fn address_pool_row_shows_use_and_selection() {
+    let spec = json!({
+        "mode": "Routed", "addresses": ["192.0.2.200", "2001:db8::/120"], "autoAssign": false,
+        "loadBalancerClass": "edge", "interfaces": ["eth1", "eth2"], "nodeSelector": {"rack": "a"},
+    });
+    assert_eq!(
+        cells(TableKind::AddressPool, json!({"spec": spec, "status": {"assigned": 2, "available": 255}})),
+        ["Routed", "192.0.2.200,2001:db8::/120", "2", "255", "false", "edge", "eth1,eth2", "rack=a"]
+    );
+    assert_eq!(cells(TableKind::AddressPool, json!({}))[2..], ["0", "0", "true", "<none>", "<none>", "<none>"]);
 }
 
 #[test]

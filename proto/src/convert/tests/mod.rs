@@ -8,6 +8,7 @@ use crate::manifest;
 use crate::v1::{Endpoint, Endpoints, Object, object};
 use serde_json::{Value, json};
 
+mod address_pools;
 mod manifests;
 mod nodes;
 mod pods;

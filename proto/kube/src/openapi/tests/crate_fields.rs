@@ -136,7 +136,9 @@ fn definitions_match_k8s_openapi_fields() {
     ];
     recorders.iter().for_each(|record_kind| record_kind(&recorded));
     let mut defined = BTreeMap::<String, BTreeSet<BTreeSet<String>>>::new();
-    for (name, schema) in definitions().iter().filter(|(name, _)| !name.ends_with("List")) {
+    for (name, schema) in
+        definitions().iter().filter(|(name, _)| name.starts_with("io.k8s.") && !name.ends_with("List"))
+    {
         if let Some(fields) = schema.get("properties").and_then(|fields| fields.as_object()) {
             let short = name.rsplit('.').next().unwrap().to_owned();
             defined.entry(short).or_default().insert(fields.keys().cloned().collect());
