@@ -2,18 +2,31 @@
 //!
 //! Kubernetes accepts conflicting external addresses, but nodes can route each address and port to only one Service.
 
+use crate::api::pool_status;
 use crate::machine::State;
+use fairlead_proto::model::annotations::LOAD_BALANCER_IPS;
 use fairlead_proto::v1::{Kind, Object, Service};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Returns address conflict warnings for a Service that was just written. `can_read_namespace` returns whether the
+/// Returns warnings about the addresses of a Service that was just written. `can_read_namespace` returns whether the
 /// caller may read a namespace; Services in namespaces that it cannot read are not named.
 pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(service) = written.as_service() else { return Vec::new() };
     let key = written.key();
-    let mut warnings = Vec::new();
-    for address in external_addresses(service) {
+    let pending =
+        pool_status::pending_message(service).map(|cause| format!("the Service is waiting for an address: {cause}"));
+    let mut warnings: Vec<String> = pending.into_iter().collect();
+    warnings.extend(ignored_request_warning(service));
+    // The state machine has already checked the addresses that it assigned.
+    let is_assigned = |address: &&str| service.assignments.iter().any(|assignment| assignment.ip == *address);
+    for address in external_addresses(service).into_iter().filter(|address| !is_assigned(address)) {
+        if address.parse::<IpAddr>().is_ok_and(|address| state.address_pool_at(address).is_some()) {
+            warnings.push(format!(
+                "{address} belongs to an address pool, but nodes announce only addresses that the pool assigned; request \
+                 it with spec.loadBalancerIP instead"
+            ));
+        }
         let owner = address.parse::<IpAddr>().ok().and_then(|address| state.service_at(address));
         if owner.is_some_and(|owner| *owner != key) {
             warnings.push(format!(
@@ -39,6 +52,37 @@ pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&st
         }
     }
     warnings
+}
+
+/// Returns a warning if a pool assigned an address without regard to `spec.loadBalancerIP`, which Kubernetes does not
+/// validate.
+fn ignored_request_warning(service: &Service) -> Option<String> {
+    let requested = &service.spec.as_ref()?.load_balancer_ip;
+    if requested.is_empty() || service.assignments.is_empty() {
+        return None;
+    }
+    let cause = if service.metadata.as_ref()?.annotations.contains_key(LOAD_BALANCER_IPS) {
+        format!("the annotation {LOAD_BALANCER_IPS} is set")
+    } else {
+        requested.parse::<IpAddr>().err().map(|_| format!("{requested:?} is not an IP address"))?
+    };
+    Some(format!("spec.loadBalancerIP is ignored because {cause}"))
+}
+
+/// Like [`ignored_status_warning`], but also covers addresses from pools, which no request can change.
+pub fn status_warning(requested: &Object, written: &Object, is_status_write: bool) -> Option<String> {
+    let warning = ignored_status_warning(requested, written)?;
+    // A client that edits the spec sends back the status that it read, and its edit may have changed the address.
+    if !is_status_write && requested.as_service().is_some_and(pool_status::is_assigned) {
+        return None;
+    }
+    if written.as_service().is_none_or(|service| service.assignments.is_empty()) {
+        return Some(warning);
+    }
+    Some(
+        "status.loadBalancer was not changed, because its address is from a pool; set spec.loadBalancerIP instead"
+            .to_owned(),
+    )
 }
 
 /// Returns a warning if the request set status addresses that the write left unchanged.

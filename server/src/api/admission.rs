@@ -3,6 +3,7 @@
 //! Admission can reject a write early, but only the state machine can accept one. The gRPC and REST APIs share this
 //! code.
 
+use crate::api::pool_status;
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, put};
 use fairlead_proto::manifest;
@@ -60,6 +61,7 @@ pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, 
         None => Err(AdmissionError::BadRequest("a write request must contain an object or a manifest".into())),
         Some(input::Form::Object(mut object)) if is_plain_service(&object) => {
             set_namespace(&mut object, options);
+            pool_status::clear_assignments(&mut object);
             if let Some(metadata) = object.metadata_mut() {
                 metadata.managed_fields.clear();
             }
@@ -199,6 +201,7 @@ pub fn create(admitted: &Admitted, random: RandomValues) -> Result<Put, Admissio
             metadata.managed_fields.clear();
         }
     }
+    pool_status::clear_copied_status(&mut object);
     convert::default_object(&mut object);
     let mut problems = convert::validate_create(&object);
     problems.extend(convert::validate_new_pod_ips(&object, None));
@@ -440,6 +443,7 @@ mod tests {
                     metadata: Some(metadata.clone()),
                     spec: Some(spec.clone()),
                     status,
+                    assignments: vec![fairlead_proto::v1::AddressAssignment::default()],
                     ..Service::default()
                 });
                 assert!(is_plain_service(&service));

@@ -220,6 +220,8 @@ pub fn authorize_object(state: &State, identity: &Identity, verb: Verb, key: &Ke
     // Read access within a namespace includes reading the Namespace object itself.
     let reads_namespace = key.kind == Kind::Namespace && verb == Verb::Read;
     let namespace = if reads_namespace { &key.name } else { &key.namespace };
+    // A pool makes nodes claim addresses on their networks, which could take traffic from other hosts.
+    let verb = if key.kind == Kind::AddressPool && verb == Verb::Write { Verb::Admin } else { verb };
     authorize(state, identity, verb, namespace)
 }
 
@@ -309,6 +311,19 @@ mod tests {
         assert!(authorize_object(state, &bob, Verb::Read, &namespace("other")).is_err());
         let error = authorize(state, &bob, Verb::Write, "").unwrap_err();
         assert!(error.message().contains("fairlead auth bind user:bob --role editor"), "{error:?}");
+    }
+
+    #[test]
+    fn only_cluster_administrators_write_address_pools() {
+        let mut world = World::new();
+        bind(&mut world, "user:editor", Role::Editor, "");
+        bind(&mut world, "user:admin", Role::Admin, "");
+        bind(&mut world, "user:team-admin", Role::Admin, "default");
+        let pool = Key::new(Kind::AddressPool, "default", "lan");
+        for (name, expected) in [("editor", [true, false]), ("admin", [true, true]), ("team-admin", [false, false])] {
+            let is_allowed = |verb| authorize_object(&world.snapshot.state, &user(name, &[]), verb, &pool).is_ok();
+            assert_eq!([Verb::Read, Verb::Write].map(is_allowed), expected, "{name}");
+        }
     }
 
     #[test]

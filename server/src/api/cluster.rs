@@ -104,7 +104,8 @@ impl ClusterService {
         Err(Status::not_found(format!("service {:?} does not exist in namespace {:?}", query.name, query.namespace)))
     }
 
-    /// Collects recent drift repair events from every member that responds.
+    /// Collects the events that servers keep in memory, such as drift repairs and ejections, from every member that
+    /// responds.
     async fn drift_events(&self) -> Vec<HistoryEvent> {
         let own_id = self.consensus.status().id;
         let others = self.consensus.members().into_iter().filter(|member| member.id != own_id);
@@ -186,8 +187,9 @@ impl cluster_server::Cluster for ClusterService {
     }
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
-        // This RPC needs only read access, so it must not make nodes open connections to Services.
-        let mut request = DataplaneRequest { reach: None, ..request.into_inner() };
+        // This RPC needs only read access, so it must not make nodes open connections to Services or probe hosts. That
+        // access is cluster-wide, so the caller may see the ejected endpoints of every Service.
+        let mut request = DataplaneRequest { reach: None, host_check: None, ..request.into_inner() };
         if let Some(query) = request.resolve.take() {
             request.resolve = Some(self.restrict_to_service(query).await?);
         }
@@ -235,7 +237,7 @@ fn headless_services(state: &State, services: &[String]) -> Vec<HeadlessService>
     services.iter().filter_map(describe).collect()
 }
 
-/// Builds a response from the object changes after `since` and the `drift` events, oldest first.
+/// Builds a response from the object changes and the `drift` events after `since`, oldest first.
 fn build_history(
     snapshot: &Snapshot,
     drift: Vec<HistoryEvent>,
@@ -256,6 +258,7 @@ fn build_history(
     let oldest = snapshot.history.compacted().max(since);
     let mut events: Vec<HistoryEvent> = drift
         .into_iter()
+        .filter(|event| since == 0 || event.revision > since)
         .filter(|event| event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key))))
         .collect();
     if let Ok(changes) = snapshot.history.after(oldest) {
@@ -269,4 +272,31 @@ fn build_history(
     let surplus = events.len().saturating_sub(limit);
     events.drain(..surplus);
     HistoryResponse { events, revision: snapshot.state.revision() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::fixtures::World;
+
+    #[test]
+    fn events_in_memory_are_limited_to_the_namespace_and_its_lifetime() {
+        let world = World::new();
+        let ejection = |namespace: &str, revision| HistoryEvent {
+            revision,
+            reason: "EndpointEjected".into(),
+            key: Some(Key::new(Kind::Service, namespace, "web").to_wire()),
+            ..HistoryEvent::default()
+        };
+        let visible = |namespace: &str, since| {
+            let in_memory = vec![ejection("team", 50), ejection("other", 60), ejection("team", 70)];
+            let request = HistoryRequest { namespace: namespace.into(), ..HistoryRequest::default() };
+            let events = build_history(&world.snapshot, in_memory, since, &request).events.into_iter();
+            events.filter(|event| event.reason == "EndpointEjected").map(|event| event.revision).collect::<Vec<_>>()
+        };
+        assert_eq!(visible("", 0), [50, 60, 70]);
+        assert_eq!(visible("team", 0), [50, 70]);
+        assert_eq!(visible("team", 55), [70], "an earlier namespace of the same name is hidden");
+        assert_eq!(visible("default", 0), [0; 0]);
+    }
 }

@@ -22,6 +22,7 @@ pub mod list_limit;
 pub mod maintenance;
 pub mod members;
 pub mod objects;
+mod pool_status;
 pub mod status;
 mod user_tokens;
 pub mod watch;

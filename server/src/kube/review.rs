@@ -5,10 +5,13 @@ use crate::api::authz::{self, Role, Verb};
 use crate::kube::failure::Failure;
 use crate::machine::State;
 use crate::pki::Identity;
+use fairlead_proto::model::Key;
+use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 
 /// The `extra` key under which Kubernetes reports the caller's credential (apiserver's pkg/authentication/user).
 const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+const READ_VERBS: &[&str] = &["get", "list", "watch"];
 
 /// Evaluates a review of the caller's own access or identity. Returns `None` if `plural` is not a review resource.
 #[must_use]
@@ -42,7 +45,13 @@ fn access_review(state: &State, identity: &Identity, mut review: Value) -> Resul
     let allowed = match (has_resource, has_path) {
         (true, false) => {
             let namespace = string_at("/spec/resourceAttributes/namespace");
-            authz::authorize(state, identity, required_verb(&string_at("/spec/resourceAttributes/verb")), &namespace)
+            let verb = required_verb(&string_at("/spec/resourceAttributes/verb"));
+            // kubectl sends its default namespace even for a cluster-scoped resource.
+            if string_at("/spec/resourceAttributes/resource") == Kind::AddressPool.plural() {
+                authz::authorize_object(state, identity, verb, &Key::new(Kind::AddressPool, "", ""))
+            } else {
+                authz::authorize(state, identity, verb, &namespace)
+            }
         }
         (false, true) => {
             authz::authorize(state, identity, required_verb(&string_at("/spec/nonResourceAttributes/verb")), "")
@@ -76,13 +85,19 @@ fn rules_review(state: &State, identity: &Identity, mut review: Value) -> Result
     };
     let verbs: &[&str] = match role {
         None => &[],
-        Some(Role::Viewer) => &["get", "list", "watch"],
+        Some(Role::Viewer) => READ_VERBS,
         Some(Role::Editor) => &["get", "list", "watch", "create", "update", "patch", "delete", "deletecollection"],
         Some(Role::Admin) => &["*"],
     };
-    let resources: Vec<Value> = match verbs {
-        [] => Vec::new(),
-        verbs => vec![json!({"verbs": verbs, "apiGroups": ["*"], "resources": ["*"]})],
+    let rule = |verbs: &[&str], groups: &[&str]| json!({"verbs": verbs, "apiGroups": groups, "resources": ["*"]});
+    let may_write_pools = authz::authorize(state, identity, Verb::Admin, "").is_ok();
+    let resources: Vec<Value> = match role {
+        None => Vec::new(),
+        // A rule cannot exclude a resource, so name the other groups that have writable resources.
+        Some(Role::Editor | Role::Admin) if !may_write_pools => {
+            vec![rule(verbs, &[Kind::Service.group(), Kind::EndpointSlice.group()]), rule(READ_VERBS, &["*"])]
+        }
+        Some(_) => vec![rule(verbs, &["*"])],
     };
     let paths = if role == Some(Role::Admin) {
         json!([{"verbs": ["*"], "nonResourceURLs": ["*"]}])

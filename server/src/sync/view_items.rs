@@ -1,7 +1,7 @@
 //! Pure functions that reduce objects to the fields that a node's view contains.
 
 use crate::machine::derive::ZONE_LABEL;
-use fairlead_proto::model::{annotations, workload};
+use fairlead_proto::model::{annotations, assignment, workload};
 use fairlead_proto::v1::{
     Condition, Endpoint, EndpointPort, Node, NodeItem, ObjectMeta, Pod, PodStatus, Service, ServiceItem,
 };
@@ -65,6 +65,8 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
     } else {
         0
     };
+    let assignments = (!service.assignments.is_empty())
+        .then(|| (assignment::ITEM_KEY.to_owned(), assignment::encode(&service.assignments)));
     Some(ServiceItem {
         namespace: metadata.namespace.clone(),
         name: metadata.name.clone(),
@@ -93,6 +95,7 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
             .iter()
             .filter(|(key, _)| key.starts_with(annotations::DOMAIN))
             .map(|(key, value)| (key.clone(), value.clone()))
+            .chain(assignments)
             .collect(),
     })
 }

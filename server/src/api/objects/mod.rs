@@ -1,6 +1,7 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
 mod service;
+mod version_gate;
 
 use crate::api::address_warnings;
 use crate::api::admission::{self, Admitted, ExternalAddressPolicy, RandomValues};
@@ -177,6 +178,8 @@ impl ObjectsService {
             // Run the real state machine on a throwaway copy of the state.
             let mut copy = self.read().await?.state.clone();
             apply(&mut copy, stamp(command, None)).full_outcome()
+        } else if let Some(rejected) = self.check_machine_version(&command).await? {
+            rejected
         } else if let (true, Some(reason)) = (is_subject_to_quota(&command), self.quota.rejection_reason()) {
             return Err(status::storage_full(&reason));
         } else {
@@ -287,7 +290,7 @@ impl ObjectsService {
         let operation = pin!(async {
             let put = admission::create(admitted, random_values()).map_err(admission_failed)?;
             let outcome = self.put(identity, options, put, None).await?;
-            self.write_response(outcome, admitted, identity)
+            self.write_response(outcome, admitted, identity, options)
         });
         self.authorize_and_audit(identity, "Create", &admitted.object.key(), operation).await
     }
@@ -304,13 +307,13 @@ impl ObjectsService {
     ) -> Result<EncodedObjectResponse, Status> {
         let operation = pin!(async {
             if let Some(outcome) = self.try_update_from_local_state(admitted, identity, options).await? {
-                return self.write_response(outcome, admitted, identity);
+                return self.write_response(outcome, admitted, identity, options);
             }
             let snapshot = self.read().await?;
             let live = Self::live_object(&snapshot, &admitted.object.key(), 0)?;
             let put = admission::update(admitted, &live, options.status).map_err(admission_failed)?;
             let outcome = self.put(identity, options, put, Some(&live)).await?;
-            self.write_response(outcome, admitted, identity)
+            self.write_response(outcome, admitted, identity, options)
         });
         self.authorize_and_audit(identity, "Update", &admitted.object.key(), operation).await
     }
@@ -389,6 +392,7 @@ impl ObjectsService {
         outcome: Outcome,
         admitted: &Admitted,
         identity: &Identity,
+        options: &WriteOptions,
     ) -> Result<EncodedObjectResponse, Status> {
         let mut warnings = admitted.warnings.clone();
         if !outcome.object.is_empty() {
@@ -398,7 +402,7 @@ impl ObjectsService {
             warnings.extend(address_warnings::warnings(state, &object, |namespace| {
                 authz::authorize(state, identity, Verb::Read, namespace).is_ok()
             }));
-            warnings.extend(address_warnings::ignored_status_warning(&admitted.object, &object));
+            warnings.extend(address_warnings::status_warning(&admitted.object, &object, options.status));
         }
         EncodedObjectResponse::from_outcome(outcome, warnings)
     }
@@ -440,7 +444,7 @@ impl ObjectsService {
                 }
             });
             if !raced || attempt + 1 == MERGE_ATTEMPTS {
-                return self.write_response(outcome, admitted, identity);
+                return self.write_response(outcome, admitted, identity, options);
             }
             snapshot = self.read().await?;
         }

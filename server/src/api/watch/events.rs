@@ -6,6 +6,7 @@
 //!   revision.
 //! - An Event object that a client wrote is reported as written, and generates no further Event.
 
+use crate::api::watch::address_events;
 use crate::machine::{Change, Snapshot};
 use crate::runtime::time::rfc3339;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
@@ -23,7 +24,10 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
     }
     let title = change.key.kind.title();
     let (event_type, reason, message) = match (&change.old, &change.new) {
-        (None, Some(_)) => ("Normal", "Created", format!("{title} created")),
+        (None, Some(new)) => match new.as_service().and_then(|new| address_events::describe(None, new)) {
+            Some((event_type, reason, message)) => (event_type, reason, format!("{title} created; {message}")),
+            None => ("Normal", "Created", format!("{title} created")),
+        },
         (Some(_), None) => ("Normal", "Deleted", format!("{title} deleted")),
         (Some(old), Some(new)) => match change.key.kind {
             Kind::Endpoints => {
@@ -37,7 +41,10 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
                 (event_type, "EndpointsChanged", message)
             }
             Kind::Pod | Kind::Node => describe_readiness_change(old, new),
-            _ => ("Normal", "Updated", format!("{title} updated")),
+            _ => new
+                .as_service()
+                .and_then(|new| address_events::describe(old.as_service(), new))
+                .unwrap_or_else(|| ("Normal", "Updated", format!("{title} updated"))),
         },
         (None, None) => return None,
     };
@@ -73,7 +80,9 @@ fn ready_endpoints(object: &Object) -> usize {
 fn describe_readiness_change(old: &Object, new: &Object) -> (&'static str, &'static str, String) {
     let (before, after) = (ready_condition(old), ready_condition(new));
     let title = new.object_kind().title();
-    if before.status == after.status {
+    // A node that is not ready can go from a silent agent to an unreachable host, which removes its endpoints.
+    let is_new_outage = new.as_node().is_some() && after.status != "True" && before.reason != after.reason;
+    if before.status == after.status && !is_new_outage {
         return ("Normal", "Updated", format!("{title} updated"));
     }
     let detail =
@@ -212,6 +221,26 @@ mod tests {
         let last = world.snapshot.history.after(world.snapshot.state.revision() - 1).unwrap().next().unwrap();
         let history_event = describe_change(&last).unwrap();
         assert_eq!((history_event.reason.as_str(), history_event.key.unwrap().name.as_str()), ("Probed", "web"));
+    }
+
+    #[test]
+    fn node_that_stays_not_ready_reports_its_new_reason() {
+        let node = |reason: &str| {
+            let ready = Condition {
+                r#type: "Ready".into(),
+                status: "Unknown".into(),
+                reason: reason.into(),
+                ..Condition::default()
+            };
+            let status = fairlead_proto::v1::NodeStatus { conditions: vec![ready], ..Default::default() };
+            Object::from(fairlead_proto::v1::Node { status: Some(status), ..Default::default() })
+        };
+        let (silent, unreachable) = (node("AgentNotResponding"), node("HostUnreachable"));
+        assert_eq!(
+            describe_readiness_change(&silent, &unreachable),
+            ("Warning", "NotReady", "Node is not ready: HostUnreachable".to_owned())
+        );
+        assert_eq!(describe_readiness_change(&silent, &silent).1, "Updated");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Starts watches, and ends them when the caller loses read access.
 
+mod address_events;
 pub mod events;
 pub mod stream;
 
