@@ -296,6 +296,7 @@ pub fn not_found_failure(resource: &Resource, name: &str) -> Failure {
 /// Converts a [`HistoryEvent`] to a Kubernetes Event manifest.
 pub fn event_manifest(event: &HistoryEvent) -> Value {
     let key = event.key.as_ref().map(Key::from_wire);
+    let api_version = key.as_ref().map_or("v1", |key| key.kind.api_version());
     let (kind, namespace, name) =
         key.map_or(("", String::new(), String::new()), |key| (key.kind.title(), key.namespace, key.name));
     json!({
@@ -307,7 +308,7 @@ pub fn event_manifest(event: &HistoryEvent) -> Value {
             "resourceVersion": event.revision.to_string(),
             "creationTimestamp": event.time,
         },
-        "involvedObject": {"apiVersion": "v1", "kind": kind, "namespace": namespace, "name": name},
+        "involvedObject": {"apiVersion": api_version, "kind": kind, "namespace": namespace, "name": name},
         "type": event.r#type,
         "reason": event.reason,
         "message": event.message,

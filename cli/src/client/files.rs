@@ -148,7 +148,7 @@ impl Document {
         let resource = manifest::kind_by_name(kind).map(Resource::from_kind);
         let Some(resource) = resource.filter(|resource| resource.api_version() == version) else {
             return Err(Failure::Plain(format!(
-                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {kind:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, and EndpointSlice in discovery.k8s.io/v1",
+                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {kind:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, EndpointSlice in discovery.k8s.io/v1, and AddressPool in fairlead.io/v1",
                 self.source
             )));
         };

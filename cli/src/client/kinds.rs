@@ -61,7 +61,8 @@ impl Resource {
                 group => lower.strip_suffix(group).and_then(|head| head.strip_suffix('.')).unwrap_or(&lower),
             };
             let bare = bare.strip_suffix(".v1").unwrap_or(bare);
-            !bare.is_empty() && [resource.plural, resource.singular, resource.short_name()].contains(&bare)
+            let names = [resource.plural, resource.singular, resource.short_name()];
+            !bare.is_empty() && (names.contains(&bare) || resource.short_names.contains(&bare))
         });
         found.ok_or_else(|| Failure::local(format!("the server doesn't have a resource type {name:?}")))
     }
@@ -132,6 +133,8 @@ mod tests {
             ("eps", "endpointslices"),
             ("endpointslices.discovery.k8s.io", "endpointslices"),
             ("endpointslices.v1.discovery.k8s.io", "endpointslices"),
+            ("pools", "addresspools"),
+            ("addresspool.fairlead.io", "addresspools"),
             ("ep", "endpoints"),
             ("ev", "events"),
             ("no", "nodes"),

@@ -466,7 +466,7 @@ async fn simple_commands_print_expected_output() {
     ok(&["expose", "pod", "p", "--port=80", "--name=front"], "service/front exposed\n").await;
     ok(&["annotate", "svc", "web", "a=b"], "service/web annotated\n").await;
     ok(&["label", "svc", "web", "app-"], "service/web unlabeled\n").await;
-    ok(&["api-resources", "-o", "name", "--namespaced=false"], "namespaces\nnodes\n").await;
+    ok(&["api-resources", "-o", "name", "--namespaced=false"], "namespaces\nnodes\naddresspools.fairlead.io\n").await;
     let output = fairlead(&[&mock], &["completion", "bash"], "").await;
     assert!(output.code == 0 && output.stdout.contains("complete"), "{}", output.stderr);
     let output = fairlead(&[&mock], &["replace", "-f", "-"], &service("web").to_string()).await;

@@ -13,7 +13,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Returns the directory that holds both kubectl versions, fetching them if necessary.
-fn kubectl_dir() -> PathBuf {
+pub fn kubectl_dir() -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/build/kubectl.sh");
     let output = Command::new(script).output().unwrap();
     assert!(output.status.success(), "failed to fetch kubectl: {}", text(&output.stderr));

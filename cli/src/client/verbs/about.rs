@@ -159,10 +159,14 @@ mod tests {
         let text = list(None).unwrap();
         assert!(text.starts_with("NAME             SHORTNAMES   APIVERSION            NAMESPACED   KIND\nendpoints        ep           v1                    true         Endpoints\n"), "{text}");
         assert!(
-            text.ends_with("endpointslices   eps          discovery.k8s.io/v1   true         EndpointSlice\n"),
+            text.ends_with("addresspools     pool         fairlead.io/v1        false        AddressPool\n"),
             "{text}"
         );
-        assert!(list(Some("name")).unwrap().ends_with("services\nendpointslices.discovery.k8s.io\n"));
+        assert!(
+            list(Some("name"))
+                .unwrap()
+                .ends_with("services\nendpointslices.discovery.k8s.io\naddresspools.fairlead.io\n")
+        );
         assert!(list(Some("wide")).unwrap().lines().next().unwrap().ends_with("CATEGORIES"));
         assert!(list(Some("json")).is_err());
     }

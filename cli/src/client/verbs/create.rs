@@ -1,12 +1,15 @@
-//! The `create` and `replace` commands. Both take manifests; `create` can also build a Namespace or Service from flags.
+//! The `create` and `replace` commands. Both take manifests; `create` can also build a Namespace, Service or
+//! AddressPool from flags.
 
-use super::expose::{Ports, parse_tcp};
+use super::expose::{Ports, parse_pairs, parse_tcp};
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use super::{Subresource, Validate};
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
+use fairlead_proto::model::pool;
+use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 
 /// Flags of `create`.
@@ -35,6 +38,36 @@ enum CreateTarget {
     /// Create a Service
     #[command(visible_alias = "svc", subcommand)]
     Service(ServiceType),
+    /// Create an AddressPool, from which LoadBalancer Services get their addresses
+    #[command(visible_alias = "pool")]
+    Addresspool(AddressPoolArgs),
+}
+
+/// Flags of `create addresspool`.
+#[derive(Args, Debug)]
+struct AddressPoolArgs {
+    /// Name of the AddressPool
+    name: String,
+    /// Comma-separated IP addresses, CIDRs and ranges such as 192.0.2.200-192.0.2.210
+    #[arg(long, value_delimiter = ',', required = true)]
+    addresses: Vec<String>,
+    /// Layer2: one node answers ARP and NDP for each address. Routed: nodes export routes for a routing daemon
+    #[arg(long, default_value = pool::LAYER2, value_parser = pool::MODES, ignore_case = true)]
+    mode: String,
+    /// Comma-separated network interfaces to announce on [default: selected by the address's subnet]
+    #[arg(long, value_delimiter = ',')]
+    interfaces: Vec<String>,
+    /// Labels that a node must have to announce the addresses, as KEY=VALUE,…
+    #[arg(long)]
+    node_selector: Option<String>,
+    /// Serve only Services with this loadBalancerClass [default: those without one]
+    #[arg(long)]
+    class: Option<String>,
+    /// Whether Services get an address without asking for this pool or one of its addresses
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    auto_assign: bool,
+    #[command(flatten)]
+    write: WriteArgs,
 }
 
 /// Subcommands of `create service`, one per Service type.
@@ -110,6 +143,7 @@ pub async fn run(global: &GlobalOptions, args: CreateArgs) -> Result<(), Failure
             let (value, write) = build_service(kind)?;
             (vec![generated_document(value)], write)
         }
+        Some(CreateTarget::Addresspool(args)) => (vec![generated_document(build_address_pool(&args)?)], args.write),
     };
     let session = global.session()?;
     let writer = ManifestWriter { session: &session, mode: WriteMode::Create, args: &write, subresource: None };
@@ -134,6 +168,24 @@ pub async fn replace(global: &GlobalOptions, args: &ReplaceArgs) -> Result<(), F
 
 fn generated_document(value: Value) -> Document {
     Document { value, source: String::new() }
+}
+
+/// Builds the manifest for `create addresspool`.
+fn build_address_pool(args: &AddressPoolArgs) -> Result<Value, Failure> {
+    let mode = pool::MODES.into_iter().find(|mode| mode.eq_ignore_ascii_case(&args.mode));
+    let addresses: Vec<&str> = args.addresses.iter().map(|entry| entry.trim()).collect();
+    let mut spec = json!({"addresses": addresses, "mode": mode, "autoAssign": args.auto_assign});
+    if let Some(class) = &args.class {
+        spec["loadBalancerClass"] = json!(class);
+    }
+    if let Some(selector) = &args.node_selector {
+        spec["nodeSelector"] = Value::Object(parse_pairs(selector)?);
+    }
+    if !args.interfaces.is_empty() {
+        spec["interfaces"] = json!(args.interfaces);
+    }
+    let kind = Kind::AddressPool;
+    Ok(json!({"apiVersion": kind.api_version(), "kind": kind.title(), "metadata": {"name": args.name}, "spec": spec}))
 }
 
 /// Builds the Service manifest for `create service`, and returns it with the write flags.

@@ -1,8 +1,10 @@
 //! The `drain` command: stops new connections to pods, or to all pods on a node. Open connections continue until the
-//! grace period ends. The command returns once every node has programmed the change.
+//! grace period ends. A node's LoadBalancer addresses move in the same revision that marks it. The command returns once
+//! every node has programmed the change.
 //!
 //! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags or
-//! has stopped sending heartbeats, or a Service has no other endpoint, it names the cause and exits with 1.
+//! has stopped sending heartbeats, a Service has no other endpoint, or an address has no other node, it names the cause
+//! and exits with 1.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -95,7 +97,7 @@ impl Drain<'_> {
         }
         let mut to_drain: Vec<PodName> =
             pods.iter().map(|name| (self.session.namespace.clone(), (*name).to_owned())).collect();
-        for node in marked_nodes {
+        for node in &marked_nodes {
             to_drain.extend(
                 self.pods_on_node(node).await?.into_iter().filter(|pod| !to_drain.contains(pod)).collect::<Vec<_>>(),
             );
@@ -117,6 +119,7 @@ impl Drain<'_> {
                 Ok(_) => failures.extend(self.services_still_using(&drained).await?),
                 Err(failure) => failures.push(failure),
             }
+            failures.extend(self.addresses_still_on(&marked_nodes).await?);
         }
         Failure::combine(failures)?;
         print(&format!("drained: no node sends new connections to the drained pods (revision {revision})\n"))
@@ -180,6 +183,29 @@ impl Drain<'_> {
             _ => format!("pod/{name} deleted from {namespace} namespace immediately: no live agent manages it\n"),
         })?;
         Ok(response.revision)
+    }
+
+    /// Returns a failure for each LoadBalancer address that one of `nodes` still announces.
+    async fn addresses_still_on(&self, nodes: &[&str]) -> Result<Vec<Failure>, Failure> {
+        if nodes.is_empty() {
+            return Ok(Vec::new());
+        }
+        let fields = "spec.type=LoadBalancer".to_owned();
+        let filter = Filter { fields, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+        let mut failures = Vec::new();
+        for object in self.session.list_stored(&SERVICES, &filter).await? {
+            for assignment in object.as_service().iter().flat_map(|service| &service.assignments) {
+                let owners = assignment.nodes.iter().filter(|node| nodes.contains(&node.as_str()));
+                failures.extend(owners.map(|node| {
+                    Failure::local(format!(
+                        "address {} of service {} stays on node {node}: no other node can announce it",
+                        assignment.ip,
+                        object.key().path()
+                    ))
+                }));
+            }
+        }
+        Ok(failures)
     }
 
     /// Returns a failure for each Service that still sends new connections to a drained pod.

@@ -92,20 +92,23 @@ pub async fn run(global: &GlobalOptions, args: &EventsArgs) -> Result<(), Failur
 /// Maximum size of [`SeenDriftEvents`]. It exceeds the number of drift events that servers retain.
 const MAX_SEEN_DRIFT_EVENTS: usize = 4_096;
 
-/// The `DriftRepaired` events that were already printed.
+/// The reasons of the events that servers keep in memory.
+const IN_MEMORY_REASONS: [&str; 3] = ["DriftRepaired", "EndpointEjected", "EndpointReadmitted"];
+
+/// The events with [`IN_MEMORY_REASONS`] that were already printed.
 ///
 /// These events change no object and so have no revision of their own. Several can arrive at the latest revision, so
 /// the revision does not show whether one is new.
 #[derive(Default)]
 struct SeenDriftEvents {
-    /// The time, node and message of each event.
+    /// The time, object and message of each event.
     seen: BTreeSet<[String; 3]>,
 }
 
 impl SeenDriftEvents {
     fn id(event: &HistoryEvent) -> Option<[String; 3]> {
-        let node = event.key.as_ref().map(|key| key.name.clone()).unwrap_or_default();
-        (event.reason == "DriftRepaired").then(|| [event.time.clone(), node, event.message.clone()])
+        let object = event.key.as_ref().map(|key| Key::from_wire(key).path()).unwrap_or_default();
+        IN_MEMORY_REASONS.contains(&event.reason.as_str()).then(|| [event.time.clone(), object, event.message.clone()])
     }
 
     fn record(&mut self, events: &[HistoryEvent]) {

@@ -49,6 +49,9 @@ pub struct ExposeArgs {
     /// External IP at which the Service also accepts traffic
     #[arg(long)]
     external_ip: Option<String>,
+    /// Address to request from an address pool, with --type LoadBalancer [default: assigned automatically]
+    #[arg(long)]
+    load_balancer_ip: Option<String>,
     /// Session affinity: None or ClientIP [default: None]
     #[arg(long)]
     session_affinity: Option<String>,
@@ -98,9 +101,12 @@ async fn expose_object(writer: &ManifestWriter<'_>, object: &DisplayObject, args
         resource: &crate::client::kinds::SERVICES,
         value: manifest::render(&response.object.unwrap_or_default()),
     };
+    let ingress = array_at(&created.value, "/status/loadBalancer/ingress");
+    let addresses: Vec<&str> = ingress.iter().map(|entry| str_at(entry, "/ip")).collect();
+    let location = if addresses.is_empty() { String::new() } else { format!(" at {}", addresses.join(", ")) };
     super::print_result(
         created,
-        &format!("exposed{}", args.write.dry_run.suffix()),
+        &format!("exposed{location}{}", args.write.dry_run.suffix()),
         &Format::parse(args.write.output.as_deref())?,
     )
 }
@@ -139,9 +145,12 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
     if !ports.is_empty() {
         spec["ports"] = Value::Array(ports);
     }
-    for (field, flag_value) in
-        [("type", &args.kind), ("clusterIP", &args.cluster_ip), ("sessionAffinity", &args.session_affinity)]
-    {
+    for (field, flag_value) in [
+        ("type", &args.kind),
+        ("clusterIP", &args.cluster_ip),
+        ("loadBalancerIP", &args.load_balancer_ip),
+        ("sessionAffinity", &args.session_affinity),
+    ] {
         if let Some(flag_value) = flag_value {
             spec[field] = flag_value.clone().into();
         }
@@ -217,7 +226,11 @@ fn to_map(pairs: &[(&str, &str)]) -> Map<String, Value> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), Value::from(*value))).collect()
 }
 
-fn parse_pairs(input: &str) -> Result<Map<String, Value>, Failure> {
+/// Parses `KEY=VALUE,…`.
+///
+/// # Errors
+/// Fails if a part has another form.
+pub fn parse_pairs(input: &str) -> Result<Map<String, Value>, Failure> {
     let parse_pair = |part: &str| match part.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), Value::from(value))),
         _ => Err(Failure::local(format!("unexpected label spec: {part}"))),

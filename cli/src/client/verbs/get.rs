@@ -116,8 +116,7 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
     if let Some(path) = &args.sort_by {
         sort::by_path(path, &mut selected.objects)?;
     }
-    let single_object = targets.named.len() == 1;
-    let print_result = args.print(&session, &format, single_object, &selected).await;
+    let print_result = args.print(&session, &format, &targets, &selected).await;
     print_result.and_then(|()| Failure::combine(selected.failures))
 }
 
@@ -137,9 +136,10 @@ impl GetArgs {
         &self,
         session: &Session,
         format: &Format,
-        single_object: bool,
+        targets: &Targets,
         selected: &Selection,
     ) -> Result<(), Failure> {
+        let single_object = targets.named.len() == 1;
         let Format::Table { wide } = *format else {
             if single_object && selected.objects.is_empty() {
                 return Ok(());
@@ -151,8 +151,10 @@ impl GetArgs {
         };
         if selected.objects.is_empty() {
             if selected.failures.is_empty() && !self.ignore_not_found {
+                let in_namespace =
+                    !self.all_namespaces && targets.types.iter().any(|resource| resource.is_namespaced());
                 let namespace_suffix =
-                    if self.all_namespaces { String::new() } else { format!(" in {} namespace.", session.namespace) };
+                    if in_namespace { format!(" in {} namespace.", session.namespace) } else { String::new() };
                 eprintln!("No resources found{namespace_suffix}");
             }
             return Ok(());
