@@ -22,6 +22,18 @@
 - name: Roll out binary and configuration changes
   ansible.builtin.import_playbook: fairlead.fairlead.roll
 
+- name: Configure the address pools
+  hosts: servers
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Apply the address pools
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.fairlead
+        tasks_from: address_pools
+      when: not ansible_check_mode
+
 - name: Configure DNS resolution for Services
   hosts: servers:agents
   any_errors_fatal: true

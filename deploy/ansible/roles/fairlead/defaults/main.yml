@@ -11,6 +11,8 @@ fairlead_downgrade: false
 fairlead_check_tries: 20
 # How long a node that leaves may finish what it has.
 fairlead_drain_grace: 30s
+# Address pools for LoadBalancer Services, as a map from each pool's name to its spec.
+fairlead_address_pools: {}
 # Where backups come from and go to, on the machine that runs Ansible.
 fairlead_backups: "{{ inventory_dir }}/backups"
 fairlead_backup: ""

@@ -22,3 +22,7 @@ argument_specs:
         type: int
         description: How often a check is tried, three seconds apart.
         default: 20
+      fairlead_address_pools:
+        type: dict
+        description: Address pools for LoadBalancer Services, as a map from each pool's name to its spec.
+        default: {}

@@ -38,6 +38,7 @@
         - {src: fairlead-server.service, dest: /usr/lib/systemd/system/fairlead-server.service}
         - {src: fairlead-agent.service, dest: /usr/lib/systemd/system/fairlead-agent.service}
         - {src: fairlead-dns-standby.service, dest: /usr/lib/systemd/system/fairlead-dns-standby.service}
+        - {src: fairlead-drain.service, dest: /usr/lib/systemd/system/fairlead-drain.service}
       loop_control:
         label: "{{ item.dest }}"
 

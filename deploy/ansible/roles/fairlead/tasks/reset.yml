@@ -95,6 +95,7 @@
     - /usr/lib/systemd/system/fairlead-server.service
     - /usr/lib/systemd/system/fairlead-agent.service
     - /usr/lib/systemd/system/fairlead-dns-standby.service
+    - /usr/lib/systemd/system/fairlead-drain.service
     - /etc/systemd/system/fairlead-firewall.service
     - /run/systemd/system/fairlead-server.service.d
     - /run/systemd/system/fairlead-agent.service.d

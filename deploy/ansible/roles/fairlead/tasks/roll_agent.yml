@@ -16,6 +16,7 @@
     state: restarted
   when: fairlead_host.dns_standby.stale
 
+# A restart keeps the node's LoadBalancer addresses and their connections. A stop would move them to another node.
 - name: Restart the service if its binary or configuration changed
   ansible.builtin.systemd_service:
     name: fairlead-agent.service
