@@ -3,7 +3,7 @@
 //! A report is trimmed instead of rejected, so that one bad entry does not hide the others. Normalizing is idempotent.
 
 use crate::model::ip::parse_ip;
-use crate::v1::{HostCondition, HostConditionState, HostNetwork, HostReport, Node};
+use crate::v1::{FailoverSupport, HostCondition, HostConditionState, HostInterface, HostNetwork, HostReport, Node};
 use ipnet::IpNet;
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -17,6 +17,12 @@ pub const MAX_OVERLAPS: usize = 256;
 pub const MAX_ADDRESSES: usize = 32;
 /// Maximum number of Services named by one condition. A list of this length may have been truncated.
 pub const MAX_SERVICES: usize = 100;
+/// Maximum number of interfaces per report.
+pub const MAX_INTERFACES: usize = 32;
+/// Maximum number of subnets per interface.
+pub const MAX_SUBNETS: usize = 8;
+/// Maximum length in bytes of an interface's name, as in Linux.
+const MAX_INTERFACE_NAME: usize = 15;
 /// Maximum length in bytes of a condition's message, and of its fix.
 const MAX_TEXT: usize = 1_024;
 /// Maximum length in bytes of a condition's type, and of its reason.
@@ -49,6 +55,7 @@ pub fn normalize(report: &HostReport) -> HostReport {
         conditions: first_distinct(conditions, MAX_CONDITIONS),
         overlaps: normalize_overlaps(&report.overlaps),
         addresses: first_distinct(addresses.map(|address| (address, address.to_string())), MAX_ADDRESSES),
+        failover: report.failover.as_ref().map(normalize_failover),
     }
 }
 
@@ -103,6 +110,20 @@ fn normalize_condition(condition: &HostCondition) -> Option<HostCondition> {
     })
 }
 
+fn normalize_failover(support: &FailoverSupport) -> FailoverSupport {
+    let interfaces = support.interfaces.iter().filter(|entry| is_interface_name(&entry.name)).map(|entry| {
+        let subnets = entry.subnets.iter().filter_map(|text| text.parse::<IpNet>().ok()).map(|subnet| subnet.trunc());
+        let subnets = first_distinct(subnets.map(|subnet| (subnet, subnet.to_string())), MAX_SUBNETS);
+        (&entry.name, HostInterface { name: entry.name.clone(), subnets })
+    });
+    FailoverSupport { interfaces: first_distinct(interfaces, MAX_INTERFACES), ..*support }
+}
+
+fn is_interface_name(name: &str) -> bool {
+    (1..=MAX_INTERFACE_NAME).contains(&name.len())
+        && !name.chars().any(|letter| letter.is_control() || letter.is_whitespace() || letter == '/')
+}
+
 fn is_identifier(text: &str) -> bool {
     (1..=MAX_IDENTIFIER).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
 }
@@ -154,6 +175,7 @@ mod tests {
             ],
             overlaps: ["10.100.0.9/24", "10.100.0.0/24", "10.0.0.0/33", "10.97.0.1"].map(overlap).into(),
             addresses: addresses.map(String::from).into(),
+            failover: None,
         });
         assert_eq!(
             report.conditions,
@@ -162,6 +184,32 @@ mod tests {
         assert_eq!(report.overlaps, ["10.97.0.1/32", "10.100.0.0/24"].map(overlap));
         assert_eq!(report.addresses, ["10.0.0.2", "fd00::1"]);
         assert_eq!(normalize(&report), report);
+    }
+
+    #[test]
+    fn failover_support_is_trimmed() {
+        let interface = |name: &str, subnets: &[&str]| HostInterface {
+            name: name.into(),
+            subnets: subnets.iter().map(|subnet| (*subnet).to_owned()).collect(),
+        };
+        let trim = |interfaces| {
+            let support = FailoverSupport { host_checks: true, layer2: true, routed: false, interfaces };
+            let report = normalize(&HostReport { failover: Some(support), ..HostReport::default() });
+            assert_eq!(normalize(&report), report);
+            report.failover.unwrap()
+        };
+        let mut interfaces = vec![interface("eth1", &["fd00::1/64", "x", "192.0.2.9/24", "192.0.2.8/24"])];
+        interfaces
+            .extend(["eth0", "eth1", "", "a b", "a\x1b", "a/b", "sixteen-letters!"].map(|name| interface(name, &[])));
+        let support = trim(interfaces);
+        assert_eq!(support.interfaces, [interface("eth0", &[]), interface("eth1", &["192.0.2.0/24", "fd00::/64"])]);
+        assert!(support.host_checks && support.layer2 && !support.routed);
+
+        let subnets: Vec<String> = (0..20).map(|index| format!("10.{index}.0.0/16")).collect();
+        let many = trim(
+            (0..99).map(|index| HostInterface { name: format!("eth{index}"), subnets: subnets.clone() }).collect(),
+        );
+        assert_eq!((many.interfaces.len(), many.interfaces[0].subnets.len()), (32, 8));
     }
 
     #[test]
@@ -178,6 +226,7 @@ mod tests {
             conditions: (0..40).map(condition).collect(),
             overlaps: (0..1_000).map(network).collect(),
             addresses: (1..100).map(|index| format!("10.0.0.{index}")).collect(),
+            failover: None,
         });
         assert_eq!((report.conditions.len(), report.overlaps.len(), report.addresses.len()), (16, 256, 32));
         assert_eq!((report.conditions[0].message.len(), report.conditions[0].services.len()), (1_023, 100));
