@@ -251,8 +251,8 @@ impl crate::kube::view::View {
     pub fn shows(self, kind: fairlead_proto::v1::Kind) -> bool {
         Self::serves_directly(self, kind)
     }
-    pub fn table(self) -> fairlead_kube::table::TableKind {
-        Self::table_kind(self)
+    pub fn table(self) -> fairlead_kube::compat::table::Of {
+        Self::table_kind(self).into()
     }
 }
 

@@ -280,7 +280,10 @@ pub mod kube {
     }
 
     pub mod rendered {
-        pub use crate::kube::render_cache::{ItemFormat as Form, RenderCache as Rendered, serialize as bytes};
+        pub use crate::kube::render_cache::{ItemFormat as Form, RenderCache as Rendered};
+        pub fn bytes(kind: fairlead_kube::compat::table::Of, form: Form, value: &serde_json::Value) -> bytes::Bytes {
+            crate::kube::render_cache::serialize(kind.into(), form, value)
+        }
     }
 
     pub mod request {
@@ -291,17 +294,11 @@ pub mod kube {
     }
 
     pub mod table {
+        pub use fairlead_kube::compat::table::*;
         pub use fairlead_kube::table::{
-            IncludeObject as Include, TableKind as Of, TableOptions as Shape, column_definitions as columns,
-            format_age as age, human_duration, partial_metadata as partial, render_table as table, row_cells as row,
+            IncludeObject as Include, TableOptions as Shape, format_age as age, human_duration,
+            partial_metadata as partial,
         };
-        pub fn full_row(
-            kind: fairlead_kube::table::TableKind,
-            object: &serde_json::Value,
-            (include, version, now): (fairlead_kube::table::IncludeObject, fairlead_kube::accept::MetaVersion, i64),
-        ) -> serde_json::Value {
-            fairlead_kube::table::render_row(kind, object, include, version, now)
-        }
     }
 
     pub mod view {
