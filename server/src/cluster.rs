@@ -13,6 +13,7 @@ use fairlead_proto::internal::v1::{
 };
 use fairlead_proto::v1::{DataplaneQuery, NodeDataplane};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, NodeProgress};
+use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -27,6 +28,8 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a request to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the leader is asked whether the nodes have programmed a revision.
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Provides the status of all nodes and members, querying the leader and other members as needed.
 pub struct Nodes {
@@ -131,6 +134,17 @@ impl Nodes {
         }
     }
 
+    /// Waits until every live node has programmed `revision`, without a timeout.
+    async fn wait_programmed(self: Arc<Self>, revision: u64) {
+        loop {
+            let overview = self.overview().await;
+            if overview.known && overview.nodes.iter().all(|node| !node.live || node.acknowledged >= revision) {
+                return;
+            }
+            tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
+        }
+    }
+
     fn progress(&self, table: &ProgressTable) -> Vec<NodeProgress> {
         let snapshot = self.consensus.local_snapshot();
         let nodes: BTreeMap<String, bool> =
@@ -142,15 +156,25 @@ impl Nodes {
     pub async fn run_reporter(self: Arc<Self>, cancel: CancellationToken) {
         // The leader that received the last full report, and when.
         let mut last_full_report: Option<(u64, Instant)> = None;
+        let mut leadership = self.consensus.subscribe_leadership();
         loop {
             let changed = self.local.changed();
+            leadership.mark_unchanged();
             let raft = self.consensus.status();
             if let Some(leader) = raft.leader {
                 let is_incremental = last_full_report.is_some_and(|(recipient, sent_at)| {
                     recipient == leader && sent_at.elapsed() < FULL_REPORT_INTERVAL
                 });
                 let nodes = if is_incremental { self.local.incremental_report() } else { self.local.full_report() };
-                if !self.report_to(leader, raft.name, nodes).await {
+                // A request to a dead leader must not delay the first report to its successor.
+                let delivered = tokio::select! {
+                    delivered = self.report_to(leader, raft.name, nodes) => delivered,
+                    Ok(()) = leadership.changed() => {
+                        last_full_report = None;
+                        continue;
+                    }
+                };
+                if !delivered {
                     last_full_report = None;
                 } else if !is_incremental {
                     last_full_report = Some((leader, Instant::now()));
@@ -161,6 +185,7 @@ impl Nodes {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 _ = tokio::time::timeout(remaining, changed) => {}
+                Ok(()) = leadership.changed() => {}
             }
             tokio::time::sleep(MIN_REPORT_INTERVAL).await;
         }
@@ -177,7 +202,8 @@ impl Nodes {
         }
         let send = async {
             let mut peer = self.consensus.peer_client(leader).await.ok()?;
-            let request = ReportNodesRequest { header: Some(self.consensus.peer_header(leader)), server, nodes };
+            let header = Some(self.consensus.peer_header(leader));
+            let request = ReportNodesRequest { header, server, nodes, suspicions: Vec::new() };
             peer.report_nodes(request).await.ok()
         };
         let response = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
@@ -200,6 +226,9 @@ pub struct PeerApiHandler {
 impl PeerApiHandler {
     /// Supplies the components that exist only once Raft is running.
     pub fn initialize(&self, nodes: Arc<Nodes>, sessions: Arc<Sessions>) {
+        let progress = nodes.clone();
+        let _ =
+            sessions.wait_programmed.set(Box::new(move |revision| progress.clone().wait_programmed(revision).boxed()));
         let _ = self.inner.set((nodes, sessions));
     }
 
@@ -211,10 +240,11 @@ impl PeerApiHandler {
 #[tonic::async_trait]
 impl PeerApi for PeerApiHandler {
     async fn report_nodes(&self, request: ReportNodesRequest) -> Result<ReportNodesResponse, tonic::Status> {
-        let (nodes, _) = self.parts()?;
+        let (nodes, sessions) = self.parts()?;
         let accepted = nodes.consensus.is_leader();
         if accepted {
             nodes.cluster.merge_reports(&request.server, request.nodes);
+            sessions.suspicions.receive(request.suspicions);
         }
         Ok(ReportNodesResponse { accepted })
     }
@@ -273,8 +303,14 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
     }
 }
 
-/// Queries the data planes of the nodes that are connected to this server.
+/// Queries the data planes of the nodes that are connected to this server. A host check goes only to the named
+/// node, and waits for it to connect.
 pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
+    if let Some(check) = &request.host_check {
+        let query = DataplaneQuery { host_check: Some(check.clone()), ..DataplaneQuery::default() };
+        let answer = sessions.links.query_when_connected(&request.node, query).await;
+        return vec![NodeDataplane { node: request.node.clone(), answer }];
+    }
     let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
     let requests = wanted.map(|node| async move {
         let query = DataplaneQuery {
@@ -285,6 +321,8 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             trace: request.trace.clone(),
             reach: request.reach.clone(),
             resolve: request.resolve.clone(),
+            host_check: None,
+            only_ejections: request.only_ejections,
         };
         let response = sessions.links.query_dataplane(&node, query).await;
         NodeDataplane { node, answer: response }

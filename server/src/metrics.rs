@@ -82,6 +82,8 @@ pub const METRICS: &[Metric] = &[
         "fairlead_sync_kernel_seconds",
         "Time taken to program a delta into the kernel, as reported by the node.",
     ),
+    labelled_counter("fairlead_node_host_checks_total", "Host checks that this member ran as the leader, by verdict."),
+    labelled_counter("fairlead_node_lease_expiries_total", "Lease expiries that this member committed, by outage."),
     labelled_counter("fairlead_dns_replies_total", "DNS responses, by response code."),
     histogram("fairlead_dns_reply_seconds", "Time taken to answer a batch of DNS queries."),
     counter("fairlead_dns_overload_total", "DNS queries answered with SERVFAIL because of overload."),

@@ -11,6 +11,7 @@ use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
 use clap::Args;
+use fairlead_server::config::NodeFailureDetection;
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::maintenance::backups::Schedule;
 use fairlead_server::maintenance::quota::Limits;
@@ -107,6 +108,14 @@ pub struct ServerArgs {
     /// How long stale DNS answers are served, such as 30m [default: 1h]
     #[arg(long, env = "FAIRLEAD_DNS_MAX_STALE")]
     dns_max_stale: Option<String>,
+    /// How failed nodes are detected: probe (check the host, to tell a dead host from a stopped agent) or lease (wait
+    /// for the agent's grace period). Use the same value on all servers [default: probe]
+    #[arg(long, env = "FAIRLEAD_NODE_FAILURE_DETECTION", value_name = "probe|lease")]
+    node_failure_detection: Option<String>,
+    /// How long after its grace period the endpoints of a node with a silent agent stay in service, as long as they
+    /// accept connections; 0 removes them when the grace period ends [default: 15m]
+    #[arg(long, env = "FAIRLEAD_KEEP_ENDPOINTS", value_name = "DURATION")]
+    keep_endpoints: Option<String>,
     /// Join an existing cluster through the server at this gRPC address
     #[arg(long, env = "FAIRLEAD_JOIN", value_name = "HOST:PORT")]
     join: Option<String>,
@@ -211,6 +220,17 @@ fn run_options(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_
     options.dns_ttl_seconds = dns_flags::ttl(args.dns_ttl.or(file.dns_ttl))?;
     options.dns_max_stale =
         Some(dns_flags::max_stale(args.dns_max_stale.as_deref().or(file.dns_max_stale.as_deref()))?);
+    let detection = args.node_failure_detection.as_deref().or(file.node_failure_detection.as_deref());
+    options.node_failure_detection = match detection {
+        None | Some("probe") => NodeFailureDetection::Probe,
+        Some("lease") => NodeFailureDetection::Lease,
+        Some(other) => anyhow::bail!("--node-failure-detection: expected probe or lease, not {other:?}"),
+    };
+    options.keep_endpoints = match args.keep_endpoints.as_deref().or(file.keep_endpoints.as_deref()) {
+        None => None,
+        Some("0" | "0s") => Some(Duration::ZERO),
+        Some(text) => Some(settings::parse_duration_setting(text).context("--keep-endpoints")?),
+    };
     Ok(options)
 }
 

@@ -128,4 +128,19 @@ pub struct RunOptions {
     pub dns_ttl_seconds: Option<u32>,
     /// The maximum age of the state behind a stale DNS answer, if it is not the default.
     pub dns_max_stale: Option<Duration>,
+    /// How the leader decides that a node has failed.
+    pub node_failure_detection: NodeFailureDetection,
+    /// How long after its grace period a silent node's endpoints may stay in service, if it is not the default.
+    pub keep_endpoints: Option<Duration>,
+}
+
+/// How the leader decides that a node has failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum NodeFailureDetection {
+    /// It has the host checked, to tell a dead host from a stopped agent.
+    #[default]
+    Probe,
+    /// A node has failed when its agent has been silent for its grace period.
+    Lease,
 }

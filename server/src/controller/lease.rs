@@ -5,14 +5,14 @@
 //! their last heartbeats at different times, so that check counts every node that has missed some heartbeats, not only
 //! those whose grace period is over.
 //!
-//! [`evaluate_leases`] is pure.
+//! [`evaluate_leases`] is pure. `failure_detector` applies the same rules, and adds host checks to them.
 
+use crate::controller::failure_detector::FailureDetection;
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::alarms;
 use crate::sync::node_progress::{AgentStatus, ProgressTable};
-use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, command};
-use fairlead_proto::mutant::{self, Mutant};
+use fairlead_proto::internal::v1::LeaseEpoch;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,8 +21,6 @@ use tokio_util::sync::CancellationToken;
 #[doc(hidden)]
 pub use crate::compat::controller::lease::*;
 
-/// How often leases are evaluated.
-const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// If more than this fraction of the live nodes is silent, no leases are expired.
 const MASS_FAILURE_FRACTION: f64 = 0.55;
 /// Fraction of its grace period after which a node counts as silent for the mass failure check. A node sends several
@@ -51,26 +49,41 @@ pub fn evaluate_leases(
     now: Instant,
     leader_for: Duration,
 ) -> LeaseDecision {
-    let live: Vec<_> = leases.iter().filter(|lease| !lease.expired).collect();
-    let silent_for = |fraction: f64| {
-        let silent = live.iter().filter(move |lease| {
-            let grace = Duration::from_secs(u64::from(lease.grace_seconds.max(1)));
-            let since_heartbeat =
-                heartbeats.get(&lease.node).map(|heartbeat| now.saturating_duration_since(heartbeat.heard));
-            since_heartbeat.map_or(leader_for, |silence| silence.min(leader_for)) > grace.mul_f64(fraction)
-        });
-        silent.map(|lease| (*lease).clone()).collect::<Vec<_>>()
-    };
-    let (silent, missed) = (silent_for(1.0), silent_for(MISSED_GRACE_FRACTION));
-    #[allow(clippy::cast_precision_loss, reason = "node counts are at most in the thousands")]
-    let silent_fraction = missed.len() as f64 / live.len().max(1) as f64;
-    if !silent.is_empty() && live.len() >= MASS_FAILURE_MIN_NODES && silent_fraction > MASS_FAILURE_FRACTION {
-        return LeaseDecision { expire: Vec::new(), frozen: missed.into_iter().map(|lease| lease.node).collect() };
-    }
-    LeaseDecision { expire: silent, frozen: Vec::new() }
+    let silences = leases.iter().filter(|lease| !lease.expired).map(|lease| {
+        let since_heartbeat = heartbeats.get(&lease.node).map(|status| now.saturating_duration_since(status.heard));
+        (lease, since_heartbeat.map_or(leader_for, |silence| silence.min(leader_for)))
+    });
+    evaluate_silences(&silences.collect::<Vec<_>>())
 }
 
-/// Expires the leases of silent nodes while this server is the leader.
+/// Like [`evaluate_leases`], given each lease with the time for which its node has been silent.
+pub(super) fn evaluate_silences(silences: &[(&LeaseEpoch, Duration)]) -> LeaseDecision {
+    let overdue = silences.iter().filter(|(lease, silence)| *silence > grace_period(lease));
+    let overdue: Vec<LeaseEpoch> = overdue.map(|(lease, _)| (*lease).clone()).collect();
+    let missed = silences.iter().filter(|(lease, silence)| has_missed_heartbeats(lease, *silence));
+    if !overdue.is_empty() && is_mass_failure(missed.clone().count(), silences.len()) {
+        return LeaseDecision { expire: Vec::new(), frozen: missed.map(|(lease, _)| lease.node.clone()).collect() };
+    }
+    LeaseDecision { expire: overdue, frozen: Vec::new() }
+}
+
+/// Returns how long the lease's node may be silent.
+pub(super) fn grace_period(lease: &LeaseEpoch) -> Duration {
+    Duration::from_secs(u64::from(lease.grace_seconds.max(1)))
+}
+
+/// Returns whether a node has been silent for long enough to count in the mass failure check.
+pub(super) fn has_missed_heartbeats(lease: &LeaseEpoch, silence: Duration) -> bool {
+    silence > grace_period(lease).mul_f64(MISSED_GRACE_FRACTION)
+}
+
+/// Returns whether so many of `total` nodes are missing that the fault is more likely on the servers' side.
+#[allow(clippy::cast_precision_loss, reason = "node counts are at most in the thousands")]
+pub(super) fn is_mass_failure(missing: usize, total: usize) -> bool {
+    total >= MASS_FAILURE_MIN_NODES && missing as f64 / total as f64 > MASS_FAILURE_FRACTION
+}
+
+/// Expires the leases of silent nodes while this server is the leader, without checking their hosts.
 pub async fn expire_leases(
     consensus: Consensus,
     proposer: Proposer,
@@ -78,55 +91,9 @@ pub async fn expire_leases(
     alarms: Arc<alarms::Alarms>,
     cancel: CancellationToken,
 ) {
-    let mut leader_since: Option<Instant> = None;
-    let mut tick = tokio::time::interval(CHECK_INTERVAL);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = cancel.cancelled() => return,
-            _ = tick.tick() => {}
-        }
-        if !consensus.is_leader() {
-            if leader_since.take().is_some() {
-                progress.clear();
-                alarms.set("mass-failure", None);
-                alarms.set("twins", None);
-            }
-            continue;
-        }
-        let now = Instant::now();
-        let since = *leader_since.get_or_insert_with(|| {
-            progress.start_leading(now);
-            now
-        });
-        let leases: Vec<LeaseEpoch> = consensus.local_snapshot().state.leases().collect();
-        let grants_fresh_grace = !mutant::is_on(Mutant::NoFreshGrace);
-        let leader_for = if grants_fresh_grace { now.saturating_duration_since(since) } else { Duration::MAX };
-        let decision = progress.with_statuses(|heartbeats| evaluate_leases(&leases, heartbeats, now, leader_for));
-        let alarm = (!decision.frozen.is_empty()).then(|| {
-            format!(
-                "{} of {} nodes stopped sending heartbeats at the same time, so endpoint removal is frozen \
-                     until most of them return; check the network between the servers and these nodes: {}",
-                decision.frozen.len(),
-                leases.iter().filter(|lease| !lease.expired).count(),
-                decision.frozen.join(", ")
-            )
-        });
-        alarms.set("mass-failure", alarm);
-        alarms.set("twins", progress.duplicate_agents_alarm());
-        for lease in decision.expire {
-            tracing::warn!(
-                node = lease.node,
-                grace_s = lease.grace_seconds,
-                "node missed its heartbeats; expiring its lease and removing its pods from the endpoints"
-            );
-            let command =
-                command::Kind::ExpireNode(ExpireNode { node: lease.node.clone(), observed_lease: lease.epoch });
-            if let Err(error) = proposer.propose(command).await {
-                tracing::warn!(node = lease.node, %error, "failed to commit a lease expiry; will re-evaluate");
-            }
-        }
-    }
+    FailureDetection { consensus, proposer, progress, alarms, checker: None, keep_endpoints: Duration::ZERO }
+        .run(cancel)
+        .await;
 }
 
 #[cfg(test)]

@@ -1,12 +1,13 @@
 //! Background controllers that keep the replicated state up to date.
 //!
-//! On the leader, they expire node leases, check that the members' states are consistent, raise the machine version,
-//! delete old Events and maintain the `kubernetes` Service. Only [`overlaps`] runs on every member, because it inspects
-//! the member's own host.
+//! On the leader, they detect failed nodes and expire their leases, check that the members' states are consistent, raise
+//! the machine version, delete old Events and maintain the `kubernetes` Service. Only [`overlaps`] runs on every
+//! member, because it inspects the member's own host.
 
 pub mod apiservers;
 pub mod consistency_check;
 pub mod events;
+pub(crate) mod failure_detector;
 pub mod lease;
 pub mod overlaps;
 pub mod version;

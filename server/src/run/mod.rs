@@ -21,9 +21,10 @@ use crate::api::workloads::WorkloadsService;
 use crate::cluster::Addresses;
 use crate::cluster::own_status;
 use crate::cluster::{Nodes, PeerApiHandler};
-use crate::config::{Config, RunOptions};
+use crate::config::{Config, NodeFailureDetection, RunOptions};
+use crate::controller::failure_detector::{Checker, DEFAULT_KEEP_ENDPOINTS, FailureDetection};
 use crate::controller::overlaps::{self, StartupGate};
-use crate::controller::{apiservers, consistency_check, events, lease, version};
+use crate::controller::{apiservers, consistency_check, events, version};
 use crate::dns::{ConsensusSource, NodeDnsService, ReplicatedZone};
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
@@ -39,6 +40,7 @@ use crate::sync::cache_updater;
 use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
+use crate::sync::suspicions;
 use crate::transport::grpc;
 use crate::transport::listener::connections;
 use crate::transport::trace_layer::TraceLayer;
@@ -120,11 +122,12 @@ async fn serve(
     dns_consensus.send_replace(Some(consensus.clone()));
     tasks.spawn_infallible("dns zone", zone.clone().follow(consensus.clone(), serving.clone()));
     let proposer = Proposer::new(consensus.clone());
-    let sessions = spawn_sessions(&mut tasks, &config, &consensus, &proposer, &serving);
+    let sessions = spawn_sessions(&mut tasks, &config, &options, &consensus, &proposer, &serving);
     let nodes = track_nodes(&consensus, &sessions, listeners.addresses(&config, &grpc_address));
     tls_context.audit.iter().for_each(|audit| audit.set_alarms(&config.name, nodes.own.clone()));
     peer_api.initialize(nodes.clone(), sessions.clone());
     tasks.spawn_infallible("report", nodes.clone().run_reporter(serving.clone()));
+    tasks.spawn_infallible("lease", failure_detection(&config, &options, &sessions, &nodes).run(serving.clone()));
     spawn_controllers(&mut tasks, &consensus, &proposer, &nodes, &serving);
     tasks.spawn("storage", watch_for_failure(consensus.clone(), serving.clone()));
     let objects = ObjectsService::new(consensus.clone(), proposer.clone(), serving.clone());
@@ -175,6 +178,7 @@ async fn serve(
 fn spawn_sessions(
     tasks: &mut Tasks,
     config: &Config,
+    options: &RunOptions,
     consensus: &Consensus,
     proposer: &Proposer,
     serving: &CancellationToken,
@@ -190,7 +194,28 @@ fn spawn_sessions(
         "quorum check",
         quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()),
     );
-    Arc::new(sessions)
+    sessions.accepts_leave = options.node_failure_detection == NodeFailureDetection::Probe;
+    let sessions = Arc::new(sessions);
+    tasks.spawn_infallible("suspicions", suspicions::forward(sessions.clone()));
+    sessions
+}
+
+fn failure_detection(
+    config: &Config,
+    options: &RunOptions,
+    sessions: &Arc<Sessions>,
+    nodes: &Nodes,
+) -> FailureDetection {
+    // Only agents on this host can connect to a loopback address.
+    let checker = Checker { sessions: sessions.clone(), is_single_host: config.listen_grpc.ip().is_loopback() };
+    FailureDetection {
+        consensus: sessions.consensus.clone(),
+        proposer: sessions.writer.clone(),
+        progress: nodes.cluster.clone(),
+        alarms: nodes.alarms.clone(),
+        checker: (options.node_failure_detection == NodeFailureDetection::Probe).then_some(checker),
+        keep_endpoints: options.keep_endpoints.unwrap_or(DEFAULT_KEEP_ENDPOINTS),
+    }
 }
 
 /// Spawns the controllers, which are active only while this member is the leader.
@@ -201,16 +226,6 @@ fn spawn_controllers(
     nodes: &Arc<Nodes>,
     serving: &CancellationToken,
 ) {
-    tasks.spawn_infallible(
-        "lease",
-        lease::expire_leases(
-            consensus.clone(),
-            proposer.clone(),
-            nodes.cluster.clone(),
-            nodes.alarms.clone(),
-            serving.clone(),
-        ),
-    );
     tasks.spawn_infallible(
         "consistency check",
         consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()),

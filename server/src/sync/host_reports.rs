@@ -4,22 +4,28 @@
 //! proposals, leader changes, a machine version that rises later, and a client that overwrites the Node's status.
 
 use crate::machine::hosts;
-use crate::machine::version::HOST_NETWORKS_VERSION;
+use crate::machine::version::{FAILOVER_VERSION, HOST_NETWORKS_VERSION};
 use crate::pki::Identity;
+use crate::sync::rate_limit::RateLimit;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportHost, command};
 use fairlead_proto::model::host;
 use fairlead_proto::v1::HostReport;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Number of reports that one stream may commit before the rate limit delays it.
 const MAX_BURST_REPORTS: u32 = 10;
 /// Interval at which the rate limit allows one more report.
 const REFILL_INTERVAL: Duration = Duration::from_secs(5);
+/// The same for reports that change the node's part in failover. They have a limit of their own, because a lost link
+/// moves LoadBalancer addresses.
+const FAILOVER_REFILL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the latest report is examined again while the rate limit delays it.
+const RATE_LIMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before a failed proposal is retried, and between checks of the machine version.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a stored report is compared with the state again.
@@ -73,19 +79,30 @@ struct ReportProposer {
 impl ReportProposer {
     async fn run(self, mut latest: watch::Receiver<Option<HostReport>>) {
         let _ = timeout(FIRST_REPORT_TIMEOUT, latest.wait_for(Option::is_some)).await;
-        let mut limit = RateLimit::new(Instant::now());
+        let mut general_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, REFILL_INTERVAL);
+        let mut failover_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, FAILOVER_REFILL_INTERVAL);
         while latest.has_changed().is_ok() {
-            let report = latest.borrow_and_update().clone().unwrap_or_default();
-            let (supported, stored) = {
+            let mut report = latest.borrow_and_update().clone().unwrap_or_default();
+            let (version, is_withheld, stored, changes_failover) = {
                 let state = &self.shared.consensus.local_snapshot().state;
-                (state.machine_version() >= HOST_NETWORKS_VERSION, hosts::is_stored(state, &self.node, &report))
+                let version = state.machine_version();
+                let is_withheld = version < FAILOVER_VERSION && report.failover.take().is_some();
+                let stored = hosts::is_stored(state, &self.node, &report);
+                (version, is_withheld, stored, !stored && state.failover_support(&self.node) != report.failover)
             };
             if stored {
-                let _ = timeout(RECHECK_INTERVAL, latest.changed()).await;
+                let _ = timeout(if is_withheld { RETRY_DELAY } else { RECHECK_INTERVAL }, latest.changed()).await;
                 continue;
             }
-            if !supported {
+            if version < HOST_NETWORKS_VERSION {
                 sleep(RETRY_DELAY).await;
+                continue;
+            }
+            let limit = if changes_failover { &mut failover_limit } else { &mut general_limit };
+            let delay = limit.delay(Instant::now());
+            if !delay.is_zero() {
+                // A newer report, or a higher machine version, may bring a change that the other limit allows.
+                sleep(delay.min(RATE_LIMIT_POLL_INTERVAL)).await;
                 continue;
             }
             let command = ReportHost { node: self.node.clone(), stream: self.stream.clone(), report: Some(report) };
@@ -94,7 +111,7 @@ impl ReportProposer {
             let outcome =
                 Box::pin(self.shared.writer.propose_for(&identity, None, command::Kind::ReportHost(command))).await;
             match outcome.map(|outcome| outcome.rejection) {
-                Ok(None) => sleep_until(limit.spend(Instant::now())).await,
+                Ok(None) => limit.spend(Instant::now()),
                 Ok(Some(rejection)) => {
                     tracing::info!(node = self.node, rejection = rejection.message, "host report rejected");
                     self.rejected.cancel();
@@ -105,44 +122,6 @@ impl ReportProposer {
                     sleep(RETRY_DELAY).await;
                 }
             }
-        }
-    }
-}
-
-/// A token bucket, represented by the time at which it is full again.
-struct RateLimit {
-    full_at: Instant,
-}
-
-impl RateLimit {
-    fn new(now: Instant) -> Self {
-        Self { full_at: now }
-    }
-
-    /// Spends a token and returns when the next one is available.
-    fn spend(&mut self, now: Instant) -> Instant {
-        self.full_at = self.full_at.max(now) + REFILL_INTERVAL;
-        now + (self.full_at - now).saturating_sub(REFILL_INTERVAL * (MAX_BURST_REPORTS - 1))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rate_limit_allows_burst_then_spaces_reports() {
-        let mut now = Instant::now();
-        let mut limit = RateLimit::new(now);
-        for _ in 0..2 {
-            let mut pauses = Vec::new();
-            for _ in 0..12 {
-                let next = limit.spend(now);
-                pauses.push((next - now).as_secs());
-                now = next;
-            }
-            assert_eq!(pauses, [0, 0, 0, 0, 0, 0, 0, 0, 0, 5, 5, 5]);
-            now += Duration::from_secs(3_600);
         }
     }
 }

@@ -12,13 +12,16 @@ pub mod delta_cache;
 pub mod drift;
 pub mod duplicate_agents;
 pub mod encoded_delta;
+pub(crate) mod expiry;
 mod host_reports;
 pub mod node_progress;
 mod pod_reports;
 pub mod quorum_check;
+pub(crate) mod rate_limit;
 pub mod service;
 pub mod session;
 pub mod stream_registry;
+pub(crate) mod suspicions;
 pub mod view_items;
 
 #[doc(hidden)]

@@ -3,23 +3,26 @@
 //! At most one unacknowledged delta is in flight, so changes for a slow node are coalesced instead of queued. An
 //! acknowledgement also covers all later revisions that did not affect the node.
 
+mod failover;
+mod shared;
+
+pub use shared::Sessions;
+
 use crate::machine::version::HOST_NETWORKS_VERSION;
-use crate::raft::Consensus;
-use crate::raft::proposer::Proposer;
 use crate::runtime::metrics::cached_metric;
 use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::runtime::time::{now_ms, rfc3339};
 use crate::sync::cache_updater::LatestCache;
 use crate::sync::delta;
 use crate::sync::delta_cache::DeltaCache;
-use crate::sync::drift::DriftLog;
 use crate::sync::host_reports::HostReports;
-use crate::sync::node_progress::{AgentStatus, ProgressTable};
+use crate::sync::node_progress::AgentStatus;
 use crate::sync::pod_reports::report_pods;
-use crate::sync::stream_registry::{PendingQuery, StreamRegistry};
+use crate::sync::stream_registry::PendingQuery;
 use crate::transport::grpc::call::Call;
 use crate::transport::grpc::framed::Framed;
 use crate::transport::grpc::stream::MessageSender;
+use failover::FailoverRequests;
 use fairlead_proto::internal::v1::{NodeUp, command};
 use fairlead_proto::model::host::MAX_ADDRESSES;
 use fairlead_proto::simulation::spawn_blocking;
@@ -32,7 +35,7 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::Span;
@@ -44,69 +47,6 @@ const REPORT_BUFFER: usize = 64;
 const IDLE_DELTA_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a server waits to catch up to a revision that the agent has already seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// State shared by all sessions on this server.
-pub struct Sessions {
-    /// The handle to Raft and the replicated state.
-    pub consensus: Consensus,
-    /// Proposes commands.
-    pub writer: Proposer,
-    /// The status of the nodes connected to this server.
-    pub board: Arc<ProgressTable>,
-    /// The drift repairs that those nodes reported.
-    pub drifts: DriftLog,
-    /// This server's name.
-    pub server: String,
-    /// The cluster domain, which is passed on to agents.
-    pub cluster_domain: String,
-    cache_rx: watch::Receiver<LatestCache>,
-    /// Notified when a stream needs the delta cache, to wake the task that maintains it.
-    pub wanted: Arc<Notify>,
-    /// Ends every session when cancelled.
-    pub cancel: CancellationToken,
-    /// Notified when this server has no quorum, which ends every session.
-    pub lost: Arc<Notify>,
-    /// The registered streams of the connected nodes.
-    pub links: StreamRegistry,
-}
-
-impl Sessions {
-    /// Creates the shared state. The caller must then set `server` and `cluster_domain`.
-    #[must_use]
-    pub fn new(
-        consensus: Consensus,
-        writer: Proposer,
-        cache_rx: watch::Receiver<LatestCache>,
-        cancel: CancellationToken,
-    ) -> Self {
-        Self {
-            consensus,
-            writer,
-            board: Arc::default(),
-            drifts: DriftLog::default(),
-            server: String::new(),
-            cluster_domain: String::new(),
-            cache_rx,
-            wanted: Arc::default(),
-            cancel,
-            lost: Arc::default(),
-            links: StreamRegistry::default(),
-        }
-    }
-
-    /// Waits for a delta cache at the current revision or later, and returns it with a receiver for updates. Returns
-    /// `None` if the server is shutting down.
-    async fn subscribe_to_cache(&self) -> Option<(Arc<DeltaCache>, watch::Receiver<LatestCache>)> {
-        let current_revision = self.consensus.local_snapshot().state.revision();
-        let mut cache_rx = self.cache_rx.clone();
-        self.wanted.notify_one();
-        let is_current = |latest: &LatestCache| {
-            latest.as_ref().is_some_and(|cache| cache.snapshot.state.revision() >= current_revision)
-        };
-        let latest = cache_rx.wait_for(is_current).await.ok()?.clone()?;
-        Some((latest, cache_rx))
-    }
-}
 
 /// The server side of one node's stream.
 pub(super) struct Session {
@@ -128,6 +68,7 @@ pub(super) struct Session {
     next_query: u64,
     reports: mpsc::Sender<PodStatusReport>,
     host_reports: HostReports,
+    failover: FailoverRequests,
     /// The trace spans of the in-flight delta.
     delta_spans: Vec<Span>,
     /// Set once the stream is registered, and cancelled when a newer stream replaces it.
@@ -189,7 +130,8 @@ impl Session {
         tokio::spawn(report_pods(shared.writer.clone(), node.clone(), receiver));
         Ok(Self {
             reports,
-            host_reports: HostReports::new(shared.clone(), node.clone(), stream),
+            host_reports: HostReports::new(shared.clone(), node.clone(), stream.clone()),
+            failover: FailoverRequests::new(stream),
             shared,
             node,
             up_revision,
@@ -213,11 +155,18 @@ impl Session {
         let (replaced, queries) = shared.links.register(&self.node);
         self.replaced = Some(replaced.clone());
         shared.board.insert(&self.node, self.initial_status());
-        let rejected = self.host_reports.rejected.clone();
+        let (rejected, leaving) = (self.host_reports.rejected.clone(), self.failover.leaving.clone());
+        let report_rejected = async {
+            rejected.cancelled().await;
+            // A leaving node has given up its lease, and must not take this for the end of the handover.
+            if leaving.is_cancelled() {
+                std::future::pending::<()>().await;
+            }
+        };
         let end_reason = poll_on_wake(async {
             tokio::select! {
                 () = replaced.cancelled() => "replaced by a newer stream from the same node",
-                () = rejected.cancelled() => "the host report was rejected: open a new stream",
+                () = report_rejected => "the host report was rejected: open a new stream",
                 () = shared.cancel.cancelled() => "server is shutting down",
                 () = shared.lost.notified() => "this server has lost its quorum; try another server",
             }
@@ -245,12 +194,14 @@ impl Session {
         let (mut latest, cache_rx) = self.shared.subscribe_to_cache().await?;
         let mut changed = pin!(next_cache_update(cache_rx));
         loop {
-            if self.is_lease_lost(&latest) {
+            if self.is_lease_lost(&latest) && !self.failover.leaving.is_cancelled() {
                 return Some("the node's lease expired or the node was deleted; open a new stream".to_owned());
             }
-            if !self.waiting_ack && self.send_delta(&latest).await.is_none() {
-                return None;
+            if !self.waiting_ack {
+                self.send_delta(&latest).await?;
+                self.failover.view_revision = latest.snapshot.state.revision();
             }
+            self.send_view_confirmations();
             tokio::select! {
                 cache_rx = &mut changed => {
                     let mut cache_rx = cache_rx?;
@@ -261,6 +212,9 @@ impl Session {
                 }
                 message = inbound.message() => if let Some(kind) = message.ok()??.kind {
                     self.on_message(kind).await;
+                },
+                reason = self.failover.advance() => if reason.is_some() {
+                    return reason;
                 },
                 (query, queries) = &mut query_ready => {
                     query_ready = poll_on_wake(next_query(queries));
@@ -416,6 +370,10 @@ impl Session {
             agent_message::Kind::Workloads(report) => {
                 self.shared.board.update(&self.node, |status| status.set_workloads(report));
             }
+            agent_message::Kind::Suspicion(suspicion) => self.forward_suspicion(suspicion),
+            agent_message::Kind::Leave(leave) => self.start_leaving(leave),
+            agent_message::Kind::Ejections(report) => self.record_ejections(&report),
+            agent_message::Kind::ConfirmView(request) => self.start_view_confirmation(request.id),
             agent_message::Kind::Hello(_) => {
                 tracing::warn!(node = self.node, "ignoring duplicate Hello on node stream")
             }

@@ -6,7 +6,7 @@ use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for a node's response to a data plane query.
@@ -18,7 +18,10 @@ pub(super) type PendingQuery = (Box<DataplaneQuery>, oneshot::Sender<DataplaneAn
 
 /// The streams of the nodes connected to this server, by node name.
 #[derive(Default)]
-pub struct StreamRegistry(Mutex<BTreeMap<String, StreamHandle>>);
+pub struct StreamRegistry {
+    streams: Mutex<BTreeMap<String, StreamHandle>>,
+    registered: Notify,
+}
 
 struct StreamHandle {
     queries: mpsc::Sender<PendingQuery>,
@@ -41,6 +44,21 @@ impl StreamRegistry {
         tokio::time::timeout(DATAPLANE_TIMEOUT, response).await.ok()?.ok()
     }
 
+    /// Like [`Self::query_dataplane`], but also waits for the node to connect, and repeats the query on a new stream.
+    /// When a host dies, the agents that used its server are moving to others just as the leader needs them.
+    pub(crate) async fn query_when_connected(&self, node: &str, query: DataplaneQuery) -> Option<DataplaneAnswer> {
+        let attempts = async {
+            loop {
+                let registered = self.registered.notified();
+                if let Some(answer) = self.query_dataplane(node, query.clone()).await {
+                    return answer;
+                }
+                registered.await;
+            }
+        };
+        tokio::time::timeout(DATAPLANE_TIMEOUT, attempts).await.ok()
+    }
+
     /// Registers a node's stream. Returns a token that is cancelled when a newer stream replaces it, and the receiver
     /// for queries.
     pub(super) fn register(&self, node: &str) -> (CancellationToken, mpsc::Receiver<PendingQuery>) {
@@ -49,6 +67,8 @@ impl StreamRegistry {
         if let Some(older) = streams.insert(node.to_owned(), StreamHandle { queries, replaced: replaced.clone() }) {
             older.replaced.cancel();
         }
+        drop(streams);
+        self.registered.notify_waiters();
         (replaced, receiver)
     }
 
@@ -63,13 +83,27 @@ impl StreamRegistry {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StreamHandle>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn query_waits_for_a_stream_and_survives_its_replacement() {
+        let streams = StreamRegistry::default();
+        assert_eq!(streams.query_when_connected("n1", DataplaneQuery::default()).await, None);
+        let agent = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let unanswered = streams.register("n1").1.recv().await;
+            let mut queries = streams.register("n1").1;
+            drop(unanswered);
+            queries.recv().await.unwrap().1.send(DataplaneAnswer::default()).unwrap();
+        };
+        assert!(tokio::join!(streams.query_when_connected("n1", DataplaneQuery::default()), agent).0.is_some());
+    }
 
     #[test]
     fn replaced_stream_does_not_unregister_newer_one() {

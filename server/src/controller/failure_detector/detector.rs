@@ -1,0 +1,257 @@
+//! The failure detector's state machine. It takes leases, heartbeats, suspicions and check results, and returns the
+//! checks to start and the leases to expire. Pure: the caller supplies the time.
+//!
+//! The mass failure guard has two levels. An expiry at the end of a grace period follows the rules of `lease`, as if no
+//! node had been expired early. An early expiry also counts the nodes that are unreachable or still under suspicion.
+
+use super::check::{Check, CheckResult, MAX_OBSERVERS, Purpose, Verdict};
+use super::record::{Cause, NodeFacts, Record, Step, Suspicion};
+use crate::controller::lease::{evaluate_silences, grace_period, is_mass_failure};
+use fairlead_proto::host_check::MAX_WINDOW;
+use fairlead_proto::internal::v1::{ExpireNode, NodeOutage};
+use fairlead_proto::mutant::{self, FailoverMutant, Mutant};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Maximum number of concurrent checks of suspicions, and of all other checks.
+pub(super) const MAX_CHECKS: usize = 16;
+/// Maximum number of expiries that are being committed.
+const MAX_EXPIRIES: usize = 64;
+/// Pause between two expiries of one node, so that one that fails is not repeated in a loop.
+const EXPIRY_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The shortest window of a check. It holds several probes, so that packet loss does not look like silence.
+const MIN_WINDOW: Duration = Duration::from_millis(400);
+/// The window of a check of endpoints. It is longer, because a backend may be slow to accept.
+const ENDPOINTS_WINDOW: Duration = Duration::from_secs(1);
+/// A longer gap between two inputs means that the leader itself did not run.
+pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// A lease to expire.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Expiry {
+    pub(super) command: ExpireNode,
+    pub(super) cause: Cause,
+    pub(super) silence: Duration,
+}
+
+/// What the caller must do. It reports each check and expiry back when it has ended.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Decision {
+    pub(super) checks: Vec<Check>,
+    pub(super) expiries: Vec<Expiry>,
+    /// The missing nodes, if there are so many that expiry is suspended. Empty otherwise.
+    pub(super) frozen: Vec<String>,
+    /// The number of nodes that the guard counts.
+    pub(super) guarded: usize,
+}
+
+#[derive(Debug)]
+struct RunningCheck {
+    check: Check,
+    started: Instant,
+    /// The leader was paused during the check, so its result is ignored.
+    is_interrupted: bool,
+}
+
+/// The state of failure detection during one term of leadership.
+#[derive(Debug)]
+pub(super) struct Detector {
+    keep_endpoints: Duration,
+    elected_at: Instant,
+    now: Instant,
+    /// Every node that is not lost.
+    nodes: BTreeMap<String, Record>,
+    /// The running check of each node.
+    running: BTreeMap<String, RunningCheck>,
+    /// The nodes with an expiry in progress (`None`), or the time at which they may have another.
+    expiring: BTreeMap<String, Option<Instant>>,
+}
+
+impl Detector {
+    /// Creates the detector of a new leader, which gives every node a full grace period.
+    pub(super) fn new(now: Instant, keep_endpoints: Duration) -> Self {
+        let (nodes, running, expiring) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        Self { keep_endpoints, elected_at: now, now, nodes, running, expiring }
+    }
+
+    /// Advances the time and replaces the facts about all nodes. Call it before the other inputs of the same moment,
+    /// and well within every [`PAUSE_THRESHOLD`].
+    pub(super) fn observe(&mut self, now: Instant, nodes: Vec<NodeFacts>) {
+        let gap = now.saturating_duration_since(std::mem::replace(&mut self.now, now));
+        if gap > PAUSE_THRESHOLD {
+            self.nodes.values_mut().for_each(|record| record.skip(gap));
+            self.running.values_mut().for_each(|running| running.is_interrupted = true);
+        }
+        self.expiring.retain(|_, retry_at| retry_at.is_none_or(|retry_at| now < retry_at));
+        let mut previous = std::mem::take(&mut self.nodes);
+        for facts in nodes.into_iter().filter(|facts| facts.outage() != Some(NodeOutage::Lost)) {
+            let name = facts.lease.node.clone();
+            let known = previous.remove(&name).filter(|record| record.facts.lease.epoch == facts.lease.epoch);
+            let mut record = known.unwrap_or_else(|| Record::new(facts.clone(), now));
+            if mutant::is_on(Mutant::NoFreshGrace) && now == self.elected_at {
+                record.heard = now.checked_sub(2 * grace_period(&facts.lease)).unwrap_or(now);
+            }
+            record.update(facts, now);
+            self.nodes.insert(name, record);
+        }
+    }
+
+    /// Records that `reporter` gets no response from the host of `node`. `rtt` is the earlier round-trip time.
+    pub(super) fn suspect(&mut self, reporter: &str, node: &str, rtt: Duration) {
+        let now = self.now;
+        let Some(suspect) = self.nodes.get(node).filter(|record| record.can_be_checked()) else { return };
+        let is_new = suspect.suspicion.is_none();
+        let source = self.nodes.get_mut(reporter).filter(|record| !record.facts.lease.expired && reporter != node);
+        if !source.is_some_and(|record| !is_new || record.suspicion_limit.try_spend(now)) {
+            return;
+        }
+        let Some(suspect) = self.nodes.get_mut(node) else { return };
+        let suspicion = suspect.suspicion.get_or_insert(Suspicion { reporters: Vec::new(), rtt, reported_at: now });
+        (suspicion.rtt, suspicion.reported_at) = (suspicion.rtt.max(rtt), now);
+        if suspicion.reporters.len() < MAX_OBSERVERS && !suspicion.reporters.iter().any(|name| name == reporter) {
+            suspicion.reporters.push(reporter.to_owned());
+        }
+    }
+
+    /// Records the result of the running check of `node`.
+    pub(super) fn finish_check(&mut self, node: &str, result: CheckResult) {
+        let Some(running) = self.running.remove(node).filter(|running| !running.is_interrupted) else { return };
+        let started = running.started;
+        for observer in &running.check.observers {
+            let Some(record) = self.nodes.get_mut(observer) else { continue };
+            if result.witnesses.contains(observer) {
+                record.hear(started);
+                record.absent_at = None;
+            } else if result.absent.contains(observer) && record.heard <= started {
+                record.absent_at = Some(started);
+            }
+        }
+        if let Some(record) = self.nodes.get_mut(node) {
+            record.apply(running.check.purpose, started, result, self.now);
+        }
+    }
+
+    /// Records that the expiry of `node` is no longer in progress, whether or not it was committed.
+    pub(super) fn finish_expiry(&mut self, node: &str) {
+        self.expiring.insert(node.to_owned(), Some(self.now + EXPIRY_RETRY_DELAY));
+    }
+
+    /// Returns what follows from the inputs so far.
+    pub(super) fn decide(&mut self) -> Decision {
+        if mutant::is_failover_on(FailoverMutant::SilenceIsDeath) {
+            self.take_silence_for_death();
+        }
+        let now = self.now;
+        let guard = self.evaluate_guard();
+        let mut decision = Decision { frozen: guard.frozen, guarded: guard.guarded, ..Decision::default() };
+        let mut wanted = Vec::new();
+        for (name, record) in &mut self.nodes {
+            record.is_expired_early &= guard.holds_late || !record.is_overdue(now);
+            if !decision.frozen.is_empty() {
+                // Nodes return one by one, so the rest need a new check when the guard opens.
+                record.finding.take_if(|finding| finding.cause.is_early() || guard.holds_late);
+            }
+            let step = record.next_step(now, self.keep_endpoints).filter(|_| !self.expiring.contains_key(name));
+            match step {
+                Some(Step::Expire(cause)) => {
+                    let is_held = if cause.is_early() { guard.holds_early } else { guard.holds_late };
+                    if !is_held && self.expiring.len() < MAX_EXPIRIES {
+                        self.expiring.insert(name.clone(), None);
+                        decision.expiries.push(start_expiry(record, cause, now));
+                    }
+                }
+                Some(Step::Check(purpose)) if purpose == Purpose::Suspicion || !guard.holds_late => {
+                    // Nodes that were never checked, or longest ago, come first.
+                    wanted.push((record.last_check, name.clone(), purpose));
+                }
+                Some(Step::Check(_)) | None => {}
+            }
+        }
+        wanted.sort_by_key(|(last_check, ..)| *last_check);
+        decision.checks = wanted.into_iter().filter_map(|(_, node, purpose)| self.start_check(node, purpose)).collect();
+        decision
+    }
+
+    fn evaluate_guard(&self) -> Guard {
+        let now = self.now;
+        let guarded: Vec<&Record> = self.nodes.values().filter(|record| record.is_guarded()).collect();
+        let silences: Vec<_> = guarded.iter().map(|record| (&record.facts.lease, record.silence(now))).collect();
+        let mut frozen = evaluate_silences(&silences).frozen;
+        let holds_late = !frozen.is_empty();
+        let missing = guarded.iter().filter(|record| record.is_missing(now));
+        let has_early_verdict = guarded.iter().any(|record| record.is_confirmed() && !record.facts.lease.expired);
+        if has_early_verdict && is_mass_failure(missing.clone().count(), guarded.len()) {
+            frozen = missing.map(|record| record.facts.lease.node.clone()).collect();
+        }
+        let in_doubt = guarded.iter().filter(|record| record.is_in_doubt(now)).count();
+        Guard { holds_early: is_mass_failure(in_doubt, guarded.len()), holds_late, frozen, guarded: guarded.len() }
+    }
+
+    fn start_check(&mut self, node: String, purpose: Purpose) -> Option<Check> {
+        let is_same_class = |other: Purpose| (other == Purpose::Suspicion) == (purpose == Purpose::Suspicion);
+        let concurrent = self.running.values().filter(|running| is_same_class(running.check.purpose)).count();
+        if concurrent >= MAX_CHECKS || self.running.contains_key(&node) {
+            return None;
+        }
+        let (now, observers) = (self.now, self.choose_observers(&node));
+        if purpose == Purpose::Owner && observers.is_empty() {
+            return None;
+        }
+        let record = self.nodes.get_mut(&node)?;
+        let rtt = record.suspicion.as_ref().map_or(Duration::ZERO, |suspicion| suspicion.rtt);
+        let shortest = if purpose == Purpose::Endpoints { ENDPOINTS_WINDOW } else { MIN_WINDOW };
+        let window = rtt.saturating_mul(3).clamp(shortest, MAX_WINDOW);
+        let check =
+            Check { node, purpose, round: record.checks, observers, window, is_disputed: record.is_disputed(now) };
+        (record.checks, record.last_check) = (record.checks + 1, Some(now));
+        self.running
+            .insert(check.node.clone(), RunningCheck { check: check.clone(), started: now, is_interrupted: false });
+        Some(check)
+    }
+
+    /// Chooses the reporters, and then the nodes that are most likely to answer soon.
+    fn choose_observers(&self, node: &str) -> Vec<String> {
+        let suspicion = self.nodes.get(node).and_then(|record| record.suspicion.as_ref());
+        let rank = |name: &String, record: &Record| {
+            let is_reporter = suspicion.is_some_and(|suspicion| suspicion.reporters.contains(name));
+            let load = self.running.values().filter(|running| running.check.observers.contains(name)).count();
+            (record.is_in_doubt(self.now), !is_reporter, !record.facts.is_local, load, record.silence(self.now))
+        };
+        let able = self.nodes.iter().filter(|(_, record)| record.facts.host_checks && !record.facts.lease.expired);
+        let mut ranked: Vec<_> =
+            able.filter(|(name, _)| name.as_str() != node).map(|(name, record)| (rank(name, record), name)).collect();
+        ranked.sort_unstable();
+        ranked.into_iter().take(MAX_OBSERVERS).map(|(_, name)| name.clone()).collect()
+    }
+
+    /// The bug of [`FailoverMutant::SilenceIsDeath`].
+    fn take_silence_for_death(&mut self) {
+        let now = self.now;
+        for record in self.nodes.values_mut().filter(|record| record.can_be_checked()) {
+            if record.suspicion.is_some() || record.silence(now) > Duration::from_secs(3) || record.is_overdue(now) {
+                let result = CheckResult { verdict: Verdict::Unreachable, witnesses: Vec::new(), absent: Vec::new() };
+                record.apply(Purpose::Suspicion, now, result, now);
+            }
+        }
+    }
+}
+
+/// The state of the mass failure guard.
+struct Guard {
+    holds_early: bool,
+    holds_late: bool,
+    frozen: Vec<String>,
+    guarded: usize,
+}
+
+fn start_expiry(record: &mut Record, cause: Cause, now: Instant) -> Expiry {
+    record.is_expired_early |= cause == Cause::OwnerSilent;
+    let lease = &record.facts.lease;
+    let command = ExpireNode {
+        node: lease.node.clone(),
+        observed_lease: lease.epoch,
+        outage: cause.outage().into(),
+        witnesses: record.finding.take().map(|finding| finding.witnesses).unwrap_or_default(),
+    };
+    Expiry { command, cause, silence: record.silence(now) }
+}

@@ -1,0 +1,181 @@
+//! Failure detection on the leader: tells a dead host from a stopped agent, and expires the node's lease accordingly.
+//!
+//! `detector` decides, with one `record` per node. `checker` runs the checks that it asks for, on the `targets` of a
+//! node, and `check` turns their observations into a verdict. This file connects them to Raft and the clock.
+
+mod check;
+mod checker;
+mod detector;
+mod record;
+mod targets;
+
+pub(crate) use checker::Checker;
+
+use crate::machine::version::FAILOVER_VERSION;
+use crate::raft::Consensus;
+use crate::raft::proposer::Proposer;
+use crate::runtime::alarms::Alarms;
+use crate::sync::expiry;
+use crate::sync::node_progress::ProgressTable;
+use check::{Check, CheckResult};
+use detector::{Decision, Detector, Expiry};
+use record::{Cause, NodeFacts};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+/// How long after its grace period a silent node's endpoints stay in service by default.
+pub(crate) const DEFAULT_KEEP_ENDPOINTS: Duration = Duration::from_secs(15 * 60);
+/// How often leases are evaluated, besides after each suspicion and check.
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+/// Minimum interval between evaluations, so that a flood of inputs is batched.
+const MIN_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The task that detects failed nodes while this server is the leader.
+pub(crate) struct FailureDetection {
+    pub(crate) consensus: Consensus,
+    pub(crate) proposer: Proposer,
+    /// The heartbeats of all nodes.
+    pub(crate) progress: Arc<ProgressTable>,
+    pub(crate) alarms: Arc<Alarms>,
+    /// `None` if only leases decide.
+    pub(crate) checker: Option<Checker>,
+    pub(crate) keep_endpoints: Duration,
+}
+
+/// The state of one term as the leader. Dropping it cancels its checks and proposals.
+struct Leadership {
+    term: u64,
+    detector: Detector,
+    tasks: JoinSet<Finished>,
+}
+
+/// A check or an expiry of the named node that has ended.
+enum Finished {
+    Check(String, CheckResult),
+    Expiry(String),
+}
+
+impl FailureDetection {
+    /// Runs until cancelled.
+    pub(crate) async fn run(self, cancel: CancellationToken) {
+        let mut leadership: Option<Leadership> = None;
+        let mut tick = tokio::time::interval(TICK_INTERVAL);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let finished = tokio::select! {
+                () = cancel.cancelled() => return,
+                _ = tick.tick() => None,
+                Some(()) = async { self.checker.as_ref()?.sessions.suspicions.received.pushed().await; Some(()) } => None,
+                Some(finished) = async { leadership.as_mut()?.tasks.join_next().await } => finished.ok(),
+            };
+            if !self.consensus.is_leader() {
+                if leadership.take().is_some() {
+                    self.progress.clear();
+                    self.alarms.set("mass-failure", None);
+                    self.alarms.set("twins", None);
+                }
+                continue;
+            }
+            let (status, now) = (self.consensus.status(), Instant::now());
+            let was_replaced = leadership.take_if(|leadership| leadership.term != status.term).is_some();
+            let current = leadership.get_or_insert_with(|| {
+                self.progress.start_leading(now);
+                let detector = Detector::new(now, self.keep_endpoints);
+                Leadership { term: status.term, detector, tasks: JoinSet::new() }
+            });
+            self.evaluate(current, finished.filter(|_| !was_replaced), &status.name, now);
+            tokio::time::sleep(MIN_INTERVAL).await;
+        }
+    }
+
+    /// Passes all inputs to the detector and carries out its decision.
+    fn evaluate(&self, leadership: &mut Leadership, first: Option<Finished>, server: &str, now: Instant) {
+        let Leadership { detector, tasks, .. } = leadership;
+        // Collected before the state is read, so that the state includes the expiries that have ended.
+        let finished: Vec<Finished> =
+            first.into_iter().chain(std::iter::from_fn(|| tasks.try_join_next()).flatten()).collect();
+        detector.observe(now, self.node_facts(server));
+        for task in finished {
+            match task {
+                Finished::Check(node, result) => detector.finish_check(&node, result),
+                Finished::Expiry(node) => detector.finish_expiry(&node),
+            }
+        }
+        for entry in self.checker.iter().flat_map(|checker| checker.sessions.suspicions.received.take(now)) {
+            let rtt = Duration::from_millis(entry.suspicion.rtt_ms.into());
+            detector.suspect(&entry.reporter, &entry.suspicion.node, rtt);
+        }
+        let decision = detector.decide();
+        self.alarms.set("mass-failure", mass_failure_alarm(&decision));
+        self.alarms.set("twins", self.progress.duplicate_agents_alarm());
+        for expiry in decision.expiries {
+            tasks.spawn(expire(self.proposer.clone(), expiry));
+        }
+        let Some(checker) = &self.checker else { return };
+        for check in decision.checks {
+            tasks.spawn(run_check(checker.clone(), check));
+        }
+    }
+
+    fn node_facts(&self, server: &str) -> Vec<NodeFacts> {
+        let state = &self.consensus.local_snapshot().state;
+        let is_enabled = self.checker.is_some() && state.machine_version() >= FAILOVER_VERSION;
+        let facts = state.leases().map(|lease| {
+            let host_checks =
+                is_enabled && state.failover_support(&lease.node).is_some_and(|support| support.host_checks);
+            let owns_addresses = host_checks && state.owns_addresses(&lease.node);
+            NodeFacts { lease, heard: None, host_checks, owns_addresses, is_local: false }
+        });
+        let mut facts: Vec<NodeFacts> = facts.collect();
+        self.progress.with_statuses(|statuses| {
+            for node in &mut facts {
+                if let Some(status) = statuses.get(&node.lease.node) {
+                    (node.heard, node.is_local) = (Some(status.heard), status.server == server);
+                }
+            }
+        });
+        facts
+    }
+}
+
+async fn run_check(checker: Checker, check: Check) -> Finished {
+    let result = checker.run(&check).await;
+    let (node, verdict) = (check.node, result.verdict.label());
+    metrics::counter!("fairlead_node_host_checks_total", "verdict" => verdict).increment(1);
+    tracing::debug!(node, verdict, purpose = ?check.purpose, absent = ?result.absent, "checked a node's host");
+    Finished::Check(node, result)
+}
+
+async fn expire(proposer: Proposer, expiry: Expiry) -> Finished {
+    let message = match expiry.cause {
+        Cause::HostUnreachable => "node's host is unreachable; removing its endpoints and moving its addresses",
+        Cause::OwnerSilent => "node's agent is silent; moving its addresses and keeping its endpoints",
+        Cause::AgentSilent => "node missed its heartbeats, but its host responds; keeping its endpoints in service",
+        Cause::GracePeriodOver => {
+            "node missed its heartbeats; expiring its lease and removing its pods from the endpoints"
+        }
+        Cause::NotInService => "node missed its heartbeats and none of its endpoints responds; removing them",
+        Cause::KeepTimeOver => "node has been silent for longer than --keep-endpoints allows; removing its endpoints",
+    };
+    let node = expiry.command.node.clone();
+    tracing::warn!(node, silent_s = expiry.silence.as_secs(), witnesses = ?expiry.command.witnesses, "{message}");
+    expiry::commit(&proposer, expiry.command).await;
+    Finished::Expiry(node)
+}
+
+fn mass_failure_alarm(decision: &Decision) -> Option<String> {
+    (!decision.frozen.is_empty()).then(|| {
+        format!(
+            "{} of {} nodes stopped sending heartbeats at the same time, so endpoint removal is frozen until most of \
+             them return; check the network between the servers and these nodes: {}",
+            decision.frozen.len(),
+            decision.guarded,
+            decision.frozen.join(", ")
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,293 @@
+//! What the leader knows about one node, and the next step that follows from it. Pure.
+//!
+//! Invariant: anything heard from the node's agent cancels all evidence that is older.
+
+use super::check::{CheckResult, Purpose, Verdict};
+use crate::controller::lease::{grace_period, has_missed_heartbeats};
+use crate::sync::rate_limit::RateLimit;
+use fairlead_proto::internal::v1::{LeaseEpoch, NodeOutage};
+use std::time::{Duration, Instant};
+
+/// An owner of addresses, which sends a heartbeat every second, loses them after this much silence.
+pub(super) const OWNER_SILENCE: Duration = Duration::from_secs(10);
+/// Minimum interval between the starts of two checks of one node.
+pub(super) const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between checks of an unreachable host whose expiry the mass failure guard holds back.
+const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between checks of endpoints that stay in service without an agent.
+pub(super) const IN_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of checks in a row that must find no endpoint in service, unless the first finds the host unreachable.
+pub(super) const MAX_FAILED_CHECKS: u32 = 3;
+/// How long an unresolved suspicion is kept after its last report, and a refuted one is remembered.
+const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);
+/// How long a verdict may be acted on. The other checks that the guard waits for end within this time.
+const FINDING_LIFETIME: Duration = Duration::from_millis(1_500);
+/// Number of new suspicions that one node may raise at once.
+pub(super) const MAX_BURST_SUSPICIONS: u32 = 16;
+/// Interval at which a node may raise one more suspicion.
+pub(super) const SUSPICION_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The facts about a node that come from the replicated state and from heartbeats.
+#[derive(Clone, Debug)]
+pub(super) struct NodeFacts {
+    pub(super) lease: LeaseEpoch,
+    /// When its last heartbeat arrived, if this leader knows of one.
+    pub(super) heard: Option<Instant>,
+    /// Whether its host may be checked, and its agent can check others.
+    pub(super) host_checks: bool,
+    pub(super) owns_addresses: bool,
+    /// Whether its stream ends on the leader, so that no other server's failure can hold up a query.
+    pub(super) is_local: bool,
+}
+
+impl NodeFacts {
+    /// Returns the node's outage, or `None` if its lease is live.
+    pub(super) fn outage(&self) -> Option<NodeOutage> {
+        self.lease.expired.then(|| self.lease.outage())
+    }
+}
+
+/// Why a lease expires.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    HostUnreachable,
+    OwnerSilent,
+    /// The grace period is over, but the endpoints are in service.
+    AgentSilent,
+    GracePeriodOver,
+    NotInService,
+    KeepTimeOver,
+}
+
+impl Cause {
+    pub(super) fn outage(self) -> NodeOutage {
+        match self {
+            Self::HostUnreachable => NodeOutage::HostUnreachable,
+            Self::OwnerSilent | Self::AgentSilent => NodeOutage::AgentSilent,
+            Self::GracePeriodOver | Self::NotInService | Self::KeepTimeOver => NodeOutage::Lost,
+        }
+    }
+
+    /// Returns whether the expiry does not wait for the grace period.
+    pub(super) fn is_early(self) -> bool {
+        matches!(self, Self::HostUnreachable | Self::OwnerSilent)
+    }
+}
+
+/// What to do about a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Check(Purpose),
+    Expire(Cause),
+}
+
+/// Other nodes' reports that a host does not respond.
+#[derive(Debug)]
+pub(super) struct Suspicion {
+    pub(super) reporters: Vec<String>,
+    pub(super) rtt: Duration,
+    pub(super) reported_at: Instant,
+}
+
+/// A verdict that calls for an expiry.
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub(super) cause: Cause,
+    pub(super) witnesses: Vec<String>,
+    check_started: Instant,
+    valid_until: Instant,
+}
+
+/// The leader's knowledge of one node during one lease epoch.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) facts: NodeFacts,
+    /// The time from which its silence is counted.
+    pub(super) heard: Instant,
+    owner_since: Option<Instant>,
+    pub(super) suspicion: Option<Suspicion>,
+    refuted_at: Option<Instant>,
+    /// The start of the latest check that found the host unreachable or the owner silent.
+    confirmed_at: Option<Instant>,
+    /// The start of the latest check in which it did not answer as an observer.
+    pub(super) absent_at: Option<Instant>,
+    pub(super) finding: Option<Finding>,
+    /// Its addresses were moved before the end of its grace period, and the guard still counts it.
+    pub(super) is_expired_early: bool,
+    /// The number of its checks so far, and when the last one started.
+    pub(super) checks: u64,
+    pub(super) last_check: Option<Instant>,
+    /// The earliest time for a check that its silence, and not a suspicion, calls for.
+    silence_check_at: Instant,
+    failed_checks: u32,
+    /// Limits the suspicions that this node raises.
+    pub(super) suspicion_limit: RateLimit,
+}
+
+impl Record {
+    /// Starts a record with a full grace period.
+    pub(super) fn new(facts: NodeFacts, now: Instant) -> Self {
+        Self {
+            facts,
+            heard: now,
+            owner_since: None,
+            suspicion: None,
+            refuted_at: None,
+            confirmed_at: None,
+            absent_at: None,
+            finding: None,
+            is_expired_early: false,
+            checks: 0,
+            last_check: None,
+            silence_check_at: now,
+            failed_checks: 0,
+            suspicion_limit: RateLimit::new(now, MAX_BURST_SUSPICIONS, SUSPICION_INTERVAL),
+        }
+    }
+
+    /// Replaces the facts, and drops evidence that is too old.
+    pub(super) fn update(&mut self, facts: NodeFacts, now: Instant) {
+        let has_reconnected = facts.lease.stream != self.facts.lease.stream;
+        if let Some(heard) = if has_reconnected { Some(now) } else { facts.heard } {
+            self.hear(heard);
+        }
+        self.owner_since = facts.owns_addresses.then(|| self.owner_since.unwrap_or(now));
+        self.facts = facts;
+        self.finding.take_if(|finding| now > finding.valid_until);
+        // Agents stop repeating a suspicion, but the guard may hold a confirmed one back for longer.
+        if self.confirmed_at.is_none() || self.is_overdue(now) {
+            self.suspicion.take_if(|suspicion| now > suspicion.reported_at + SUSPICION_LIFETIME);
+        }
+    }
+
+    /// Records that the node's agent was running at `at`.
+    pub(super) fn hear(&mut self, at: Instant) {
+        self.heard = self.heard.max(at);
+        if self.suspicion.take_if(|suspicion| suspicion.reported_at < at).is_some() {
+            self.refuted_at = Some(at);
+        }
+        self.confirmed_at.take_if(|confirmed_at| *confirmed_at < at);
+        self.absent_at.take_if(|absent_at| *absent_at < at);
+        self.finding.take_if(|finding| finding.check_started < at);
+    }
+
+    /// Leaves a time during which the leader did not run out of the node's silence.
+    pub(super) fn skip(&mut self, pause: Duration) {
+        if self.facts.host_checks {
+            self.heard += pause;
+            self.owner_since = self.owner_since.map(|since| since + pause);
+            self.finding = None;
+        }
+    }
+
+    /// Applies the result of a check of this node.
+    pub(super) fn apply(&mut self, purpose: Purpose, started: Instant, result: CheckResult, now: Instant) {
+        if self.heard > started {
+            return;
+        }
+        let is_live = self.facts.outage().is_none();
+        let cause = match (purpose, result.verdict) {
+            (_, Verdict::AgentAnswered) => {
+                self.refute(now);
+                self.hear(now);
+                None
+            }
+            (Purpose::Suspicion, Verdict::HostResponded) => {
+                self.refute(now);
+                None
+            }
+            (Purpose::Suspicion, Verdict::Unreachable) => Some(Cause::HostUnreachable),
+            (Purpose::Owner, Verdict::AgentSilent) => Some(Cause::OwnerSilent),
+            (Purpose::Suspicion | Purpose::Owner, _) => None,
+            (Purpose::Endpoints, Verdict::InService) => is_live.then_some(Cause::AgentSilent),
+            (Purpose::Endpoints, Verdict::Unreachable) if is_live => Some(Cause::NotInService),
+            (Purpose::Endpoints, _) => (self.failed_checks + 1 >= MAX_FAILED_CHECKS).then_some(Cause::NotInService),
+        };
+        if purpose != Purpose::Suspicion {
+            let is_in_service = result.verdict == Verdict::InService;
+            let has_failed = purpose == Purpose::Endpoints && !is_in_service;
+            self.failed_checks = if has_failed { self.failed_checks.saturating_add(1) } else { 0 };
+            // The pause leaves room for the check of a suspicion.
+            self.silence_check_at = now + if is_in_service { IN_SERVICE_CHECK_INTERVAL } else { MIN_CHECK_INTERVAL };
+        }
+        if let Some(cause) = cause {
+            if cause.is_early() {
+                self.confirmed_at = Some(started);
+            }
+            let valid_until = now + FINDING_LIFETIME;
+            self.finding = Some(Finding { cause, witnesses: result.witnesses, check_started: started, valid_until });
+        }
+    }
+
+    fn refute(&mut self, now: Instant) {
+        (self.suspicion, self.confirmed_at, self.refuted_at) = (None, None, Some(now));
+    }
+
+    /// Returns the next step for this node, before the mass failure guard and the limits on concurrency.
+    pub(super) fn next_step(&self, now: Instant, keep_endpoints: Duration) -> Option<Step> {
+        let is_overdue = self.is_overdue(now);
+        if !self.can_be_checked() || (is_overdue && keep_endpoints.is_zero()) {
+            return is_overdue.then_some(Step::Expire(Cause::GracePeriodOver));
+        }
+        if self.silence(now) > grace_period(&self.facts.lease).saturating_add(keep_endpoints) {
+            return Some(Step::Expire(Cause::KeepTimeOver));
+        }
+        if let Some(finding) = &self.finding {
+            return Some(Step::Expire(finding.cause));
+        }
+        let has_waited = |interval: Duration| self.last_check.is_none_or(|started| now >= started + interval);
+        if !has_waited(MIN_CHECK_INTERVAL) {
+            return None;
+        }
+        let is_silent_owner = self.facts.outage().is_none()
+            && self.owner_since.is_some_and(|since| now > since.max(self.heard) + OWNER_SILENCE);
+        // These come first, so that repeated suspicions cannot keep a silent node in service.
+        if now >= self.silence_check_at && (is_overdue || is_silent_owner) {
+            return Some(Step::Check(if is_overdue { Purpose::Endpoints } else { Purpose::Owner }));
+        }
+        let is_due = self.suspicion.is_some() && (!self.is_confirmed() || has_waited(UNREACHABLE_CHECK_INTERVAL));
+        is_due.then_some(Step::Check(Purpose::Suspicion))
+    }
+
+    pub(super) fn silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.heard)
+    }
+
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
+        self.silence(now) > grace_period(&self.facts.lease)
+    }
+
+    /// Returns whether the node's endpoints are in service and its host may be checked.
+    pub(super) fn can_be_checked(&self) -> bool {
+        self.facts.host_checks && matches!(self.facts.outage(), None | Some(NodeOutage::AgentSilent))
+    }
+
+    /// Returns whether the mass failure guard counts this node. An early expiry does not end that, or a large failure
+    /// would pass as a series of small ones.
+    pub(super) fn is_guarded(&self) -> bool {
+        match self.facts.outage() {
+            None | Some(NodeOutage::HostUnreachable) => true,
+            Some(NodeOutage::AgentSilent) => self.is_expired_early,
+            Some(NodeOutage::Shutdown | NodeOutage::Lost) => false,
+        }
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed_at.is_some()
+    }
+
+    /// Returns whether a suspicion of this node was refuted a moment ago.
+    pub(super) fn is_disputed(&self, now: Instant) -> bool {
+        self.refuted_at.is_some_and(|refuted_at| now < refuted_at + SUSPICION_LIFETIME)
+    }
+
+    /// Returns whether there is evidence that the node has failed.
+    pub(super) fn is_missing(&self, now: Instant) -> bool {
+        self.facts.lease.expired || self.is_confirmed() || has_missed_heartbeats(&self.facts.lease, self.silence(now))
+    }
+
+    /// Returns whether the node has failed, or may turn out to have.
+    pub(super) fn is_in_doubt(&self, now: Instant) -> bool {
+        self.is_missing(now) || self.absent_at.is_some() || (self.suspicion.is_some() && !self.is_disputed(now))
+    }
+}

@@ -1,0 +1,207 @@
+//! The detector's response to single, known faults.
+
+use super::super::check::{CheckResult, Verdict};
+use super::super::record::{Cause, MAX_BURST_SUSPICIONS, OWNER_SILENCE};
+use super::simulation::{GRACE, KEEP, Simulation, seconds};
+use fairlead_proto::internal::v1::NodeOutage::{AgentSilent, HostUnreachable, Lost, Shutdown};
+use std::time::Duration;
+
+fn causes(cluster: &Simulation) -> Vec<Cause> {
+    cluster.expiries.iter().map(|(_, expiry)| expiry.cause).collect()
+}
+
+#[track_caller]
+fn assert_about(actual: Duration, expected: Duration) {
+    assert!((expected.saturating_sub(seconds(0.1))..expected + seconds(2.0)).contains(&actual), "{actual:?}");
+}
+
+#[test]
+fn dead_host_is_expired_within_a_second_and_lost_after_its_grace_period() {
+    for count in [2, 3, 4, 50] {
+        let mut cluster = Simulation::new(count, 1);
+        cluster.hosts[1].is_up = false;
+        assert!(cluster.run_until(1, HostUnreachable) <= seconds(0.7));
+        assert!(cluster.expiries[0].1.command.witnesses.contains(&"0".to_owned()));
+        assert_about(cluster.run_until(1, Lost), GRACE - seconds(1.0));
+        assert_eq!((cluster.checks_started, cluster.expiries.len()), (1, 2));
+    }
+}
+
+#[test]
+fn observer_on_a_dead_server_does_not_delay_the_verdict() {
+    for count in [3, 4] {
+        let mut cluster = Simulation::new(count, 1);
+        (cluster.hosts[1].is_up, cluster.hosts[2].hangs) = (false, true);
+        assert!(cluster.run_until(1, HostUnreachable) <= seconds(0.7));
+    }
+}
+
+#[test]
+fn stopped_agent_keeps_its_endpoints_for_a_bounded_time() {
+    for has_endpoints in [true, false] {
+        let mut cluster = Simulation::new(3, 1);
+        (cluster.hosts[1].agent_runs, cluster.hosts[1].has_endpoints) = (false, has_endpoints);
+        assert_about(cluster.run_until(1, AgentSilent), GRACE);
+        assert_about(cluster.run_until(1, Lost), KEEP - seconds(1.0));
+        assert_eq!(causes(&cluster), [Cause::AgentSilent, Cause::KeepTimeOver]);
+        assert!(cluster.checks_started <= 13);
+    }
+}
+
+#[test]
+fn kept_endpoints_survive_one_failed_check_but_not_their_end() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].agent_runs = false;
+    cluster.run_until(1, AgentSilent);
+    let checks = cluster.checks_started;
+    cluster.hosts[1].endpoints_accept = false;
+    while cluster.checks_started == checks {
+        cluster.run(seconds(0.05));
+    }
+    cluster.hosts[1].endpoints_accept = true;
+    cluster.run(seconds(10.0));
+    assert_eq!(cluster.outage(1), Some(AgentSilent));
+    cluster.hosts[1].endpoints_accept = false;
+    assert!(cluster.run_until(1, Lost) < seconds(8.0));
+}
+
+#[test]
+fn host_that_dies_after_its_agent_is_still_found_at_once() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].agent_runs = false;
+    cluster.run_until(1, AgentSilent);
+    cluster.run(seconds(1.0));
+    cluster.hosts[1].is_up = false;
+    assert!(cluster.run_until(1, Lost) < seconds(1.0));
+}
+
+#[test]
+fn zero_keep_time_removes_endpoints_at_the_end_of_the_grace_period() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.keep = Duration::ZERO;
+    cluster.elect();
+    cluster.hosts[1].agent_runs = false;
+    assert_about(cluster.run_until(1, Lost), GRACE);
+    assert_eq!(causes(&cluster), [Cause::GracePeriodOver]);
+}
+
+#[test]
+fn silent_owner_loses_its_addresses_but_not_its_endpoints() {
+    let mut cluster = Simulation::new(3, 1);
+    let owner = &mut cluster.hosts[1];
+    (owner.facts.owns_addresses, owner.agent_runs, owner.endpoints_accept, owner.drops_probes) =
+        (true, false, false, true);
+    let moved = cluster.run_until(1, AgentSilent);
+    assert_about(moved, OWNER_SILENCE);
+    assert!(moved + cluster.run_until(1, Lost) > GRACE);
+}
+
+#[test]
+fn owner_silence_starts_with_ownership_and_a_restart_is_shorter() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].agent_runs = false;
+    cluster.run(seconds(12.0));
+    cluster.hosts[1].facts.owns_addresses = true;
+    cluster.run(seconds(9.0));
+    cluster.hosts[1].agent_runs = true;
+    cluster.run(GRACE);
+    assert_eq!((cluster.expiries.len(), cluster.checks_started), (0, 0));
+}
+
+#[test]
+fn addresses_do_not_move_if_the_servers_hear_nobody() {
+    let mut cluster = Simulation::new(5, 1);
+    cluster.hosts[1].facts.owns_addresses = true;
+    cluster.hosts.iter_mut().for_each(|host| host.agent_runs = false);
+    cluster.run(2 * GRACE + KEEP);
+    assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (0, 5));
+}
+
+#[test]
+fn shut_down_node_is_lost_after_its_grace_period_without_a_check() {
+    let mut cluster = Simulation::new(3, 1);
+    let host = &mut cluster.hosts[1];
+    (host.is_up, host.facts.lease.expired, host.facts.lease.outage) = (false, true, Shutdown.into());
+    assert_about(cluster.run_until(1, Lost), GRACE);
+    assert_eq!(cluster.checks_started, 0);
+}
+
+#[test]
+fn two_of_three_hosts_freeze_expiry_until_one_returns() {
+    let mut cluster = Simulation::new(3, 1);
+    (cluster.hosts[1].is_up, cluster.hosts[2].is_up) = (false, false);
+    cluster.run(seconds(1.0));
+    for _ in 0..600 {
+        assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (0, 2));
+        cluster.run(seconds(0.1));
+    }
+    cluster.hosts[2].is_up = true;
+    assert!(cluster.run_until(1, Lost) < seconds(2.0));
+    assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (1, 0));
+}
+
+#[test]
+fn deaths_that_are_far_apart_are_no_mass_failure() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].is_up = false;
+    cluster.run(seconds(25.0));
+    cluster.hosts[2].is_up = false;
+    assert!(cluster.run_until(2, HostUnreachable) < seconds(8.0));
+    assert_eq!(cluster.outage(1), Some(Lost));
+}
+
+#[test]
+fn suspicion_right_after_an_election_is_checked_at_once() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].is_up = false;
+    cluster.run(seconds(0.25));
+    cluster.elect();
+    assert!(cluster.run_until(1, HostUnreachable) <= seconds(0.45));
+}
+
+#[test]
+fn paused_leader_ignores_the_gap_and_the_checks_that_span_it() {
+    let mut cluster = Simulation::new(5, 1);
+    (cluster.hosts[1].is_up, cluster.hosts[2].agent_runs) = (false, false);
+    cluster.run(seconds(0.4));
+    assert_eq!(cluster.checks_started, 1);
+    (cluster.hosts[1].is_up, cluster.agents_suspect) = (true, false);
+    cluster.pause(10 * GRACE);
+    assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (0, 0));
+    assert_about(cluster.run_until(2, AgentSilent), GRACE - seconds(1.0));
+    assert_eq!(cluster.expiries.len(), 1);
+}
+
+#[test]
+fn reconnection_during_a_check_cancels_its_verdict() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.hosts[1].is_up = false;
+    cluster.run(seconds(0.4));
+    (cluster.hosts[1].is_up, cluster.hosts[1].facts.lease.stream) = (true, "new".into());
+    cluster.run(seconds(3.0));
+    assert_eq!((cluster.checks_started, cluster.expiries.len()), (1, 0));
+}
+
+#[test]
+fn one_reporter_starts_a_bounded_number_of_checks() {
+    let mut cluster = Simulation::new(100, 1);
+    cluster.hosts[0].lies = true;
+    cluster.run(seconds(10.0));
+    let burst = MAX_BURST_SUSPICIONS as usize;
+    assert!((burst..=burst + 20).contains(&cluster.checks_started), "{}", cluster.checks_started);
+}
+
+#[test]
+fn window_follows_the_round_trip_time_and_invalid_suspicions_are_ignored() {
+    let mut cluster = Simulation::new(5, 1);
+    let detector = &mut cluster.detector;
+    for (reporter, node, rtt) in [("0", "1", 0.0), ("0", "2", 0.25), ("0", "3", 1e6), ("4", "4", 0.0), ("x", "4", 0.0)]
+    {
+        detector.suspect(reporter, node, seconds(rtt));
+    }
+    detector.suspect("0", "x", Duration::ZERO);
+    let windows: Vec<_> = detector.decide().checks.iter().map(|check| check.window.as_millis()).collect();
+    assert_eq!(windows, [400, 750, 3_000]);
+    detector.finish_check("4", CheckResult { verdict: Verdict::Unreachable, witnesses: vec![], absent: vec![] });
+    assert_eq!(detector.decide().expiries, [], "no check of that node was running");
+}
