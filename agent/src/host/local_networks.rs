@@ -37,7 +37,8 @@ fn select(links: &BTreeMap<u32, Link>, addresses: &[Address]) -> Vec<IpNet> {
             IpAddr::V6(_) => false,
         };
         networks.insert(IpNet::from(net.addr()));
-        if link.kind == "bridge" && is_engine_name(&link.name) && !uplinked.contains(interface) && !is_link_local {
+        if link.kind == "bridge" && is_engine_bridge_name(&link.name) && !uplinked.contains(interface) && !is_link_local
+        {
             networks.insert(net.trunc());
         }
     }
@@ -45,7 +46,7 @@ fn select(links: &BTreeMap<u32, Link>, addresses: &[Address]) -> Vec<IpNet> {
 }
 
 /// Stricter than [`crate::kernel::network::Interface::is_container_bridge`], which also accepts `br-lan`.
-fn is_engine_name(name: &str) -> bool {
+pub(crate) fn is_engine_bridge_name(name: &str) -> bool {
     let is_network_id = |id: &str| id.len() == NETWORK_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     BRIDGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || name.strip_prefix("br-").is_some_and(is_network_id)
 }

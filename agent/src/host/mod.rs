@@ -19,12 +19,15 @@ mod record;
 pub mod routes;
 pub mod ruleset;
 mod settings;
+mod strict_arp;
 pub mod usage;
 mod watch;
 
 pub use controller::{HostController, Invalidated};
 pub use dns_address::{Backend as DnsBackend, DnsAddress};
+pub(crate) use local_networks::is_engine_bridge_name;
 pub use local_networks::local_networks;
+pub(crate) use strict_arp::StrictArp;
 
 use crate::error::{AgentError, run_blocking};
 use crate::kernel::KernelError;
@@ -38,13 +41,16 @@ use fairlead_proto::v1::{HostNetwork, HostReport};
 use firewall::Firewall;
 use ipnet::IpNet;
 use record::Record;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch as channel;
 use tokio_util::sync::CancellationToken;
 use watch::ServerNames;
+
+/// The name of the nftables tables for the addresses of pools.
+pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
 
 /// Published ports by container engine.
 pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
@@ -164,6 +170,7 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
 /// The first change that fails.
 pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
     let undone = settings::undo(Record::load(state_dir)).and_then(|()| Record::remove(state_dir));
+    let undone = undone.and_then(|()| StrictArp::load(state_dir).apply(&BTreeSet::new()));
     undone.map_err(|source| netlink_error("restoring host settings", source))?;
     dns_address::remove_all()?;
     firewall::remove_accept_chains()

@@ -33,6 +33,8 @@ struct Inner {
     for_probes: ViewChanges,
     /// Changes that the health checks have not consumed.
     for_checks: ViewChanges,
+    /// Changes that the announcer has not consumed.
+    for_announcer: ViewChanges,
     /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
     unpublished: bool,
     /// Whether the unpublished update affects nodes or this node's pods.
@@ -69,6 +71,7 @@ impl SharedView {
             dns_address: None,
             for_rules: all.clone(),
             for_probes: all.clone(),
+            for_announcer: all.clone(),
             for_checks: all,
             unpublished: false,
             local_changed: false,
@@ -97,6 +100,7 @@ impl SharedView {
                     merge(&mut inner.for_rules, &touched);
                     merge(&mut inner.for_probes, &touched);
                     merge(&mut inner.for_checks, &touched);
+                    merge(&mut inner.for_announcer, &touched);
                 }
                 Err(error) => {
                     inner.view = NodeView::default();
@@ -192,6 +196,16 @@ impl SharedView {
         let mut inner = self.lock();
         let touched = std::mem::take(&mut inner.for_checks);
         read(&inner.view, touched)
+    }
+
+    /// Like [`SharedView::take_for_checks`], but for the announcer. Returns `None` if there is no view.
+    pub fn take_for_announcer<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
+        let mut inner = self.lock();
+        if inner.view.revision == 0 {
+            return None;
+        }
+        let touched = std::mem::take(&mut inner.for_announcer);
+        Some(read(&inner.view, touched))
     }
 
     /// Returns the pods that changed since the last call, and whether that is the complete set of pods. Returns `None`

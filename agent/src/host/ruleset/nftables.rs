@@ -10,7 +10,12 @@ use super::model::{Action, Base, Chain, Condition, Dnat, DnatPort, Family, Origi
 /// The kernel's limit on the names of tables and chains, in bytes.
 const MAX_NAME: usize = 255;
 /// Fairlead's tables, which are not evaluated.
-const OWN_TABLES: [&str; 2] = [crate::plan::nftables::structure::TABLE, crate::plan::host::DNS_TABLE];
+const OWN_TABLES: [&str; 4] = [
+    crate::plan::nftables::structure::TABLE,
+    crate::plan::host::DNS_TABLE,
+    crate::plan::host::OUTLIER_TABLE,
+    crate::host::POOLS_TABLE,
+];
 
 /// The foreign `ip`, `ip6` and `inet` tables of a ruleset.
 #[derive(Default)]

@@ -1,0 +1,111 @@
+//! Attracts the traffic for the LoadBalancer addresses that the servers assign to this node.
+//!
+//! No interface has such an address; the data plane translates it on every node. For a Layer2 pool, the one owner
+//! answers ARP and NDP in user space (`ownership`, `responder`). For a Routed pool, each chosen node adds a route for a
+//! routing daemon to advertise (`routes`). Every node refuses the address's other ports (`filter_rules`).
+//!
+//! Invariants: a node attracts traffic only after its rules are programmed. It keeps answering without servers, but
+//! never announces an address while its view is in doubt.
+
+mod announcer;
+mod assignments;
+mod errors;
+mod fallback;
+mod filter;
+mod filter_rules;
+mod interfaces;
+mod links;
+mod ownership;
+mod packet;
+mod responder;
+mod routes;
+mod sockets;
+
+use crate::kernel::KernelError;
+use crate::kernel::linux::in_namespace;
+use crate::reconcile::status::Progress;
+use crate::server_link::ServerLink;
+use crate::view::shared::SharedView;
+use announcer::{Announcer, Outputs};
+use fairlead_proto::tasks::Tasks;
+use fairlead_proto::v1::FailoverSupport;
+use interfaces::Interfaces;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// What the announcer needs from the rest of the agent.
+pub struct Context {
+    /// The name of this node.
+    pub node_name: String,
+    /// The name of the data plane mode.
+    pub mode: &'static str,
+    /// The network namespace to act in, if not the agent's own.
+    pub namespace: Option<PathBuf>,
+    /// The agent's state directory.
+    pub state_dir: PathBuf,
+    /// The view, which holds the assignments.
+    pub shared: Arc<SharedView>,
+    /// The reconciler's progress.
+    pub progress: watch::Receiver<Progress>,
+    /// The stream to a server.
+    pub link: ServerLink,
+    /// The kernel routing table for the addresses of Routed pools.
+    pub export_table: u32,
+}
+
+/// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in.
+///
+/// Blocks briefly, because a first report without interfaces would move this node's addresses away.
+pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
+    let namespace = context.namespace.clone();
+    let examined = in_namespace(namespace.as_deref(), || (sockets::check_permission(), links::read()));
+    let (permission, interfaces) =
+        examined.unwrap_or_else(|error| (Err(io::Error::other(error)), Ok(Interfaces::default())));
+    if let Err(error) = &permission {
+        tracing::warn!(%error, "cannot open a packet socket, so this node will not announce Layer2 addresses; the agent needs CAP_NET_RAW and AF_PACKET");
+    }
+    // The announcer reads them again, and reports an error that persists.
+    let interfaces = interfaces.unwrap_or_default();
+    let (support, receiver) = watch::channel(FailoverSupport {
+        layer2: permission.is_ok(),
+        routed: routes::is_usable_table(context.export_table),
+        interfaces: interfaces.report(),
+        ..FailoverSupport::default()
+    });
+    let cancel = cancel.clone();
+    // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
+    let work = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("announce").build()?;
+        runtime.block_on(run(context, interfaces, support, &cancel));
+        io::Result::Ok(())
+    };
+    let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
+    tasks.spawn("announce", async move { tokio::task::spawn_blocking(on_thread).await? });
+    receiver
+}
+
+async fn run(context: Context, first: Interfaces, support: watch::Sender<FailoverSupport>, cancel: &CancellationToken) {
+    let (interfaces, (filter, filter_inputs)) = (watch::Sender::new(first.clone()), watch::channel(None));
+    let (needs_fallback, fallback_updates) = watch::channel(None);
+    let announcer = Announcer::new(context, first, Outputs { support, filter });
+    tokio::select! {
+        () = announcer.run(interfaces.subscribe(), fallback_updates, cancel) => {}
+        () = links::follow(&interfaces) => {}
+        () = filter::maintain(filter_inputs, needs_fallback) => {}
+    }
+}
+
+/// Removes the exported routes and the nftables tables. Blocks.
+///
+/// # Errors
+/// The first removal that fails.
+pub fn clean(namespace: Option<&Path>) -> Result<(), KernelError> {
+    in_namespace(namespace, || {
+        routes::remove_all()
+            .map_err(|source| KernelError::Netlink { what: "removing exported routes".into(), source })?;
+        filter::remove_all()
+    })?
+}
