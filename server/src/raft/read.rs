@@ -158,8 +158,8 @@ impl Consensus {
         let deadline = Instant::now() + READ_TIMEOUT;
         let mut last_error = String::from("no leader is elected");
         while Instant::now() < deadline {
-            let mut leader = self.subscribe_leadership();
-            let found = timeout_at(deadline, leader.wait_for(Option::is_some)).await;
+            let mut leadership = self.subscribe_leadership();
+            let found = timeout_at(deadline, leadership.wait_for(Option::is_some)).await;
             let Some(leader) = found.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 break;
             };
@@ -170,7 +170,14 @@ impl Consensus {
                     self.remote_read_index(client, leader).await
                 }
             };
-            match timeout(ATTEMPT_TIMEOUT, attempt).await {
+            // A leader whose host has died never responds, and its successor can serve the read now.
+            let replaced = async { leadership.wait_for(|new| new.is_some_and(|new| new != leader)).await.is_ok() };
+            let result = tokio::select! {
+                biased;
+                result = timeout(ATTEMPT_TIMEOUT, attempt) => result,
+                true = replaced => continue,
+            };
+            match result {
                 Ok(Ok(index)) => return Ok(index),
                 Ok(Err(error)) => last_error = error,
                 Err(_) => "the leader did not confirm in time".clone_into(&mut last_error),
