@@ -232,7 +232,7 @@ async fn switching_between_iptables_and_nftables_loses_no_connection() {
         traffic.set_phase(format!("round {round}, switching to {mode}"));
         connection.get_or_insert_with(|| net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
         let (has_nftables_table, has_iptables_chains) = (
-            || sh(&format!("ip netns exec {} nft list tables", net.name("node"))).contains("fairlead"),
+            || sh(&format!("ip netns exec {} nft list tables", net.name("node"))).contains(" fairlead\n"),
             || sh(&format!("ip netns exec {} iptables-save", net.name("node"))).contains("KUBE-SVC"),
         );
         let uses_nftables = matches!(mode, Mode::Nftables | Mode::Auto);
