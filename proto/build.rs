@@ -43,6 +43,9 @@ const MANIFEST_MESSAGES: &[&str] = &[
     "SliceHints",
     "SliceHint",
     "SlicePort",
+    "AddressPool",
+    "AddressPoolSpec",
+    "AddressPoolStatus",
 ];
 
 /// Fields whose JSON name is not the camel case of their proto name.
@@ -68,9 +71,11 @@ const SKIPPED_FIELDS: &[&str] = &[
     "Node.host_report",
     "Node.extra_json",
     "Pod.extra_json",
+    "Service.assignments",
     "Service.extra_json",
     "Event.extra_json",
     "EndpointSlice.extra_json",
+    "AddressPool.extra_json",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

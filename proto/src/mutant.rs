@@ -82,9 +82,31 @@ pub const fn is_on(_: Mutant) -> bool {
 #[cfg(feature = "mutants")]
 #[must_use]
 pub fn is_on(mutant: Mutant) -> bool {
+    chosen() == format!("{mutant:?}")
+}
+
+/// A deliberately injected bug in failover. These are not in [`Mutant`], which programs may match exhaustively.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum FailoverMutant {
+    /// A pool's addresses are not marked as used.
+    PoolAddressTwice,
+    /// A former owner of an address keeps answering for it.
+    OwnerNeverYields,
+    /// The leader takes a short silence for a dead host, without a check.
+    SilenceIsDeath,
+}
+
+/// Returns whether `FAIRLEAD_MUTANT` selects `mutant`. Always false without the `mutants` feature.
+#[must_use]
+#[inline]
+pub fn is_failover_on(mutant: FailoverMutant) -> bool {
+    cfg!(feature = "mutants") && chosen() == format!("{mutant:?}")
+}
+
+fn chosen() -> &'static str {
     static CHOSEN: std::sync::OnceLock<String> = std::sync::OnceLock::new();
-    let chosen = CHOSEN.get_or_init(|| std::env::var("FAIRLEAD_MUTANT").unwrap_or_default());
-    *chosen == format!("{mutant:?}")
+    CHOSEN.get_or_init(|| std::env::var("FAIRLEAD_MUTANT").unwrap_or_default())
 }
 
 /// Returns the local clock in milliseconds since the epoch, for [`Mutant::ClockInApply`]. Correct code must not read

@@ -7,6 +7,7 @@
     reason = "tests fail by panicking, and each covers one whole scenario"
 )]
 
+mod address_pools;
 mod agent_failover;
 mod check;
 mod cleanup;
@@ -29,6 +30,7 @@ mod metrics;
 mod mock;
 mod name_resolution;
 mod node_dns;
+mod node_outages;
 mod observability;
 mod otlp_tracing;
 mod overload;

@@ -7,6 +7,10 @@ use std::path::Path;
 /// Files and directories that contain only synchronous code without IO, clocks, randomness or unordered maps.
 const PURE: &[&str] = &[
     "agent/plan/src",
+    "agent/src/announce/assignments.rs",
+    "agent/src/announce/filter_rules.rs",
+    "agent/src/announce/interfaces.rs",
+    "agent/src/announce/packet.rs",
     "agent/src/diagnostics/connectivity/dns.rs",
     "agent/src/diagnostics/connectivity/evaluate.rs",
     "agent/src/diagnostics/connectivity/plan.rs",
