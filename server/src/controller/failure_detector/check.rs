@@ -54,6 +54,8 @@ pub(super) enum Observation {
     Leader(HostCheckAnswer),
     /// A quorum has confirmed the leader since the check began, so the leader is not the one that is cut off.
     Quorum,
+    /// No quorum confirmed the leader within the window.
+    NoQuorum,
 }
 
 /// The result of a check.
@@ -129,6 +131,11 @@ impl Tally {
         match observation {
             Observation::Agent => self.agent_answered = true,
             Observation::Quorum => self.has_quorum = true,
+            // The host cannot be found unreachable any more, and waiting would delay the next check.
+            Observation::NoQuorum if self.check.purpose == Purpose::Suspicion => {
+                return Some(CheckResult { absent: Vec::new(), ..self.finish() });
+            }
+            Observation::NoQuorum => {}
             Observation::Leader(answer) => {
                 self.record_signs_of_life(answer);
                 self.leader = Some(answer.conclusive);
@@ -226,6 +233,12 @@ mod tests {
         assert_eq!(suspicion(1, true, &[Quorum, node(0, SILENCE)]), undecided);
         assert_eq!(suspicion(1, false, &[Quorum, node(0, SILENCE)]), unreachable, "there is no second observer");
         assert_eq!(suspicion(0, false, &[Quorum, Leader(STALLED)]), (Verdict::Inconclusive, true));
+    }
+
+    #[test]
+    fn suspicion_check_ends_when_the_quorum_is_not_confirmed() {
+        let observations = [node(0, SILENCE), node(1, SILENCE), Observation::NoQuorum];
+        assert_eq!(run(start(Purpose::Suspicion, 3, true), &observations), (Verdict::Inconclusive, true));
     }
 
     #[test]

@@ -46,7 +46,8 @@ impl Checker {
         let connections = connect_to_endpoints(&targets.endpoints, check.window, query.until_accepted);
         sources.push(connections.map(|answer| Some(Observation::Leader(answer))).boxed());
         // A later confirmation could mean that the leader's own link was down during the window.
-        sources.push(consensus.read_within(check.window).map(|read| read.ok().map(|_| Observation::Quorum)).boxed());
+        let read = consensus.read_within(check.window);
+        sources.push(read.map(|read| Some(read.map_or(Observation::NoQuorum, |_| Observation::Quorum))).boxed());
 
         let mut tally = Tally::new(check.clone(), !targets.endpoints.is_empty());
         while let Ok(Some(observation)) = timeout_at(deadline, sources.next()).await {
