@@ -3,7 +3,7 @@
 //! Metrics that kube-proxy also has use its names, so that its dashboards work. A test checks this table against
 //! `docs/metrics.md` and against what a running agent exports.
 
-use fairlead_proto::metric::{Metric, counter, gauge, histogram};
+use fairlead_proto::metric::{Metric, counter, gauge, histogram, labelled_counter};
 use std::time::SystemTime;
 
 /// Every metric of an agent.
@@ -33,14 +33,20 @@ pub const METRICS: &[Metric] = &[
     gauge("fairlead_agent_monitored_hosts", "Other nodes' hosts that this agent pings and that respond, at most 2."),
     counter("fairlead_agent_host_suspicions_total", "Times that a monitored host stopped responding."),
     gauge("fairlead_agent_addresses", "LoadBalancer addresses that this node announces or exports, by state."),
-    counter("fairlead_agent_address_packets_total", "ARP and NDP packets sent for LoadBalancer addresses, by type."),
+    labelled_counter(
+        "fairlead_agent_address_packets_total",
+        "ARP and NDP packets sent for LoadBalancer addresses, by type.",
+    ),
     counter(
         "fairlead_agent_address_conflicts_total",
         "Times that this node yielded an address to another host's claim.",
     ),
-    counter("fairlead_agent_address_errors_total", "Failures to announce, export or filter addresses, by operation."),
+    labelled_counter(
+        "fairlead_agent_address_errors_total",
+        "Failures to announce, export or filter addresses, by operation.",
+    ),
     gauge("fairlead_agent_ejected_endpoints", "Endpoints that this node has ejected, counted once per Service."),
-    counter("fairlead_agent_ejections_total", "Endpoints that this node ejected from a Service, by reason."),
+    labelled_counter("fairlead_agent_ejections_total", "Endpoints that this node ejected from a Service, by reason."),
     counter("fairlead_agent_outlier_probes_total", "Checks of suspected or ejected endpoints, and active checks."),
     counter(
         "fairlead_agent_connections_rescued_total",

@@ -20,6 +20,11 @@ pub(super) fn start(
     cancel: &CancellationToken,
 ) -> Failover {
     let (mut failover, DataplaneQueries { mode, namespace, shared, progress, .. }) = (Failover::default(), dataplane);
+    // The gauges exist even if their tasks do not run.
+    metrics::gauge!("fairlead_agent_addresses", "state" => "owner").set(0);
+    metrics::gauge!("fairlead_agent_monitored_hosts").set(0);
+    metrics::gauge!("fairlead_agent_ejected_endpoints").set(0);
+    metrics::gauge!("fairlead_agent_outlier_active_checks").set(0);
     if *mode == "dry-run" {
         return failover;
     }

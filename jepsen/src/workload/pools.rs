@@ -53,10 +53,12 @@ pub async fn run(context: Arc<RunContext>, mut random: Random) {
     futures::future::join_all(clients.into_iter().map(run_client)).await;
     let mut worker = Worker::new(context.clone(), random, 1);
     for name in (0..NAMES).map(service_name) {
-        while !context.is_stopped()
-            && !(create(&mut worker, service(&name, LOAD_BALANCER)).await
-                && worker.client.update(service(&name, LOAD_BALANCER), None).await.is_ok())
-        {
+        while !context.is_stopped() {
+            if create(&mut worker, service(&name, LOAD_BALANCER)).await
+                && worker.client.update(service(&name, LOAD_BALANCER), None).await.is_ok()
+            {
+                break;
+            }
             worker.back_off().await;
         }
     }

@@ -161,8 +161,7 @@ async fn serve(
     let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics)?;
     tasks.spawn("metrics", http::run_server(listener, metrics, Limits::METRICS, serving.clone()));
     if let Some(certificates) = &tls_context.certificates {
-        let renewal = certificates.clone().run(consensus.clone(), proposer.clone(), serving.clone());
-        tasks.spawn_infallible("certificates", renewal);
+        tasks.spawn_infallible("certificates", certificates.clone().run(consensus.clone(), proposer, serving.clone()));
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
     let _ = started.map(|started| started.send(consensus.clone()));

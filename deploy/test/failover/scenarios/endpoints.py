@@ -87,11 +87,13 @@ def process_killed(lab):
     lab.expect("ejection is not drift", differs(lab.metric(node, "fairlead_agent_drift_total"), 0))
     lab.expect("ejection changes nothing cluster-wide", differs(lab.versions("web"), before))
 
+    # Active checks find the IPv6 endpoints without traffic. With it, every mode ejects one endpoint per family.
+    lab.start_load(node.host, lab.web.cluster_ip[6])
     for dead in (other, victim):
         dead.backend.kill()
-    lab.eventually("one of two dead backends is ejected", lambda: differs(lab.metric(node, EJECTED), 1))
+    lab.eventually("one of two dead backends is ejected", lambda: differs(lab.metric(node, EJECTED), 2))
     load.next(60)
-    lab.expect("at most half of the endpoints are ejected", differs(lab.metric(node, EJECTED), 1))
+    lab.expect("at most half of the endpoints are ejected", differs(lab.metric(node, EJECTED), 2))
 
 
 @scenario("ejection-without-servers", "a backend host's link goes down while no server runs")
