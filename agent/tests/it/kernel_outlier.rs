@@ -259,10 +259,12 @@ async fn check_rescue_after_cluster_wide_removal(node: &mut Node) {
     node.heal("pod2");
 }
 
-async fn check_sticky_clients(node: &mut Node) {
+async fn check_sticky_clients(node: &mut Node, mode: Mode) {
     let mut with_affinity = web();
     with_affinity.0.affinity_seconds = 600;
-    for web in [with_affinity, annotated(SCHEDULER, "mh")] {
+    // iptables mode has no Maglev hashing, and picks at random instead.
+    let with_maglev = (mode != Mode::Iptables).then(|| annotated(SCHEDULER, "mh"));
+    for web in std::iter::once(with_affinity).chain(with_maglev) {
         node.program(web).await;
         let pinned = distinct_results(node.connect("out", WEB, 1)).remove(0);
         let (endpoint, other) =
@@ -304,7 +306,7 @@ async fn check_mode(mode: Mode) {
     check_silent_endpoint(&mut node).await;
     check_established_connections_and_drift(&mut node).await;
     check_rescue_after_cluster_wide_removal(&mut node).await;
-    check_sticky_clients(&mut node).await;
+    check_sticky_clients(&mut node, mode).await;
     check_refusing_endpoint(&mut node, is_passive).await;
     assert!(!node.received.iter().any(|message| matches!(message, Kind::Drift(_))), "{:?}", node.received);
     node.stop().await;

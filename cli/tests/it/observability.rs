@@ -285,6 +285,11 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "Open watches",
         "Upstream queries",
         "Forwarding failures",
+        "Ejections",
+        "ARP and NDP packets",
+        "Address errors",
+        "Host checks",
+        "Lease expiries",
     ];
     let unexpected: Vec<_> = empty_panels
         .iter()

@@ -200,8 +200,9 @@ async fn describe_service(
             }
         },
     );
-    // The only endpoint of a Service is never ejected.
-    if slices.iter().map(|slice| array_at(slice, "/endpoints").len()).sum::<usize>() > 1 {
+    // The only ready endpoint of a Service is never ejected.
+    let endpoints = slices.iter().flat_map(|slice| array_at(slice, "/endpoints"));
+    if endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false).count() > 1 {
         ejections.describe(session, &format!("{namespace}/{name}"), description).await;
     }
     Ok(())
