@@ -88,6 +88,9 @@ def partition(lab):
     install_in_order(lab)
     isolated, *others = lab.servers
     isolated.host.configure(*(f"route add blackhole {server.address}" for server in others))
+    # In both directions, or the isolated server could still receive the new Service.
+    for server in others:
+        server.host.configure(f"route add blackhole {isolated.address}")
     address = create_when_possible(lab, "later")
     response = dig(lab.n1, isolated.address, full_name("later"))
     lab.expect("the isolated server does not deny the new Service", response.differs(status="SERVFAIL"))
