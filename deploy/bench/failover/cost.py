@@ -2,7 +2,10 @@
 
 import contextlib
 import ctypes
+import itertools
+import json
 import os
+import resource
 import socket
 import statistics
 import struct
@@ -20,9 +23,13 @@ SAMPLE_SECONDS = 5
 # Long enough to include the agent's periodic checks of its rules.
 IDLE_SECONDS = 30
 FIRST_TARGET_PORT = 20_000
-MEASURED_IP, MEASURED_PORT = "10.96.0.81", 8082
+# Connections go to one Service, or to this many in turn, so that no endpoint has answered a moment ago.
+SPREAD_SERVICES = 1_000
 BURSTS, BURST_CONNECTIONS = 60, 250
 _CLONE_NEWNET = 0x40000000
+
+# A ClusterIP, and the listeners of its endpoints.
+Destination = tuple[str, list[socket.socket]]
 
 
 def probes_sent(testbed: Testbed, host: Host) -> int:
@@ -85,22 +92,36 @@ def entered(host: Host) -> Iterator[None]:
             enter(previous.fileno())
 
 
-def connect_microseconds(client: Host, listeners: list[socket.socket]) -> float:
+def connect_microseconds(client: Host, destinations: Iterator[Destination]) -> float:
     """Returns the median duration of connect(), which includes the kernel's work on both hosts."""
     durations = []
     with entered(client):
-        for _ in range(BURST_CONNECTIONS):
+        for address, listeners in itertools.islice(destinations, BURST_CONNECTIONS):
             with socket.socket() as connection:
                 # Closing with a reset leaves nothing in TIME_WAIT.
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 started = time.perf_counter()
-                if error := connection.connect_ex((MEASURED_IP, 80)):
+                if error := connection.connect_ex((address, 80)):
                     raise BenchError(f"cannot connect from {client.name}: {os.strerror(error)}")
                 durations.append(time.perf_counter() - started)
                 for listener in listeners:
                     with contextlib.suppress(BlockingIOError):
                         listener.accept()[0].close()
     return 1e6 * statistics.median(durations)
+
+
+def listen_for(testbed: Testbed, count: int) -> list[Destination]:
+    """Opens the endpoints of the first Services."""
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    services = json.loads(testbed.cluster.cli("get", "services", "-o", "json"))["items"]
+    addresses = {item["metadata"]["name"]: item["spec"]["clusterIP"] for item in services}
+    destinations: list[Destination] = [(addresses[f"app-{index}"], []) for index in range(count)]
+    for host in testbed.hosts:
+        with entered(host):
+            for index, (_, listeners) in enumerate(destinations):
+                listeners.append(socket.create_server(("", FIRST_TARGET_PORT + index), backlog=4096))
+                listeners[-1].setblocking(False)
+    return destinations
 
 
 def cpu_seconds_with_children(process: Process) -> float:
@@ -113,15 +134,11 @@ def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> 
     with_feature, without = add_nodes(testbed, "caller", 2)
     # Each Service has a target port of its own, so that no two share an endpoint.
     testbed.cluster.create([service(f"app-{index}", FIRST_TARGET_PORT + index) for index in range(services)])
-    testbed.create(service("measured", MEASURED_PORT, clusterIP=MEASURED_IP))
-    testbed.cluster.cli("wait", "service/measured", "--for=programmed", "--timeout=10m")
+    testbed.create(service("last"))
+    testbed.cluster.cli("wait", "service/last", "--for=programmed", "--timeout=10m")
     remove_node(testbed, without)
     run(*without.command("nft", "delete table ip fairlead-outlier"))
-    listeners = []
-    for host in testbed.hosts:
-        with entered(host):
-            listeners.append(socket.create_server(("", MEASURED_PORT), backlog=4096))
-        listeners[-1].setblocking(False)
+    destinations = listen_for(testbed, min(services, SPREAD_SERVICES))
 
     def check_quiet() -> None:
         if (used := idle_cpu({"all": testbed.lab.processes}, 1)["all"]) > 500_000:
@@ -135,12 +152,13 @@ def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> 
         used = max(cpu_seconds_with_children(agent) - before[host] for host, agent in testbed.agents.items())
         percent = 100 * used / IDLE_SECONDS
         figures.add(Figure(event, "busiest idle agent (% of a core)", at_most=2), {FAIRLEAD: percent})
-    for _ in range(rounds):
+    for _, used_destinations in itertools.product(range(rounds), (destinations[:1], destinations)):
         bursts: dict[Host, list[float]] = {with_feature: [], without: []}
+        turns = {host: itertools.cycle(used_destinations) for host in bursts}
         for number in range(BURSTS):
             # Alternate the order, so that a machine that speeds up or slows down favours neither.
             for host in reversed(bursts) if number % 2 else bursts:
-                bursts[host].append(connect_microseconds(host, listeners))
+                bursts[host].append(connect_microseconds(host, turns[host]))
         ours, plain = map(statistics.median, bursts.values())
-        figure = Figure(event, "connection set-up (µs)", 1, ratio_at_most=1.1)
+        figure = Figure(event, f"connection set-up, to {len(used_destinations):,} of them (µs)", 1, ratio_at_most=1.1)
         figures.add(figure, {FAIRLEAD: ours, "without ejection": plain})
