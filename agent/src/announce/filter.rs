@@ -33,7 +33,7 @@ enum Installed {
 }
 
 /// Follows `inputs`, which are `None` until there is a view. The tables stay in the kernel afterwards.
-/// `needs_fallback` is told whether the `arp` table is wanted but unsupported.
+/// Sets `needs_fallback` to true if the `arp` table is required but the host does not support it.
 pub async fn maintain(mut inputs: watch::Receiver<Option<Arc<Inputs>>>, needs_fallback: watch::Sender<Option<bool>>) {
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
     let mut installed: [Installed; 2] = Default::default();

@@ -19,7 +19,7 @@ const LONG: u32 = 600;
 /// A grace period that a test waits for.
 const SHORT: u32 = 3;
 
-/// What an agent is told to do, and what it has received.
+/// A mock agent's scripted behaviour, and the messages that it has received.
 #[derive(Default)]
 struct Script {
     /// It sends nothing at all.

@@ -89,7 +89,7 @@ impl Lan {
         Capture(socket)
     }
 
-    /// Makes the client's kernel resolve `ip` anew, and returns the nodes that claim it.
+    /// Flushes the client's neighbor cache, and returns the nodes that answer ARP or NDP for `ip`.
     pub fn who_has(&self, ip: IpAddr) -> Vec<&'static str> {
         let capture = self.capture();
         self.run("client", "ip neighbor flush dev eth0");
