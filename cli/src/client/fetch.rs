@@ -61,12 +61,14 @@ impl Session {
             let objects = self.list(resource, &filter).await?;
             return find_by_name(objects, name).ok_or_else(|| not_found_failure(resource, name));
         }
-        if let (Some(source), Some(record)) = (resource.rendered_from(), manifest::record_of_slice(name)) {
-            let record = self.get_object(&Key::new(source.kind, self.namespace.as_str(), record)).await;
-            let slices = match record {
-                Err(failure) if failure.is_not_found() => Vec::new(),
-                result => to_display_objects(resource, &result?, &Filter::default())?,
-            };
+        if let (Some(source), Some(_)) = (resource.rendered_from(), manifest::record_of_slice(name)) {
+            let mut slices = Vec::new();
+            for record in manifest::records_of_slice(name) {
+                match self.get_object(&Key::new(source.kind, self.namespace.as_str(), record)).await {
+                    Err(failure) if failure.is_not_found() => {}
+                    result => slices.extend(to_display_objects(resource, &result?, &Filter::default())?),
+                }
+            }
             return find_by_name(slices, name).ok_or_else(|| not_found_failure(resource, name));
         }
         let object = self.get_object(&Key::new(resource.kind, self.namespace.as_str(), name)).await?;

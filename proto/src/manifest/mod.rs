@@ -18,13 +18,15 @@ mod render;
 mod schema;
 mod slices;
 
-pub use decode::{Decoded, decode, decode_merged};
+pub use decode::{Decoded, decode, decode_in_place, decode_merged};
 pub use documents::{MAX_MANIFEST_BYTES, ManifestError, documents, raw_documents};
 pub use merge::three_way;
 pub use overlay::{canonical, with_field_from};
 pub use parsed_document::ParsedDocument;
 pub use render::render;
-pub use slices::{record_of_slice, render_slices};
+pub use slices::{
+    has_slice_ranges, record_of_slice, records_of_slice, render_slice_ranges, render_slices, starts_slice_range,
+};
 
 use crate::v1::Kind;
 

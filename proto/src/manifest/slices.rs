@@ -19,6 +19,12 @@ const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
 /// The characters that Kubernetes uses in generated names.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
+/// The average number of endpoints in a range. See [`starts_slice_range`].
+const AVERAGE_RANGE_LEN: u8 = 32;
+/// Length of the part of a slice's name that identifies its range. Together with the suffix, it keeps the names of
+/// thousands of slices apart.
+const RANGE_ID_LEN: usize = 7;
+
 /// Generates a record's EndpointSlices. They are grouped by port set and IP family, and have stable names and at most
 /// 100 endpoints each.
 ///
@@ -29,11 +35,11 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
     if record.from_slices || skips_mirroring(record) {
         return Vec::new();
     }
-    let mut groups: BTreeMap<(&str, Vec<Port>), Vec<&Endpoint>> = BTreeMap::new();
-    for endpoint in record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty()) {
-        let ports = endpoint.ports.iter().map(to_port).collect();
-        groups.entry((ip_family(endpoint), ports)).or_default().push(endpoint);
+    let endpoints = own_endpoints(record);
+    if record.large && has_slice_ranges(endpoints.len()) {
+        return render_slice_ranges(record);
     }
+    let mut groups = group_by_family_and_ports(&endpoints);
     for family in &record.ip_families {
         if !groups.keys().any(|(group_family, _)| group_family == family) {
             groups.insert((family, Vec::new()), Vec::new());
@@ -42,12 +48,62 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
     if groups.is_empty() {
         groups.insert(("IPv4", Vec::new()), Vec::new());
     }
+    render_groups(record, &groups, None)
+}
+
+/// Returns whether a large record with this many endpoints of pods is divided into ranges.
+#[must_use]
+pub fn has_slice_ranges(endpoints: usize) -> bool {
+    endpoints > MAX_ENDPOINTS_PER_SLICE
+}
+
+/// Returns whether the endpoint with this address and pod name is the first of a range.
+///
+/// This depends on no other endpoint. Adding or removing an endpoint therefore changes one range, or splits or merges
+/// two, whereas it would shift all later slices if they had a fixed size.
+#[must_use]
+pub fn starts_slice_range(address: &str, pod_name: &str) -> bool {
+    Sha256::new().chain_update(address).chain_update(pod_name).finalize()[0].is_multiple_of(AVERAGE_RANGE_LEN)
+}
+
+/// Generates the EndpointSlices of a record that [`has_slice_ranges`], or of some whole ranges of it.
+#[must_use]
+pub fn render_slice_ranges(record: &Endpoints) -> Vec<Value> {
+    let is_start = |endpoint: &Endpoint| starts_slice_range(&endpoint.address, &endpoint.pod_name);
+    let render_range = |range: &[&Endpoint]| {
+        let start = range.first().filter(|first| is_start(first));
+        let start = start.map(|start| format!("{}/{}", start.address, start.pod_name)).unwrap_or_default();
+        render_groups(record, &group_by_family_and_ports(range), Some(&letters(&start, RANGE_ID_LEN)))
+    };
+    own_endpoints(record).chunk_by(|_, next| !is_start(next)).flat_map(render_range).collect()
+}
+
+fn own_endpoints(record: &Endpoints) -> Vec<&Endpoint> {
+    record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty()).collect()
+}
+
+type Groups<'a> = BTreeMap<(&'a str, Vec<Port>), Vec<&'a Endpoint>>;
+
+fn group_by_family_and_ports<'a>(endpoints: &[&'a Endpoint]) -> Groups<'a> {
+    let mut groups = Groups::new();
+    for endpoint in endpoints {
+        let ports = endpoint.ports.iter().map(to_port).collect();
+        groups.entry((ip_family(endpoint), ports)).or_default().push(endpoint);
+    }
+    groups
+}
+
+fn render_groups(record: &Endpoints, groups: &Groups<'_>, range_id: Option<&str>) -> Vec<Value> {
+    let metadata = record.metadata.clone().unwrap_or_default();
+    let stem = range_id.map_or_else(|| metadata.name.clone(), |range_id| format!("{}-{range_id}", metadata.name));
     let mut slices = Vec::new();
-    for ((family, ports), endpoints) in &groups {
+    for ((family, ports), endpoints) in groups {
         let chunks: Vec<&[&Endpoint]> =
             if endpoints.is_empty() { vec![&[]] } else { endpoints.chunks(MAX_ENDPOINTS_PER_SLICE).collect() };
         for (number, chunk) in chunks.into_iter().enumerate() {
-            slices.push(render_slice(record, family, ports, number, chunk));
+            let seed = format!("{}/{stem}/{family}/{ports:?}/{number}", metadata.namespace);
+            let name = format!("{stem}{NAME_SEPARATOR}{}", letters(&seed, SUFFIX_LEN));
+            slices.push(render_slice(record, &name, family, ports, chunk));
         }
     }
     slices
@@ -60,9 +116,8 @@ fn skips_mirroring(record: &Endpoints) -> bool {
     !record.derived && labels.and_then(|labels| labels.get(SKIP_MIRROR)).is_some_and(|value| value == "true")
 }
 
-fn render_slice(record: &Endpoints, family: &str, ports: &[Port], number: usize, endpoints: &[&Endpoint]) -> Value {
+fn render_slice(record: &Endpoints, name: &str, family: &str, ports: &[Port], endpoints: &[&Endpoint]) -> Value {
     let metadata = record.metadata.clone().unwrap_or_default();
-    let seed = format!("{}/{}/{family}/{ports:?}/{number}", metadata.namespace, metadata.name);
     let mut labels = metadata.labels.clone();
     labels.insert("kubernetes.io/service-name".into(), metadata.name.clone());
     let manager =
@@ -74,7 +129,7 @@ fn render_slice(record: &Endpoints, family: &str, ports: &[Port], number: usize,
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
         "metadata": {
-            "name": format!("{}{NAME_SEPARATOR}{}", metadata.name, suffix(&seed)),
+            "name": name,
             "namespace": metadata.namespace,
             "uid": metadata.uid,
             "resourceVersion": metadata.revision.to_string(),
@@ -114,17 +169,28 @@ fn render_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
     value
 }
 
-/// Derives a name suffix from the hash of `seed`.
-fn suffix(seed: &str) -> String {
+/// Derives a part of a name from the hash of `seed`.
+fn letters(seed: &str, count: usize) -> String {
     let bytes = Sha256::digest(seed.as_bytes());
-    bytes.iter().take(SUFFIX_LEN).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
+    bytes.iter().take(count).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
 }
 
-/// Returns the record's name if `name` has the form of a generated slice's name, or `None` if clients may use it.
+/// Returns the record's name if `name` has the form of a generated slice's name, or `None` if clients may use it. For
+/// the slice of a range, the result ends with the range's ID; see [`records_of_slice`].
 #[must_use]
 pub fn record_of_slice(name: &str) -> Option<&str> {
-    let (record, letters) = name.rsplit_once(NAME_SEPARATOR)?;
-    (letters.len() == SUFFIX_LEN && letters.bytes().all(|letter| ALPHABET.contains(&letter))).then_some(record)
+    strip_letters(name, NAME_SEPARATOR, SUFFIX_LEN)
+}
+
+/// Returns the names of the records from which a slice with this name can be generated.
+pub fn records_of_slice(name: &str) -> impl Iterator<Item = &str> {
+    let stem = record_of_slice(name);
+    stem.into_iter().chain(stem.and_then(|stem| strip_letters(stem, "-", RANGE_ID_LEN)))
+}
+
+fn strip_letters<'a>(name: &'a str, separator: &str, count: usize) -> Option<&'a str> {
+    let (rest, letters) = name.rsplit_once(separator)?;
+    (letters.len() == count && letters.bytes().all(|letter| ALPHABET.contains(&letter))).then_some(rest)
 }
 
 /// Silently removes the `deprecatedTopology` field of each endpoint, as Kubernetes does.

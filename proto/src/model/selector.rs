@@ -69,6 +69,14 @@ impl LabelSelector {
         self.0.iter().flat_map(Requirement::required_strings).flatten().map(String::as_str)
     }
 
+    /// Returns the labels, with their values, that every matching object must have.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().filter_map(|requirement| match requirement.required_strings() {
+            [Some(label), Some(value)] => Some((label.as_str(), value.as_str())),
+            _ => None,
+        })
+    }
+
     /// Returns whether `labels` satisfy every requirement.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
@@ -235,6 +243,12 @@ impl FieldSelector {
         let is_stored_literally =
             |term: &&(String, bool, String)| term.1 && ["metadata.name", "spec.nodeName"].contains(&&*term.0);
         self.0.iter().filter(is_stored_literally).map(|(_, _, value)| value.as_str())
+    }
+
+    /// Returns the value that `field` must have in every matching object, if there is one.
+    #[must_use]
+    pub fn required_value(&self, field: &str) -> Option<&str> {
+        self.0.iter().find(|(name, equal, _)| name == field && *equal).map(|(_, _, value)| value.as_str())
     }
 
     /// Parses a field selector for objects of `kind`.

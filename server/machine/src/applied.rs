@@ -39,6 +39,11 @@ pub struct Applied {
 }
 
 impl Applied {
+    /// Completes the changes that are partial.
+    pub(crate) fn into_complete(self) -> Self {
+        Self { changes: self.changes.into_iter().map(Change::into_complete).collect(), ..self }
+    }
+
     /// Returns the response for the proposer, including the encoded object.
     #[must_use]
     pub fn full_outcome(&self) -> Outcome {

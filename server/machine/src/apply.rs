@@ -15,6 +15,12 @@ use fairlead_proto::v1::{Kind, Namespace, NamespaceStatus, ObjectMeta, WriteEffe
 /// This never fails. A command that cannot be executed yields an outcome with a rejection, and changes only the entry
 /// count and the clock.
 pub fn apply(state: &mut State, entry: Entry) -> Applied {
+    apply_partial(state, entry).into_complete()
+}
+
+/// Like [`apply`], but the returned changes can be partial, so that its cost does not depend on the size of a Service.
+/// See [`crate::Change`].
+pub fn apply_partial(state: &mut State, entry: Entry) -> Applied {
     let Entry { at_ms, request_id, by, command, .. } = entry;
     state.count_entry(at_ms);
     if let Some((outcome, object)) = dedupe::check_request_id(state, request_id.as_ref()) {

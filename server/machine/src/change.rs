@@ -1,13 +1,20 @@
 //! A change to one object, and its encoding as an event.
 
+use crate::large_endpoints::{as_large, both_large};
 use crate::packed::Packed;
+use crate::slices::own_endpoints;
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::v1::{Endpoints, Object};
+use fairlead_proto::view::endpoint_id;
 use fairlead_proto::wire::begin_field;
 use prost::Message as _;
 use std::sync::Arc;
 
 /// One change that a log entry made to one object. Each change has its own revision.
+///
+/// Functions with `partial` in their name return a change between two [large Endpoints objects](crate::large_endpoints)
+/// with only the changed endpoints in `old` and `new`. `encoded` is always complete.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     /// The cluster revision after this change.
@@ -34,7 +41,44 @@ const NEW_TAG: u32 = 4;
 const BY_TAG: u32 = 5;
 
 impl Change {
-    /// Converts the change to a complete [`StoredEvent`], as used in snapshots.
+    /// Returns true if `old` and `new` may be partial, because both are large Endpoints objects.
+    #[must_use]
+    pub fn may_be_partial(&self) -> bool {
+        both_large(self.old.as_deref(), self.new.as_deref()).is_some()
+    }
+
+    /// Returns the change with complete objects. For a large Endpoints object this costs O(endpoints).
+    #[must_use]
+    pub fn into_complete(self: Arc<Self>) -> Arc<Self> {
+        if !self.may_be_partial() {
+            return self;
+        }
+        Arc::new(Self { old: self.complete_old(), new: self.complete_new(), ..Self::clone(&self) })
+    }
+
+    /// Returns the complete object before the change.
+    #[must_use]
+    pub fn complete_old(&self) -> Option<ObjectRef> {
+        if self.may_be_partial() { self.encoded.old.as_ref().map(Packed::decode) } else { self.old.clone() }
+    }
+
+    /// Returns the complete object after the change.
+    #[must_use]
+    pub fn complete_new(&self) -> Option<ObjectRef> {
+        if self.may_be_partial() { self.encoded.new.as_ref().map(Packed::decode) } else { self.new.clone() }
+    }
+
+    /// For a change to some endpoints of a large Endpoints object, returns the old and new content of the slice ranges
+    /// that contain them. No other EndpointSlice has changed.
+    #[must_use]
+    pub fn changed_slice_ranges(&self) -> Option<[Endpoints; 2]> {
+        let records = both_large(self.old.as_deref(), self.new.as_deref())?;
+        let changed = records.into_iter().flat_map(own_endpoints).map(endpoint_id).collect();
+        let (old, new) = (self.encoded.old.as_ref()?.as_large()?, self.encoded.new.as_ref()?.as_large()?);
+        old.changed_slice_ranges(new, &changed)
+    }
+
+    /// Converts the change to a [`StoredEvent`] with both objects, as used in snapshots.
     #[must_use]
     pub fn to_stored(&self) -> StoredEvent {
         StoredEvent {
@@ -50,27 +94,30 @@ impl Change {
     /// Encodes the change as a [`StoredEvent`] for the member's local storage.
     ///
     /// Every member writes every change, so an update omits the new object to save work. It can be recovered from the
-    /// object's next event or from the current state.
+    /// object's next event or from the current state, unless it is a large Endpoints object.
     #[must_use]
     pub fn encode_stored(&self) -> Vec<u8> {
-        let Encoded { old, new } = &self.encoded;
         let header = StoredEvent { revision: self.revision, at_ms: self.at_ms, ..StoredEvent::default() };
-        if old.is_some() && new.is_some() {
-            return encode_event(&StoredEvent { new_follows: true, ..header }, &self.by, old, &None);
+        if self.new.as_deref().and_then(as_large).is_some() {
+            let [old, new] = [&self.old, &self.new].map(|object| object.as_deref().map(Object::encode_to_vec));
+            return encode_event(&header, &self.by, old.as_deref(), new.as_deref());
         }
-        encode_event(&header, &self.by, old, new)
+        let [old, new] = [&self.encoded.old, &self.encoded.new].map(|packed| packed.as_ref().map(Packed::encoding));
+        if old.is_some() && new.is_some() {
+            return encode_event(&StoredEvent { new_follows: true, ..header }, &self.by, old.as_deref(), None);
+        }
+        encode_event(&header, &self.by, old.as_deref(), new.as_deref())
     }
 }
 
 /// Encodes a [`StoredEvent`] from its scalar fields, its author and the already encoded old and new objects.
-pub(crate) fn encode_event(header: &StoredEvent, by: &str, old: &Option<Packed>, new: &Option<Packed>) -> Vec<u8> {
-    let length = |packed: &Option<Packed>| packed.as_ref().map_or(0, |packed| packed.bytes().len());
-    let mut bytes = Vec::with_capacity(length(old) + length(new) + by.len() + 40);
+pub(crate) fn encode_event(header: &StoredEvent, by: &str, old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(old.map_or(0, <[u8]>::len) + new.map_or(0, <[u8]>::len) + by.len() + 40);
     // Encoding into a `Vec` cannot fail.
     let _ = header.encode(&mut bytes);
     for (tag, object) in [(OLD_TAG, old), (NEW_TAG, new)] {
         if let Some(object) = object {
-            append_field(tag, object.bytes(), &mut bytes);
+            append_field(tag, object, &mut bytes);
         }
     }
     if !by.is_empty() {

@@ -66,6 +66,9 @@ pub(super) fn next_node_to_update(state: &State, now: &str) -> Option<Node> {
 
 /// Returns updated copies of the pods at `address` whose conflict condition is out of date.
 pub(super) fn pods_to_update(state: &State, address: IpAddr, now: &str) -> Vec<Pod> {
+    if state.is_uncontested(address, None) {
+        return Vec::new();
+    }
     let condition_type = address_conflict_type(address, state.stack());
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let pods: Vec<&Pod> = claimants.iter().filter_map(|object| object.as_pod()).collect();
@@ -151,7 +154,7 @@ fn set_or_remove_condition(
 
 /// Returns the conflict message if a pod on another node already holds `address`.
 fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<String> {
-    if !node_exists(state, pod) {
+    if state.is_uncontested(address, node_of(pod)) || !node_exists(state, pod) {
         return None;
     }
     let condition_type = address_conflict_type(address, state.stack());

@@ -63,8 +63,8 @@ pub(super) fn delete(txn: &mut Transaction<'_>, delete: &Delete) -> Result<Comma
 /// Returns the rejection for a key that is not in the state. Clients can also see EndpointSlices that are rendered from
 /// an Endpoints object; deleting one of those is Forbidden rather than NotFound.
 fn missing_object_rejection(state: &State, key: &Key) -> Rejection {
-    let record = manifest::record_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice);
-    match record.filter(|record| state.has(&Key::new(Kind::Endpoints, &key.namespace, *record))) {
+    let mut records = manifest::records_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice);
+    match records.find(|record| state.has(&Key::new(Kind::Endpoints, &key.namespace, *record))) {
         Some(record) => outcome::forbidden(
             key,
             &format!(

@@ -8,6 +8,13 @@
 //! objects. Storage holds the same events, each written in the same batch as its change.
 //!
 //! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
+//! An event between two [large Endpoints objects](crate::large_endpoints) counts and stores only what changed.
+
+mod changed_objects;
+mod loader;
+
+pub use changed_objects::ChangedObjects;
+pub use loader::HistoryLoader;
 
 use crate::change::encode_event;
 use crate::chunked_queue::ChunkedQueue;
@@ -15,7 +22,9 @@ use crate::{Change, Encoded, Packed, is_stored_decoded};
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
+use prost::Message as _;
 use rpds::RedBlackTreeMapSync;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -45,28 +54,47 @@ struct Event {
     key: Key,
     old: Option<Packed>,
     new: Option<Packed>,
+    /// What differs between `old` and `new`, if both are large Endpoints objects.
+    partial: Option<PartialRecords>,
     by: Arc<str>,
     /// The decoded change, while it is among the newest [`DECODED_EVENTS`].
     decoded: Mutex<Option<Arc<Change>>>,
 }
 
+/// The encoded old and new partial record of a change.
+#[derive(Clone, Debug)]
+struct PartialRecords(Arc<[Box<[u8]>; 2]>);
+
+impl PartialRecords {
+    fn new(old: Option<&Object>, new: Option<&Object>) -> Option<Self> {
+        Some(Self(Arc::new([old?, new?].map(|object| object.encode_to_vec().into()))))
+    }
+
+    fn decode(&self) -> [ObjectRef; 2] {
+        // Decoding cannot fail because the bytes come from `Self::new`.
+        self.0.each_ref().map(|bytes| Arc::new(Object::decode(&**bytes).unwrap_or_default()))
+    }
+}
+
 impl Event {
+    /// Returns the change, which is partial if the event is.
     fn change(&self, revision: u64) -> Arc<Change> {
         let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
         cached.unwrap_or_else(|| {
-            let [old, new] = [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::decode));
+            let [old, new] = match &self.partial {
+                Some(partial) => partial.decode().map(Some),
+                None => [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::decode)),
+            };
             let encoded = Encoded { old: self.old.clone(), new: self.new.clone() };
             let (at_ms, key, by) = (self.at_ms, self.key.clone(), self.by.clone());
             Arc::new(Change { revision, at_ms, key, old, new, by, encoded })
         })
     }
 
-    /// Returns the object as it was before this event.
+    /// Returns the complete object as it was before this event.
     fn old_object(&self) -> Option<ObjectRef> {
-        match &*self.decoded.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(change) => change.old.clone(),
-            None => self.old.as_ref().map(Packed::decode),
-        }
+        let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        cached.map_or_else(|| self.old.as_ref().map(Packed::decode), |change| change.complete_old())
     }
 
     /// Returns true if this event deleted a namespace.
@@ -76,7 +104,10 @@ impl Event {
 
     /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
     fn size_bytes(&self) -> usize {
-        self.new.as_ref().or(self.old.as_ref()).map_or(0, |packed| packed.bytes().len())
+        match &self.partial {
+            Some(partial) => partial.0.iter().map(|record| record.len()).sum(),
+            None => self.new.as_ref().or(self.old.as_ref()).map_or(0, Packed::size_bytes),
+        }
     }
 }
 
@@ -113,7 +144,10 @@ impl History {
         let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
         // For kinds that the state stores encoded, `old` already shares its bytes with the event that wrote it.
         let old = if is_stored_decoded(key.kind) { self.share_old_encoding(old, change.old.as_deref()) } else { old };
-        self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), decoded })
+        let partial =
+            change.may_be_partial().then(|| PartialRecords::new(change.old.as_deref(), change.new.as_deref()));
+        let partial = partial.flatten();
+        self.add(change.revision, Event { at_ms, key, old, new, partial, by: change.by.clone(), decoded })
     }
 
     /// Returns the encoding of `old` held by the event that wrote it, so that both share one allocation. Falls back to
@@ -168,6 +202,14 @@ impl History {
     /// # Errors
     /// Returns [`Compacted`] if some of them have been evicted.
     pub fn after(&self, revision: u64) -> Result<impl Iterator<Item = Arc<Change>> + '_, Compacted> {
+        Ok(self.partial_after(revision)?.map(Change::into_complete))
+    }
+
+    /// Like [`Self::after`], but the changes can be partial. See [`Change`].
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if some of them have been evicted.
+    pub fn partial_after(&self, revision: u64) -> Result<impl Iterator<Item = Arc<Change>> + '_, Compacted> {
         Ok(self.events_after(revision)?.map(|(revision, event)| event.change(revision)))
     }
 
@@ -176,6 +218,18 @@ impl History {
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
     pub fn object_changes<'a>(
+        &'a self,
+        key: &'a Key,
+        after: u64,
+    ) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
+        Ok(self.partial_object_changes(key, after)?.map(Change::into_complete))
+    }
+
+    /// Like [`Self::object_changes`], but the changes can be partial. See [`Change`].
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if events after that revision have been evicted.
+    pub fn partial_object_changes<'a>(
         &'a self,
         key: &'a Key,
         after: u64,
@@ -190,9 +244,21 @@ impl History {
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
     pub fn objects_at(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
+        self.objects_of_kinds_at(&Kind::ALL, revision)
+    }
+
+    /// Like [`Self::objects_at`], but only for objects of `kinds`.
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if events after that revision have been evicted.
+    pub fn objects_of_kinds_at(
+        &self,
+        kinds: &[Kind],
+        revision: u64,
+    ) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
         let mut objects = BTreeMap::new();
         for (_, event) in self.events_after(revision)? {
-            if !objects.contains_key(&event.key) {
+            if kinds.contains(&event.key.kind) && !objects.contains_key(&event.key) {
                 objects.insert(event.key.clone(), event.old_object());
             }
         }
@@ -227,7 +293,11 @@ impl History {
     pub fn encoded(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let event = |(revision, event): (u64, &Arc<Event>)| {
             let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
-            encode_event(&head, &event.by, &event.old, &event.new)
+            let [old, new] = match &event.partial {
+                Some(partial) => partial.0.each_ref().map(|record| Some(Cow::Borrowed(&**record))),
+                None => [&event.old, &event.new].map(|packed| packed.as_ref().map(Packed::encoding)),
+            };
+            encode_event(&head, &event.by, old.as_deref(), new.as_deref())
         };
         self.events.iter_from(0).map(event)
     }
@@ -252,88 +322,11 @@ impl History {
     }
 }
 
-/// Builds a [`History`] from stored events in revision order.
-///
-/// The `lookup` parameter of its methods returns the current encoding of an object. Equal encodings share one
-/// allocation.
-pub struct HistoryLoader {
-    history: History,
-    /// The revision of each object's newest event, if that event was stored without the new object.
-    incomplete: BTreeMap<Key, u64>,
-}
-
-impl HistoryLoader {
-    /// Creates an empty loader that skips records at or below `compacted`.
-    #[must_use]
-    pub fn new(compacted: u64) -> Self {
-        Self { history: History { compacted, ..History::default() }, incomplete: BTreeMap::new() }
-    }
-
-    /// Adds the next stored event.
-    ///
-    /// # Errors
-    /// Returns [`HistoryError`] if it does not directly follow the newest event or has no object.
-    pub fn add(&mut self, record: StoredEvent, lookup: impl Fn(&Key) -> Option<Packed>) -> Result<(), HistoryError> {
-        let (after, found) = (self.history.newest(), record.revision);
-        if found <= self.history.compacted {
-            return Ok(());
-        }
-        if found != after.saturating_add(1) {
-            return Err(HistoryError::Gap { after, found });
-        }
-        let (old, new) = (record.old.as_ref(), record.new.as_ref());
-        let identifying_object = new.or(old).filter(|object| object.kind.is_some());
-        let key = identifying_object.ok_or(HistoryError::Empty(found))?.key();
-        let old = self.history.share_old_encoding(old.map(Packed::new), old);
-        if let (Some(previous_revision), Some(old)) = (self.incomplete.remove(&key), &old) {
-            self.complete(previous_revision, old.clone());
-        }
-        if record.new_follows {
-            self.incomplete.insert(key.clone(), found);
-        }
-        let new = new.map(Packed::new);
-        let new = new.map(|new| lookup(&key).filter(|existing| *existing == new).unwrap_or(new));
-        // Use the old object as a placeholder until the new one is known. `None` would mean a deletion.
-        let new = if record.new_follows { old.clone() } else { new };
-        let (at_ms, by) = (record.at_ms, record.by.into());
-        self.history.insert(found, Event { at_ms, key, old, new, by, decoded: Mutex::default() });
-        Ok(())
-    }
-
-    /// Fills in the new object of an event that was stored without it.
-    fn complete(&mut self, revision: u64, new: Packed) {
-        let Some(event) = self.history.events.get(revision).cloned() else { return };
-        let (key, old, by) = (event.key.clone(), event.old.clone(), event.by.clone());
-        self.history.bytes = self.history.bytes.saturating_sub(event.size_bytes());
-        let event = Event { at_ms: event.at_ms, key, old, new: Some(new), by, decoded: Mutex::default() };
-        self.history.insert(revision, event);
-    }
-
-    /// Returns the revision of the newest event, or the compaction revision if there are no events.
-    #[must_use]
-    pub fn newest(&self) -> u64 {
-        self.history.newest()
-    }
-
-    /// Completes the events that still lack their new object from the current state, and returns the history.
-    ///
-    /// # Errors
-    /// Returns [`HistoryError::Empty`] if such an object is missing from the state.
-    pub fn finish(mut self, lookup: impl Fn(&Key) -> Option<Packed>) -> Result<History, HistoryError> {
-        for (key, revision) in std::mem::take(&mut self.incomplete) {
-            let new = lookup(&key).ok_or(HistoryError::Empty(revision))?;
-            self.complete(revision, new);
-        }
-        Ok(self.history)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use fairlead_proto::v1::{Namespace, ObjectMeta};
     use proptest::prelude::*;
-    use prost::Message as _;
 
     fn object(revision: u64, bytes: usize) -> ObjectRef {
         let metadata =

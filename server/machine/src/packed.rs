@@ -2,12 +2,14 @@
 //!
 //! The state stores most objects encoded, because few are read and a decoded object takes four times as much memory.
 
+use crate::large_endpoints::{LargeEndpoints, as_large};
 use bytes::Bytes;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Object};
 use memchr::memmem;
 use prost::Message as _;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::borrow::Cow;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// Maximum number of objects in a [`DecodeCache`].
 const CACHE_CAPACITY: usize = 512;
@@ -21,12 +23,31 @@ pub const fn is_stored_decoded(kind: Kind) -> bool {
 }
 
 /// A protobuf-encoded [`Object`]. Cloning is cheap.
-#[derive(Clone, Debug, Eq)]
-pub struct Packed(Arc<[u8]>);
+#[derive(Clone, Debug)]
+pub struct Packed(Form);
+
+#[derive(Clone, Debug)]
+enum Form {
+    Contiguous(Arc<[u8]>),
+    /// A large Endpoints object, and its contiguous encoding if [`Packed::bytes`] was called.
+    Large(Arc<(LargeEndpoints, OnceLock<Vec<u8>>)>),
+}
 
 impl PartialEq for Packed {
     fn eq(&self, other: &Self) -> bool {
-        self.ptr_eq(other) || self.0 == other.0
+        self.ptr_eq(other)
+            || match (&self.0, &other.0) {
+                (Form::Contiguous(left), Form::Contiguous(right)) => left == right,
+                _ => self.as_large() == other.as_large(),
+            }
+    }
+}
+
+impl Eq for Packed {}
+
+impl From<LargeEndpoints> for Packed {
+    fn from(large: LargeEndpoints) -> Self {
+        Self(Form::Large(Arc::new((large, OnceLock::new()))))
     }
 }
 
@@ -34,24 +55,58 @@ impl Packed {
     /// Encodes an object.
     #[must_use]
     pub fn new(object: &Object) -> Self {
-        Self(object.encode_to_vec().into())
+        match as_large(object) {
+            Some(record) => LargeEndpoints::new(record).into(),
+            None => Self(Form::Contiguous(object.encode_to_vec().into())),
+        }
     }
 
-    /// Returns the encoded bytes.
+    /// Returns the encoded bytes. For a large Endpoints object they are built on the first call and then kept, which
+    /// [`Self::encoding`] avoids.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
-        &self.0
+        match &self.0 {
+            Form::Contiguous(bytes) => bytes,
+            Form::Large(large) => large.1.get_or_init(|| large.0.encode()),
+        }
     }
 
-    /// Returns the encoded bytes as [`Bytes`], without copying them.
+    /// Returns the encoded bytes. They are copied only for a large Endpoints object.
+    #[must_use]
+    pub fn encoding(&self) -> Cow<'_, [u8]> {
+        self.as_large().map_or_else(|| self.bytes().into(), |large| large.encode().into())
+    }
+
+    /// Like [`Self::encoding`], but returns [`Bytes`].
     #[must_use]
     pub fn to_shared_bytes(&self) -> Bytes {
-        Bytes::from_owner(self.0.clone())
+        match &self.0 {
+            Form::Contiguous(bytes) => Bytes::from_owner(bytes.clone()),
+            Form::Large(large) => large.0.encode().into(),
+        }
+    }
+
+    /// Returns the size of the encoding in bytes, in O(1). It is approximate for a large Endpoints object.
+    #[must_use]
+    pub fn size_bytes(&self) -> usize {
+        self.as_large().map_or_else(|| self.bytes().len(), LargeEndpoints::size_bytes)
+    }
+
+    /// Returns the endpoints if this is a large Endpoints object.
+    #[must_use]
+    pub fn as_large(&self) -> Option<&LargeEndpoints> {
+        match &self.0 {
+            Form::Contiguous(_) => None,
+            Form::Large(large) => Some(&large.0),
+        }
     }
 
     /// Decodes the object.
     #[must_use]
     pub fn decode(&self) -> ObjectRef {
+        if let Some(large) = self.as_large() {
+            return Arc::new(large.to_record().into());
+        }
         // Decoding cannot fail because the bytes come from `Self::new`.
         let decoded = Object::decode(self.bytes());
         debug_assert!(decoded.is_ok(), "{decoded:?}");
@@ -62,12 +117,19 @@ impl Packed {
     /// without decoding.
     #[must_use]
     pub fn contains_text(&self, text: &str) -> bool {
-        memmem::find(self.bytes(), text.as_bytes()).is_some()
+        memmem::find(&self.encoding(), text.as_bytes()).is_some()
     }
 
     /// Returns true if both values share the same allocation.
     fn ptr_eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        self.address() == other.address()
+    }
+
+    fn address(&self) -> usize {
+        match &self.0 {
+            Form::Contiguous(bytes) => Arc::as_ptr(bytes).addr(),
+            Form::Large(large) => Arc::as_ptr(large).addr(),
+        }
     }
 }
 
@@ -163,7 +225,7 @@ impl DecodeCache {
     fn set_for(&self, packed: &Packed) -> Option<&CacheSet> {
         // Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4). Neighbouring allocations differ by multiples
         // of their size; multiplying by 2^64 divided by the golden ratio spreads them over the upper bits.
-        let hash = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        let hash = (packed.address() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         self.0.get(usize::try_from(hash).unwrap_or_default() % (CACHE_CAPACITY / CACHE_WAYS))
     }
 }
@@ -188,7 +250,10 @@ mod tests {
             }
         }
         let last = packed.last().unwrap();
-        let (equal, is_cached) = (Packed::new(&last.decode()), || Arc::strong_count(&last.0) > 1);
+        let (equal, is_cached) = (
+            Packed::new(&last.decode()),
+            || matches!(&last.0, Form::Contiguous(bytes) if Arc::strong_count(bytes) > 1),
+        );
         cache.remove(&equal);
         assert!(is_cached(), "an equal copy must not remove the entry");
         cache.remove(last);

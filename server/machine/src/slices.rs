@@ -124,7 +124,8 @@ pub fn merge_manual_write(record: Endpoints, old: Option<&Endpoints>, slice_endp
             endpoints.push(candidate);
         }
     }
-    let merged = Endpoints { endpoints, derived: false, from_slices: false, ip_families: Vec::new(), ..record };
+    let merged =
+        Endpoints { endpoints, derived: false, from_slices: false, large: false, ip_families: Vec::new(), ..record };
     let merged = with_slice_endpoints(merged, slice_endpoints);
     // If the client changed nothing, the object remains generated from slices.
     match old {

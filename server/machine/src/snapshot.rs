@@ -2,9 +2,9 @@
 
 use crate::access::access_key;
 use crate::applied::Applied;
-use crate::apply::apply;
+use crate::apply::apply_partial;
 use crate::change::append_field;
-use crate::history::{History, HistoryLoader};
+use crate::history::{ChangedObjects, History, HistoryLoader};
 use crate::records::{DecodeError, SessionMerger};
 use crate::state::FORMAT_VERSION;
 use crate::state::State;
@@ -33,11 +33,22 @@ pub struct Snapshot {
 impl Snapshot {
     /// Applies an entry to the state and appends its changes to the history.
     pub fn apply(&mut self, entry: Entry) -> Applied {
-        let applied = apply(&mut self.state, entry);
+        self.apply_partial(entry).into_complete()
+    }
+
+    /// Like [`Self::apply`], but the returned changes can be partial. See [`crate::Change`].
+    pub fn apply_partial(&mut self, entry: Entry) -> Applied {
+        let applied = apply_partial(&mut self.state, entry);
         for change in &applied.changes {
             self.history.push(change);
         }
         applied
+    }
+
+    /// Returns the objects that changed after `revision`, or `None` if the history does not cover it.
+    #[must_use]
+    pub fn changed_since(&self, revision: u64) -> Option<ChangedObjects<'_>> {
+        ChangedObjects::new(&self.state, &self.history, revision).ok().filter(|_| revision <= self.state.revision())
     }
 
     /// Returns the meta record, including the history's compaction revision.
@@ -62,7 +73,7 @@ impl Snapshot {
             bytes
         };
         let meta = record(META_RECORD_TAG, &self.meta().encode_to_vec());
-        let objects = self.state.encoded_objects().map(move |object| record(OBJECT_RECORD_TAG, object.bytes()));
+        let objects = self.state.encoded_objects().map(move |object| record(OBJECT_RECORD_TAG, &object.encoding()));
         let others = self.state.other_records().map(|record| record.encode_to_vec());
         let events = self.history.encoded().map(move |event| record(EVENT_RECORD_TAG, &event));
         std::iter::once(meta).chain(objects).chain(others).chain(events)
@@ -136,7 +147,7 @@ impl SnapshotLoader {
         if newest != revision {
             return Err(DecodeError::Window { newest, revision });
         }
-        let current = |key: &Key| self.state.get_stored(key).map(|stored| stored.packed());
+        let current = |key: &Key| self.state.stored_entry(key).map(|(_, stored)| stored.packed());
         Ok(Snapshot { history: self.history.finish(current)?, state: self.state })
     }
 }

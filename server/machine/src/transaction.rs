@@ -6,6 +6,8 @@
 //! Invariant: a write and its effects belong to the same entry. Effects follow their causes, Endpoints are written in
 //! key order, and an unchanged object is not written.
 
+mod endpoints;
+
 use crate::balancer::Backlog;
 use crate::balancer_index::entries::member_entries;
 use crate::{Applied, Change, State, TouchedRecords};
@@ -13,8 +15,8 @@ use crate::{access, conflicts};
 use crate::{derive, slices};
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member};
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{Endpoint, EndpointSlice, Endpoints, Kind, Node, Object, ObjectMeta, Pod, Service, object};
-use sha2::{Digest as _, Sha256};
+use fairlead_proto::v1::{EndpointSlice, Kind, Node, Object, Pod, Service, object};
+use fairlead_proto::view::EndpointId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -49,8 +51,8 @@ struct DirtySet {
 /// Which of a Service's endpoints must be recomputed.
 enum DirtyScope {
     All,
-    /// Only the endpoints of these pods, and those from EndpointSlices.
-    Pods(BTreeSet<String>),
+    /// Only the endpoints of these pods, each with every address that it had or has, and those from EndpointSlices.
+    Pods(BTreeSet<EndpointId>),
 }
 
 impl<'a> Transaction<'a> {
@@ -100,9 +102,13 @@ impl<'a> Transaction<'a> {
     }
 
     /// Like [`Self::write`], but does not update the object's conflict conditions.
-    fn store(&mut self, mut object: Object) -> Option<ObjectRef> {
+    fn store(&mut self, object: Object) -> Option<ObjectRef> {
+        self.store_over(self.state.get(&object.key()), object)
+    }
+
+    /// Like [`Self::store`], given the stored object. Between large Endpoints objects, both can be partial.
+    fn store_over(&mut self, old: Option<ObjectRef>, mut object: Object) -> Option<ObjectRef> {
         let key = object.key();
-        let old = self.state.get(&key);
         object.metadata_mut()?.revision = old.as_ref().map_or(0, |old| old.metadata().revision);
         if old.as_deref() == Some(&object) {
             return None;
@@ -284,9 +290,10 @@ impl<'a> Transaction<'a> {
         let Some(metadata) = &pod.metadata else {
             return;
         };
+        let addresses = derive::pod_addresses(pod, self.state.stack());
         for service in self.state.services_selecting(pod) {
-            if let DirtyScope::Pods(pods) = self.mark_endpoints(&metadata.namespace, &service) {
-                pods.insert(metadata.name.clone());
+            if let DirtyScope::Pods(ids) = self.mark_endpoints(&metadata.namespace, &service) {
+                ids.extend(addresses.iter().map(|address| (address.to_string(), metadata.name.clone())));
             }
         }
     }
@@ -318,29 +325,6 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Returns true if the Service with the namespace and name of `key` exists and has EndpointSlices.
-    fn has_slices(&self, key: &Key) -> bool {
-        self.state.slice_count() > 0
-            && self.state.has(&Key::new(Kind::Service, &key.namespace, &key.name))
-            && self.state.slice_keys_of(&key.namespace, &key.name).next().is_some()
-    }
-
-    /// Returns the endpoints that EndpointSlices contribute to the Endpoints object `key`. Empty if its Service does
-    /// not exist.
-    fn endpoints_from_slices(&self, key: &Key) -> Vec<Endpoint> {
-        if !self.has_slices(key) {
-            return Vec::new();
-        }
-        let slices = self.state.slices_of(&key.namespace, &key.name);
-        slices.filter_map(|object| object.as_slice().map(slices::endpoints)).flatten().collect()
-    }
-
-    /// Merges an Endpoints object that a client wrote with the endpoints from EndpointSlices. See
-    /// [`slices::merge_manual_write`].
-    pub(super) fn merge_manual_endpoints(&self, record: Endpoints, key: &Key, old: Option<&Endpoints>) -> Endpoints {
-        slices::merge_manual_write(record, old, self.endpoints_from_slices(key))
-    }
-
     /// Marks what depends on a changed node as dirty: pod CIDR conflicts and, if the change affects endpoints, the
     /// Services of its pods.
     fn mark_node(&mut self, name: &str, old: Option<&Node>, new: Option<&Node>) {
@@ -356,72 +340,6 @@ impl<'a> Transaction<'a> {
             }
         }
     }
-
-    fn reconcile_service(&mut self, namespace: &str, name: &str, scope: &DirtyScope) {
-        let key = Key::new(Kind::Endpoints, namespace, name);
-        let service = self.state.get(&Key::new(Kind::Service, namespace, name));
-        let Some(service) = service.as_ref().and_then(|object| object.as_service()) else {
-            self.remove(&key);
-            return;
-        };
-        let old = self.state.get(&key);
-        let old = old.as_ref().and_then(|object| object.as_endpoints());
-        let record = match (derive::is_derived(service), scope, old) {
-            (true, DirtyScope::Pods(pods), Some(old)) if old.derived => Some(self.derive_for_pods(service, old, pods)),
-            (true, ..) => Some(self.derive_all(service)),
-            // When a Service loses its selector, its Endpoints object remains and is managed by the user from then on.
-            (false, _, Some(old)) if !old.from_slices => {
-                Some(Endpoints { derived: false, ip_families: Vec::new(), ..old.clone() })
-            }
-            (false, ..) => self.has_slices(&key).then(|| Endpoints {
-                metadata: Some(derive::metadata(service)),
-                from_slices: true,
-                ..Endpoints::default()
-            }),
-        };
-        let Some(mut record) = record else {
-            self.remove(&key);
-            return;
-        };
-        if record.derived || record.from_slices {
-            record = self.with_server_metadata(record, service, old);
-        }
-        self.write(slices::with_slice_endpoints(record, self.endpoints_from_slices(&key)).into());
-    }
-
-    fn derive_all(&self, service: &Service) -> Endpoints {
-        let pods = self.state.candidate_pods(service);
-        let pods = pods.iter().filter_map(|object| object.as_pod());
-        derive::derive(service, pods, |name| self.state.node(name), self.state.rules())
-    }
-
-    /// Recomputes only the endpoints of `pods`. The result equals a full derivation because no endpoint depends on
-    /// other pods.
-    fn derive_for_pods(&self, service: &Service, old: &Endpoints, pods: &BTreeSet<String>) -> Endpoints {
-        let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
-        let stack = self.state.stack();
-        let derive_for_pod = |name: &String| {
-            let pod = self.state.get(&Key::new(Kind::Pod, namespace, name));
-            let Some(pod) = pod.as_ref().and_then(|object| object.as_pod()) else { return Vec::new() };
-            let node = derive::node_of(pod).and_then(|name| self.state.node(name));
-            derive::endpoints(service, pod, node, self.state.rules())
-        };
-        let unchanged = slices::own_endpoints(old).filter(|endpoint| !pods.contains(&endpoint.pod_name)).cloned();
-        derive::build_endpoints_object(service, unchanged.chain(pods.iter().flat_map(derive_for_pod)).collect(), stack)
-    }
-
-    /// Sets the UID and creation timestamp of a generated Endpoints object, preserving those of `old` if it exists.
-    fn with_server_metadata(&self, mut record: Endpoints, service: &Service, old: Option<&Endpoints>) -> Endpoints {
-        let old = old.and_then(|old| old.metadata.as_ref());
-        let derived = record.metadata.get_or_insert_default();
-        let service_uid = service.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default();
-        *derived = ObjectMeta {
-            uid: old.map_or_else(|| derived_uid(service_uid), |old| old.uid.clone()),
-            creation_timestamp: old.map_or_else(|| self.now(), |old| old.creation_timestamp.clone()),
-            ..std::mem::take(derived)
-        };
-        record
-    }
 }
 
 /// Returns the time `at_ms` plus `seconds`, in RFC 3339 format.
@@ -429,14 +347,6 @@ fn timestamp(at_ms: u64, seconds: i64) -> String {
     let now = i64::try_from(at_ms / 1000).unwrap_or(MAX_UNIX_SECONDS);
     let second = now.saturating_add(seconds.max(0)).min(MAX_UNIX_SECONDS);
     jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
-}
-
-/// Returns the UID of a generated Endpoints object. No entry supplies one, so it is derived from the Service's UID.
-fn derived_uid(service_uid: &str) -> String {
-    let hash = Sha256::new().chain_update("endpoints of ").chain_update(service_uid).finalize();
-    let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    // Format as an RFC 9562 version 8 (custom) UUID.
-    format!("{}-{}-8{}-a{}-{}", &hex[0..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }
 
 /// The machine version from which deleting a namespace also deletes its role bindings.

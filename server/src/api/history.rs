@@ -9,6 +9,7 @@ use crate::runtime::time::rfc3339;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ObjectRevision, RevisionsResponse};
 use prost::Message as _;
+use std::sync::Arc;
 
 /// Maximum number of revisions in one response.
 const MAX_REVISIONS: usize = 1_000;
@@ -34,8 +35,8 @@ pub fn hidden_through(snapshot: &Snapshot, identity: &Identity, namespace: &str)
 /// Returns [`Compacted`] if the history does not reach back that far.
 pub fn object_at(snapshot: &Snapshot, key: &Key, revision: u64) -> Result<Option<ObjectRef>, Compacted> {
     // The old value of the first later change is the value at `revision`.
-    let next = snapshot.history.object_changes(key, revision)?.next();
-    Ok(next.map_or_else(|| current_object(snapshot, key), |change| change.old.clone()))
+    let next = snapshot.history.partial_object_changes(key, revision)?.next();
+    Ok(next.map_or_else(|| current_object(snapshot, key), |change| change.complete_old()))
 }
 
 /// Returns the current object. Most Events are derived from the history rather than stored in the state.
@@ -57,7 +58,7 @@ pub fn deleted_with_namespace(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Op
         .checked_sub(1)
         .filter(|_| !snapshot.state.has(&namespace))?;
     let namespace_deletion = snapshot.history.object_changes(&namespace, deleted_at).ok()?.next()?;
-    let last_change = snapshot.history.object_changes(key, snapshot.history.compacted()).ok()?.last()?;
+    let last_change = snapshot.history.partial_object_changes(key, snapshot.history.compacted()).ok()?.last()?;
     let deleted_together = last_change.new.is_none()
         && last_change.at_ms == namespace_deletion.at_ms
         && now_ms.saturating_sub(namespace_deletion.at_ms) < RECENT_DELETION_MS;
@@ -70,35 +71,30 @@ pub fn deleted_with_namespace(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Op
 #[must_use]
 pub fn list_revisions(snapshot: &Snapshot, key: &Key, limit: u32, since: u64) -> RevisionsResponse {
     let compacted = snapshot.history.compacted().max(since);
-    let changes: Vec<_> = snapshot.history.object_changes(key, compacted).into_iter().flatten().collect();
-    let first = match changes.first() {
-        Some(change) => change.old.clone(),
-        None => snapshot.state.get(key),
-    };
-    let initial = first.as_ref().map(|object| (object.metadata().revision, (String::new(), ""), Some(object)));
-    let changed =
-        changes.iter().map(|change| (change.revision, (rfc3339(change.at_ms), &*change.by), change.new.as_ref()));
-    let versions: Vec<_> = initial.into_iter().chain(changed).collect();
+    let changes: Vec<_> = snapshot.history.partial_object_changes(key, compacted).into_iter().flatten().collect();
+    let first = changes.first().map_or_else(|| snapshot.state.get(key), |change| change.complete_old());
+    let count = changes.len() + usize::from(first.is_some());
+    let initial = first.map(|object| ObjectRevision {
+        revision: object.metadata().revision,
+        object: Some(Arc::unwrap_or_clone(object)),
+        ..ObjectRevision::default()
+    });
+    // Newest first, so that only the versions that are returned have to be completed.
+    let changed = changes.iter().rev().map(|change| ObjectRevision {
+        revision: change.revision,
+        time: rfc3339(change.at_ms),
+        by: change.by.to_string(),
+        object: change.complete_new().map(Arc::unwrap_or_clone),
+    });
     let limit = if limit == 0 { MAX_REVISIONS } else { MAX_REVISIONS.min(limit as usize) };
     let mut bytes = 0;
-    let fits = |(_, _, object): &&(u64, (String, &str), Option<&ObjectRef>)| {
-        bytes += object.map_or(0, |object| object.encoded_len());
+    let fits = |version: &ObjectRevision| {
+        bytes += version.object.as_ref().map_or(0, |object| object.encoded_len());
         bytes <= MAX_RESPONSE_BYTES
     };
-    let newest = versions.iter().rev().take(limit).take_while(fits).count();
-    let older = versions.len() - newest;
-    let revisions = versions.into_iter().skip(older).map(|(revision, (time, by), object)| ObjectRevision {
-        revision,
-        time,
-        by: by.to_owned(),
-        object: object.map(|object| (**object).clone()),
-    });
-    RevisionsResponse {
-        revisions: revisions.collect(),
-        compacted,
-        revision: snapshot.state.revision(),
-        more: older > 0,
-    }
+    let mut revisions: Vec<_> = changed.chain(initial).take(limit).take_while(fits).collect();
+    revisions.reverse();
+    RevisionsResponse { more: revisions.len() < count, revisions, compacted, revision: snapshot.state.revision() }
 }
 
 #[cfg(test)]

@@ -94,9 +94,35 @@ impl Selection {
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
         let texts: Vec<&str> = self.labels.required_strings().chain(self.fields.required_strings()).collect();
-        let current = state.list_stored_after(self.kind, &self.namespace, after);
-        let name_matches = current.filter(|(key, _)| self.name.is_empty() || key.name == self.name);
+        let name_matches =
+            self.narrowest_index(state, after).filter(|(key, _)| self.name.is_empty() || key.name == self.name);
         name_matches.filter(move |(_, entry)| entry.may_contain(&texts))
+    }
+
+    /// Returns a superset of the selected objects after key `after`, in key order, from the index that suits the
+    /// selectors.
+    fn narrowest_index<'a>(
+        &self,
+        state: &'a State,
+        after: Option<&Key>,
+    ) -> Box<dyn Iterator<Item = (&'a Key, StoredObject<'a>)> + Send + 'a> {
+        let name = Some(self.name.as_str()).filter(|name| !name.is_empty());
+        let name = name.or_else(|| self.fields.required_value("metadata.name"));
+        let node = self.fields.required_value("spec.nodeName").filter(|node| !node.is_empty());
+        let labels: Vec<_> = self.labels.required_labels().collect();
+        match (name, node) {
+            (Some(name), _) if !self.kind.is_namespaced() || !self.namespace.is_empty() => {
+                let key = Key::new(self.kind, &self.namespace, name);
+                Box::new(state.stored_entry(&key).filter(|_| after.is_none_or(|after| key > *after)).into_iter())
+            }
+            _ if self.kind == Kind::Pod && !labels.is_empty() => {
+                Box::new(state.stored_pods_with_labels(&labels, &self.namespace, after))
+            }
+            (_, Some(node)) if self.kind == Kind::Pod => {
+                Box::new(state.stored_pods_on_node(node, &self.namespace, after))
+            }
+            _ => Box::new(state.list_stored_after(self.kind, &self.namespace, after)),
+        }
     }
 
     /// Returns whether this selects every object of its kind and namespace.
@@ -177,7 +203,7 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &PageRequest) -
     if revision < since {
         return Err(ListError::Compacted { asked: revision, oldest: since });
     }
-    let overrides = values_at_revision(snapshot, revision)?;
+    let overrides = values_at_revision(snapshot, selections, revision)?;
     let mut builder = PageBuilder { items: Vec::new(), remaining: 0, limit: page.limit as usize };
     let lists_events = selections.iter().any(|selection| selection.kind == Kind::Event);
     if let ([selection], false) = (selections, lists_events) {
@@ -283,20 +309,16 @@ fn collect_single_kind(
     old_objects.for_each(|(_, old)| builder.push(|| old.clone()));
 }
 
-/// Returns the value at `revision` of every object that has changed since. `None` means that it did not exist.
-fn values_at_revision(snapshot: &Snapshot, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, ListError> {
-    let mut overrides = BTreeMap::new();
-    if revision >= snapshot.state.revision() {
-        return Ok(overrides);
-    }
-    let changes = snapshot
-        .history
-        .after(revision)
-        .map_err(|compacted| ListError::Compacted { asked: revision, oldest: compacted.oldest })?;
-    for change in changes {
-        overrides.entry(change.key.clone()).or_insert_with(|| change.old.clone());
-    }
-    Ok(overrides)
+/// Returns the value at `revision` of every object of a selected kind that has changed since. `None` means that it did
+/// not exist.
+fn values_at_revision(
+    snapshot: &Snapshot,
+    selections: &[Selection],
+    revision: u64,
+) -> Result<BTreeMap<Key, Option<ObjectRef>>, ListError> {
+    let kinds: Vec<Kind> = selections.iter().map(|selection| selection.kind).collect();
+    let objects = snapshot.history.objects_of_kinds_at(&kinds, revision);
+    objects.map_err(|compacted| ListError::Compacted { asked: revision, oldest: compacted.oldest })
 }
 
 /// The position of the next page, encoded as `revision:kind:namespace/name`. Opaque to clients.

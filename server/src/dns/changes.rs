@@ -1,14 +1,14 @@
 //! Pure computation of the zone's content and of the updates between revisions.
 //!
 //! Invariant: applying `changes_since(r)` to the zone at revision r yields the zone that [`build`] makes of the snapshot.
-//! An update costs O(changed objects), counting all endpoints of a changed Service.
+//! An update costs O(changed objects and endpoints).
 
 use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::ranges::Cidrs;
 use crate::machine::{Snapshot, State};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{
-    Endpoint, Kind, ZoneEndpoint, ZoneNode, ZonePod, ZonePort, ZoneService, ZoneSettings, ZoneUpdate,
+    Endpoint, Kind, Object, ZoneEndpoint, ZoneNode, ZonePod, ZonePort, ZoneService, ZoneSettings, ZoneUpdate,
 };
 use fairlead_server_dns::zone::Zone;
 use fairlead_server_dns::{ZoneData, encode_address};
@@ -46,7 +46,8 @@ pub fn build(zone: &Zone, state: &State, history_id: &str) -> ZoneData {
         while keys.peek().is_some() {
             let mut update = ZoneUpdate { revision: state.revision(), ..ZoneUpdate::default() };
             for (key, object) in keys.by_ref().take(1024) {
-                add_change(&mut update, state, key, &|_| None, Some(object));
+                let record = || state.get(&Key { kind: Kind::Endpoints, ..key.clone() });
+                add_change(&mut update, state, key, [None, Some(object)], |_| [None, record()]);
             }
             data.apply(&update);
         }
@@ -58,16 +59,13 @@ pub fn build(zone: &Zone, state: &State, history_id: &str) -> ZoneData {
 #[must_use]
 pub fn changes_since(snapshot: &Snapshot, revision: u64) -> Option<ZoneUpdate> {
     let state = &snapshot.state;
-    let previous = snapshot.history.objects_at(revision).ok().filter(|_| revision <= state.revision())?;
-    let old = |key: &Key| previous.get(key).cloned().unwrap_or_else(|| state.get(key));
-    let keys = previous.keys().filter_map(|key| match key.kind {
-        Kind::Endpoints => Some(Key { kind: Kind::Service, ..key.clone() }),
-        Kind::Namespace | Kind::Node | Kind::Service | Kind::Pod => Some(key.clone()),
-        _ => None,
-    });
+    let changed = snapshot.changed_since(revision)?;
+    let others = [Kind::Namespace, Kind::Node, Kind::Pod].into_iter().flat_map(|kind| changed.of_kind(kind));
     let mut update = ZoneUpdate { revision: state.revision(), ..ZoneUpdate::default() };
-    for key in keys.collect::<BTreeSet<Key>>() {
-        add_change(&mut update, state, &key, &old, state.get(&key));
+    for key in others.map(|(key, _)| key).chain(&changed.services()) {
+        let records =
+            |complete| if complete { changed.complete_endpoints(key) } else { changed.partial_endpoints(key) };
+        add_change(&mut update, state, key, changed.versions(key), records);
     }
     Some(update)
 }
@@ -78,54 +76,63 @@ pub fn is_empty(update: &ZoneUpdate) -> bool {
     *update == ZoneUpdate { revision: update.revision, ..ZoneUpdate::default() }
 }
 
-/// Adds the change of the object at `key`. `old` looks up objects as they were before.
+/// The old and new version of an object.
+type Versions = [Option<ObjectRef>; 2];
+
+/// Adds the change of the object at `key`. For a Service, `records` returns its Endpoints, which must be complete if
+/// its argument is true.
 fn add_change(
     update: &mut ZoneUpdate,
     state: &State,
     key: &Key,
-    old: &dyn Fn(&Key) -> Option<ObjectRef>,
-    new: Option<ObjectRef>,
+    [old, new]: Versions,
+    records: impl FnOnce(bool) -> Versions,
 ) {
     match key.kind {
-        Kind::Namespace => match (old(key), new) {
+        Kind::Namespace => match (old, new) {
             (None, Some(_)) => update.namespaces.push(key.name.clone()),
             (Some(_), None) => update.removed_namespaces.push(key.name.clone()),
             _ => {}
         },
-        Kind::Node => {
-            match (old(key).and_then(|node| zone_node(key, &node)), new.and_then(|node| zone_node(key, &node))) {
-                (old, Some(new)) if old.as_ref() != Some(&new) => update.nodes.push(new),
-                (Some(old), None) => update.removed_nodes.push(old.name),
-                _ => {}
-            }
-        }
+        Kind::Node => match (old.and_then(|node| zone_node(key, &node)), new.and_then(|node| zone_node(key, &node))) {
+            (old, Some(new)) if old.as_ref() != Some(&new) => update.nodes.push(new),
+            (Some(old), None) => update.removed_nodes.push(old.name),
+            _ => {}
+        },
         Kind::Pod => {
-            let (old, new) = (zone_pods(state, key, old(key)), zone_pods(state, key, new));
+            let (old, new) = (zone_pods(state, key, old), zone_pods(state, key, new));
             if old != new {
                 update.removed_pods.extend(old);
                 update.pods.extend(new);
             }
         }
-        Kind::Service => match (zone_service(key, old(key), old), zone_service(key, new, &|key| state.get(key))) {
-            (None, Some(new)) => update.services.push(new),
-            (Some(old), Some(new)) if old != new => update.services.push(service_difference(&old, new)),
-            (Some(old), None) => update.removed_services.push(old.name),
-            _ => {}
-        },
+        Kind::Service => {
+            let [old_record, new_record] = records(has_endpoints(old.as_deref()) != has_endpoints(new.as_deref()));
+            match (zone_service(key, old, old_record), zone_service(key, new, new_record)) {
+                (None, Some(new)) => update.services.push(new),
+                (Some(old), Some(new)) if old != new => update.services.push(service_difference(&old, new)),
+                (Some(old), None) => update.removed_services.push(old.name),
+                _ => {}
+            }
+        }
         _ => {}
     }
 }
 
-/// Returns a Service with all of its ready endpoints, sorted and without duplicates. `Endpoint::ready` already accounts
+/// Returns whether the zone holds the endpoints of a Service.
+fn has_endpoints(service: Option<&Object>) -> bool {
+    service.and_then(|service| service.as_service()?.spec.as_ref()).is_some_and(|spec| spec.r#type != "ExternalName")
+}
+
+/// Returns a Service with the ready endpoints of `record`, sorted and without duplicates. `Endpoint::ready` already accounts
 /// for `publishNotReadyAddresses`.
-fn zone_service(key: &Key, service: Option<ObjectRef>, get: &dyn Fn(&Key) -> Option<ObjectRef>) -> Option<ZoneService> {
+fn zone_service(key: &Key, service: Option<ObjectRef>, record: Option<ObjectRef>) -> Option<ZoneService> {
     let service = service?;
     let spec = service.as_service()?.spec.as_ref()?;
     let name = format!("{}.{}", key.name, key.namespace);
     if spec.r#type == "ExternalName" {
         return Some(ZoneService { name, external_name: Some(spec.external_name.clone()), ..ZoneService::default() });
     }
-    let record = get(&Key { kind: Kind::Endpoints, ..key.clone() });
     let all = record.iter().filter_map(|record| record.as_endpoints()).flat_map(|record| &record.endpoints);
     let mut endpoints: Vec<ZoneEndpoint> = all.filter(|endpoint| endpoint.ready).filter_map(zone_endpoint).collect();
     endpoints.sort_by(|left, right| (left.address.len(), &left.address).cmp(&(right.address.len(), &right.address)));
@@ -192,7 +199,7 @@ fn zone_node(key: &Key, node: &ObjectRef) -> Option<ZoneNode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::fixtures::{World, pod_on, random, service_with};
+    use crate::machine::fixtures::{World, large, pod_on, random, service_with};
     use fairlead_server_dns::answer::Query;
     use proptest::prelude::*;
 
@@ -234,23 +241,35 @@ mod tests {
         assert_eq!(changes_since(&world.snapshot, world.state().revision() + 1), None);
     }
 
+    fn check_updates(mut world: World, commands: Vec<fairlead_proto::internal::v1::command::Kind>) {
+        let mut earlier = vec![zone_of(&world)];
+        for command in commands {
+            world.run(command);
+            let expected = zone_of(&world);
+            for mut data in earlier.iter().rev().step_by(3).cloned() {
+                data.set_settings(expected.settings().clone()).unwrap();
+                data.apply(&changes_since(&world.snapshot, data.revision()).unwrap());
+                assert_eq!(&data, &expected);
+            }
+            earlier.push(expected);
+        }
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
         #[test]
         fn updates_from_any_revision_yield_the_complete_zone(commands in prop::collection::vec(random::commands(), 1..50)) {
-            let mut world = World::newest();
-            let mut earlier = vec![zone_of(&world)];
-            for command in commands {
-                world.run(command);
-                let expected = zone_of(&world);
-                for mut data in earlier.iter().rev().step_by(3).cloned() {
-                    data.set_settings(expected.settings().clone()).unwrap();
-                    data.apply(&changes_since(&world.snapshot, data.revision()).unwrap());
-                    prop_assert_eq!(&data, &expected);
-                }
-                earlier.push(expected);
-            }
+            check_updates(World::newest(), commands);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 200, ..ProptestConfig::default() })]
+
+        #[test]
+        fn updates_of_a_large_service_yield_the_complete_zone((pods, commands) in large::scenarios()) {
+            check_updates(World::newest().with_large_service(pods), commands);
         }
     }
 }

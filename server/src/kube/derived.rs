@@ -9,6 +9,7 @@ use crate::api::status;
 use crate::api::watch::events;
 use crate::kube::{RestApi, view};
 use crate::machine::Snapshot;
+use crate::machine::slices::SERVICE_LABEL;
 use crate::pki::Identity;
 use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::manifest;
@@ -39,7 +40,7 @@ pub(super) fn lookup(snapshot: &Snapshot, key: &Key) -> Option<DerivedObject> {
         }
         Kind::EndpointSlice => {
             let rendered = view::find_derived_slice(&snapshot.state, key)?;
-            let name = manifest::record_of_slice(&key.name)?;
+            let name = rendered["metadata"]["labels"][SERVICE_LABEL].as_str()?;
             let object = Arc::new(manifest::decode(&rendered).ok()?.object);
             let is_derived = record(name)?.as_endpoints()?.derived;
             let source =

@@ -14,9 +14,11 @@ use fairlead_kube::table::TableKind;
 use fairlead_proto::manifest;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{Container, EventType, Kind, Object, Pod};
+use fairlead_proto::v1::{EventType, Kind, Object};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+
+pub use crate::kube::render::render;
 
 #[doc(hidden)]
 pub use crate::compat::kube::view::*;
@@ -95,64 +97,13 @@ impl View {
     }
 }
 
-/// Renders an object as the Kubernetes API returns it: with `managedFields`, and with the status fields that Kubernetes
-/// always includes.
-#[must_use]
-pub fn render(object: &Object) -> Value {
-    let mut value = manifest::render(object);
-    let managed_fields = &object.metadata().managed_fields;
-    if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut)
-        && let Ok(Value::Array(managed_fields)) = serde_json::from_str(managed_fields)
-        && !managed_fields.is_empty()
-    {
-        metadata.insert("managedFields".into(), managed_fields.into());
-    }
-    if let Some(pod) = object.as_pod()
-        && let Some(status) = value.get_mut("status").and_then(Value::as_object_mut)
-        && !status.contains_key("containerStatuses")
-    {
-        status.insert("containerStatuses".into(), container_statuses(pod));
-    }
-    if object.as_service().is_some()
-        && let Some(service) = value.as_object_mut()
-    {
-        let status = service.entry("status").or_insert_with(|| json!({}));
-        if let Some(status) = status.as_object_mut() {
-            status.entry("loadBalancer").or_insert_with(|| json!({}));
-        }
-    }
-    // Clients that validate responses require this list, even if it is empty.
-    if object.as_slice().is_some()
-        && let Some(slice) = value.as_object_mut()
-    {
-        slice.entry("endpoints").or_insert_with(|| json!([]));
-    }
-    value
-}
-
 /// Returns the EndpointSlice at `key` if it is derived from an Endpoints record.
 #[must_use]
 pub fn find_derived_slice(state: &State, key: &Key) -> Option<Value> {
-    let record = manifest::record_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice)?;
-    let record = Key::new(Kind::Endpoints, &key.namespace, record);
-    let slices = state.get(&record).map(|object| View::Slices.render(&object)).unwrap_or_default();
-    slices.into_iter().find(|slice| slice.pointer("/metadata/name").is_some_and(|name| *name == key.name))
-}
-
-/// Synthesizes the `containerStatuses` that a kubelet would report. Readiness is tracked per pod, so all containers
-/// share it.
-fn container_statuses(pod: &Pod) -> Value {
-    let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
-    let conditions = status.map(|status| status.conditions.as_slice()).unwrap_or_default();
-    let ready = conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True");
-    let containers = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
-    let container_status = |container: &Container| {
-        json!({
-            "name": container.name, "image": container.image, "imageID": "", "restartCount": 0,
-            "ready": ready, "started": ready, "state": if ready { json!({"running": {}}) } else { json!({}) },
-        })
-    };
-    containers.iter().map(container_status).collect()
+    let records = manifest::records_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice);
+    let records = records.filter_map(|record| state.get(&Key::new(Kind::Endpoints, &key.namespace, record)));
+    let mut slices = records.flat_map(|object| View::Slices.render(&object));
+    slices.find(|slice| slice.pointer("/metadata/name").is_some_and(|name| *name == key.name))
 }
 
 /// Renders a Service's ClusterIPs as IPAddresses (KEP-1880), each named after its address and with the Service as its
@@ -289,20 +240,21 @@ impl ViewSelector {
         if self.view.serves_directly(selection.kind) {
             return stored_event(selection, change).into_iter().collect();
         }
-        let old = self.render_matching(selection, change.old.as_ref());
-        let mut new = self.render_matching(selection, change.new.as_ref());
-        let mut events = Vec::new();
-        for (name, mut previous) in old {
-            match new.remove(&name) {
-                Some(current) if eq_ignoring_revision(&previous, &current) => {}
-                Some(current) => events.push((EventType::Modified, current)),
-                None => {
-                    set_revision(&mut previous, change.revision);
-                    events.push((EventType::Deleted, previous));
-                }
+        let [mut old, new] = self.render_versions(selection, change);
+        let (mut events, mut modified) = (Vec::new(), Vec::new());
+        for (name, current) in new {
+            match old.remove(&name) {
+                Some(previous) if eq_ignoring_revision(&previous, &current) => {}
+                Some(_) => modified.push((EventType::Modified, current)),
+                None => events.push((EventType::Added, current)),
             }
         }
-        events.extend(new.into_values().map(|current| (EventType::Added, current)));
+        // In this order, an endpoint that moves to a new slice or out of a deleted one is never missing for the client.
+        events.extend(modified);
+        for mut previous in old.into_values() {
+            set_revision(&mut previous, change.revision);
+            events.push((EventType::Deleted, previous));
+        }
         // These events all belong to one revision, and a client that disconnects between them resumes after the last
         // revision it saw. Only the final event carries the new revision, so that such a client receives the whole
         // change again.
@@ -313,10 +265,24 @@ impl ViewSelector {
         events.into_iter().map(|(kind, value)| (kind, EventObject::Value(value))).collect()
     }
 
-    fn render_matching(&self, selection: &Selection, object: Option<&ObjectRef>) -> BTreeMap<String, Value> {
-        let object = object.filter(|object| selection.matches(object));
-        let values = object.map(|object| self.view.render(object)).unwrap_or_default();
-        values.into_iter().filter(|value| self.matches(value)).map(|value| (namespaced_name(&value), value)).collect()
+    /// Returns the selected items before and after a change, by name. It may leave out items that are unchanged.
+    fn render_versions(&self, selection: &Selection, change: &Change) -> [BTreeMap<String, Value>; 2] {
+        let is_selected = |object: &ObjectRef| selection.matches(object);
+        let versions = match [&change.old, &change.new].map(|object| object.as_ref().is_some_and(is_selected)) {
+            [false, false] => return Default::default(),
+            [true, true] if let Some(ranges) = change.changed_slice_ranges() => {
+                ranges.map(|ranges| manifest::render_slice_ranges(&ranges))
+            }
+            _ => [change.complete_old(), change.complete_new()]
+                .map(|object| object.filter(is_selected).map(|object| self.view.render(&object)).unwrap_or_default()),
+        };
+        versions.map(|values| {
+            values
+                .into_iter()
+                .filter(|value| self.matches(value))
+                .map(|value| (namespaced_name(&value), value))
+                .collect()
+        })
     }
 }
 
@@ -382,7 +348,7 @@ mod tests {
     use crate::api::list::{self, PageRequest};
     use crate::machine::Encoded;
     use crate::machine::Snapshot;
-    use crate::machine::fixtures::{World, random};
+    use crate::machine::fixtures::{World, create_command, large, random};
     use fairlead_proto::v1::{
         Endpoint, EndpointPort, EndpointSlice, Endpoints, ObjectMeta, Service, ServiceSpec, object,
     };
@@ -564,6 +530,56 @@ mod tests {
                 }
             }
             prop_assert_eq!(&folded, &expected);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 200, ..ProptestConfig::default() })]
+
+        #[test]
+        fn slice_watch_of_a_large_service_follows_the_list((pods, commands) in large::scenarios()) {
+            let selector = ViewSelector::parse(View::Slices, "", ("", "")).unwrap();
+            let mut world = World::newest().with_large_service(pods);
+            let mut folded = list_items(&selector, &world.snapshot);
+            for command in commands {
+                let revision = world.state().revision();
+                world.run(command);
+                for change in world.snapshot.history.partial_after(revision).unwrap() {
+                    apply_events(&selector, selector.events_for(&change), &mut folded);
+                }
+                prop_assert_eq!(&folded, &list_items(&selector, &world.snapshot));
+            }
+        }
+    }
+
+    #[test]
+    fn new_pod_changes_few_slices_and_no_endpoint_goes_missing() {
+        let selector = ViewSelector::parse(View::Slices, "", ("", "")).unwrap();
+        let mut world = World::newest().with_large_service(200);
+        let mut folded = list_items(&selector, &world.snapshot);
+        let pods = |slices: &BTreeMap<String, Value>| -> std::collections::BTreeSet<String> {
+            let endpoints = slices.values().flat_map(|slice| slice["endpoints"].as_array().unwrap());
+            endpoints.map(|endpoint| endpoint["targetRef"]["name"].to_string()).collect()
+        };
+        let slices_before = folded.len();
+        for number in 200..300 {
+            let command =
+                Some(fairlead_proto::internal::v1::Command { kind: Some(create_command(large::numbered_pod(number))) });
+            let entry = fairlead_proto::internal::v1::Entry { command, ..Default::default() };
+            let applied = world.snapshot.apply_partial(entry);
+            let events = selector.events_for(applied.changes.last().unwrap());
+            assert!((1..=3).contains(&events.len()), "{} events", events.len());
+            for event in events {
+                apply_events(&selector, vec![event], &mut folded);
+                assert!(pods(&folded).len() >= number);
+            }
+        }
+        assert!(folded.len() > slices_before, "the test must cover a split");
+        assert_eq!(folded, list_items(&selector, &world.snapshot));
+        for slice in folded.values() {
+            let key = Key::new(Kind::EndpointSlice, "default", slice["metadata"]["name"].as_str().unwrap());
+            assert_eq!(find_derived_slice(world.state(), &key).unwrap()["endpoints"], slice["endpoints"]);
+            assert!(slice["endpoints"].as_array().unwrap().len() <= 100);
         }
     }
 

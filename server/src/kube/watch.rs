@@ -179,6 +179,10 @@ impl EventEncoder {
 impl WatchView for EventEncoder {
     type Item = Bytes;
 
+    fn accepts_partial_changes(&self) -> bool {
+        true
+    }
+
     fn since(&self) -> u64 {
         self.selector.bases.first().map_or(0, |selection| selection.since)
     }

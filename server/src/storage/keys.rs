@@ -5,6 +5,7 @@
 //! | `meta` | `format` | u64 BE: storage format version; a newer one is rejected |
 //! | `meta` | `identity` | member name and cluster identity |
 //! | `meta` | `returning` | present while this member is rejoining after data loss and must not vote |
+//! | `meta` | `versions` | JSON: the data version of this member, and the highest that each other has reported |
 //! | `meta` | `vote` | Vote, synced before responding |
 //! | `meta` | `purged` | LogId of the last purged entry, written atomically with the deletion |
 //! | `meta` | `generation` | u64 BE: active generation of `state`; a snapshot install switches it |
@@ -13,7 +14,8 @@
 //! | `state` | generation, `a` | LogId of the last applied entry |
 //! | `state` | generation, `c` | StoredMembership |
 //! | `state` | generation, `d` | digest of the state, hex |
-//! | `state` | generation, `o`, kind, namespace, 0, name | Object |
+//! | `state` | generation, `o`, kind, namespace, 0, name | Object; only the head of a large Endpoints object |
+//! | `state` | the key of that head, 0, address, 0, pod name | Endpoint |
 //! | `state` | generation, `e`, revision BE | StoredRun that ends at this revision, or a single StoredEvent |
 //! | `state` | generation, `s`, client | Session, without its writes |
 //! | `state` | generation, `w`, client, 0, sequence BE | Session of one write |
@@ -21,6 +23,7 @@
 //! | `state` | generation, `x`, key | AccessRecord |
 
 use fairlead_proto::model::Key;
+use fairlead_proto::v1::Endpoint;
 
 /// Column family for metadata such as the vote and the format version.
 pub const META: &str = "meta";
@@ -35,6 +38,8 @@ pub const FORMAT: &[u8] = b"format";
 pub const RETURNING: &[u8] = b"returning";
 /// Key of the member name and cluster identity that own this database.
 pub const IDENTITY: &[u8] = b"identity";
+/// Key of the members' data versions.
+pub const DATA_VERSIONS: &[u8] = b"versions";
 /// Key of the Raft vote.
 pub const VOTE: &[u8] = b"vote";
 /// Key of the last purged log ID.
@@ -93,6 +98,18 @@ pub fn events(generation: u64, last_revision: u64) -> Vec<u8> {
 pub fn object(generation: u64, key: &Key) -> Vec<u8> {
     let head = [tag::OBJECT, u8::try_from(key.kind as i32).unwrap_or(0)];
     [&generation.to_be_bytes()[..], &head, key.namespace.as_bytes(), &[0], key.name.as_bytes()].concat()
+}
+
+/// Returns the key of an endpoint of the large Endpoints object that has the key `object`.
+#[must_use]
+pub fn endpoint(object: &[u8], endpoint: &Endpoint) -> Vec<u8> {
+    [object, &[0], endpoint.address.as_bytes(), &[0], endpoint.pod_name.as_bytes()].concat()
+}
+
+/// Returns whether `key` is that of an endpoint of the object with the key `object`.
+#[must_use]
+pub fn is_endpoint_of(key: &[u8], object: &[u8]) -> bool {
+    key.strip_prefix(object).is_some_and(|rest| rest.first() == Some(&0))
 }
 
 /// Returns the key of one cached write outcome.

@@ -7,8 +7,10 @@ use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, StoredMembership, Vote};
 use crate::storage::{codec, events, keys};
 use fairlead_proto::internal::v1::{self as wire, StateRecord, state_record::Kind};
+use fairlead_proto::v1::{Object, object};
 use rocksdb::{Direction, IteratorMode, ReadOptions};
 use std::collections::VecDeque;
+use std::iter::Peekable;
 use std::ops::Range;
 
 /// The Raft log as loaded from disk.
@@ -144,10 +146,10 @@ pub fn read_state(database: &Database) -> Result<LoadedState, String> {
         options.set_iterate_upper_bound(to);
         database.db.iterator_cf_opt(&family, options, IteratorMode::From(from, Direction::Forward))
     };
-    let mut items = scan(&meta_key, &end).chain(scan(&first, &meta_key));
+    let mut items = scan(&meta_key, &end).chain(scan(&first, &meta_key)).peekable();
     // Stream the records: holding all of them alongside the state would double memory use.
     let mut read_next = || -> Result<Option<Vec<Kind>>, String> {
-        for item in items.by_ref() {
+        while let Some(item) = items.next() {
             let (key, value) = item.map_err(|error| error.to_string())?;
             match key.get(8).copied().ok_or("a state key is too short")? {
                 keys::tag::APPLIED => {
@@ -164,6 +166,7 @@ pub fn read_state(database: &Database) -> Result<LoadedState, String> {
                     loaded.runs.extend(run.last().map(|last| last.revision));
                     return Ok(Some(run.into_iter().map(Kind::Event).collect()));
                 }
+                keys::tag::OBJECT => return Ok(Some(vec![Kind::Object(read_object(&key, &value, &mut items)?)])),
                 tag => return Ok(Some(vec![decode_record(tag, &value)?])),
             }
         }
@@ -193,10 +196,32 @@ pub fn read_state(database: &Database) -> Result<LoadedState, String> {
     Ok(loaded)
 }
 
+/// A key and its value, as RocksDB's iterators return them.
+type Item = Result<(Box<[u8]>, Box<[u8]>), rocksdb::Error>;
+
+/// Decodes an object. If it is the head of a large Endpoints object, its endpoints are taken from `following`.
+fn read_object(
+    key: &[u8],
+    value: &[u8],
+    following: &mut Peekable<impl Iterator<Item = Item>>,
+) -> Result<Object, String> {
+    let mut object: Object = decode("object", value)?;
+    if let Some(object::Kind::Endpoints(record)) = &mut object.kind
+        && record.large
+    {
+        let from_slices = std::mem::take(&mut record.endpoints);
+        let is_endpoint = |item: &Item| item.as_ref().is_ok_and(|(next, _)| keys::is_endpoint_of(next, key));
+        while let Some(Ok((_, endpoint))) = following.next_if(is_endpoint) {
+            record.endpoints.push(decode("endpoint", &endpoint)?);
+        }
+        record.endpoints.extend(from_slices);
+    }
+    Ok(object)
+}
+
 fn decode_record(tag: u8, value: &[u8]) -> Result<Kind, String> {
     Ok(match tag {
         keys::tag::META => Kind::Meta(decode("state meta", value)?),
-        keys::tag::OBJECT => Kind::Object(decode("object", value)?),
         keys::tag::SESSION | keys::tag::SESSION_WRITE => Kind::Session(decode("session", value)?),
         keys::tag::LEASE => Kind::Lease(decode("lease", value)?),
         keys::tag::ACCESS => Kind::Access(decode("access record", value)?),

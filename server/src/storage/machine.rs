@@ -12,7 +12,7 @@ use crate::storage::raft_types::{Entry, LogId, SnapshotMeta, StoredMembership, T
 use crate::storage::snapshot::{self, SnapshotFile};
 use crate::storage::snapshot_store::{RaftSnapshot, SnapshotBuilder, SnapshotStore};
 use crate::storage::writer::{self, Write, Writer};
-use crate::storage::{codec, keys};
+use crate::storage::{codec, keys, objects};
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::internal::v1::{Outcome, Session};
 use fairlead_proto::simulation::spawn_blocking;
@@ -211,7 +211,7 @@ impl StateMachine {
                 let entry = encoded_entry.take().map_err(io::Error::other)?;
                 let traceparent = entry.traceparent.clone();
                 let span = self.start_apply_span(&traceparent);
-                let applied = self.current.apply(entry);
+                let applied = self.current.apply_partial(entry);
                 load::check_machine_version(&self.current).map_err(io::Error::other)?;
                 self.collect_writes(&applied, writes);
                 self.record_trace(span, traceparent, &applied);
@@ -224,13 +224,8 @@ impl StateMachine {
     fn collect_writes(&mut self, applied: &Applied, writes: &mut Vec<Write>) {
         applied.changes.iter().for_each(|change| self.event_runs.add(change, writes));
         let generation = self.generation;
+        applied.changes.iter().for_each(|change| objects::write_change(generation, change, writes));
         let mut put = |key, value| writes.push((keys::STATE, key, value));
-        for change in &applied.changes {
-            put(
-                keys::object(generation, &change.key),
-                change.encoded.new.as_ref().map(|object| object.bytes().to_vec()),
-            );
-        }
         let state = &self.current.state;
         for client in &applied.touched.sessions {
             let session = state.session(client).map(|session| session.encode_to_vec());

@@ -279,10 +279,7 @@ fn record_writes(generation: u64, kind: Kind) -> Vec<Write> {
     let key = |tag, rest: &[u8]| keys::state(generation, tag, rest);
     match kind {
         Kind::Meta(meta) => vec![put(key(keys::tag::META, &[]), meta.encode_to_vec())],
-        Kind::Object(object) => {
-            let key = keys::object(generation, &object.key());
-            vec![put(key, object.encode_to_vec())]
-        }
+        Kind::Object(object) => super::objects::writes_for(generation, &object),
         Kind::Event(event) => {
             let key = keys::events(generation, event.revision);
             vec![put(key, event.encode_to_vec())]

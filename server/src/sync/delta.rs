@@ -5,6 +5,7 @@
 //! advanced once per revision for all nodes.
 
 use crate::machine::derive::{is_finished, pod_addresses};
+use crate::machine::history::ChangedObjects;
 use crate::machine::{Snapshot, State};
 use crate::sync::delta_cache::DeltaCache;
 use crate::sync::encoded_delta::EncodedDelta;
@@ -76,12 +77,12 @@ impl RevisionDelta {
     /// Computes the changes from `revision` to the snapshot's revision. Returns `None` if the history does not cover
     /// them.
     pub(crate) fn new(snapshot: &Snapshot, revision: u64) -> Option<Self> {
-        let changed = changed_since(snapshot, revision)?;
-        let shared = shared_delta(&snapshot.state, &changed);
+        let changed = snapshot.changed_since(revision)?;
+        let shared = shared_delta(&changed);
         Some(Self::from_changes(&snapshot.state, revision, shared, &changed))
     }
 
-    pub(super) fn from_changes(state: &State, from: u64, shared: SharedDelta, changed: &PreviousObjects) -> Self {
+    pub(super) fn from_changes(state: &State, from: u64, shared: SharedDelta, changed: &ChangedObjects<'_>) -> Self {
         let mut delta = NodeDelta { from: Some(from), to: state.revision(), ..NodeDelta::default() };
         // A replaced item needs no removal, because the upsert overwrites it.
         let replaced: BTreeSet<_> = shared.services.iter().map(|item| (&item.namespace, &item.name)).collect();
@@ -105,7 +106,7 @@ impl RevisionDelta {
             delta.endpoints.iter().any(|group| group.remove.iter().any(|endpoint| endpoint.alive));
         let shared = if is_empty(&delta) { Vec::new() } else { split_into_parts(delta) };
         let shared = shared.iter().map(|part| part.encode_to_vec().into()).collect();
-        Self { shared, removes_live_endpoints, pods: pod_changes_by_node(state, changed) }
+        Self { shared, removes_live_endpoints, pods: pod_changes_by_node(changed) }
     }
 
     /// Returns the delta for one node, or `None` if no change affects it.
@@ -126,14 +127,9 @@ impl RevisionDelta {
     }
 }
 
-fn pod_changes_by_node(state: &State, changed: &PreviousObjects) -> BTreeMap<String, PodChanges> {
+fn pod_changes_by_node(changed: &ChangedObjects<'_>) -> BTreeMap<String, PodChanges> {
     let mut pods: BTreeMap<String, PodChanges> = BTreeMap::new();
-    for (key, old) in changed.iter().filter(|(key, _)| key.kind == Kind::Pod) {
-        let old = old.as_ref().and_then(assigned_pod);
-        let new = state.get(key).as_ref().and_then(assigned_pod);
-        if old == new {
-            continue;
-        }
+    for (key, [old, new]) in changed_pods(changed) {
         let (old_node, new_node) = (old.map(|(node, _)| node), new.as_ref().map(|(node, _)| node.clone()));
         if let Some(node) = old_node.filter(|node| Some(node) != new_node.as_ref()) {
             pods.entry(node).or_default().remove.push(key.path());
@@ -145,8 +141,19 @@ fn pod_changes_by_node(state: &State, changed: &PreviousObjects) -> BTreeMap<Str
     pods
 }
 
+/// A pod as its node sees it, with the name of that node.
+type AssignedPod = (String, Pod);
+
+/// Returns the old and new version of each pod that has changed for a node.
+pub(super) fn changed_pods<'a>(
+    changed: &'a ChangedObjects<'_>,
+) -> impl Iterator<Item = (&'a Key, [Option<AssignedPod>; 2])> {
+    let versions = |key| changed.versions(key).map(|pod| pod.as_ref().and_then(assigned_pod));
+    changed.of_kind(Kind::Pod).map(move |(key, _)| (key, versions(key))).filter(|(_, [old, new])| old != new)
+}
+
 /// Returns the name of a pod's node and the pod as that node sees it, or `None` if the pod has no node.
-pub(super) fn assigned_pod(object: &Arc<Object>) -> Option<(String, Pod)> {
+pub(super) fn assigned_pod(object: &Arc<Object>) -> Option<AssignedPod> {
     let pod = object.as_pod()?;
     let node = &pod.spec.as_ref()?.node_name;
     (!node.is_empty()).then(|| (node.clone(), pod_item(pod)))
@@ -240,17 +247,6 @@ fn split_endpoints(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> 
     parts
 }
 
-/// The previous value of each changed object, or `None` if it did not exist.
-pub(super) type PreviousObjects = BTreeMap<Key, Option<Arc<Object>>>;
-
-/// Returns the objects that changed after `revision`, or `None` if the history does not cover it.
-pub(super) fn changed_since(snapshot: &Snapshot, revision: u64) -> Option<PreviousObjects> {
-    if revision > snapshot.state.revision() {
-        return None;
-    }
-    snapshot.history.objects_at(revision).ok()
-}
-
 /// The changes to the part of the view that all nodes share. A modified item is listed as both removed (old value) and
 /// added (new value).
 #[derive(Default)]
@@ -264,52 +260,32 @@ pub(super) struct SharedDelta {
     pub(super) nodes: Vec<(Option<NodeItem>, Option<NodeItem>)>,
 }
 
-pub(super) fn shared_delta(state: &State, changed: &PreviousObjects) -> SharedDelta {
+pub(super) fn shared_delta(changed: &ChangedObjects<'_>) -> SharedDelta {
     let mut delta = SharedDelta::default();
-    // Collect each Service once, whether the Service or its Endpoints changed.
-    let mut names = BTreeSet::new();
-    for (key, old) in changed {
-        match key.kind {
-            Kind::Service | Kind::Endpoints => {
-                names.insert(NamespacedName::new(&key.namespace, &key.name));
-            }
-            Kind::Node => {
-                let old = old.as_ref().and_then(|object| object.as_node()).map(node_item);
-                let new = state.peek(key).and_then(|object| object.as_node()).map(node_item);
-                if old != new {
-                    delta.nodes.push((old, new));
-                }
-            }
-            _ => {}
+    for (key, _) in changed.of_kind(Kind::Node) {
+        let [old, new] = changed.versions(key).map(|node| node?.as_node().map(node_item));
+        if old != new {
+            delta.nodes.push((old, new));
         }
     }
-    for name in names {
-        service_delta(&mut delta, state, &name, changed);
+    for key in changed.services() {
+        service_delta(&mut delta, &key, changed);
     }
     delta
 }
 
 /// Adds the changes to one Service and its endpoints to `delta`.
-fn service_delta(delta: &mut SharedDelta, state: &State, name: &NamespacedName, changed: &PreviousObjects) {
-    let before = |kind: Kind| {
-        let key = Key::new(kind, &name.namespace, &name.name);
-        match changed.get(&key) {
-            Some(old) => old.clone(),
-            None => state.get(&key),
-        }
+fn service_delta(delta: &mut SharedDelta, key: &Key, changed: &ChangedObjects<'_>) {
+    let name = NamespacedName::new(&key.namespace, &key.name);
+    let [old_item, new_item] = changed.versions(key).map(|service| service?.as_service().and_then(service_item));
+    let [old_record, new_record] = match (&old_item, &new_item) {
+        (None, None) => return,
+        (Some(_), Some(_)) => changed.partial_endpoints(key),
+        _ => changed.complete_endpoints(key),
     };
-    let service_key = Key::new(Kind::Service, &name.namespace, &name.name);
-    let old_item = before(Kind::Service).as_ref().and_then(|object| object.as_service().and_then(service_item));
-    let new_item = state.get(&service_key).and_then(|object| object.as_service().and_then(service_item));
-    let old_record = before(Kind::Endpoints);
-    let old_endpoints: BTreeMap<_, _> = match (&old_item, &old_record) {
-        (Some(_), Some(record)) => record.as_endpoints().map(index_by_id).unwrap_or_default(),
-        _ => BTreeMap::new(),
-    };
-    let new_endpoints: BTreeMap<_, _> = match &new_item {
-        Some(_) => endpoints_by_id(state, name),
-        None => BTreeMap::new(),
-    };
+    let [old_endpoints, new_endpoints] = [(&old_item, old_record), (&new_item, new_record)].map(|(item, record)| {
+        item.as_ref().and(record.as_deref()).and_then(Object::as_endpoints).map(index_by_id).unwrap_or_default()
+    });
     let neighbours = old_endpoints.keys().zip(old_endpoints.keys().skip(1));
     for ((address, _), _) in neighbours.filter(|(current, next)| current.0 == next.0) {
         delta.duplicate_addresses.insert((name.clone(), address.clone()));
@@ -392,12 +368,8 @@ fn index_by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
 }
 
 pub(super) fn endpoints_of(state: &State, service: &NamespacedName) -> impl Iterator<Item = Endpoint> {
-    endpoints_by_id(state, service).into_values()
-}
-
-fn endpoints_by_id(state: &State, service: &NamespacedName) -> BTreeMap<EndpointId, Endpoint> {
     let record = state.get(&Key::new(Kind::Endpoints, &service.namespace, &service.name));
-    record.as_ref().and_then(|object| object.as_endpoints()).map(index_by_id).unwrap_or_default()
+    record.as_deref().and_then(Object::as_endpoints).map(index_by_id).unwrap_or_default().into_values()
 }
 
 fn empty_group(service: &NamespacedName) -> ServiceEndpoints {
@@ -411,7 +383,7 @@ fn empty_group(service: &NamespacedName) -> ServiceEndpoints {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::fixtures::{self as world, World, random};
+    use crate::machine::fixtures::{self as world, World, large, random};
     use fairlead_proto::view::NodeView;
     use proptest::prelude::*;
 
@@ -482,6 +454,29 @@ mod tests {
                     }
                 }
                 earlier.push(view.clone());
+            }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 200, ..ProptestConfig::default() })]
+
+        #[test]
+        fn deltas_of_a_large_service_fold_to_full_view((pods, commands) in large::scenarios()) {
+            let mut world = World::newest().with_large_service(pods);
+            let mut cache = DeltaCache::new(Arc::new(world.snapshot.clone()));
+            let mut earlier = vec![full_view(world.state(), "n1")];
+            for command in commands {
+                world.run(command);
+                cache = cache.advance(Arc::new(world.snapshot.clone()));
+                let expected = full_view(world.state(), "n1");
+                for mut view in earlier.iter().rev().step_by(4).cloned() {
+                    let encoded = delta(&cache, "n1", Some(view.revision));
+                    let encoded = encoded.unwrap_or_else(|| empty_delta(&cache, "n1", view.revision));
+                    fold(&mut view, &encoded);
+                    prop_assert_eq!(&view, &expected);
+                }
+                earlier.push(expected);
             }
         }
     }

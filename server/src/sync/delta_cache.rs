@@ -3,10 +3,9 @@
 //!
 //! Invariant: `digest(node)` equals the digest of the node's full view.
 
+use crate::machine::history::ChangedObjects;
 use crate::machine::{Snapshot, State};
-use crate::sync::delta::{
-    PreviousObjects, RevisionDelta, SharedView, assigned_pod, changed_since, endpoints_of, shared_delta,
-};
+use crate::sync::delta::{RevisionDelta, SharedView, assigned_pod, changed_pods, endpoints_of, shared_delta};
 use crate::sync::view_items::{node_item, service_item};
 use fairlead_proto::v1::{Kind, Object};
 use fairlead_proto::view::{NamespacedName, ViewDigest};
@@ -65,9 +64,9 @@ impl DeltaCache {
     #[must_use]
     pub fn advance(&self, next: Arc<Snapshot>) -> Self {
         let from = self.snapshot.state.revision();
-        let Some(changed) = changed_since(&next, from) else { return Self::new(next) };
+        let Some(changed) = next.changed_since(from) else { return Self::new(next) };
         let mut shared_digest = self.shared_digest;
-        let delta = shared_delta(&next.state, &changed);
+        let delta = shared_delta(&changed);
         for removed in &delta.removed_services {
             shared_digest.remove_service(removed);
         }
@@ -88,7 +87,7 @@ impl DeltaCache {
                 shared_digest.add_node(new);
             }
         }
-        let pod_digests = advance_pods(self.pod_digests.clone(), &next.state, &changed);
+        let pod_digests = advance_pods(self.pod_digests.clone(), &changed);
         let revision_delta = RevisionDelta::from_changes(&next.state, from, delta, &changed);
         let deltas = Mutex::new(BTreeMap::from([(from, Arc::new(revision_delta))]));
         // Do not wait for a shared view that is still being built.
@@ -153,14 +152,9 @@ impl DeltaCache {
 
 fn advance_pods(
     mut pod_digests: RedBlackTreeMapSync<String, ViewDigest>,
-    state: &State,
-    changed: &PreviousObjects,
+    changed: &ChangedObjects<'_>,
 ) -> RedBlackTreeMapSync<String, ViewDigest> {
-    for (key, old) in changed.iter().filter(|(key, _)| key.kind == Kind::Pod) {
-        let (old, new) = (old.as_ref().and_then(assigned_pod), state.get(key).as_ref().and_then(assigned_pod));
-        if old == new {
-            continue;
-        }
+    for (_, [old, new]) in changed_pods(changed) {
         if let Some((node, pod)) = old {
             let mut digest = pod_digests.get(&node).copied().unwrap_or_default();
             digest.remove_pod(&pod);

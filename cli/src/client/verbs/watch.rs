@@ -179,7 +179,9 @@ fn watch_source_objects<'a>(
     let unfiltered = Filter { namespace: filter.namespace.clone(), ..Filter::default() };
     let mut record = "";
     if !name.is_empty() {
-        record = manifest::record_of_slice(name)?;
+        // If the name fits two records, all are watched.
+        let mut records = manifest::records_of_slice(name);
+        record = Some(records.next()?).filter(|_| records.next().is_none()).unwrap_or_default();
         filter.fields = format!("metadata.name={name}");
     }
     Some(Watch::new(session, source, &unfiltered, record))

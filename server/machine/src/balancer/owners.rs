@@ -5,10 +5,10 @@
 
 use crate::State;
 use crate::balancer_index::entries::{self, Announcer};
+use crate::endpoint_hosts::EndpointHosts;
 use fairlead_proto::model::pool::{MAX_ROUTED_NODES, ROUTED};
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Endpoint, Kind};
-use std::collections::BTreeSet;
+use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Kind};
 use std::net::IpAddr;
 
 /// Returns the assignment that `holders` should have for an address, or `None` if it is in no pool.
@@ -27,7 +27,7 @@ pub(super) fn assignment(
     let local_holders = holders.iter().filter(|object| object.as_service().is_some_and(entries::is_local));
     let local_endpoints = local_holders.map(|object| {
         let metadata = object.metadata();
-        state.get(&Key::new(Kind::Endpoints, &metadata.namespace, &metadata.name))
+        state.endpoint_hosts(&Key::new(Kind::Endpoints, &metadata.namespace, &metadata.name))
     });
     let routed = spec.mode == ROUTED;
     let election = Election { state, address, spec, routed, local_endpoints: local_endpoints.collect(), witnesses };
@@ -66,8 +66,8 @@ struct Election<'a> {
     address: IpAddr,
     spec: &'a AddressPoolSpec,
     routed: bool,
-    /// The Endpoints of each holder whose `externalTrafficPolicy` is Local.
-    local_endpoints: Vec<Option<ObjectRef>>,
+    /// Where the endpoints of each holder whose `externalTrafficPolicy` is Local are.
+    local_endpoints: Vec<EndpointHosts>,
     witnesses: &'a [String],
 }
 
@@ -89,8 +89,6 @@ impl Election<'_> {
         if ranked.iter().filter(|(fitness, ..)| *fitness == Fitness::default()).count() < wanted {
             let others =
                 index.announcers().filter(|(name, node)| !node.drained && !current.iter().any(|own| own == name));
-            let hosts = self.hosts_of_ready_endpoints();
-            let others = others.filter(|(name, _)| hosts.as_ref().is_none_or(|hosts| hosts.contains(name)));
             ranked.extend(others.filter_map(|(name, node)| self.rank(name, node, true)));
         }
         ranked.sort_unstable();
@@ -101,8 +99,7 @@ impl Election<'_> {
         nodes
     }
 
-    /// Returns the sort key of a node, or `None` if it cannot announce the address. The endpoints of a node that
-    /// `is_new` have been checked already.
+    /// Returns the sort key of a node, or `None` if it cannot announce the address.
     fn rank<'n>(&self, name: &'n str, node: &Announcer, is_new: bool) -> Option<(Fitness, bool, bool, usize, &'n str)> {
         let spec = self.spec;
         let supports_mode = if self.routed { node.routed } else { node.layer2 };
@@ -110,7 +107,7 @@ impl Election<'_> {
             && self.state.is_live(name)
             && spec.node_selector.iter().all(|(label, value)| node.labels.get(label) == Some(value))
             && (spec.interfaces.is_empty() || spec.interfaces.iter().any(|wanted| node.interfaces.contains(wanted)))
-            && (is_new || self.has_endpoints(name, node));
+            && self.has_endpoints(name, node);
         if !is_able {
             return None;
         }
@@ -123,24 +120,7 @@ impl Election<'_> {
     /// Returns true if the node can serve every Local holder. A drained node's endpoints are terminating, and still
     /// serve if they are the last ones.
     fn has_endpoints(&self, name: &str, node: &Announcer) -> bool {
-        let serves =
-            |endpoint: &Endpoint| endpoint.node_name == name && (endpoint.ready || node.drained && endpoint.serving);
-        self.local_endpoints.iter().all(|record| self.usable_endpoints(record).any(serves))
-    }
-
-    /// Returns the nodes that have a ready endpoint of every Local holder, or `None` if there is no such holder.
-    fn hosts_of_ready_endpoints(&self) -> Option<BTreeSet<&str>> {
-        let hosts = self.local_endpoints.iter().map(|record| {
-            let ready = self.usable_endpoints(record).filter(|endpoint| endpoint.ready);
-            ready.map(|endpoint| endpoint.node_name.as_str()).collect::<BTreeSet<_>>()
-        });
-        hosts.reduce(|common, next| &common & &next)
-    }
-
-    /// Returns the endpoints that are in the address's family and accept new connections when they are ready.
-    fn usable_endpoints<'r>(&self, record: &'r Option<ObjectRef>) -> impl Iterator<Item = &'r Endpoint> + use<'r> {
-        let ipv6 = self.address.is_ipv6();
-        let endpoints = record.iter().filter_map(|object| object.as_endpoints()).flat_map(|record| &record.endpoints);
-        endpoints.filter(move |endpoint| endpoint.address.contains(':') == ipv6 && endpoint.weight != Some(0))
+        let mut counts = self.local_endpoints.iter().map(|hosts| hosts.on_node(name, self.address.is_ipv6()));
+        counts.all(|counts| counts.ready > 0 || (node.drained && counts.serving > 0))
     }
 }

@@ -3,21 +3,23 @@
 //! Invariant: removing a record takes out of the digest, indexes and pools exactly what adding it put in, because both
 //! directions use the same functions on the same record.
 
-use super::{SelectorIndexKey, SessionHeader, Settings, SliceIndexKey, State};
+use super::pods::AddressClaim;
+use super::{SessionHeader, Settings, SliceIndexKey, State};
 use crate::Encoded;
 use crate::allocate::Pool;
 use crate::balancer_index::entries::{entries_of, member_entries};
-use crate::derive;
+use crate::label_index::{label_hashes, selector_hashes};
+use crate::large_endpoints::{as_large, both_large, head_of};
 use crate::packed::{Packed, is_stored_decoded};
 use crate::ranges::{Cidrs, Ranges, Stack};
 use crate::reservations::{self, Host, Networks};
-use crate::slices;
+use crate::{clock, derive, slices};
 use fairlead_proto::internal::v1::{
     AccessRecord, InitCluster, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta,
 };
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::v1::{Object, Service};
+use fairlead_proto::v1::{Endpoints, Object, Service};
 use prost::Message as _;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -28,13 +30,15 @@ const DIGEST_LEASE: u8 = 2;
 const DIGEST_SESSION: u8 = 3;
 const DIGEST_SESSION_WRITE: u8 = 4;
 const DIGEST_ACCESS: u8 = 6;
+const DIGEST_ENDPOINT: u8 = 7;
 
 /// Mutations. Each keeps the digest and the indexes up to date.
 impl State {
-    /// Counts an applied entry and advances the clock to its timestamp. The clock never goes backwards.
+    /// Counts an applied entry and sets the clock from its timestamp.
     pub(crate) fn count_entry(&mut self, at_ms: u64) {
         self.applied_entries = self.applied_entries.saturating_add(1);
-        self.at_ms = self.at_ms.max(if mutant::is_on(Mutant::ClockInApply) { mutant::clock_ms() } else { at_ms });
+        let at_ms = if mutant::is_on(Mutant::ClockInApply) { mutant::clock_ms() } else { at_ms };
+        self.at_ms = clock::advance(self.at_ms, at_ms, self.machine_version);
     }
 
     /// Increments the revision and returns it.
@@ -44,7 +48,7 @@ impl State {
     }
 
     /// Creates, replaces or (if `new` is `None`) removes an object, and returns the encodings of both versions. `old`
-    /// must be the currently stored object.
+    /// must be the currently stored object. Between large Endpoints objects, both can be partial.
     pub(crate) fn replace(&mut self, key: &Key, old: Option<&ObjectRef>, new: Option<ObjectRef>) -> Encoded {
         if !has_same_service_spec(old, new.as_ref()) {
             let stack = self.stack();
@@ -59,15 +63,31 @@ impl State {
             }
         }
         self.balancers.replace(&entries_of(key, old.map(Arc::as_ref)), &entries_of(key, new.as_deref()));
-        let encoded = Encoded {
-            old: old.map(|old| self.subtract_from_totals(key, old)),
-            new: new.as_ref().map(|new| self.add_to_totals(new)),
+        self.counts[key.kind as usize] += usize::from(new.is_some());
+        self.counts[key.kind as usize] -= usize::from(old.is_some());
+        let stored = old.map(|old| self.packed(key).cloned().unwrap_or_else(|| Packed::new(old)));
+        let partial = both_large(old.map(Arc::as_ref), new.as_deref());
+        let packed = match (partial, stored.as_ref().and_then(Packed::as_large)) {
+            (Some([old, new]), Some(stored)) => Some(stored.with_change(old, new).into()),
+            _ => new.as_deref().map(Packed::new),
         };
-        encoded.old.iter().for_each(|old| self.decode_cache.remove(old));
+        let (is_partial, encoded) = (partial.is_some(), Encoded { old: stored, new: packed });
+        self.update_endpoint_hosts(key, [old.map(Arc::as_ref), new.as_deref()].map(|object| object.and_then(as_large)));
+        if let Some((old, packed)) = old.zip(encoded.old.as_ref()) {
+            self.bytes -= packed.size_bytes() as u64;
+            digest_members(key, old, packed, |tag, member| self.digest.remove(tag, member));
+            self.decode_cache.remove(packed);
+        }
+        if let Some((new, packed)) = new.as_ref().zip(encoded.new.as_ref()) {
+            self.bytes += packed.size_bytes() as u64;
+            digest_members(key, new, packed, |tag, member| self.digest.add(tag, member));
+        }
         match (new, &encoded.new) {
             (Some(new), _) if is_stored_decoded(key.kind) => self.decoded_objects.insert_mut(key.clone(), new),
             (Some(new), Some(packed)) => {
-                self.decode_cache.insert(packed, &new);
+                if !is_partial {
+                    self.decode_cache.insert(packed, &new);
+                }
                 self.packed_objects.insert_mut(key.clone(), packed.clone());
             }
             _ => {
@@ -225,32 +245,29 @@ impl State {
         }
     }
 
-    /// Encodes an object and adds it to the digest and the total size.
-    fn add_to_totals(&mut self, object: &Object) -> Packed {
-        let encoded = Packed::new(object);
-        self.bytes += encoded.bytes().len() as u64;
-        self.digest.add(DIGEST_OBJECT, encoded.bytes());
-        encoded
-    }
-
-    /// Subtracts a stored object from the digest and the total size, and returns its encoding.
-    fn subtract_from_totals(&mut self, key: &Key, object: &Object) -> Packed {
-        let encoded = self.packed(key).cloned().unwrap_or_else(|| Packed::new(object));
-        self.bytes -= encoded.bytes().len() as u64;
-        self.digest.remove(DIGEST_OBJECT, encoded.bytes());
-        encoded
+    fn update_endpoint_hosts(&mut self, key: &Key, [old, new]: [Option<&Endpoints>; 2]) {
+        match new {
+            Some(new) => {
+                let mut hosts = self.endpoint_hosts.get(key).cloned().unwrap_or_default();
+                old.iter().for_each(|old| hosts.remove(old));
+                hosts.add(new);
+                self.endpoint_hosts.insert_mut(key.clone(), hosts);
+            }
+            None if old.is_some() => _ = self.endpoint_hosts.remove_mut(key),
+            None => {}
+        }
     }
 
     fn index(&mut self, key: &Key, entries: IndexEntries) {
+        let shared_key = Arc::new(key.clone());
         if let Some(node) = entries.node {
-            self.pods_by_node.insert_mut((node, key.clone()), ());
+            self.pods_by_node.insert_mut((node, shared_key.clone()), ());
         }
-        for address in entries.addresses {
-            self.pods_by_address.insert_mut((address, key.clone()), ());
+        for claim in entries.claims {
+            self.pods_by_address.insert_mut((claim, shared_key.clone()), ());
         }
-        if let Some(selector_key) = entries.selector {
-            self.services_by_selector.insert_mut(selector_key, ());
-        }
+        self.pods_by_label.insert(&shared_key, &entries.labels);
+        self.services_by_selector.insert(&key.name, &entries.selector);
         if let Some(slice_key) = entries.slice {
             self.slices_by_service.insert_mut(slice_key, ());
         }
@@ -269,15 +286,15 @@ impl State {
     }
 
     fn unindex(&mut self, key: &Key, entries: IndexEntries) {
+        let shared_key = Arc::new(key.clone());
         if let Some(node) = entries.node {
-            self.pods_by_node.remove_mut(&(node, key.clone()));
+            self.pods_by_node.remove_mut(&(node, shared_key.clone()));
         }
-        for address in entries.addresses {
-            self.pods_by_address.remove_mut(&(address, key.clone()));
+        for claim in entries.claims {
+            self.pods_by_address.remove_mut(&(claim, shared_key.clone()));
         }
-        if let Some(selector_key) = entries.selector {
-            self.services_by_selector.remove_mut(&selector_key);
-        }
+        self.pods_by_label.remove(&shared_key, &entries.labels);
+        self.services_by_selector.remove(&key.name, &entries.selector);
         if let Some(slice_key) = entries.slice {
             self.slices_by_service.remove_mut(&slice_key);
         }
@@ -298,8 +315,9 @@ impl State {
 #[derive(Default, PartialEq, Eq)]
 struct IndexEntries {
     node: Option<String>,
-    addresses: Vec<IpAddr>,
-    selector: Option<SelectorIndexKey>,
+    claims: Vec<AddressClaim>,
+    labels: Vec<u64>,
+    selector: Vec<u64>,
     slice: Option<SliceIndexKey>,
     cluster_addresses: Vec<IpAddr>,
     node_ports: BTreeSet<u16>,
@@ -311,10 +329,13 @@ impl IndexEntries {
         let mut entries = Self::default();
         if let Some(pod) = object.as_pod() {
             entries.node = derive::node_of(pod).map(str::to_owned);
-            entries.addresses = derive::claimed_addresses(pod, stack);
+            entries.claims = AddressClaim::of_pod(pod, stack);
+            entries.labels = label_hashes(object.metadata().labels.iter().map(|(label, value)| (&**label, &**value)));
         }
         if let Some(service) = object.as_service() {
-            entries.selector = selector_index_key(key, service);
+            if let Some(spec) = service.spec.as_ref().filter(|_| derive::is_derived(service)) {
+                entries.selector = selector_hashes(&key.namespace, &spec.selector);
+            }
             entries.cluster_addresses = cluster_addresses(service);
             entries.node_ports = node_ports(service);
         }
@@ -326,6 +347,16 @@ impl IndexEntries {
             entries.slice = Some((key.namespace.clone(), service, key.name.clone()));
         }
         entries
+    }
+}
+
+/// Passes an object's members of the digest to `visit`. Each endpoint of a large Endpoints object is a member of its
+/// own, so a partial record yields those that change.
+fn digest_members(key: &Key, object: &Object, packed: &Packed, mut visit: impl FnMut(u8, &[u8])) {
+    let Some(record) = as_large(object) else { return visit(DIGEST_OBJECT, packed.bytes()) };
+    visit(DIGEST_OBJECT, &Object::from(head_of(record)).encode_to_vec());
+    for endpoint in slices::own_endpoints(record) {
+        visit(DIGEST_ENDPOINT, &[key.path().as_bytes(), &[0], &endpoint.encode_to_vec()].concat());
     }
 }
 
@@ -356,14 +387,6 @@ pub(crate) fn node_ports(service: &Service) -> BTreeSet<u16> {
     };
     let ports = spec.ports.iter().map(|port| port.node_port).chain([spec.health_check_node_port]);
     ports.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
-}
-
-/// Returns the index key for a Service's selector. Indexing the first label is enough, because every matching pod has
-/// that label.
-fn selector_index_key(key: &Key, service: &Service) -> Option<SelectorIndexKey> {
-    let spec = service.spec.as_ref().filter(|_| derive::is_derived(service))?;
-    let (label, value) = spec.selector.first_key_value()?;
-    Some((key.namespace.clone(), label.clone(), value.clone(), key.name.clone()))
 }
 
 pub(super) fn session_record(client: &str, header: SessionHeader) -> Session {

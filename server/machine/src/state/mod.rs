@@ -7,6 +7,7 @@
 mod change;
 mod failover;
 mod hosts;
+mod pods;
 mod sessions;
 
 use crate::packed::{DecodeCache, Packed, StoredObject, is_stored_decoded};
@@ -15,16 +16,17 @@ pub(super) use change::{cluster_addresses, node_ports};
 
 use crate::allocate::Pool;
 use crate::balancer_index::BalancerIndex;
-use crate::derive;
+use crate::endpoint_hosts::EndpointHosts;
+use crate::label_index::{LabelIndex, SelectorIndex};
 use crate::ranges::{Ranges, Stack};
 use crate::reservations::Reservations;
+use crate::version::OPERATIONS_VERSION;
 use fairlead_proto::digest::SetDigest;
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member, Outcome, StateMeta};
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{Kind, Node, Object, ObjectKey, Pod, Service};
+use fairlead_proto::v1::{Kind, Node, Object, ObjectKey};
 use prost::Message as _;
 use rpds::RedBlackTreeMapSync as Map;
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -78,9 +80,14 @@ pub struct State {
     digest: SetDigest,
     // Indexes.
     session_order: Map<(u64, String), ()>,
-    pods_by_node: Map<(String, Key), ()>,
-    pods_by_address: Map<(IpAddr, Key), ()>,
-    services_by_selector: Map<SelectorIndexKey, ()>,
+    /// The number of objects of each kind, by the kind's number.
+    counts: [usize; Kind::ALL.len() + 1],
+    pods_by_node: Map<(String, Arc<Key>), ()>,
+    pods_by_address: Map<(pods::AddressClaim, Arc<Key>), ()>,
+    pods_by_label: LabelIndex,
+    services_by_selector: SelectorIndex,
+    /// Only for large Endpoints objects.
+    endpoint_hosts: Map<Key, EndpointHosts>,
     services_by_address: Map<(IpAddr, Key), ()>,
     /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
     slices_by_service: Map<SliceIndexKey, ()>,
@@ -89,9 +96,6 @@ pub struct State {
     addresses: Ranges,
     node_ports: Pool,
 }
-
-/// An index key: namespace, first selector label, its value, and Service name.
-type SelectorIndexKey = (String, String, String, String);
 
 /// An index key: namespace, Service name and EndpointSlice name.
 type SliceIndexKey = (String, String, String);
@@ -117,9 +121,12 @@ impl Default for State {
             session_writes: Map::new_sync(),
             digest: SetDigest::default(),
             session_order: Map::new_sync(),
+            counts: Default::default(),
             pods_by_node: Map::new_sync(),
             pods_by_address: Map::new_sync(),
-            services_by_selector: Map::new_sync(),
+            pods_by_label: LabelIndex::default(),
+            services_by_selector: SelectorIndex::default(),
+            endpoint_hosts: Map::new_sync(),
             services_by_address: Map::new_sync(),
             slices_by_service: Map::new_sync(),
             reservations: Reservations::new(),
@@ -138,7 +145,7 @@ impl State {
         self.revision
     }
 
-    /// Returns the latest entry timestamp, in milliseconds since the Unix epoch. It never decreases.
+    /// Returns the latest entry timestamp, in milliseconds since the Unix epoch. See [`crate::clock`].
     #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.at_ms
@@ -196,16 +203,18 @@ impl State {
         self.packed_objects.get(key)
     }
 
-    /// Returns an object in its stored form.
-    pub(super) fn get_stored(&self, key: &Key) -> Option<StoredObject<'_>> {
-        self.decoded_objects.get(key).map(StoredObject::Whole).or_else(|| self.packed(key).map(StoredObject::Packed))
+    /// Returns an object in its stored form, with its key.
+    #[must_use]
+    pub fn stored_entry(&self, key: &Key) -> Option<(&Key, StoredObject<'_>)> {
+        let decoded = self.decoded_objects.get_key_value(key).map(|(key, object)| (key, StoredObject::Whole(object)));
+        decoded.or_else(|| self.packed_objects.get_key_value(key).map(|(key, packed)| (key, StoredObject::Packed(packed))))
     }
 
     /// Decodes `encoded`. Uses the decode cache if it is the current version of the object `key`, as it usually is.
     #[must_use]
     pub fn decode_cached(&self, key: Option<&ObjectKey>, encoded: &Bytes) -> ObjectRef {
         let current = key.map(Key::from_wire).and_then(|key| self.packed(&key));
-        match current.filter(|current| current.bytes() == encoded) {
+        match current.filter(|current| *current.encoding() == **encoded) {
             Some(current) => self.decode_cache.get_or_decode(current),
             None => Arc::new(Object::decode(encoded.clone()).unwrap_or_default()),
         }
@@ -243,27 +252,7 @@ impl State {
     /// Returns the number of objects of a kind.
     #[must_use]
     pub fn count_of(&self, kind: Kind) -> usize {
-        scan(&self.decoded_objects, kind, "", None).count() + scan(&self.packed_objects, kind, "", None).count()
-    }
-
-    /// Returns a superset of the pods that match a Service's selector. Pods that cannot match are skipped without being
-    /// decoded.
-    pub(super) fn candidate_pods(&self, service: &Service) -> Vec<ObjectRef> {
-        let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
-        let selector = service.spec.iter().flat_map(|spec| &spec.selector);
-        let texts: Vec<&str> = selector.flat_map(|(label, value)| [label.as_str(), value]).collect();
-        let pods = self.list_stored_after(Kind::Pod, namespace, None).map(|(_, pod)| pod);
-        pods.filter(|pod| pod.may_contain(&texts)).map(|pod| pod.object()).collect()
-    }
-
-    /// Returns the pods that are bound to a node, whether or not that node exists.
-    pub fn pods_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = ObjectRef> + 'a {
-        let node = node.to_owned();
-        let start = (node.clone(), Key::new(Kind::Unspecified, "", ""));
-        self.pods_by_node
-            .range(start..)
-            .take_while(move |((pod_node, _), ())| *pod_node == node)
-            .filter_map(|((_, key), ())| self.get(key))
+        self.counts[kind as usize]
     }
 
     /// Returns the key of the Service that holds a ClusterIP.
@@ -326,12 +315,18 @@ impl State {
         self.access.get(key)
     }
 
+    /// Returns true if no access record was written between `other` and this state. O(1).
+    #[must_use]
+    pub fn shares_access_records(&self, other: &Self) -> bool {
+        self.access.ptr_eq(&other.access)
+    }
+
     /// Returns the meta record: everything except objects, leases, sessions and access records. Its `compacted` field
     /// is 0; `Snapshot::meta` sets it from the history.
     #[must_use]
     pub fn meta(&self) -> StateMeta {
         StateMeta {
-            format_version: FORMAT_VERSION,
+            format_version: if self.machine_version < OPERATIONS_VERSION { 1 } else { FORMAT_VERSION },
             machine_version: self.machine_version,
             revision: self.revision,
             at_ms: self.at_ms,
@@ -377,40 +372,13 @@ impl State {
 
 /// Queries for use within the state machine.
 impl State {
-    /// Returns the names of the Services that select `pod`.
-    pub(super) fn services_selecting(&self, pod: &Pod) -> BTreeSet<String> {
-        let Some(metadata) = &pod.metadata else {
-            return BTreeSet::new();
-        };
-        let mut found = BTreeSet::new();
-        for (label, value) in &metadata.labels {
-            let start: SelectorIndexKey = (metadata.namespace.clone(), label.clone(), value.clone(), String::new());
-            let has_same_prefix = |index_key: &SelectorIndexKey| {
-                index_key.0 == start.0 && index_key.1 == start.1 && index_key.2 == start.2
-            };
-            for (index_key, ()) in self
-                .services_by_selector
-                .range(start.clone()..)
-                .take_while(|(index_key, ())| has_same_prefix(index_key))
-            {
-                let key = Key::new(Kind::Service, &index_key.0, &index_key.3);
-                let service = self.get(&key);
-                let service = service.as_ref().and_then(|object| object.as_service());
-                if service.is_some_and(|service| derive::selects(service, pod)) {
-                    found.insert(index_key.3.clone());
-                }
-            }
-        }
-        found
-    }
-
-    /// Returns the pods that claim `address`. See [`derive::claimed_addresses`].
-    pub(super) fn pods_with_address(&self, address: IpAddr) -> impl Iterator<Item = ObjectRef> + '_ {
-        let start = (address, Key::new(Kind::Unspecified, "", ""));
-        self.pods_by_address
-            .range(start..)
-            .take_while(move |((indexed_address, _), ())| *indexed_address == address)
-            .filter_map(|((_, key), ())| self.get(key))
+    /// Returns where the endpoints of an Endpoints object are. O(1) if it is large.
+    pub(super) fn endpoint_hosts(&self, key: &Key) -> EndpointHosts {
+        self.endpoint_hosts.get(key).cloned().unwrap_or_else(|| {
+            let mut hosts = EndpointHosts::default();
+            self.get(key).iter().filter_map(|object| object.as_endpoints()).for_each(|record| hosts.add(record));
+            hosts
+        })
     }
 
     /// Returns the client-written EndpointSlices of a Service, ordered by name.
@@ -475,7 +443,9 @@ mod fixtures {
         pub(crate) fn indexes(&self) -> Vec<String> {
             let pods = self.pods_by_node.keys().map(|key| format!("{key:?}"));
             let addresses = self.pods_by_address.keys().map(|key| format!("{key:?}"));
-            let selectors = self.services_by_selector.keys().map(|key| format!("{key:?}"));
+            let labels = crate::label_index::dump(&self.pods_by_label, &self.services_by_selector);
+            let hosts = self.endpoint_hosts.iter().map(|(key, hosts)| format!("{key} {}", hosts.dump()));
+            let selectors = hosts.chain([labels, format!("{:?} {}", self.counts, self.bytes)]);
             let services = self.services_by_address.keys().map(|key| format!("{key:?}"));
             let sessions = self.session_order.keys().map(|key| format!("{key:?}"));
             let slices = self.slices_by_service.keys().map(|key| format!("{key:?}"));
@@ -486,4 +456,7 @@ mod fixtures {
 }
 
 /// The version of the record format. Records in a newer format are rejected.
-pub const FORMAT_VERSION: u32 = 1;
+///
+/// Format 2 has large Endpoints objects and is used from machine version 11. It lets an older binary report that the
+/// data is too new, before it finds records that look damaged to it.
+pub const FORMAT_VERSION: u32 = 2;

@@ -1,9 +1,11 @@
 //! Tests of the state machine, by topic.
 
 mod access;
+mod clock;
 mod dual_stack;
 mod endpoints;
 mod hosts;
+mod large_services;
 mod lifecycle;
 mod nodes;
 mod outages;

@@ -13,7 +13,7 @@ use crate::api::list;
 use crate::api::list_limit::{ListLimiter, ListPermit};
 use crate::api::status::{self, admission_failed, list_failed};
 use crate::controller::overlaps::StartupGate;
-use crate::machine::{Snapshot, apply};
+use crate::machine::{Snapshot, apply_partial};
 use crate::maintenance::quota::QuotaGate;
 use crate::pki::Identity;
 use crate::raft::Consensus;
@@ -177,7 +177,7 @@ impl ObjectsService {
         let outcome = if options.dry_run {
             // Run the real state machine on a throwaway copy of the state.
             let mut copy = self.read().await?.state.clone();
-            apply(&mut copy, stamp(command, None)).full_outcome()
+            apply_partial(&mut copy, stamp(command, None)).full_outcome()
         } else if let Some(rejected) = self.check_machine_version(&command).await? {
             rejected
         } else if let (true, Some(reason)) = (is_subject_to_quota(&command), self.quota.rejection_reason()) {

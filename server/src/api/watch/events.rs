@@ -7,7 +7,8 @@
 //! - An Event object that a client wrote is reported as written, and generates no further Event.
 
 use crate::api::watch::address_events;
-use crate::machine::{Change, Snapshot};
+use crate::machine::large_endpoints::LargeEndpoints;
+use crate::machine::{Change, Packed, Snapshot};
 use crate::runtime::time::rfc3339;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Event, HistoryEvent, Kind, Object, ObjectMeta, ObjectReference};
@@ -31,7 +32,7 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
         (Some(_), None) => ("Normal", "Deleted", format!("{title} deleted")),
         (Some(old), Some(new)) => match change.key.kind {
             Kind::Endpoints => {
-                let (before, after) = (ready_endpoints(old), ready_endpoints(new));
+                let (before, after) = (ready_endpoints(old, &change.encoded.old), ready_endpoints(new, &change.encoded.new));
                 let event_type = if after == 0 && before > 0 { "Warning" } else { "Normal" };
                 let message = if before == after {
                     format!("endpoints changed, {after} of them are ready")
@@ -73,8 +74,11 @@ fn describe_client_event(change: &Change) -> Option<HistoryEvent> {
     })
 }
 
-fn ready_endpoints(object: &Object) -> usize {
-    object.as_endpoints().map_or(0, |record| record.endpoints.iter().filter(|endpoint| endpoint.ready).count())
+/// Counts the ready endpoints of one version of a change. `object` can be partial.
+fn ready_endpoints(object: &Object, encoded: &Option<Packed>) -> usize {
+    let endpoints = object.as_endpoints().into_iter().flat_map(|record| &record.endpoints);
+    let large = encoded.as_ref().and_then(Packed::as_large);
+    large.map_or_else(|| endpoints.filter(|endpoint| endpoint.ready).count(), LargeEndpoints::ready_count)
 }
 
 fn describe_readiness_change(old: &Object, new: &Object) -> (&'static str, &'static str, String) {
@@ -155,7 +159,7 @@ fn event_key(change: &Change) -> Key {
 
 /// Returns the Events generated from the history, oldest first, up to and including revision `until`.
 pub fn events(snapshot: &Snapshot, until: u64) -> impl Iterator<Item = ObjectRef> + '_ {
-    let changes = snapshot.history.after(snapshot.history.compacted()).into_iter().flatten();
+    let changes = snapshot.history.partial_after(snapshot.history.compacted()).into_iter().flatten();
     changes.take_while(move |change| change.revision <= until).filter_map(|change| event_for_change(&change))
 }
 
@@ -163,7 +167,7 @@ pub fn events(snapshot: &Snapshot, until: u64) -> impl Iterator<Item = ObjectRef
 #[must_use]
 pub fn find_event(snapshot: &Snapshot, wanted: &Key) -> Option<ObjectRef> {
     let revision = u64::from_str_radix(wanted.name.rsplit_once('.')?.1, 16).ok()?;
-    let change = snapshot.history.after(revision.checked_sub(1)?).ok()?.next()?;
+    let change = snapshot.history.partial_after(revision.checked_sub(1)?).ok()?.next()?;
     (wanted.kind == Kind::Event && change.revision == revision && event_key(&change) == *wanted)
         .then(|| event_for_change(&change))?
 }

@@ -40,6 +40,11 @@ pub trait WatchView: Send + Sync {
     /// Returns the items for a change. Empty if the change is not visible to this watcher.
     fn change(&self, change: &Change) -> Vec<Self::Item>;
 
+    /// Returns whether [`Self::change`] can be given partial changes, which are cheaper. See [`Change`].
+    fn accepts_partial_changes(&self) -> bool {
+        false
+    }
+
     /// Returns the oldest revision from which this watcher may resume. It is not allowed to see changes at or below
     /// that revision.
     fn since(&self) -> u64;
@@ -159,7 +164,7 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
             if snapshot.state.revision() > last_processed {
-                let changes = match snapshot.history.after(last_processed) {
+                let changes = match snapshot.history.partial_after(last_processed) {
                     Ok(changes) => changes,
                     Err(compacted) => {
                         metrics::counter!("fairlead_watch_expired_total").increment(1);
@@ -170,6 +175,7 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
                     self.send_bookmark(snapshot.state.revision(), false).await;
                 }
                 for change in changes {
+                    let change = if self.lens.accepts_partial_changes() { change } else { change.into_complete() };
                     for item in self.lens.change(&change) {
                         last_sent = change.revision;
                         cached_metric!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
@@ -218,6 +224,13 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
 /// An object that stops matching is reported as DELETED, with its last matching content and the revision of the change.
 #[must_use]
 pub fn watch_event(selection: &Selection, change: &Change) -> Option<(EventType, ObjectRef)> {
+    let (kind, object) = partial_watch_event(selection, change)?;
+    let is_written = change.new.as_ref().is_some_and(|new| Arc::ptr_eq(new, &object));
+    Some((kind, if is_written { change.complete_new()? } else { object }))
+}
+
+/// Like [`watch_event`], but returns `change.new` as it is, which can be partial.
+fn partial_watch_event(selection: &Selection, change: &Change) -> Option<(EventType, ObjectRef)> {
     if change.key.kind != selection.kind {
         // A watch on Events sees a generated Event for each change to another kind.
         let event = (selection.kind == Kind::Event).then(|| events::event_for_change(change))?;
@@ -232,8 +245,8 @@ pub fn watch_event(selection: &Selection, change: &Change) -> Option<(EventType,
         (None, None) => None,
         (None, Some(new)) => Some((EventType::Added, new.clone())),
         (Some(_), Some(new)) => Some((EventType::Modified, new.clone())),
-        (Some(old), None) => {
-            let mut last = (**old).clone();
+        (Some(_), None) => {
+            let mut last = Arc::unwrap_or_clone(change.complete_old()?);
             if let Some(metadata) = last.metadata_mut() {
                 metadata.revision = change.revision;
             }
@@ -271,7 +284,11 @@ impl WatchView for Selection {
             let encoded = written.and(change.encoded.new.as_ref()).map(Packed::to_shared_bytes);
             encode_response(kind, encoded.unwrap_or_else(|| object.encode_to_vec().into()), change.revision)
         };
-        watch_event(self, change).map(to_response).into_iter().collect()
+        partial_watch_event(self, change).map(to_response).into_iter().collect()
+    }
+
+    fn accepts_partial_changes(&self) -> bool {
+        true
     }
 
     fn since(&self) -> u64 {

@@ -1,0 +1,53 @@
+//! Counts a Service's usable endpoints on each node, for choosing the node that announces its address.
+
+use fairlead_proto::v1::Endpoints;
+use rpds::RedBlackTreeMapSync as Map;
+
+/// How many endpoints that accept new connections a node has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counts {
+    pub ready: u32,
+    pub serving: u32,
+}
+
+/// The [`Counts`] of one Endpoints object, by address family (true for IPv6) and node. Cloning is O(1).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct EndpointHosts(Map<(bool, String), Counts>);
+
+impl EndpointHosts {
+    /// Adds the endpoints of a record.
+    pub(crate) fn add(&mut self, record: &Endpoints) {
+        self.count(record, 1);
+    }
+
+    /// Removes endpoints that were added before.
+    pub(crate) fn remove(&mut self, record: &Endpoints) {
+        self.count(record, -1);
+    }
+
+    fn count(&mut self, record: &Endpoints, step: i32) {
+        for endpoint in record.endpoints.iter().filter(|endpoint| endpoint.weight != Some(0)) {
+            let key = (endpoint.address.contains(':'), endpoint.node_name.clone());
+            let mut counts = self.0.get(&key).copied().unwrap_or_default();
+            counts.ready = counts.ready.saturating_add_signed(step * i32::from(endpoint.ready));
+            counts.serving = counts.serving.saturating_add_signed(step * i32::from(endpoint.serving));
+            if counts == Counts::default() {
+                self.0.remove_mut(&key);
+            } else {
+                self.0.insert_mut(key, counts);
+            }
+        }
+    }
+
+    /// Returns the counts of one node.
+    pub(crate) fn on_node(&self, node: &str, ipv6: bool) -> Counts {
+        self.0.get(&(ipv6, node.to_owned())).copied().unwrap_or_default()
+    }
+}
+
+#[cfg(any(test, feature = "fixtures"))]
+impl EndpointHosts {
+    pub(crate) fn dump(&self) -> String {
+        format!("{:?}", Vec::from_iter(&self.0))
+    }
+}
