@@ -22,13 +22,20 @@ pub struct Decoded {
 /// # Errors
 /// Returns the problems, with their field paths, if the kind is unsupported or a field has the wrong type.
 pub fn decode(value: &Value) -> Result<Decoded, Vec<Invalid>> {
+    decode_in_place(&mut value.clone())
+}
+
+/// Like [`decode`], but saves a copy by removing the fields that are null, unknown or ignored from `value`.
+///
+/// # Errors
+/// See [`decode`].
+pub fn decode_in_place(value: &mut Value) -> Result<Decoded, Vec<Invalid>> {
     let kind = parse_kind(value)?;
     check_revision(value)?;
-    let mut value = value.clone();
-    drop_ignored_fields(&mut value);
-    let unknown = schema::unknown_fields(kind, &value).map_err(|problem| vec![problem])?;
+    drop_ignored_fields(value);
+    let unknown = schema::unknown_fields(kind, value).map_err(|problem| vec![problem])?;
     for path in &unknown {
-        remove_field(&mut value, path);
+        remove_field(value, path);
     }
     Ok(Decoded { object: to_message(kind, value)?, unknown })
 }
@@ -41,7 +48,7 @@ pub fn decode_merged(mut value: Value) -> Result<Object, Vec<Invalid>> {
     let kind = parse_kind(&value)?;
     check_revision(&value)?;
     drop_ignored_fields(&mut value);
-    to_message(kind, value)
+    to_message(kind, &mut value)
 }
 
 /// Removes null fields and server-managed metadata (`managedFields` and `selfLink`).
@@ -54,23 +61,26 @@ fn drop_ignored_fields(value: &mut Value) {
 }
 
 /// Converts a manifest that has no unknown fields into a message.
-fn to_message(kind: Kind, mut value: Value) -> Result<Object, Vec<Invalid>> {
+fn to_message(kind: Kind, value: &mut Value) -> Result<Object, Vec<Invalid>> {
     // The message stores the revision as a number.
-    if let Some(revision) = value.pointer_mut("/metadata/resourceVersion") {
-        *revision = revision.as_str().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0).into();
-    }
+    let revision = value.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("resourceVersion"));
     if kind == Kind::EndpointSlice {
-        slices::drop_topology(&mut value);
+        slices::drop_topology(value);
     }
     macro_rules! deserialize_by_kind {
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
                 Kind::Unspecified => return Err(vec![Invalid::required("kind", "")]),
-                $(Kind::$kind => object::Kind::$kind(Codec::from_fields(&value)?).into(),)*
+                $(Kind::$kind => object::Kind::$kind(Codec::from_fields(value)?).into(),)*
             }
         };
     }
-    let object: Object = stored_kinds!(deserialize_by_kind);
+    let mut object: Object = stored_kinds!(deserialize_by_kind);
+    if let Some(revision) = revision
+        && let Some(metadata) = object.metadata_mut()
+    {
+        metadata.revision = revision.as_str().and_then(|text| text.parse().ok()).unwrap_or(0);
+    }
     Ok(with_overlay(object, value))
 }
 
@@ -93,15 +103,14 @@ fn parse_kind(value: &Value) -> Result<Kind, Vec<Invalid>> {
     if !problems.is_empty() {
         return Err(problems);
     }
-    let supported: Vec<&str> = Kind::ALL.iter().map(|kind| kind.title()).collect();
     match kind_by_name(name).filter(|kind| version == kind.api_version()) {
         Some(kind) => Ok(kind),
-        None => Err(vec![Invalid::not_supported("kind", &format!("{version}/{name}"), &supported)]),
+        None => Err(vec![Invalid::not_supported("kind", &format!("{version}/{name}"), &Kind::ALL.map(Kind::title))]),
     }
 }
 
 fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
-    match value.pointer("/metadata/resourceVersion") {
+    match value.get("metadata").and_then(|metadata| metadata.get("resourceVersion")) {
         None | Some(Value::Null) => Ok(()),
         Some(Value::String(text)) if text.is_empty() || text.parse::<u64>().is_ok() => Ok(()),
         Some(other) => {
@@ -120,19 +129,16 @@ pub(super) fn deserialize_as<T: DeserializeOwned>(value: &Value) -> Result<T, Ve
 }
 
 /// Stores the fields of `manifest` that the message cannot represent in the object's `extra_json`.
-fn with_overlay(mut object: Object, mut manifest: Value) -> Object {
+fn with_overlay(mut object: Object, manifest: &mut Value) -> Object {
     if let Some(map) = manifest.as_object_mut() {
         map.remove("apiVersion");
         map.remove("kind");
-        if let Some(metadata) = map.get_mut("metadata").and_then(Value::as_object_mut) {
-            metadata.remove("resourceVersion");
-        }
         if object.object_kind() == Kind::Endpoints {
             map.remove("subsets");
         }
     }
     let typed_fields = render::typed_fields(&object);
-    let extra = overlay::difference(&manifest, &typed_fields)
+    let extra = overlay::difference(manifest, &typed_fields)
         .map(|extra| overlay::canonical(extra).to_string())
         .unwrap_or_default();
     object.set_extra_json(extra);

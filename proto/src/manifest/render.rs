@@ -14,7 +14,9 @@ pub fn render(object: &Object) -> Value {
     manifest.insert("apiVersion".into(), object.object_kind().api_version().into());
     manifest.insert("kind".into(), object.object_kind().title().into());
     let mut body = typed_fields(object);
-    if let Ok(extra) = serde_json::from_str::<Value>(object.extra_json()) {
+    if !object.extra_json().is_empty()
+        && let Ok(extra) = serde_json::from_str::<Value>(object.extra_json())
+    {
         overlay::join(&mut body, &extra);
     }
     if object.metadata().revision == 0

@@ -133,6 +133,18 @@ pub fn decode_value(value: Value, options: &WriteOptions) -> Result<Admitted, Ad
     Ok(Admitted { object, manifest: Some(value), warnings })
 }
 
+/// Like [`decode_value`], for a write that does not need the manifest afterwards. Saves copies by changing `value`.
+///
+/// # Errors
+/// See [`decode`].
+pub fn decode_in_place(value: &mut Value, options: &WriteOptions) -> Result<Admitted, AdmissionError> {
+    let manifest::Decoded { mut object, unknown } =
+        manifest::decode_in_place(value).map_err(|problems| AdmissionError::Invalid(manifest_key(value), problems))?;
+    let warnings = check_unknown_fields(&object, &unknown, options)?;
+    set_namespace(&mut object, options);
+    Ok(Admitted { object, manifest: None, warnings })
+}
+
 /// Defaults the namespace of a namespaced object and clears that of a cluster-scoped one.
 fn set_namespace(object: &mut Object, options: &WriteOptions) {
     let namespaced = object.object_kind().is_namespaced();

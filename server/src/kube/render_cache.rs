@@ -1,6 +1,7 @@
 //! A cache of serialized objects. Each revision belongs to exactly one object, so view, format and revision identify
 //! the bytes. Lists of an unchanged cluster, and all watchers that use the same format, share them.
 
+use crate::kube::render::render_text;
 use crate::kube::view::View;
 use bytes::Bytes;
 use fairlead_kube::accept::MetaVersion;
@@ -74,8 +75,13 @@ impl RenderCache {
         let mut new_entries = Vec::new();
         for (slot, object) in slots.iter_mut().zip(objects) {
             if slot.is_none() {
-                let items: RenderedItems =
-                    view.render(object).iter().map(|value| serialize(view.table_kind(), format, value)).collect();
+                let items: RenderedItems = if format == ItemFormat::Whole && view.serves_directly(object.object_kind())
+                {
+                    // The exact size, because the cache counts it.
+                    [Bytes::copy_from_slice(&render_text(object))].into()
+                } else {
+                    view.render(object).iter().map(|value| serialize(view.table_kind(), format, value)).collect()
+                };
                 new_entries.push(((view, format, object.metadata().revision), items.clone()));
                 *slot = Some(items);
             }

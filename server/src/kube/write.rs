@@ -9,10 +9,12 @@ use crate::api::authz::Verb;
 use crate::api::encoded_response::EncodedObjectResponse;
 use crate::api::status;
 use crate::kube::failure::{self, Failure};
+use crate::kube::live_object::LiveObject;
 use crate::kube::read::object_response;
+use crate::kube::render::{render, render_text, render_unmanaged};
 use crate::kube::request::{QueryOptions, Target};
 use crate::kube::response::ApiResponse;
-use crate::kube::view::{self, View};
+use crate::kube::view::View;
 use crate::kube::{RestApi, derived};
 use crate::machine;
 use crate::pki::Identity;
@@ -22,9 +24,9 @@ use fairlead_kube::fields::{self, WriteContext};
 use fairlead_kube::patch;
 use fairlead_kube::schema_cursor::SchemaCursor;
 use fairlead_kube::{openapi, type_errors};
+use fairlead_proto::convert;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
-use fairlead_proto::v1::{Kind, WriteOptions};
-use fairlead_proto::{convert, manifest};
+use fairlead_proto::v1::{Kind, Object, WriteOptions};
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -92,9 +94,13 @@ impl WriteRequest<'_> {
 
     pub(super) fn respond(&self, response: EncodedObjectResponse, code: u16) -> ApiResponse {
         let object = response.decode();
-        object_response(&view::render(&object), self.target, self.format, self.query)
-            .with_code(code)
-            .with_warnings(response.rest.warnings)
+        let api_response = match self.format {
+            ResponseFormat::Table { .. } | ResponseFormat::PartialObjectMetadata { .. } => {
+                object_response(&render(&object), self.target, self.format, self.query)
+            }
+            _ => ApiResponse::json_bytes(render_text(&object).into()),
+        };
+        api_response.with_code(code).with_warnings(response.rest.warnings)
     }
 }
 
@@ -102,7 +108,7 @@ impl RestApi {
     /// Creates an object (POST). `body` must have passed through [`with_type_meta`].
     pub(super) async fn create(&self, context: &WriteRequest<'_>, body: Value) -> Result<ApiResponse, Failure> {
         let kind = context.writable_kind()?;
-        let mut admitted = self.admit_body(context, &body)?;
+        let (mut admitted, submitted) = admit_body(context, body)?;
         if admitted.object.metadata().revision != 0 {
             return Err(Failure::bad_request("resourceVersion should not be set on objects to be created"));
         }
@@ -115,7 +121,7 @@ impl RestApi {
             self.objects.authorize(context.identity, Verb::Write, &key)?;
             return Err(failure::already_exists(context.target.resource, &key.name));
         }
-        self.update_managed_fields(context, None, &body, &mut admitted);
+        self.update_managed_fields(context, None, submitted.as_ref(), &mut admitted);
         let options = context.options();
         let response = self.objects.create_object(context.identity, &admitted, &options).await?;
         Ok(context.respond(response, 201))
@@ -125,7 +131,7 @@ impl RestApi {
     pub(super) async fn update(&self, context: &WriteRequest<'_>, body: Value) -> Result<ApiResponse, Failure> {
         let kind = context.writable_kind()?;
         let body = with_type_meta(body, context.target)?;
-        let admitted = self.admit_body(context, &body)?;
+        let (admitted, _) = admit_body(context, body.clone())?;
         let name = &admitted.object.metadata().name;
         if *name != context.target.name {
             let message =
@@ -144,11 +150,12 @@ impl RestApi {
                 }
                 live => live?,
             };
-            let body = restore_read_only_fields(body.clone(), &live, context.target);
-            let mut admitted = self.admit_body(context, &body)?;
-            self.update_managed_fields(context, Some(&live), &body, &mut admitted);
+            let mut body = body.clone();
+            live.restore_read_only_fields(&mut body, &context.target.subresource);
+            let (mut admitted, submitted) = admit_body(context, body)?;
+            self.update_managed_fields(context, Some(&live), submitted.as_ref(), &mut admitted);
             if !conditional && let Some(metadata) = admitted.object.metadata_mut() {
-                metadata.revision = live.metadata().revision;
+                metadata.revision = live.object.metadata().revision;
             }
             match self.replace(context, &admitted).await {
                 Ok(api_response) => return Ok(api_response),
@@ -201,34 +208,22 @@ impl RestApi {
         &self,
         context: &WriteRequest<'_>,
         change: &PatchBody,
-        live: Option<&ObjectRef>,
+        live: Option<&LiveObject>,
     ) -> Result<Result<ApiResponse, Status>, Failure> {
-        let before = live.map(|live| view::render(live));
-        let schema = schema_for(context.target);
-        let now = rfc3339(now_ms());
-        let after = match change {
-            PatchBody::Apply(config) => {
-                let write_context = write_context_for(context, &now);
-                let schema = schema.ok_or_else(Failure::method_not_allowed)?;
-                fields::apply(before.as_ref(), config, schema, &write_context).map_err(apply_failure)?
-            }
-            PatchBody::Patch(kind, patch) => {
-                let before = before.clone().unwrap_or(Value::Null);
-                patch::apply(*kind, &before, patch, schema).map_err(|error| context.patch_failure(error))?
-            }
-        };
-        let mut after = with_type_meta(after, context.target)?;
+        let mut after = with_type_meta(change.apply_to(live, context)?, context.target)?;
         if let Some(live) = live {
-            after = restore_read_only_fields(after, live, context.target);
+            live.restore_read_only_fields(&mut after, &context.target.subresource);
         }
-        if after.pointer("/metadata/name").and_then(Value::as_str) != Some(context.target.name.as_str()) {
+        if after["metadata"]["name"] != context.target.name {
             let message = "the name of the object does not match the name on the URL".to_owned();
             return Err(Failure::bad_request(message));
         }
-        let mut admitted = self.admit_body(context, &after)?;
+        let (mut admitted, submitted) = admit_body(context, after)?;
         match change {
-            PatchBody::Apply(_) => self.set_managed_fields(&mut admitted, &after),
-            PatchBody::Patch(..) => self.update_managed_fields(context, live, &after, &mut admitted),
+            PatchBody::Apply(_) => {
+                self.set_managed_fields(&mut admitted, |_| submitted.unwrap_or_else(|| json!([])).to_string());
+            }
+            PatchBody::Patch(..) => self.update_managed_fields(context, live, submitted.as_ref(), &mut admitted),
         }
         Ok(match live {
             None => {
@@ -239,7 +234,7 @@ impl RestApi {
                 if admitted.object.metadata().revision == 0
                     && let Some(metadata) = admitted.object.metadata_mut()
                 {
-                    metadata.revision = live.metadata().revision;
+                    metadata.revision = live.object.metadata().revision;
                 }
                 self.replace(context, &admitted).await
             }
@@ -265,71 +260,43 @@ impl RestApi {
 
     /// Returns the live object. The first attempt uses this server's local state; retries and local misses use a
     /// linearizable read.
-    async fn live_object(&self, key: &Key, attempt: u32, context: &WriteRequest<'_>) -> Result<ObjectRef, Failure> {
+    async fn live_object(&self, key: &Key, attempt: u32, context: &WriteRequest<'_>) -> Result<LiveObject, Failure> {
         if attempt == 0
             && let Some(local) = self.consensus.local_snapshot().state.get(key)
         {
-            return Ok(local);
+            return Ok(LiveObject::new(local));
         }
         let snapshot = self.snapshot(&QueryOptions::default()).await?;
         let live = snapshot.state.get(key).or_else(|| derived::lookup(&snapshot, key).map(|derived| derived.object));
-        live.ok_or_else(|| failure::not_found(context.target.resource, &context.target.name))
-    }
-
-    fn admit_body(&self, context: &WriteRequest<'_>, body: &Value) -> Result<Admitted, Failure> {
-        let mut admitted = admission::decode_value(body.clone(), &context.options())
-            .map_err(|error| context.decode_failure(error, body))?;
-        let namespace = &admitted.object.metadata().namespace;
-        if !context.target.namespace.is_empty() && *namespace != context.target.namespace {
-            let message = "the namespace of the provided object does not match the namespace sent on the request";
-            return Err(Failure::bad_request(message));
-        }
-        // `managedFields` is validated and updated separately.
-        if let Some(map) = admitted.manifest.as_mut().and_then(|manifest| manifest.get_mut("metadata")?.as_object_mut())
-        {
-            map.remove("managedFields");
-        }
-        Ok(admitted)
-    }
-
-    fn stores_managed_fields(&self) -> bool {
-        self.consensus.local_snapshot().state.machine_version() >= MANAGED_FIELDS_VERSION
+        live.map(LiveObject::new).ok_or_else(|| failure::not_found(context.target.resource, &context.target.name))
     }
 
     /// Makes the request's field manager the owner of the fields that this write changes.
     fn update_managed_fields(
         &self,
         context: &WriteRequest<'_>,
-        live: Option<&ObjectRef>,
-        body: &Value,
+        live: Option<&LiveObject>,
+        submitted: Option<&Value>,
         admitted: &mut Admitted,
     ) {
-        let Some(schema) = schema_for(context.target).filter(|_| self.stores_managed_fields()) else { return };
-        let mut defaulted = admitted.object.clone();
-        convert::default_object(&mut defaulted);
-        let mut new = view::render(&defaulted);
-        if let (Some(metadata), Some(submitted)) =
-            (new.get_mut("metadata").and_then(Value::as_object_mut), body.pointer("/metadata/managedFields"))
-        {
-            metadata.insert("managedFields".into(), submitted.clone());
-        }
-        let now = rfc3339(now_ms());
-        let updated = fields::update(
-            live.map(|live| view::render(live)).as_ref(),
-            &new,
-            schema,
-            &write_context_for(context, &now),
-        );
-        self.set_managed_fields(admitted, &updated);
+        let Some(schema) = schema_for(context.target) else { return };
+        self.set_managed_fields(admitted, |object| {
+            let mut defaulted = object.clone();
+            convert::default_object(&mut defaulted);
+            let (old, managers) =
+                (live.map(|live| &live.unmanaged), live.map(LiveObject::managers).unwrap_or_default());
+            let (new, now) = (render_unmanaged(&defaulted), rfc3339(now_ms()));
+            fields::update_managers(old, managers, &new, submitted, schema, &write_context_for(context, &now))
+                .into_stored()
+        });
     }
 
-    fn set_managed_fields(&self, admitted: &mut Admitted, source: &Value) {
-        if !self.stores_managed_fields() {
-            return;
-        }
-        let managed_fields = source.pointer("/metadata/managedFields").cloned().unwrap_or_else(|| json!([]));
-        if let Some(metadata) = admitted.object.metadata_mut() {
-            metadata.managed_fields = managed_fields.to_string();
+    fn set_managed_fields(&self, admitted: &mut Admitted, managed_fields: impl FnOnce(&Object) -> String) {
+        if self.consensus.local_snapshot().state.machine_version() >= MANAGED_FIELDS_VERSION {
+            let managed_fields = managed_fields(&admitted.object);
+            if let Some(metadata) = admitted.object.metadata_mut() {
+                metadata.managed_fields = managed_fields;
+            }
         }
     }
 
@@ -337,6 +304,19 @@ impl RestApi {
         let (PatchBody::Apply(body) | PatchBody::Patch(_, body)) = change;
         body.pointer("/metadata/resourceVersion").is_some_and(|revision| !revision.is_null())
     }
+}
+
+/// Decodes a body. Also returns its `managedFields`, which is validated and updated separately.
+fn admit_body(context: &WriteRequest<'_>, mut body: Value) -> Result<(Admitted, Option<Value>), Failure> {
+    let submitted = body.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("managedFields"));
+    let admitted = admission::decode_in_place(&mut body, &context.options())
+        .map_err(|error| context.decode_failure(error, &body))?;
+    let namespace = &admitted.object.metadata().namespace;
+    if !context.target.namespace.is_empty() && *namespace != context.target.namespace {
+        let message = "the namespace of the provided object does not match the namespace sent on the request";
+        return Err(Failure::bad_request(message));
+    }
+    Ok((admitted, submitted))
 }
 
 /// The media type of server-side apply.
@@ -349,6 +329,28 @@ pub(super) const PATCH_MEDIA_TYPES: &str = "application/json-patch+json, applica
 enum PatchBody {
     Apply(Value),
     Patch(patch::PatchType, Value),
+}
+
+impl PatchBody {
+    /// Returns the changed object. It lacks `managedFields` if the patch cannot refer to them.
+    fn apply_to(&self, live: Option<&LiveObject>, context: &WriteRequest<'_>) -> Result<Value, Failure> {
+        let schema = schema_for(context.target);
+        match self {
+            Self::Apply(config) => {
+                let (before, now) = (live.map(LiveObject::with_managed_fields), rfc3339(now_ms()));
+                let schema = schema.ok_or_else(Failure::method_not_allowed)?;
+                fields::apply(before.as_ref(), config, schema, &write_context_for(context, &now)).map_err(apply_failure)
+            }
+            Self::Patch(kind, patch) => {
+                let mut metadata = patch["metadata"].as_object().into_iter().flat_map(|metadata| metadata.keys());
+                let needs_managers =
+                    *kind == patch::PatchType::Json || metadata.any(|name| name.ends_with("managedFields"));
+                let managed = live.filter(|_| needs_managers).map(LiveObject::with_managed_fields);
+                let before = managed.as_ref().or(live.map(|live| &live.unmanaged)).unwrap_or(&Value::Null);
+                patch::apply(*kind, before, patch, schema).map_err(|error| context.patch_failure(error))
+            }
+        }
+    }
 }
 
 fn apply_failure(error: fields::ApplyError) -> Failure {
@@ -415,38 +417,4 @@ pub(super) fn with_type_meta(mut body: Value, target: &Target) -> Result<Value, 
     map.insert("apiVersion".into(), version.into());
     map.insert("kind".into(), kind.into());
     Ok(body)
-}
-
-/// Resets the part of `body` that this request cannot change to its stored value.
-///
-/// A write to the main resource keeps the stored status, without the fields that rendering adds. A write to the
-/// `status` subresource keeps the stored spec, whatever the body contains; Kubernetes also resets it before validation.
-/// Status fields that rendering added and the client sent back unchanged are dropped, because storing them would freeze
-/// their current values.
-fn restore_read_only_fields(mut body: Value, live: &ObjectRef, target: &Target) -> Value {
-    let read_only_field = match target.subresource.as_str() {
-        "" => "status",
-        "status" => "spec",
-        _ => return body,
-    };
-    let stored = manifest::render(live);
-    if let Some(map) = body.as_object_mut() {
-        map.remove(read_only_field);
-        if let Some(stored_value) = stored.get(read_only_field) {
-            map.insert(read_only_field.into(), stored_value.clone());
-        }
-    }
-    let new_status =
-        if read_only_field == "spec" { body.get_mut("status").and_then(Value::as_object_mut) } else { None };
-    if let Some(new_status) = new_status {
-        let stored = stored.get("status").and_then(Value::as_object);
-        let rendered = view::render(live);
-        let rendered = rendered.get("status").and_then(Value::as_object).into_iter().flatten();
-        for (name, value) in rendered.filter(|(name, _)| !stored.is_some_and(|stored| stored.contains_key(*name))) {
-            if new_status.get(name) == Some(value) {
-                new_status.remove(name);
-            }
-        }
-    }
-    body
 }

@@ -8,6 +8,7 @@
 //! The steps follow the order of apimachinery `managedfields/internal` and structured-merge-diff `merge/update.go`.
 
 use std::fmt;
+use std::sync::LazyLock;
 
 use serde_json::{Map, Value};
 
@@ -129,10 +130,10 @@ pub fn apply(
     let mut managers = live.and_then(|live| ManagedFields::from_object(live).ok()).unwrap_or_default();
     if managers.is_empty() && live.is_some() {
         let initial_context = WriteContext { manager: BEFORE_FIRST_APPLY_MANAGER, ..*context };
-        let written = compare(&empty_object(), &live_body, cursor)
+        let written = compare(&EMPTY_OBJECT, &live_body, cursor)
             .without_top_level(context.reset_fields())
             .added_or_modified()
-            .difference(&unowned_fields());
+            .difference(&UNOWNED_FIELDS);
         if !written.is_empty() {
             managers.0.push(initial_context.new_entry(Operation::Update, version, written));
         }
@@ -231,14 +232,14 @@ fn without_managed_fields(object: &Value) -> Value {
     Value::Object(fields)
 }
 
-/// Returns the baseline for a newly created object: the empty structs that Kubernetes' Go types always have.
-fn empty_object() -> Value {
+/// The baseline for a newly created object: the empty structs that Kubernetes' Go types always have.
+static EMPTY_OBJECT: LazyLock<Value> = LazyLock::new(|| {
     let empty = || Value::Object(Map::new());
     Value::Object(["metadata", "spec", "status"].map(|name| (name.to_owned(), empty())).into_iter().collect())
-}
+});
 
-/// Returns the set of fields that are never owned.
-fn unowned_fields() -> FieldSet {
+/// The fields that are never owned.
+static UNOWNED_FIELDS: LazyLock<FieldSet> = LazyLock::new(|| {
     let mut set = FieldSet::default();
     for name in ["apiVersion", "kind", "metadata"] {
         set.insert(&[PathElement::field(name)]);
@@ -247,7 +248,7 @@ fn unowned_fields() -> FieldSet {
         set.insert(&[PathElement::field("metadata"), PathElement::field(name)]);
     }
     set
-}
+});
 
 /// The inputs of one apply request.
 struct ApplyRequest<'a> {
@@ -293,7 +294,7 @@ impl ApplyRequest<'_> {
         }
         managers.remove_fields(&written.union(&changes.removed));
         let mut entry =
-            self.context.new_entry(Operation::Apply, self.version, applied_fields.difference(&unowned_fields()));
+            self.context.new_entry(Operation::Apply, self.version, applied_fields.difference(&UNOWNED_FIELDS));
         omit_empty(&mut object, Some(self.cursor));
         if semantically_equal(self.normalized_live, &object) {
             // The object is unchanged, so keep the previous timestamp unless the manager's fields changed too.
@@ -317,7 +318,7 @@ impl ApplyRequest<'_> {
         let (previous, present) = (with_parents(previous), fields_in(object));
         let kept = fields_in(&remove(object, &previous, Some(self.cursor))).union(&with_parents(still_owned));
         let kept = fields_in(&remove(object, &present.difference(&kept), Some(self.cursor)));
-        let to_remove = present.difference(&kept).intersection(&previous).difference(&unowned_fields());
+        let to_remove = present.difference(&kept).intersection(&previous).difference(&UNOWNED_FIELDS);
         match remove(object, &to_remove, Some(self.cursor)) {
             _ if to_remove.is_empty() => object.clone(),
             Value::Null => Value::Object(Map::new()),
@@ -413,41 +414,58 @@ pub fn update(live: Option<&Value>, new: &Value, cursor: SchemaCursor<'_>, conte
         return new.clone();
     }
     let object = without_managed_fields(new);
-    let live_managers = || live.and_then(|live| ManagedFields::from_object(live).ok()).unwrap_or_default();
+    let live_managers = live.and_then(|live| ManagedFields::from_object(live).ok()).unwrap_or_default();
+    let live_body = live.map(without_managed_fields);
+    let submitted = new.pointer("/metadata/managedFields");
+    let managers = update_managers(live_body.as_ref(), live_managers, &object, submitted, cursor, context);
+    with_managed_fields(object, managers)
+}
+
+/// Like [`update`], but takes and returns the managers apart from the objects, which must not have `managedFields`.
+/// `submitted` is the `managedFields` of the request.
+#[must_use]
+pub fn update_managers(
+    live: Option<&Value>,
+    live_managers: ManagedFields,
+    new: &Value,
+    submitted: Option<&Value>,
+    cursor: SchemaCursor<'_>,
+    context: &WriteContext<'_>,
+) -> ManagedFields {
     if !is_within_max_depth(new) || live.is_some_and(|live| !is_within_max_depth(live)) {
-        return with_managed_fields(object, live_managers());
+        return live_managers;
     }
-    let mut managers = match ManagedFields::from_object(new) {
-        _ if !context.subresource.is_empty() => live_managers(),
-        _ if clears_managed_fields(new) => ManagedFields::default(),
+    let mut managers = match ManagedFields::from_list(submitted) {
+        _ if !context.subresource.is_empty() => live_managers,
+        _ if clears_managed_fields(submitted) => ManagedFields::default(),
         Ok(requested) if !requested.is_empty() => requested,
-        _ => live_managers(),
+        _ => live_managers,
     };
     if managers.is_empty() && live.is_some() {
-        return object;
+        return managers;
     }
-    let live_body = live.map_or_else(empty_object, without_managed_fields);
-    let changes = compare(&live_body, &object, cursor).without_top_level(context.reset_fields());
-    let written = changes.added_or_modified();
-    managers.remove_fields(&written.union(&changes.removed));
-    let changed_fields = written.difference(&unowned_fields());
+    let changes = compare(live.unwrap_or(&EMPTY_OBJECT), new, cursor).without_top_level(context.reset_fields());
+    let mut written = changes.added;
+    written.insert_all(changes.modified);
+    managers.remove_fields(&written);
+    managers.remove_fields(&changes.removed);
+    written.remove_all(&UNOWNED_FIELDS);
     let version = new.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
     // An entry without an `apiVersion` would fail to parse later.
-    if !changed_fields.is_empty() && !version.is_empty() {
-        let mut entry = context.new_entry(Operation::Update, version, changed_fields);
+    if !written.is_empty() && !version.is_empty() {
+        let mut entry = context.new_entry(Operation::Update, version, written);
         if let Some(previous) = managers.remove_entry(entry.manager_id()) {
-            entry.fields = entry.fields.union(&previous.fields);
+            entry.fields.insert_all(previous.fields);
         }
         managers.0.push(entry);
     }
     managers.cap_updates();
-    with_managed_fields(object, managers)
+    managers
 }
 
 /// Returns `true` if the client set `managedFields` to `[]` or `[{}]` in order to clear it.
-fn clears_managed_fields(object: &Value) -> bool {
-    let entries = object.get("metadata").and_then(|metadata| metadata.get("managedFields")).and_then(Value::as_array);
-    match entries.map(Vec::as_slice) {
+fn clears_managed_fields(submitted: Option<&Value>) -> bool {
+    match submitted.and_then(Value::as_array).map(Vec::as_slice) {
         Some([]) => true,
         Some([Value::Object(entry)]) => entry.is_empty(),
         _ => false,

@@ -147,7 +147,12 @@ impl ManagedFields {
     /// # Errors
     /// Returns an error if the value is not a list or any entry is invalid.
     pub fn from_object(object: &Value) -> Result<Self, String> {
-        let entries = match object.get("metadata").and_then(|metadata| metadata.get("managedFields")) {
+        Self::from_list(object.get("metadata").and_then(|metadata| metadata.get("managedFields")))
+    }
+
+    /// Like [`Self::from_object`], given the value of `managedFields`.
+    pub(super) fn from_list(list: Option<&Value>) -> Result<Self, String> {
+        let entries = match list {
             None | Some(Value::Null) => return Ok(Self::default()),
             Some(Value::Array(entries)) => entries,
             Some(_) => return Err("metadata.managedFields must be a list".to_owned()),
@@ -170,7 +175,10 @@ impl ManagedFields {
     }
 
     /// Sorts as Kubernetes does: applies before updates, then oldest first, then by name.
-    fn sort(&mut self) {
+    pub(super) fn sort(&mut self) {
+        if self.0.len() < 2 {
+            return;
+        }
         self.0.sort_by_cached_key(|entry| {
             let names = (entry.manager.clone(), entry.api_version.clone(), entry.subresource.clone());
             (entry.operation, entry.unix_seconds(), names)
@@ -193,7 +201,7 @@ impl ManagedFields {
     /// Removes `fields` from every entry, and drops entries that become empty.
     pub(super) fn remove_fields(&mut self, fields: &FieldSet) {
         for entry in &mut self.0 {
-            entry.fields = entry.fields.difference(fields);
+            entry.fields.remove_all(fields);
         }
         self.0.retain(|entry| !entry.fields.is_empty());
     }
@@ -201,6 +209,10 @@ impl ManagedFields {
     /// Merges the oldest update entries of each API version until at most [`MAX_UPDATE_ENTRIES`] remain (apimachinery
     /// `capmanagers.go`). Every version keeps at least one entry, even if that exceeds the limit.
     pub(super) fn cap_updates(&mut self) {
+        let is_ancient = |entry: &ManagedFieldsEntry| entry.manager == ANCIENT_CHANGES_MANAGER;
+        if self.0.len() <= MAX_UPDATE_ENTRIES && !self.0.iter().any(is_ancient) {
+            return;
+        }
         let (mut updates, applies): (Vec<ManagedFieldsEntry>, Vec<ManagedFieldsEntry>) =
             std::mem::take(&mut self.0).into_iter().partition(|entry| entry.operation == Operation::Update);
         self.0 = applies;

@@ -27,6 +27,17 @@ pub(super) fn semantically_equal(a: &Value, b: &Value) -> bool {
     }
 }
 
+/// Returns `true` if two values are equal and have their fields in the same order, which needs no lookups.
+fn is_identical(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_identical(a, b)),
+        (Value::Object(a), Value::Object(b)) => {
+            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| a.0 == b.0 && is_identical(a.1, b.1))
+        }
+        _ => a == b,
+    }
+}
+
 /// The differences between two objects (structured-merge-diff's `Comparison`). The three sets are disjoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Comparison {
@@ -59,9 +70,10 @@ impl Comparison {
     /// Records the change of the field at `element` and the changes to its children.
     fn record_child(&mut self, element: &PathElement, (change, child): (Option<ChangeKind>, Self)) {
         self.record(element, change);
-        self.removed.insert_child(element.clone(), child.removed);
-        self.modified.insert_child(element.clone(), child.modified);
-        self.added.insert_child(element.clone(), child.added);
+        let sets = [(&mut self.removed, child.removed), (&mut self.modified, child.modified), (&mut self.added, child.added)];
+        for (set, child) in sets.into_iter().filter(|(_, child)| !child.is_empty()) {
+            set.insert_child(element.clone(), child);
+        }
     }
 
     /// Returns the fields that were added or modified.
@@ -167,6 +179,10 @@ fn compare_fields(
             old_fields.and_then(|old_fields| old_fields.get(name)),
             new_fields.and_then(|new_fields| new_fields.get(name)),
         );
+        // A write leaves most fields alone, and this is cheaper than following them through the schema.
+        if old.zip(new).is_some_and(|(old, new)| is_identical(old, new)) {
+            continue;
+        }
         changes.record_child(
             &PathElement::field(name),
             compare_values(old, new, cursor.and_then(|cursor| cursor.field(name))),

@@ -13,8 +13,9 @@ mod managers;
 mod merge;
 mod set;
 mod shape;
+mod stored;
 
-pub use apply::{ApplyError, WriteContext, apply, last_applied, update};
+pub use apply::{ApplyError, WriteContext, apply, last_applied, update, update_managers};
 pub use conflicts::{Conflict, Conflicts};
 pub use managers::{
     MAX_MANAGER_NAME_BYTES, MAX_UPDATE_ENTRIES, ManagedFields, ManagedFieldsEntry, Operation, resolve_manager_name,

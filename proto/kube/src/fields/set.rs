@@ -10,6 +10,7 @@
 //! no child set is empty.
 
 use std::cmp::Ordering;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -183,7 +184,7 @@ impl PathElement {
     #[must_use]
     pub fn render(&self) -> String {
         match self {
-            Self::Field(name) => format!("f:{name}"),
+            Self::Field(name) => ["f:", name].concat(),
             Self::Key(keys) => {
                 let fields = keys.iter().map(|(name, value)| (name.clone(), value.to_json())).collect();
                 format!("k:{}", Value::Object(fields))
@@ -262,14 +263,19 @@ impl FieldSet {
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut union = self.clone();
-        union.members.extend(other.members.iter().cloned());
-        for (element, child) in &other.children {
-            let own_child = union.children.remove(element);
-            union
-                .children
-                .insert(element.clone(), own_child.map_or_else(|| child.clone(), |own_child| own_child.union(child)));
-        }
+        union.insert_all(other.clone());
         union
+    }
+
+    /// Adds the fields of `other`.
+    pub(super) fn insert_all(&mut self, other: Self) {
+        self.members.extend(other.members);
+        for (element, child) in other.children {
+            match self.children.entry(element) {
+                Entry::Vacant(vacant) => _ = vacant.insert(child),
+                Entry::Occupied(mut own_child) => own_child.get_mut().insert_all(child),
+            }
+        }
     }
 
     /// Returns the fields that are in both sets.
@@ -288,14 +294,18 @@ impl FieldSet {
     /// Returns the fields that are in `self` but not in `other`. Subtracting a field does not subtract its children.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
-        let mut difference =
-            Self { members: self.members.difference(&other.members).cloned().collect(), ..Self::default() };
-        for (element, child) in &self.children {
-            let remaining =
-                other.children.get(element).map_or_else(|| child.clone(), |other_child| child.difference(other_child));
-            difference.insert_child(element.clone(), remaining);
-        }
+        let mut difference = self.clone();
+        difference.remove_all(other);
         difference
+    }
+
+    /// Removes the fields of `other`, but not their children.
+    pub(super) fn remove_all(&mut self, other: &Self) {
+        self.members.retain(|element| !other.members.contains(element));
+        self.children.retain(|element, child| {
+            other.children.get(element).iter().for_each(|other_child| child.remove_all(other_child));
+            !child.is_empty()
+        });
     }
 
     /// Removes the given top-level fields and all their descendants.

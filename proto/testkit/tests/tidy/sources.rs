@@ -68,6 +68,8 @@ const PURE: &[&str] = &[
     "server/src/kube/body.rs",
     "server/src/kube/failure.rs",
     "server/src/kube/leases.rs",
+    "server/src/kube/live_object.rs",
+    "server/src/kube/render.rs",
     "server/src/kube/service_cidrs.rs",
     "server/src/kube/request.rs",
     "server/src/kube/review.rs",

@@ -164,6 +164,25 @@ proptest! {
     }
 
     #[test]
+    fn stored_text_is_that_of_the_json_value(applied in field_set(), updated in field_set(), manager in "[a\"]{0,2}") {
+        let entry = |operation, fields, time: Option<&str>, subresource: &str| ManagedFieldsEntry {
+            manager: manager.clone(),
+            operation,
+            api_version: "v1".into(),
+            time: time.map(str::to_owned),
+            fields,
+            subresource: subresource.into(),
+        };
+        let managers = ManagedFields(vec![
+            entry(Operation::Apply, applied, None, ""),
+            entry(Operation::Update, updated, Some("2026-01-02T03:04:05Z"), "status"),
+        ]);
+        let text = managers.clone().into_stored();
+        prop_assert_eq!(&text, &managers.clone().to_json().to_string());
+        prop_assert_eq!(ManagedFields::from_stored(&text), managers);
+    }
+
+    #[test]
     fn set_operations_are_consistent(a in field_set(), b in field_set()) {
         let (union, both) = (a.union(&b), a.intersection(&b));
         prop_assert_eq!(&union, &b.union(&a));
