@@ -1,19 +1,14 @@
-//! The fan-out benchmark of `make bench`: how long a write takes to reach many watchers or nodes of one server, and the
-//! server's CPU and memory cost for them. It prints results and enforces no thresholds.
+//! The fan-out benchmark of `make bench`: how long a write takes to reach many watchers of one server, and the server's
+//! CPU and memory cost for them. It prints results and enforces no thresholds.
 
 mod etcd;
 mod raw_grpc;
 
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use fairlead_proto::v1::{
-    AgentMessage, Applied, ApplyRequest, CreateRequest, EventType, Hello, Input, Kind, ObjectResponse, UpdateRequest,
-    WatchRequest, WriteOptions, agent_message, input,
-};
+use fairlead_proto::v1::{CreateRequest, EventType, Kind, UpdateRequest, WatchRequest};
 use prost::Message as _;
 use raw_grpc::Connection;
-use serde_json::json;
-use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -25,8 +20,6 @@ const WATCHERS_PER_CONNECTION: usize = 500;
 const MAX_OPENING: u64 = 256;
 /// Time limit for one write to reach all listeners.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Lease of the simulated nodes, in seconds. The machine is too busy for a short one.
-const GRACE_SECONDS: u32 = 600;
 
 /// Benchmark the fan-out of changes from one server.
 #[derive(Parser)]
@@ -55,24 +48,6 @@ enum Command {
         #[arg(long, default_value_t = 60)]
         rounds: u64,
     },
-    /// Measure the latency from a pod change to its delta at many simulated nodes
-    Nodes {
-        /// gRPC address of the server, as HOST:PORT
-        #[arg(long)]
-        server: String,
-        /// Process ID of the server, for measuring its CPU and memory
-        #[arg(long)]
-        pid: u32,
-        /// Comma-separated numbers of nodes to measure
-        #[arg(long, value_delimiter = ',', default_value = "1000,5000")]
-        counts: Vec<usize>,
-        /// Number of pod changes per measurement
-        #[arg(long, default_value_t = 200)]
-        rounds: u64,
-        /// Nodes per connection; a real agent has its own connection
-        #[arg(long, default_value = "500")]
-        streams: NonZeroUsize,
-    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -83,17 +58,9 @@ enum Store {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    match Args::parse().what {
-        Command::Watchers { on, server, pid, counts, rounds } => {
-            for count in counts {
-                measure_watchers(on, &server, pid, count, rounds).await?;
-            }
-        }
-        Command::Nodes { server, pid, counts, rounds, streams } => {
-            for count in counts {
-                measure_nodes(&server, pid, count, rounds, streams).await?;
-            }
-        }
+    let Command::Watchers { on, server, pid, counts, rounds } = Args::parse().what;
+    for count in counts {
+        measure_watchers(on, &server, pid, count, rounds).await?;
     }
     Ok(())
 }
@@ -269,21 +236,6 @@ async fn wait_until_open(
 
 type DeliverySender = mpsc::UnboundedSender<(u64, Instant)>;
 
-fn service() -> serde_json::Value {
-    json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": "fan", "namespace": "default"},
-        "spec": {"selector": {"app": "fan"}, "ports": [{"port": 80, "targetPort": 8080}]}
-    })
-}
-
-async fn apply(connection: &Connection, object: &serde_json::Value, status: bool) -> anyhow::Result<u64> {
-    let input = Some(Input { form: Some(input::Form::ManifestJson(object.to_string())) });
-    let options = Some(WriteOptions { status, ..WriteOptions::default() });
-    let request = ApplyRequest { input, options };
-    Ok(ObjectResponse::decode(connection.method("/fairlead.v1.Objects/Apply")?.unary(&request).await?)?.revision)
-}
-
 /// Writes the watched object.
 async fn write(store: Store, connection: &Connection, round: u64) -> anyhow::Result<()> {
     if store == Store::Etcd {
@@ -365,108 +317,6 @@ async fn etcd_watcher(connection: Connection, delivery_tx: &DeliverySender, open
             round += 1;
             let _ = delivery_tx.send((round, Instant::now()));
         }
-    }
-    Ok(())
-}
-
-fn pod(round: u64) -> serde_json::Value {
-    json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": "fan", "namespace": "default", "labels": {"app": "fan"}},
-        "spec": {"containers": [{"name": "c", "image": "none"}]},
-        "status": {
-            "podIP": "10.244.9.9", "phase": "Running",
-            "conditions": [{"type": "Ready", "status": if round.is_multiple_of(2) { "True" } else { "False" }}]
-        }
-    })
-}
-
-async fn measure_nodes(server: &str, pid: u32, count: usize, rounds: u64, streams: NonZeroUsize) -> anyhow::Result<()> {
-    let writer = Connection::open(server).await?;
-    apply(&writer, &service(), false).await?;
-    apply(&writer, &pod(0), false).await?;
-    let before = read_usage(pid)?;
-    let (delivery_tx, times) = mpsc::unbounded_channel();
-    let connections = connect(server, count.div_ceil(streams.get())).await?;
-    let (opened, bytes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let mut tasks = tokio::task::JoinSet::new();
-    for index in 0..count {
-        let (connection, delivery_tx) = (connections[index % connections.len()].clone(), delivery_tx.clone());
-        let (node_opened, node_bytes) = (opened.clone(), bytes.clone());
-        wait_for_open_slot(&opened, index).await?;
-        tasks.spawn(async move { simulate_node(connection, index, &delivery_tx, &node_opened, &node_bytes).await });
-    }
-    wait_until_open(&opened, count, &mut tasks).await?;
-    // Let the writes of the Node objects, which the new streams cause, settle.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    let idle = read_usage(pid)?;
-    let (mut deliveries, mut latencies, mut slowest) = (Deliveries { times }, Vec::new(), Vec::new());
-    let started = read_usage(pid)?;
-    bytes.store(0, Ordering::Relaxed);
-    for round in 1..=rounds {
-        let start = Instant::now();
-        let revision = apply(&writer, &pod(round), true).await?;
-        let times = deliveries.wait_for_round(revision, count, start).await?;
-        slowest.extend(times.last());
-        latencies.extend(times);
-    }
-    let ended = read_usage(pid)?;
-    Report { label: "fairlead nodes".into(), count, before, idle, started, ended, rounds, latencies, slowest }.print();
-    let sent = bytes.load(Ordering::Relaxed) / rounds / count as u64;
-    println!("{:22} {count:6}: {sent} bytes per change and node; {streams} nodes per connection", "");
-    tasks.shutdown().await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    Ok(())
-}
-
-/// The fields of a `ServerMessage` needed to acknowledge it. The rest is skipped because real nodes decode it on their
-/// own CPUs.
-#[derive(Clone, PartialEq, prost::Message)]
-struct PartialServerMessage {
-    #[prost(message, optional, tag = "2")]
-    delta: Option<Delta>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct Delta {
-    #[prost(uint64, tag = "2")]
-    to: u64,
-    #[prost(bool, tag = "12")]
-    more: bool,
-}
-
-/// Simulates a node that acknowledges every delta without programming anything.
-async fn simulate_node(
-    connection: Connection,
-    index: usize,
-    delivery_tx: &DeliverySender,
-    opened: &AtomicU64,
-    bytes: &AtomicU64,
-) -> anyhow::Result<()> {
-    let hello = Hello {
-        node_name: format!("fan-{index}"),
-        mode: "dry-run".into(),
-        renew_seconds: 30,
-        grace_seconds: GRACE_SECONDS,
-        node_ips: vec![format!("10.{}.{}.{}", 128 + index / 65_536, index / 256 % 256, index % 256)],
-        ..Hello::default()
-    };
-    let hello = AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) };
-    let mut stream = connection.method("/fairlead.v1.NodeSync/Sync")?.start(&hello, false).await?;
-    let mut first = true;
-    while let Some(message) = stream.recv().await? {
-        let received_at = Instant::now();
-        bytes.fetch_add(message.len() as u64, Ordering::Relaxed);
-        let Some(delta) = PartialServerMessage::decode(message)?.delta else { continue };
-        if delta.more {
-            continue;
-        }
-        let applied = Applied { revision: delta.to, took_us: 1 };
-        stream.send(&AgentMessage { kind: Some(agent_message::Kind::Applied(applied)) })?;
-        if std::mem::take(&mut first) {
-            opened.fetch_add(1, Ordering::Relaxed);
-        }
-        let _ = delivery_tx.send((delta.to, received_at));
     }
     Ok(())
 }

@@ -11,11 +11,13 @@ mod raw_grpc;
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
 use endpoint::measure_endpoint_change;
+use fairlead_proto::tls::{Credentials, SERVER_NAME, Transport, client_config};
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{ApplyRequest, CreateRequest, GetRequest, Input, Kind, UpdateRequest, WriteOptions, input};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use raw_grpc::tls::TlsFlags;
 use raw_grpc::{Connection, payload};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,6 +30,8 @@ use tonic::transport::Channel;
 struct Args {
     #[command(subcommand)]
     what: Command,
+    #[command(flatten)]
+    tls: TlsFlags,
 }
 
 #[derive(Subcommand)]
@@ -49,6 +53,9 @@ enum Command {
         /// Duration of each measurement, in seconds
         #[arg(long, default_value_t = 4)]
         seconds: u64,
+        /// Print each measurement as a JSON object
+        #[arg(long)]
+        json: bool,
     },
     /// Run a no-op gRPC server, as a baseline for the minimum cost of a call
     Nothing {
@@ -105,17 +112,23 @@ enum Op {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
-    match Args::parse().what {
-        Command::Load { on, op, servers, clients, seconds } => {
+    let args = Args::parse();
+    let tls = args.tls.credentials()?;
+    match args.what {
+        Command::Load { on, op, servers, clients, seconds, json } => {
             for count in clients {
-                measure_load(on, op, &servers, count, Duration::from_secs(seconds)).await?;
+                let (latencies, elapsed) =
+                    measure_load(on, op, &servers, tls.as_ref(), count, Duration::from_secs(seconds)).await?;
+                print_results(on, op, count, latencies, elapsed, json);
             }
             Ok(())
         }
         Command::Nothing { listen } => {
             raw_grpc::serve_fixed_response(tokio::net::TcpListener::bind(listen).await?, RESPONSE_BYTES).await
         }
-        Command::Failover { on, servers, pids, planned } => measure_failover(on, &servers, &pids, planned).await,
+        Command::Failover { on, servers, pids, planned } => {
+            measure_failover(on, &servers, tls.as_ref(), &pids, planned).await
+        }
         Command::Endpoint { server, services, rounds, pod, node } => {
             measure_endpoint_change(&server, services, rounds, pod, &node).await
         }
@@ -129,15 +142,16 @@ async fn measure_load(
     store: Store,
     op: Op,
     servers: &[String],
+    tls: Option<&Credentials>,
     clients: usize,
     duration: Duration,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<(Vec<Duration>, Duration)> {
     ensure!(!servers.is_empty(), "no servers");
     // Share connections as a client library would: at least one per server, with up to 64 clients each.
     let mut channels = Vec::new();
     for index in 0..clients.div_ceil(64).max(servers.len()) {
         let server = &servers[index % servers.len()];
-        channels.push(Connection::open(server).await?);
+        channels.push(Connection::open_as(server, tls).await?);
     }
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
@@ -158,18 +172,22 @@ async fn measure_load(
     for task in tasks {
         latencies.extend(task.await??);
     }
-    let elapsed = started.elapsed();
-    print_results(store, op, clients, latencies, elapsed);
-    Ok(())
+    Ok((latencies, started.elapsed()))
 }
 
-fn print_results(store: Store, op: Op, clients: usize, mut latencies: Vec<Duration>, elapsed: Duration) {
+fn print_results(store: Store, op: Op, clients: usize, mut latencies: Vec<Duration>, elapsed: Duration, json: bool) {
     latencies.sort_unstable();
     let percentile = |fraction: f64| {
         #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
         let index = ((latencies.len() as f64 * fraction) as usize).min(latencies.len().saturating_sub(1));
         latencies.get(index).map_or(f64::NAN, |latency| latency.as_secs_f64() * 1e3)
     };
+    if json {
+        let (count, seconds) = (latencies.len(), elapsed.as_secs_f64());
+        let (p50, p99) = (percentile(0.50), percentile(0.99));
+        println!("{}", serde_json::json!({"count": count, "seconds": seconds, "p50_ms": p50, "p99_ms": p99}));
+        return;
+    }
     #[allow(clippy::cast_precision_loss)]
     let rate = latencies.len() as f64 / elapsed.as_secs_f64();
     println!(
@@ -192,7 +210,9 @@ async fn fairlead_client(
     stop: &AtomicBool,
 ) -> anyhow::Result<Vec<Duration>> {
     let name = format!("load-{client}");
-    let service = |round: u64| raw_grpc::service(&name, round);
+    // Start from the time, so that the first write differs from the last one of an earlier run.
+    let first_round = u64::try_from(std::time::UNIX_EPOCH.elapsed()?.as_micros())?;
+    let service = |round: u64| raw_grpc::service(&name, first_round + round);
     let options = || Some(WriteOptions::default());
     // The object may exist from an earlier run. Any other failure surfaces in the requests below.
     let create = CreateRequest { input: service(0), options: options() };
@@ -288,14 +308,22 @@ async fn write_once(store: Store, channel: Channel, round: u64) -> anyhow::Resul
     Ok(())
 }
 
-async fn measure_failover(store: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
+async fn measure_failover(
+    store: Store,
+    servers: &[String],
+    tls: Option<&Credentials>,
+    pids: &[i32],
+    planned: bool,
+) -> anyhow::Result<()> {
     ensure!(
         servers.len() == pids.len() && servers.len() > 2,
         "at least three servers are required, each with a process ID in --pids"
     );
+    let transport = tls.map(client_config).transpose()?.map_or_else(Transport::plain, Transport::tls);
     let mut channels = Vec::new();
     for server in servers {
-        channels.push(Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?);
+        let endpoint = Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true);
+        channels.push(transport.connect(endpoint, SERVER_NAME).await?);
     }
     let mut leader = None;
     for (index, server) in servers.iter().enumerate() {

@@ -4,8 +4,11 @@
 //! dominate the measurement.
 #![allow(dead_code, reason = "each benchmark uses a subset")]
 
+pub mod tls;
+
 use anyhow::{Context as _, bail, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use fairlead_proto::tls::Credentials;
 use fairlead_proto::v1::{Input, ObjectMeta, Service, ServicePort, ServiceSpec, input};
 use fairlead_server::transport::grpc::call::Deframer;
 use fairlead_server::transport::grpc::cork::{Corked, corked};
@@ -14,6 +17,7 @@ use h2::server::SendResponse;
 use h2::{RecvStream, SendStream, server};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use std::future::poll_fn;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::Status;
 
@@ -27,7 +31,8 @@ const WINDOW: u32 = 16 << 20;
 #[derive(Clone)]
 pub struct Connection {
     requests: SendRequest<Bytes>,
-    server: String,
+    /// The scheme and authority of every request.
+    origin: String,
 }
 
 /// One gRPC method on a [`Connection`], which can be called repeatedly.
@@ -45,12 +50,47 @@ impl Connection {
     pub async fn open(server: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(server).await.with_context(|| server.to_owned())?;
         stream.set_nodelay(true)?;
+        Self::handshake(stream, format!("http://{server}")).await
+    }
+
+    /// Like [`Self::open`], but with TLS if there are `credentials`.
+    ///
+    /// # Errors
+    /// Fails if the connection or a handshake fails.
+    pub async fn open_as(server: &str, credentials: Option<&Credentials>) -> anyhow::Result<Self> {
+        let Some(credentials) = credentials else { return Self::open(server).await };
+        Self::handshake(tls::connect(server, credentials).await?, format!("https://{server}")).await
+    }
+
+    async fn handshake(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        origin: String,
+    ) -> anyhow::Result<Self> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let (stream, cork) = corked(stream);
         let (requests, connection) = builder.handshake(stream).await?;
         tokio::spawn(async move { cork.drive(connection).await });
-        Ok(Self { requests, server: server.to_owned() })
+        Ok(Self { requests, origin })
+    }
+
+    /// Sends an HTTP request that is not a gRPC call, and returns once the response's headers have arrived.
+    ///
+    /// # Errors
+    /// Fails if the request is invalid or the connection breaks.
+    pub async fn request(
+        &mut self,
+        head: http::request::Builder,
+        path: &str,
+        body: Bytes,
+    ) -> anyhow::Result<Response<RecvStream>> {
+        let head = head.uri([&self.origin, path].concat()).body(())?;
+        poll_fn(|cx| self.requests.poll_ready(cx)).await?;
+        let (response, mut request_stream) = self.requests.send_request(head, body.is_empty())?;
+        if !body.is_empty() {
+            request_stream.send_data(body, true)?;
+        }
+        Ok(response.await?)
     }
 
     /// Returns a handle for the method with the full path `path`.
@@ -58,7 +98,7 @@ impl Connection {
     /// # Errors
     /// Fails if `path` is not a valid URI path.
     pub fn method(&self, path: &str) -> anyhow::Result<Method> {
-        let head = Request::post(format!("http://{}{path}", self.server))
+        let head = Request::post([&self.origin, path].concat())
             .header("content-type", "application/grpc")
             .header("te", "trailers")
             .body(())?;
