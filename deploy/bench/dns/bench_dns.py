@@ -6,48 +6,27 @@ Exits with 1 if an answer is wrong, stale or lost. A missed target is only repor
 
 import argparse
 import os
-import shutil
-import signal
-import subprocess
 import sys
-import tempfile
 import time
 from functools import partial
 from pathlib import Path
 
 sys.dont_write_bytecode = True
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 
 import dataset  # noqa: E402
 import peers  # noqa: E402
 import rows  # noqa: E402
-from cluster import Cluster  # noqa: E402
-from lab import BenchError, Lab, Process, run  # noqa: E402
-from measure import Load, Resolver, check_answers, idle_cpu, measure  # noqa: E402
+from dns_cluster import DnsCluster  # noqa: E402
+from lab import BenchError, Lab, Process, idle_cpu, run  # noqa: E402
+from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
+from measure import Load, Resolver, check_answers, measure  # noqa: E402
+from pinned_lab import PinnedLab  # noqa: E402
 
-CONDA = Path(__file__).resolve().parents[2] / "build/conda.sh"
-TOOLS = ("dig", "dnsperf", "ip", "knotd", "nft", "setpriv", "taskset", "unshare")
+TOOLS = ("dig", "dnsperf", "knotd", "nft", "taskset")
 WARM_UP_SECONDS = 0.3
 # The DNS servers by place and program.
 Resolvers = dict[tuple[str, str], Resolver]
-
-
-def executable(text: str) -> Path:
-    path = Path(text).resolve()
-    if not path.is_file() or not os.access(path, os.X_OK):
-        raise argparse.ArgumentTypeError(f"{text} is not an executable file")
-    return path
-
-
-def list_of(choices: list[str], text: str) -> list[str]:
-    if unknown := [name for name in text.split(",") if name not in choices]:
-        raise argparse.ArgumentTypeError(f"unknown: {', '.join(map(repr, unknown))}; choose from {', '.join(choices)}")
-    return text.split(",")
-
-
-def between(lowest: int, highest: int, text: str) -> int:
-    if not text.isdecimal() or not lowest <= int(text) <= highest:
-        raise argparse.ArgumentTypeError(f"must be an integer from {lowest} to {highest}")
-    return int(text)
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -61,30 +40,23 @@ def parse_arguments() -> argparse.Namespace:
     add("--seconds", type=partial(between, 1, 600), default=3, help="length of one run (default: 3)")
     add("--services", type=partial(between, 100, 100_000), default=10_000, help="default: 10000")
     add("--outstanding", type=partial(between, 1, 10_000), default=100, help="queries in flight (default: 100)")
-    add("--work", type=Path, help=argparse.SUPPRESS)
-    add("--coredns", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     selected = [row for row in rows.ROWS if row.group in arguments.rows and row.place in arguments.on]
     arguments.rows = [row for row in selected if row.peer != "baseline" or arguments.baseline]
     if not arguments.rows:
         parser.error("--rows and --on select no measurement")
-    if os.geteuid() != 0:
-        parser.error("run this as root: it creates namespaces")
-    if len(os.sched_getaffinity(0)) < 2:
-        parser.error("this needs two cores: one for the DNS server and one for dnsperf")
-    if missing := [tool for tool in TOOLS if not shutil.which(tool)]:
-        parser.error(f"not installed: {', '.join(missing)}; run deploy/build/packages.sh run bench-dns")
+    check_machine(parser, TOOLS, "bench-dns")
     return arguments
 
 
 def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[str, str]]) -> Resolvers:
     """Starts the cluster, and those agents and peers that the selected rows need."""
     manifests = dataset.manifests(arguments.services)
-    cluster = Cluster(lab, "server", arguments.binary, local_server=("server", "local") in needed)
+    cluster = DnsCluster(lab, "server", arguments.binary, local_server=("server", "local") in needed)
     cluster.create(manifests)
     resolvers: Resolvers = {}
     if ("server", "baseline") in needed:
-        baseline = Cluster(lab, "baseline", arguments.baseline, local_server=False)
+        baseline = DnsCluster(lab, "baseline", arguments.baseline, local_server=False)
         baseline.create(manifests)
         resolvers["server", "baseline"] = baseline.follower()
     resolvers["server", "linearizable"] = cluster.follower()
@@ -97,7 +69,9 @@ def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[s
     for place, host in hosts.items():
         on_node = place == "agent"
         if (place, "CoreDNS") in needed:
-            resolvers[place, "CoreDNS"] = peers.start_coredns(lab, host, on_node, arguments.coredns, cluster.kubeconfig)
+            resolvers[place, "CoreDNS"] = peers.start_coredns(
+                lab, host, on_node, conda_program("coredns"), cluster.kubeconfig
+            )
         if (place, "Knot") in needed:
             resolvers[place, "Knot"] = peers.start_knot(lab, host, on_node, dataset.zone_file(arguments.services))
     return {key: resolver for key, resolver in resolvers.items() if key in needed}
@@ -113,7 +87,7 @@ def wait_until_quiet(lab: Lab) -> None:
     lab.wait_until(check)
 
 
-def benchmark(arguments: argparse.Namespace) -> None:
+def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     started = time.monotonic()
     addresses = dataset.address_queries(arguments.services)
     loads = {
@@ -123,7 +97,7 @@ def benchmark(arguments: argparse.Namespace) -> None:
         "srv-udp": Load(dataset.srv_queries(tcp=False)),
     }
     cases = rows.cases(arguments.rows)
-    lab = Lab(arguments.work)
+    lab = PinnedLab(work)
     print(f"loading {arguments.services:,} Services", file=sys.stderr)
     resolvers = start_resolvers(lab, arguments, {(case.place, case.program) for case in cases})
     runs = [(case, resolvers[case.place, case.program], loads[case.load]) for case in cases]
@@ -147,7 +121,11 @@ def benchmark(arguments: argparse.Namespace) -> None:
     }
     idle = idle_cpu(groups, arguments.seconds)
 
-    versions = [run(arguments.binary, "--version"), run(arguments.coredns, "-version"), run("knotd", "--version")]
+    versions = [
+        run(arguments.binary, "--version"),
+        run(conda_program("coredns"), "-version"),
+        run("knotd", "--version"),
+    ]
     print(f"== DNS: {'; '.join(version.splitlines()[0] for version in versions)}; {os.cpu_count()} cores")
     print(f"{arguments.services:,} Services, median of {arguments.rounds} runs of {arguments.seconds} s")
     print(rows.table(arguments.rows, results))
@@ -159,30 +137,5 @@ def benchmark(arguments: argparse.Namespace) -> None:
     print(f"No query was lost, failed or answered stale. Took {time.monotonic() - started:.0f} s.")
 
 
-def run_in_namespaces() -> int:
-    """Runs this program again as the first process of new namespaces. The kernel removes them when it exits."""
-    coredns = Path(run(CONDA, "coredns").strip(), "bin/coredns")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("FAIRLEAD_", "OTEL_"))}
-    with tempfile.TemporaryDirectory(prefix="fairlead-bench.", dir=os.environ.get("BENCH_DIR", "/var/tmp")) as work:
-        command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-        command += [sys.executable, __file__, *sys.argv[1:], "--work", work, "--coredns", str(coredns)]
-        return subprocess.run(command, env=environment, check=False).returncode
-
-
-def main() -> int:
-    arguments = parse_arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        if arguments.work is None or os.getpid() != 1:
-            return run_in_namespaces()
-        benchmark(arguments)
-    except BenchError as error:
-        print(f"bench-dns: {error}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(launch("bench-dns", partial(benchmark, parse_arguments()), conda="coredns"))

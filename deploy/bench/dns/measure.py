@@ -5,14 +5,14 @@ import json
 import re
 import resource
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
 import serial_client
 from dataset import Queries
-from lab import BenchError, Host, Lab, Process, run
+from lab import BenchError, Host, Process, cpu_seconds, run
+from pinned_lab import PinnedLab
 
 CHECKED_NAMES = 200
 
@@ -126,28 +126,17 @@ def parse_dnsperf(output: str) -> Totals:
     )
 
 
-def cpu_seconds(processes: list[Process]) -> float:
-    return sum(process.cpu_seconds() for process in processes)
-
-
 def client_cpu_seconds() -> float:
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
 
 
-def idle_cpu(groups: dict[str, list[Process]], seconds: float) -> dict[str, float]:
-    """Returns the microseconds of CPU time per second that each group uses without queries."""
-    before = {name: cpu_seconds(group) for name, group in groups.items()}
-    time.sleep(seconds)
-    return {name: 1e6 * (cpu_seconds(group) - before[name]) / seconds for name, group in groups.items()}
-
-
-def on_client_core(lab: Lab, resolver: Resolver, seconds: float, *command: str | Path) -> str:
+def on_client_core(lab: PinnedLab, resolver: Resolver, seconds: float, *command: str | Path) -> str:
     pinned = resolver.host.command("taskset", "--cpu-list", str(lab.client_core), *command)
     return run(*pinned, seconds=seconds + 120)
 
 
-def run_dnsperf(lab: Lab, resolver: Resolver, load: Load, seconds: float) -> Totals:
+def run_dnsperf(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> Totals:
     datafile = lab.work / "queries.txt"
     datafile.write_text("".join(f"{name} {load.queries.record_type}\n" for name in load.queries.answers))
     options = ["-s", resolver.address, "-p", str(resolver.port), "-e", "-b", "1024"]
@@ -156,7 +145,7 @@ def run_dnsperf(lab: Lab, resolver: Resolver, load: Load, seconds: float) -> Tot
     return parse_dnsperf(on_client_core(lab, resolver, seconds, "dnsperf", *options))
 
 
-def run_serial_client(lab: Lab, resolver: Resolver, load: Load, seconds: float) -> Totals:
+def run_serial_client(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> Totals:
     ((name, records),) = load.queries.answers.items()
     arguments = [resolver.address, str(resolver.port), name, str(seconds)]
     arguments += ["--tcp", str(len(records))] if load.queries.tcp else []
@@ -164,7 +153,7 @@ def run_serial_client(lab: Lab, resolver: Resolver, load: Load, seconds: float) 
     return Totals(**json.loads(output))
 
 
-def measure(lab: Lab, resolver: Resolver, load: Load, seconds: float) -> Sample:
+def measure(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> Sample:
     def clocks() -> tuple[float, float, float]:
         return cpu_seconds(resolver.charged), resolver.process.cpu_seconds(), client_cpu_seconds()
 

@@ -6,26 +6,23 @@ A missed target is only reported. See docs/benchmarks.md.
 
 import argparse
 import os
-import shutil
-import signal
 import subprocess
 import sys
-import tempfile
 import time
 from functools import partial
 from pathlib import Path
 
 sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1] / "dns"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 
 import cost  # noqa: E402
 import faults  # noqa: E402
-from bench_dns import between, executable, list_of  # noqa: E402
 from figures import Figures  # noqa: E402
-from lab import BenchError, run  # noqa: E402
+from lab import run  # noqa: E402
+from launcher import between, check_machine, executable, launch, list_of  # noqa: E402
 from testbed import RATE, TIMEOUT_SECONDS, Testbed  # noqa: E402
 
-TOOLS = ("haproxy", "ip", "iptables", "keepalived", "nft", "setpriv", "unshare")
+TOOLS = ("haproxy", "iptables", "keepalived", "nft")
 ROWS = [*faults.TRIALS, "probes", "cost"]
 
 
@@ -38,24 +35,18 @@ def parse_arguments() -> argparse.Namespace:
     add("--mode", choices=("nftables", "iptables"), default="nftables", help="the data plane (default: nftables)")
     add("--services", type=partial(between, 100, 40_000), default=10_000, help="for the row cost (default: 10000)")
     add("--nodes", type=partial(between, 4, 50), default=12, help="for the row probes (default: 12)")
-    add("--work", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
-    if os.geteuid() != 0:
-        parser.error("run this as root: it creates namespaces")
-    if len(os.sched_getaffinity(0)) < 2:
-        parser.error("this needs two cores")
-    if missing := [tool for tool in TOOLS if not shutil.which(tool)]:
-        parser.error(f"not installed: {', '.join(missing)}; run deploy/build/packages.sh run bench-failover")
+    check_machine(parser, TOOLS, "bench-failover")
     return arguments
 
 
-def benchmark(arguments: argparse.Namespace) -> None:
+def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     started = time.monotonic()
 
     def announce(step: str) -> None:
         print(f"{step}, after {time.monotonic() - started:.0f} s", file=sys.stderr)
 
-    testbed = Testbed(arguments.work, arguments.binary, arguments.mode)
+    testbed = Testbed(work, arguments.binary, arguments.mode)
     figures = Figures()
     for number in range(arguments.rounds):
         for name, trial in faults.TRIALS.items():
@@ -84,29 +75,5 @@ def benchmark(arguments: argparse.Namespace) -> None:
     print(f"A ratio is Fairlead's figure divided by the other. Took {time.monotonic() - started:.0f} s.")
 
 
-def run_in_namespaces() -> int:
-    """Runs this program again as the first process of new namespaces. The kernel removes them when it exits."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("FAIRLEAD_", "OTEL_"))}
-    with tempfile.TemporaryDirectory(prefix="fairlead-bench.", dir=os.environ.get("BENCH_DIR", "/var/tmp")) as work:
-        command = ["setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]
-        command += [sys.executable, __file__, *sys.argv[1:], "--work", work]
-        return subprocess.run(command, env=environment, check=False).returncode
-
-
-def main() -> int:
-    arguments = parse_arguments()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        if arguments.work is None or os.getpid() != 1:
-            return run_in_namespaces()
-        benchmark(arguments)
-    except BenchError as error:
-        print(f"bench-failover: {error}", file=sys.stderr)
-        return 1
-    except KeyboardInterrupt:
-        return 130
-    return 0
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(launch("bench-failover", partial(benchmark, parse_arguments())))

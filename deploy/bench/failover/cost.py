@@ -15,8 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, Process, run
-from measure import idle_cpu
+from lab import BenchError, Host, Process, idle_cpu, run
 from testbed import Testbed, service
 
 SAMPLE_SECONDS = 5

@@ -4,7 +4,6 @@ import contextlib
 import json
 import re
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -64,32 +63,10 @@ def service(name: str, target_port: int = BACKEND_PORT, **spec: str) -> str:
     return json.dumps({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": fields})
 
 
-class UnpinnedLab(Lab):
-    """A lab whose processes use all cores, and can be stopped."""
-
-    def start(self, name: str, host: Host, *command: str | Path) -> Process:
-        log = self.work / f"{name}.log"
-        with log.open("wb") as output:
-            child = subprocess.Popen(host.command(*command), stdin=subprocess.DEVNULL, stdout=output, stderr=output)
-        self.processes.append(Process(name, child, log))
-        return self.processes[-1]
-
-    def stop(self, *processes: Process, kill: bool = False) -> None:
-        self.check_running()
-        for process in processes:
-            self.processes.remove(process)
-            if kill:
-                process.child.kill()
-            else:
-                process.child.terminate()
-        for process in processes:
-            process.child.wait()
-
-
 class Testbed:
     def __init__(self, work: Path, binary: Path, mode: str) -> None:
-        self.lab, self.mode = UnpinnedLab(work), mode
-        self.cluster = Cluster(self.lab, "node", binary, local_server=False)
+        self.lab, self.mode = Lab(work), mode
+        self.cluster = Cluster(self.lab, "node", binary)
         self.hosts = self.cluster.hosts
         self.client = self.lab.add_host("client")
         (work / "token").write_text(self.cluster.cli("token", "create"))

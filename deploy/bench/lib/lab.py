@@ -1,11 +1,11 @@
 """Hosts as network namespaces on one bridge, and the processes that run on them.
 
-Nothing here cleans up. It runs inside the namespaces that bench_dns.py creates, and they end with that program.
+Nothing here cleans up. It runs inside the namespaces that launcher.py creates, and they end with the benchmark.
 """
 
-import contextlib
 import ctypes
 import os
+import shutil
 import subprocess
 import time
 from collections.abc import Callable
@@ -15,6 +15,7 @@ from pathlib import Path
 BRIDGE_ADDRESS = "10.0.0.1"
 STARTUP_SECONDS = 120
 COMMAND_SECONDS = 900
+NO_INPUT = Path(os.devnull)
 
 
 class BenchError(Exception):
@@ -55,25 +56,32 @@ class Process:
             raise BenchError(f"cannot read the CPU time of {self.name}: {os.strerror(error)}")
         return time.clock_gettime(clock.value)
 
-    def pin(self, cores: set[int]) -> None:
-        for thread in os.listdir(f"/proc/{self.child.pid}/task"):
-            with contextlib.suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread), cores)
+
+def cpu_seconds(processes: list[Process]) -> float:
+    return sum(process.cpu_seconds() for process in processes)
+
+
+def idle_cpu(groups: dict[str, list[Process]], seconds: float) -> dict[str, float]:
+    """Returns the microseconds of CPU time per second that each group uses while the caller sends nothing."""
+    before = {name: cpu_seconds(group) for name, group in groups.items()}
+    time.sleep(seconds)
+    return {name: 1e6 * (cpu_seconds(group) - before[name]) / seconds for name, group in groups.items()}
 
 
 class Lab:
-    """The bridge and every process. Each process starts on one core, so its runtime sizes itself for one."""
+    """The bridge and every process."""
 
     def __init__(self, work: Path) -> None:
         self.work = work
         self.processes: list[Process] = []
         self.hosts: list[Host] = []
-        cores = sorted(os.sched_getaffinity(0))
-        self.server_core, self.client_core = cores[:2]
-        self.other_cores = set(cores[2:] or cores)
         # A private /run holds the names of the namespaces, and hides the sockets of this machine's daemons.
         run("mount", "-t", "tmpfs", "tmpfs", "/run")
-        commands = f"link set lo up\nlink add br0 up type bridge\naddress add {BRIDGE_ADDRESS}/24 dev br0\n"
+        # Without an address of its own, the bridge would change it whenever a port comes or goes.
+        commands = (
+            "link set lo up\nlink add br0 up address 02:00:00:00:00:01 type bridge\n"
+            f"address add {BRIDGE_ADDRESS}/24 dev br0\n"
+        )
         run("ip", "-batch", "-", stdin=commands)
 
     def add_host(self, name: str) -> Host:
@@ -88,19 +96,34 @@ class Lab:
         run("ip", "-netns", name, "-batch", "-", stdin=commands)
         return host
 
-    def start(self, name: str, host: Host, *command: str | Path) -> Process:
+    def start(self, name: str, host: Host, *command: str | Path, stdin: Path = NO_INPUT) -> Process:
         log = self.work / f"{name}.log"
-        pinned = host.command("taskset", "--cpu-list", str(self.server_core), *command)
-        with log.open("wb") as output:
-            child = subprocess.Popen(pinned, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+        with log.open("wb") as output, stdin.open("rb") as source:
+            child = subprocess.Popen(host.command(*command), stdin=source, stdout=output, stderr=output)
         self.processes.append(Process(name, child, log))
         return self.processes[-1]
 
-    def give_core_to(self, answering: Process) -> None:
-        """Pins one process to the server's core, and moves the rest to the other cores."""
+    def stop(self, *processes: Process, kill: bool = False) -> None:
         self.check_running()
-        for process in self.processes:
-            process.pin({self.server_core} if process is answering else self.other_cores)
+        for process in processes:
+            self.processes.remove(process)
+            if kill:
+                process.child.kill()
+            else:
+                process.child.terminate()
+        for process in processes:
+            process.child.wait()
+
+    def clear(self) -> None:
+        """Kills every process and removes every host and file."""
+        self.stop(*self.processes, kill=True)
+        while self.hosts:
+            host = self.hosts.pop()
+            run("ip", "link", "delete", host.name)
+            run("ip", "netns", "delete", host.name)
+        run("ip", "neighbour", "flush", "dev", "br0")
+        shutil.rmtree(self.work)
+        self.work.mkdir(mode=0o700)
 
     def check_running(self) -> None:
         for process in self.processes:

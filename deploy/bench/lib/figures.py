@@ -8,7 +8,7 @@ FAIRLEAD = "Fairlead"
 
 @dataclass(frozen=True)
 class Figure:
-    """One line of the table. Less is better."""
+    """One line of the table."""
 
     event: str
     name: str
@@ -17,6 +17,7 @@ class Figure:
     at_most: float | None = None
     # The target for the median ratio to the first program that Fairlead is compared with.
     ratio_at_most: float | None = None
+    ratio_at_least: float | None = None
 
 
 class Figures:
@@ -26,6 +27,14 @@ class Figures:
     def add(self, figure: Figure, values: dict[str, float]) -> None:
         """Records one round's value for each program."""
         self._rounds.setdefault(figure, []).append(values)
+
+    def medians(self) -> dict[str, dict[str, dict[str, float]]]:
+        """Returns the median value by event, figure and program."""
+        medians: dict[str, dict[str, dict[str, float]]] = {}
+        for figure, rounds in self._rounds.items():
+            by_program = {program: statistics.median(values[program] for values in rounds) for program in rounds[0]}
+            medians.setdefault(figure.event, {})[figure.name] = by_program
+        return medians
 
     def table(self) -> str:
         lines = []
@@ -52,15 +61,19 @@ def _cells(figure: Figure, rounds: list[dict[str, float]]) -> list[str]:
     targets = []
     if figure.at_most is not None:
         targets.append(f"<= {figure.at_most:g} {verdict(max(ours) <= figure.at_most)}")
-    if figure.ratio_at_most is not None:
-        first = next(iter(ratios.values()))
+    first = next(iter(ratios.values()), None)
+    if figure.ratio_at_least is not None and ratios:
+        targets.append(
+            f"ratio >= {figure.ratio_at_least:.2f} {verdict(first is not None and first >= figure.ratio_at_least)}"
+        )
+    if figure.ratio_at_most is not None and ratios:
         targets.append(
             f"ratio <= {figure.ratio_at_most:.2f} {verdict(first is not None and first <= figure.ratio_at_most)}"
         )
     peers = [
         f"{peer} {number(statistics.median(values[peer] for values in rounds))}"
-        + ("" if by is None else f" ({by:.2f})")
+        + ("" if by is None else f" ({by:.{4 if 0 < by < 0.02 else 2}f})")
         for peer, by in ratios.items()
     ]
-    summary = f"{number(statistics.median(ours))} ({number(min(ours))}-{number(max(ours))})"
+    summary = number(statistics.median(ours)) + (f" ({number(min(ours))}-{number(max(ours))})" if ours[1:] else "")
     return [f"  {figure.name}", summary, ", ".join(targets), ", ".join(peers)]
