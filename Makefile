@@ -12,13 +12,15 @@ SOURCE_ROCKSDB := deploy/build/rocksdb.sh source
 STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
+CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-dns test-failover test-hosts fuzz build deb tarball test-package bench bench-dataplane \
-	bench-dns bench-failover jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
+.PHONY: help demo test check test-deploy test-dns test-failover test-hosts fuzz build deb tarball test-package bench bench-programs \
+	bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns bench-failover jepsen jepsen-smoke lint \
+	lint-rust lint-other rocksdb clean
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-20s %s\n", $$1, $$2}' Makefile
 
 demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBalancer address and failovers (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
@@ -30,6 +32,7 @@ test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SKIP_UNIT=
 	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
 	@deploy/build/python-client.sh > /dev/null
+	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
 check: lint ## run the format check, linters and unit tests (does not need root)
@@ -79,11 +82,27 @@ test-package: ## test package install, upgrade, removal and purge in a Debian co
 	$(SOURCE_ROCKSDB) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
 
-bench: ## benchmark writes, reads and watches against etcd, scaling to many nodes, and endpoint propagation latency
+bench: bench-programs ## run bench-control-plane and bench-store (needs root)
+	@$(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS)
+	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
+
+bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, growth, fan-out and hand-over (needs root; ARGS='--rows grpc')
+	@$(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS)
+
+bench-kubernetes: bench-programs ## benchmark writes, readiness to connection and memory against Kubernetes (needs root; CHART=1 redraws the README's chart)
+	@$(CONTROL_PLANE_BENCH) --rows kubernetes --results $(TARGET)/bench.json $(ARGS)
+	$(if $(CHART),deploy/bench/control_plane/chart.py $(TARGET)/bench.json docs/images/kubernetes.svg)
+
+bench-growth: bench-programs ## benchmark large Services, and each dimension at ten times its usual size (needs root; ARGS='--rows ports')
+	@$(CONTROL_PLANE_BENCH) --rows growth $(ARGS)
+
+bench-store: bench-programs ## benchmark reads, watches, leader failure and restarts against etcd (needs root; SECTIONS='reads watchers')
+	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
+
+bench-programs:
 	@$(PREPARE) build run bench
 	@$(BUILD) release
-	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead --example load --example fan --example kube --example size
-	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
+	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load fan kube size)
 
 bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
 	@$(PREPARE) build run vm

@@ -17,7 +17,7 @@ for purpose in "$@"; do
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils) ;;
     vm) packages+=(user-mode-linux kmod ipset ipvsadm gcc) ;;
     demo) packages+=(nginx curl bind9-dnsutils procps) ;;
-    test) packages+=(conntrack dbus-daemon curl bind9-dnsutils procps prometheus python3-venv) ;;
+    test) packages+=(conntrack dbus-daemon curl bind9-dnsutils faketime openssl procps prometheus python3-venv) ;;
     kubectl) packages+=(python3-venv) ;;
     jepsen) packages+=(faketime) ;;
     lint) packages+=(git python3-venv shellcheck) ;;
@@ -31,7 +31,7 @@ for purpose in "$@"; do
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
     ci) packages+=(rsync) ;;
-    bench) packages+=(etcd-server curl procps) ;;
+    bench) packages+=(etcd-server curl openssl procps util-linux) ;;
     bench-dns) packages+=(dnsperf knot bind9-dnsutils util-linux) ;;
     bench-failover) packages+=(haproxy keepalived util-linux) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;
