@@ -2,8 +2,10 @@
 //! query the leader for the combined result.
 
 use crate::machine::MACHINE_VERSION;
+use crate::raft::timing::millis;
 use crate::raft::{Consensus, PeerApi};
 use crate::runtime::alarms::Alarms;
+use crate::runtime::latency::FSYNC;
 use crate::runtime::time::now_ms;
 use crate::sync::node_progress::ProgressTable;
 use crate::sync::session::Sessions;
@@ -26,7 +28,7 @@ const FULL_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a status request to another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout for a request to the leader.
+/// Timeout for a request to the leader, besides the round trip.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the leader is asked whether the nodes have programmed a revision.
 const PROGRESS_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -60,7 +62,7 @@ impl Nodes {
     /// Creates the status provider. `local` tracks the nodes connected to this server.
     #[must_use]
     pub fn new(consensus: Consensus, local: Arc<ProgressTable>) -> Self {
-        let (cluster, alarms, own) = (Arc::default(), Arc::default(), Arc::default());
+        let (cluster, alarms, own) = (Arc::default(), Arc::default(), consensus.alarms());
         Self { consensus, local, cluster, alarms, own, addresses: Addresses::default() }
     }
 
@@ -91,7 +93,8 @@ impl Nodes {
             let fetch = async {
                 let mut peer = self.consensus.peer_client(member.id).await.map_err(|error| error.to_string())?;
                 let response = peer.member_status(MemberStatusRequest {}).await;
-                response.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+                let status = response.map_err(|status| status.message().to_owned())?.into_inner();
+                if status.id == member.id { Ok(status) } else { Err("another member answers at this address".into()) }
             };
             let response = tokio::time::timeout(MEMBER_TIMEOUT, fetch)
                 .await
@@ -122,7 +125,7 @@ impl Nodes {
             let request = BoardRequest { header: Some(self.consensus.peer_header(leader)) };
             peer.board(request).await.ok().map(tonic::Response::into_inner)
         };
-        match tokio::time::timeout(LEADER_TIMEOUT, fetch).await {
+        match tokio::time::timeout(LEADER_TIMEOUT + self.consensus.round_trip(), fetch).await {
             Ok(Some(response)) => NodeOverview { nodes: response.nodes, alarms: response.alarms, known: true },
             _ => NodeOverview {
                 nodes: self.progress(&self.local),
@@ -206,7 +209,7 @@ impl Nodes {
             let request = ReportNodesRequest { header, server, nodes, suspicions: Vec::new() };
             peer.report_nodes(request).await.ok()
         };
-        let response = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
+        let response = tokio::time::timeout(LEADER_TIMEOUT + self.consensus.round_trip(), send).await.ok().flatten();
         let accepted = response.is_some_and(|response| response.get_ref().accepted);
         if !accepted {
             tracing::debug!(leader, "failed to report nodes to the leader");
@@ -278,6 +281,7 @@ impl PeerApi for PeerApiHandler {
 pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
     let raft = consensus.status();
     let snapshot = consensus.local_snapshot();
+    let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     let own_member = consensus.members().into_iter().find(|member| member.id == raft.id);
     MemberStatus {
         id: raft.id,
@@ -300,6 +304,10 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         metrics_address: nodes.addresses.metrics.clone(),
         dns_address: nodes.addresses.dns.clone(),
         clock_ms: now_ms(),
+        round_trip_us: micros(consensus.round_trip()),
+        fsync_us: micros(FSYNC.median()),
+        heartbeat_interval_ms: millis(consensus.timing().heartbeat_interval()),
+        election_timeout_ms: millis(consensus.timing().election_timeout()),
     }
 }
 

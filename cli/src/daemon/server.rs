@@ -16,7 +16,7 @@ use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::maintenance::backups::Schedule;
 use fairlead_server::maintenance::quota::Limits;
 use fairlead_server::metrics::METRICS;
-use fairlead_server::raft::Consensus;
+use fairlead_server::raft::{Consensus, Timing};
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -65,7 +65,8 @@ pub struct ServerArgs {
     #[arg(long, env = "FAIRLEAD_ADVERTISE_HTTPS", value_name = "IP:PORT")]
     advertise_https: Option<SocketAddr>,
     /// Address at which other servers reach this one. Set it when joining, or if others will join later, unless
-    /// --listen-peer is a specific address. Ignored with --initial-cluster [default: derived from --listen-peer]
+    /// --listen-peer is a specific address. Restart with another value to change the member's address; overrides its
+    /// entry in --initial-cluster [default: derived from --listen-peer]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_PEER", value_name = "HOST:PORT")]
     advertise_peer: Option<String>,
     /// Founding members with their peer addresses, as comma-separated NAME=HOST:PORT pairs. Must include this member
@@ -116,6 +117,13 @@ pub struct ServerArgs {
     /// accept connections; 0 removes them when the grace period ends [default: 15m]
     #[arg(long, env = "FAIRLEAD_KEEP_ENDPOINTS", value_name = "DURATION")]
     keep_endpoints: Option<String>,
+    /// Interval between the leader's heartbeats, from 10ms to 500ms. Use the same value on all servers [default: 100ms]
+    #[arg(long, env = "FAIRLEAD_HEARTBEAT_INTERVAL", value_name = "DURATION")]
+    heartbeat_interval: Option<Millis>,
+    /// How long the leader may be silent before it can be replaced, from 5 heartbeat intervals to 30s. Raise it if the
+    /// round trip between servers exceeds 250ms or an fsync 500ms. Use the same value on all servers [default: 1s]
+    #[arg(long, env = "FAIRLEAD_ELECTION_TIMEOUT", value_name = "DURATION")]
+    election_timeout: Option<Millis>,
     /// Join an existing cluster through the server at this gRPC address
     #[arg(long, env = "FAIRLEAD_JOIN", value_name = "HOST:PORT")]
     join: Option<String>,
@@ -231,7 +239,39 @@ fn run_options(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_
         Some("0" | "0s") => Some(Duration::ZERO),
         Some(text) => Some(settings::parse_duration_setting(text).context("--keep-endpoints")?),
     };
+    options.advertise_peer = args.advertise_peer.clone().or_else(|| file.advertise_peer.clone());
+    let defaults = Timing::default();
+    options.timing = Timing::new(
+        args.heartbeat_interval.or(file.heartbeat_interval).map_or(defaults.heartbeat_interval(), |value| value.0),
+        args.election_timeout.or(file.election_timeout).map_or(defaults.election_timeout(), |value| value.0),
+    )?;
     Ok(options)
+}
+
+/// A duration such as `250ms` or `2s`. As in etcd, a number without a unit means milliseconds.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "toml::Value")]
+struct Millis(Duration);
+
+impl std::str::FromStr for Millis {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = text.parse().map(Duration::from_millis);
+        number.or_else(|_| crate::options::duration::parse(text)).map(Self)
+    }
+}
+
+impl TryFrom<toml::Value> for Millis {
+    type Error = String;
+
+    fn try_from(value: toml::Value) -> Result<Self, String> {
+        match value {
+            toml::Value::String(text) => text.parse(),
+            toml::Value::Integer(number) => number.to_string().parse(),
+            _ => Err("expected a duration such as \"250ms\", or a number of milliseconds".to_owned()),
+        }
+    }
 }
 
 /// Returns the human-readable, one-line status for systemd.

@@ -13,8 +13,10 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// How long queries wait for a round.
+/// How long queries wait for a round, at least.
 pub(crate) const READ_WAIT: Duration = Duration::from_millis(500);
+/// The limit of that wait, which grows to three times the duration of recent rounds if the servers are far apart.
+const MAX_READ_WAIT: Duration = Duration::from_millis(1_500);
 /// How much longer a round may take and still count as a confirmation of the zone's age.
 const SLOW_READ_WAIT: Duration = Duration::from_secs(3);
 /// Delay between a failed round and the next.
@@ -111,9 +113,9 @@ impl Barrier {
     /// knows the age of its zone.
     pub async fn run(&self, source: &dyn ZoneSource, check_interval: Duration) {
         let age = metrics::gauge!("fairlead_dns_snapshot_age_seconds");
-        let mut paced_until = Instant::now();
+        let (mut paced_until, mut wait) = (Instant::now(), READ_WAIT);
         loop {
-            let succeeded = self.round(source).await;
+            let succeeded = self.round(source, &mut wait).await;
             age.set(self.outcome.borrow().confirmed_at.elapsed().as_secs_f64());
             if !succeeded {
                 sleep(RETRY_DELAY).await;
@@ -144,8 +146,8 @@ impl Barrier {
         }
     }
 
-    /// Runs one round and returns whether it succeeded in time.
-    async fn round(&self, source: &dyn ZoneSource) -> bool {
+    /// Runs one round and returns whether it succeeded within `wait`, which it adjusts for the next round.
+    async fn round(&self, source: &dyn ZoneSource, wait: &mut Duration) -> bool {
         let round = {
             let mut next = self.next();
             (next.number, next.waiting) = (next.number + 1, 0);
@@ -153,8 +155,12 @@ impl Barrier {
         };
         let start = Instant::now();
         let mut read = source.confirm();
-        let result = timeout(READ_WAIT, &mut read).await;
+        // The wait shrinks slowly, because one quick round says little about the next.
+        let decayed = *wait * 15 / 16;
+        let next_wait = || (3 * start.elapsed()).max(decayed).clamp(READ_WAIT, MAX_READ_WAIT);
+        let result = timeout(*wait, &mut read).await;
         if let Ok(Ok(())) = result {
+            *wait = next_wait();
             self.outcome.send_replace(Outcome { round, failed: false, confirmed_at: start });
             return true;
         }
@@ -162,6 +168,7 @@ impl Barrier {
         if result.is_err()
             && let Ok(Ok(())) = timeout(SLOW_READ_WAIT, read).await
         {
+            *wait = next_wait();
             self.outcome.send_modify(|outcome| outcome.confirmed_at = start);
         }
         false
@@ -213,13 +220,25 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn answers_are_fresh_between_distant_servers() {
+        let source = FakeSource::new(crate::fixtures::state());
+        source.set_delay(Duration::from_millis(600));
+        let barrier = start(Consistency::Linearizable, &source);
+        sleep(Duration::from_secs(2)).await;
+        for delay in [400, 700, 600].map(Duration::from_millis) {
+            source.set_delay(delay);
+            assert_eq!(timed_query(&barrier).await, (Freshness::Fresh, delay));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn slow_reads_limit_the_age_of_stale_answers() {
         let source = FakeSource::new(crate::fixtures::state());
-        source.set_delay(Duration::from_secs(1));
+        source.set_delay(Duration::from_secs(2));
         let barrier = start(Consistency::Linearizable, &source);
         sleep(Duration::from_secs(60)).await;
         let (freshness, waited) = timed_query(&barrier).await;
-        assert!(matches!(freshness, Freshness::Stale(age) if age < Duration::from_secs(3)) && waited.is_zero());
+        assert!(matches!(freshness, Freshness::Stale(age) if age < Duration::from_secs(5)) && waited.is_zero());
     }
 
     #[tokio::test(start_paused = true)]

@@ -155,6 +155,7 @@ impl cluster_server::Cluster for ClusterService {
             cluster_domain: self.sessions.cluster_domain.clone(),
             machine_version: snapshot.state.machine_version(),
             service_cidr: snapshot.state.settings().service_cidr.clone(),
+            cluster_time_ms: snapshot.state.at_ms(),
         }))
     }
 
@@ -261,7 +262,7 @@ fn build_history(
         .filter(|event| since == 0 || event.revision > since)
         .filter(|event| event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key))))
         .collect();
-    if let Ok(changes) = snapshot.history.after(oldest) {
+    if let Ok(changes) = snapshot.history.partial_after(oldest) {
         let change_events = changes.filter_map(|change| events::describe_change(&change));
         events.extend(
             change_events

@@ -6,6 +6,7 @@ use crate::controller::overlaps::FindOverlaps;
 use crate::machine::ranges::Cidrs;
 use crate::maintenance::backups::Schedule;
 use crate::maintenance::quota::Limits;
+use crate::raft::Timing;
 use crate::runtime::metrics::RenderMetrics;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
@@ -132,6 +133,10 @@ pub struct RunOptions {
     pub node_failure_detection: NodeFailureDetection,
     /// How long after its grace period a silent node's endpoints may stay in service, if it is not the default.
     pub keep_endpoints: Option<Duration>,
+    /// The heartbeat interval and election timeout of Raft.
+    pub timing: Timing,
+    /// This member's peer address, if it is not the one in the initial cluster.
+    pub advertise_peer: Option<String>,
 }
 
 /// How the leader decides that a node has failed.

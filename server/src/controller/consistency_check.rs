@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How often digests are compared. Chosen so that a diverged member is found within a second.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(400);
-/// Timeout for a request to another member.
+/// Timeout for a request to another member, besides two round trips.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// A member's state digests, as (log index, digest) pairs.
@@ -101,7 +101,7 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
             }
             let request = FenceRequest { header: Some(consensus.peer_header(member)), index, reason: reason.into() };
             if let Ok(mut peer) = consensus.peer_client(member).await {
-                let _ = tokio::time::timeout(REQUEST_TIMEOUT, peer.fence(request)).await;
+                let _ = tokio::time::timeout(request_timeout(&consensus), peer.fence(request)).await;
             }
         }
         // Clear the alarm only when every member responds and agrees, so that it stays raised while one is stopped.
@@ -111,12 +111,16 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
     }
 }
 
+fn request_timeout(consensus: &Consensus) -> Duration {
+    REQUEST_TIMEOUT + 2 * consensus.round_trip()
+}
+
 async fn collect_digests(consensus: &Consensus, own_id: u64) -> BTreeMap<u64, Digests> {
     let other_members = consensus.members().into_iter().map(|member| member.id).filter(|id| *id != own_id);
     let requests = other_members.map(|id| async move {
         let mut peer = consensus.peer_client(id).await.ok()?;
         let request = DigestsRequest { header: Some(consensus.peer_header(id)) };
-        let response = tokio::time::timeout(REQUEST_TIMEOUT, peer.digests(request)).await.ok()?.ok()?;
+        let response = tokio::time::timeout(request_timeout(consensus), peer.digests(request)).await.ok()?.ok()?;
         let digests = response.into_inner().digests.into_iter().map(|entry| (entry.index, entry.digest));
         Some((id, digests.collect()))
     });

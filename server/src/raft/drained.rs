@@ -70,7 +70,13 @@ impl Consensus {
 
     /// Enables or disables elections on this member according to [`Consensus::may_lead`].
     pub(super) fn update_election_eligibility(&self) {
+        self.inner.failover.is_last_resort.store(false, Ordering::Relaxed);
         self.inner.raft.runtime_config().elect(self.may_lead());
+    }
+
+    /// Returns whether this member campaigns when it has no leader.
+    pub(super) fn may_campaign(&self) -> bool {
+        self.may_lead() || (self.inner.failover.is_last_resort.load(Ordering::Relaxed) && self.failure().is_none())
     }
 
     /// Returns whether this member may become the leader: it is not drained, rejoining or failed.
@@ -120,6 +126,7 @@ impl Consensus {
                     leaderless += POLL_INTERVAL;
                     if leaderless == LEADERLESS_TIMEOUT {
                         tracing::warn!("no other member was elected; campaigning although this member is drained");
+                        self.inner.failover.is_last_resort.store(true, Ordering::Relaxed);
                         self.inner.raft.runtime_config().elect(true);
                     }
                 }

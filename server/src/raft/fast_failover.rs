@@ -5,7 +5,7 @@
 //! after the normal election timeout. A leader that restarted has lost its leadership and campaigns immediately itself.
 //!
 //! Invariant: a member requests votes only once a majority would grant them, so one broken link cannot disrupt a
-//! healthy leader. A voter ignores its leader's lease only for the exact vote that it agreed to replace, or when that
+//! healthy leader. A voter ignores an unexpired lease only for the exact vote that it agreed to replace, or when that
 //! leader is the candidate. Reads never rely on leases.
 
 use crate::raft::{Consensus, Inner};
@@ -16,6 +16,7 @@ use fairlead_proto::tls::probe_tcp;
 use openraft::raft::{VoteRequest, VoteResponse};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -24,9 +25,9 @@ use tokio::sync::watch;
 const PROBE_ATTEMPTS: u32 = 10;
 /// Delay between connection attempts.
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for one connection attempt. A timeout is not evidence of a crash.
+/// Timeout for one connection attempt, besides two round trips. A timeout is not evidence of a crash.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Campaign delay per voter with a lower ID, which prevents split votes.
+/// Campaign delay per voter with a lower ID, besides the election allowance, which prevents split votes.
 const CAMPAIGN_STAGGER: Duration = Duration::from_millis(150);
 /// How long to wait for another voter to probe the leader and respond.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -43,15 +44,35 @@ pub(super) struct FailoverState {
     broken_stream: watch::Sender<Option<u64>>,
     /// The leader's vote that this member agreed to replace, and when.
     agreed_vote: Mutex<Option<(Vote, Instant)>>,
+    /// The vote whose holder has been silent for the election timeout.
+    expired_lease: Mutex<Option<Vote>>,
+    /// Set while this member leads, but no quorum has responded within the election timeout.
+    pub(super) quorum_lost: AtomicBool,
+    /// Set while this member campaigns although it is drained.
+    pub(super) is_last_resort: AtomicBool,
 }
 
 impl Default for FailoverState {
     fn default() -> Self {
-        Self { broken_stream: watch::Sender::new(None), agreed_vote: Mutex::default() }
+        Self {
+            broken_stream: watch::Sender::new(None),
+            agreed_vote: Mutex::default(),
+            expired_lease: Mutex::default(),
+            quorum_lost: AtomicBool::new(false),
+            is_last_resort: AtomicBool::new(false),
+        }
     }
 }
 
 impl FailoverState {
+    pub(super) fn set_expired_lease(&self, vote: Option<Vote>) {
+        *self.expired_lease.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+    }
+
+    fn has_lease_expired(&self, vote: &Vote) -> bool {
+        self.expired_lease.lock().unwrap_or_else(PoisonError::into_inner).as_ref() == Some(vote)
+    }
+
     fn record_agreement(&self, vote: Vote) {
         *self.agreed_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((vote, Instant::now()));
     }
@@ -107,9 +128,13 @@ impl Consensus {
     /// there is no need to wait for the election timeout.
     pub(super) async fn campaign_after_restart(self) {
         use openraft::async_runtime::WatchReceiver as _;
+        let mut first_term = None;
         for _ in 0..RESTART_CAMPAIGN_ATTEMPTS {
             let metrics = self.inner.raft.metrics().borrow_watched().clone();
-            let was_leader = metrics.vote.leader_id.node_id == self.inner.id && metrics.vote.leader_id.term > 0;
+            // A newer term means that an election is under way, which another campaign would cut short.
+            let term = metrics.vote.leader_id.term;
+            let was_leader =
+                metrics.vote.leader_id.node_id == self.inner.id && term > 0 && term == *first_term.get_or_insert(term);
             if !was_leader || metrics.current_leader.is_some() || !self.may_lead() || self.inner.cancel.is_cancelled() {
                 return;
             }
@@ -129,7 +154,8 @@ impl Consensus {
             return;
         }
         let rank = voters.iter().filter(|id| **id != leader && **id < self.inner.id).count();
-        tokio::time::sleep(CAMPAIGN_STAGGER * u32::try_from(rank).unwrap_or(u32::MAX)).await;
+        let stagger = CAMPAIGN_STAGGER + self.election_allowance();
+        tokio::time::sleep(stagger * u32::try_from(rank).unwrap_or(u32::MAX)).await;
         if self.leader_vote(leader).as_ref() != Some(&vote) {
             return; // Another member campaigned first.
         }
@@ -139,6 +165,9 @@ impl Consensus {
                 leader = name,
                 "leader appears to be down, but no majority would elect this member; not starting an early election"
             );
+            return;
+        }
+        if self.leader_vote(leader).as_ref() != Some(&vote) {
             return;
         }
         tracing::warn!(leader = name, "leader is down; starting an early election");
@@ -155,8 +184,8 @@ impl Consensus {
         let requests = others.map(|id| async {
             let request = LostRequest { header: Some(self.peer_header(*id)), vote: Some(*vote) };
             let mut client = self.inner.peers.client(*id)?;
-            let response =
-                tokio::time::timeout(CONFIRMATION_TIMEOUT, client.lost(request)).await.ok()?.ok()?.into_inner();
+            let timeout = CONFIRMATION_TIMEOUT + 2 * self.round_trip();
+            let response = tokio::time::timeout(timeout, client.lost(request)).await.ok()?.ok()?.into_inner();
             response.agreed.then(|| response.last_log_id.as_ref().map(codec::decode_log_id))
         });
         let agreed: Vec<Option<LogId>> = futures::future::join_all(requests).await.into_iter().flatten().collect();
@@ -177,12 +206,13 @@ impl Consensus {
         LostResponse { agreed, last_log_id: self.last_log_id().await.as_ref().map(codec::encode_log_id) }
     }
 
-    /// Returns whether the current leader's lease is void, because this member agreed that the leader is down or
-    /// because the leader itself is the `candidate`.
+    /// Returns whether the current leader's lease is void: it has expired, this member agreed that the leader is down,
+    /// or the leader itself is the `candidate`.
     pub(super) fn can_ignore_leader_lease(&self, candidate: u64) -> bool {
         use openraft::async_runtime::WatchReceiver as _;
         let vote = codec::encode_vote(&self.inner.raft.metrics().borrow_watched().vote);
-        vote.node_id == candidate || self.inner.failover.has_agreed_to_replace(&vote)
+        let failover = &self.inner.failover;
+        vote.node_id == candidate || failover.has_agreed_to_replace(&vote) || failover.has_lease_expired(&vote)
     }
 
     /// Evaluates a pre-vote request as openraft does, but ignores the leader lease.
@@ -216,7 +246,7 @@ impl Consensus {
             if attempt > 0 {
                 tokio::time::sleep(PROBE_INTERVAL).await;
             }
-            match tokio::time::timeout(PROBE_TIMEOUT, probe_tcp(&address)).await {
+            match tokio::time::timeout(PROBE_TIMEOUT + 2 * self.round_trip(), probe_tcp(&address)).await {
                 Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return true,
                 Ok(_) => {}
                 Err(_) => return false,

@@ -1,14 +1,18 @@
 //! Raft consensus: member startup, write proposals routed to the leader, and linearizable reads on any member.
 //!
 //! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `config` and
-//! `network` adapt openraft, and `service` implements the peer API. Only this module and `storage`, which defines the
-//! Raft type parameters, depend on openraft.
+//! `network` adapt openraft, `timers` schedules heartbeats and elections, and `service` implements the peer API. Only
+//! this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
+mod addresses;
 mod config;
 mod drained;
+mod election_timer;
 mod fast_failover;
 pub mod fence;
 mod forward;
+mod greeting;
+mod heartbeat;
 mod liveness;
 pub mod membership;
 mod network;
@@ -17,14 +21,19 @@ mod propose;
 pub mod proposer;
 mod read;
 mod read_stream;
+mod readiness;
 mod rejoin;
+mod rollback;
 mod service;
 mod start;
+mod timers;
+pub(crate) mod timing;
 
 pub use propose::ProposeError;
 pub use read::ReadError;
 pub use service::PeerApi;
 pub use start::{ConsensusConfig, StartError};
+pub use timing::{Timing, TimingError};
 
 use crate::machine::Snapshot;
 use crate::runtime::trace_contexts::TraceContexts;
@@ -54,7 +63,7 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
 /// A leader counts as active only if a quorum has acknowledged it within this time.
 const ACTIVE_LEADER_WINDOW: Duration = Duration::from_secs(3);
-/// How long a stopping leader waits for its leadership transfer to complete.
+/// How long a stopping leader waits for its leadership transfer to complete, besides the election allowance.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member stops reporting itself as the leader after this long without a quorum acknowledgement.
 const REPORTED_LEADER_WINDOW: Duration = Duration::from_secs(5);
@@ -88,6 +97,8 @@ struct Inner {
     /// Set while this member is drained and should not be the leader.
     drained: Arc<AtomicBool>,
     failover: FailoverState,
+    /// Tracks the members' addresses and data versions.
+    greeter: Arc<greeting::Greeter>,
     /// Serializes membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     /// Trace contexts of recently applied changes.
@@ -128,6 +139,12 @@ impl Consensus {
     #[must_use]
     pub fn fingerprint(&self) -> &str {
         self.inner.peers.fingerprint()
+    }
+
+    /// Returns this member's heartbeat interval and election timeout.
+    #[must_use]
+    pub fn timing(&self) -> Timing {
+        self.inner.peers.timing()
     }
 
     /// Returns the latest published state, with the current term and the log index that the state reflects.
@@ -240,12 +257,9 @@ impl Consensus {
         addresses
             .into_iter()
             .map(|(id, address)| {
-                snapshot.state.members().find(|member| member.id == id).cloned().unwrap_or(Member {
-                    id,
-                    name: address.name,
-                    peer_address: address.peer_address,
-                    ..Member::default()
-                })
+                let registered = snapshot.state.member(id).cloned();
+                let member = registered.unwrap_or(Member { id, name: address.name, ..Member::default() });
+                Member { peer_address: address.peer_address, ..member }
             })
             .collect()
     }
@@ -307,7 +321,7 @@ impl Consensus {
             let mut leader = self.inner.leader.clone();
             let own_id = Some(self.inner.id);
             let transferred = leader.wait_for(|leader| leader.is_some() && *leader != own_id);
-            if tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT, transferred).await.is_err() {
+            if tokio::time::timeout(SHUTDOWN_TRANSFER_TIMEOUT + self.election_allowance(), transferred).await.is_err() {
                 tracing::warn!("leadership transfer timed out; the remaining members will hold an election");
             }
         }
@@ -350,8 +364,8 @@ impl Consensus {
         }
         let matched = metrics.replication?;
         let voters = metrics.membership_config.membership().voter_ids();
-        let others =
-            voters.filter(|id| *id != self.inner.id && self.has_responded_within(*id, SHUTDOWN_TRANSFER_TIMEOUT));
+        let within = SHUTDOWN_TRANSFER_TIMEOUT + 2 * self.round_trip();
+        let others = voters.filter(|id| *id != self.inner.id && self.has_responded_within(*id, within));
         let mut others: Vec<u64> = others.collect();
         others.sort_by_key(|id| std::cmp::Reverse(matched.get(id).copied().flatten()));
         // A drained member would reject the transfer, forcing a slower election.

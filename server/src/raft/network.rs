@@ -3,12 +3,13 @@
 use crate::raft::peers::Peers;
 use crate::storage::raft_types::{LogId, MemberAddress, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, codec};
+use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
 use fairlead_proto::internal::v1::{self as wire, PeerHeader, peer_client::PeerClient};
 use fairlead_proto::simulation::spawn_blocking;
 use futures::{Stream, StreamExt as _};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::RPCOption;
+use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
@@ -23,11 +24,12 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
 /// Delay before reconnecting to an unreachable member.
-const RECONNECT_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// Initial and maximum delay before a request to a member that was unreachable. It starts small, because after a leader
+/// has stopped, writes wait for the only other follower.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 /// Size of one snapshot chunk in bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
-/// How long a replication stream may leave requests unanswered before it is closed and reopened.
-const REPLICATION_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates a [`PeerConnection`] for each member that openraft contacts.
 #[derive(Clone)]
@@ -37,7 +39,11 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerConnection;
 
     async fn new_client(&mut self, target: u64, _: &MemberAddress) -> PeerConnection {
-        PeerConnection { target, peers: self.0.clone() }
+        PeerConnection::new(target, self.0.clone())
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _: &MemberAddress) -> PeerConnection {
+        PeerConnection { sends_heartbeats: true, ..PeerConnection::new(target, self.0.clone()) }
     }
 }
 
@@ -45,6 +51,10 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct PeerConnection {
     target: u64,
     peers: Arc<Peers>,
+    /// Whether openraft uses this connection for heartbeats only.
+    sends_heartbeats: bool,
+    /// Whether the member is of a release without `PeerHealth`.
+    lacks_heartbeat_rpc: bool,
 }
 
 type RpcError = RPCError<TypeConfig>;
@@ -63,31 +73,100 @@ fn network_error(reason: &str) -> RpcError {
     RPCError::Network(NetworkError::from_string(reason))
 }
 
+fn unknown_member() -> RpcError {
+    RPCError::Unreachable(Unreachable::from_string("the target is not a member of the cluster"))
+}
+
 impl PeerConnection {
+    pub(super) fn new(target: u64, peers: Arc<Peers>) -> Self {
+        Self { target, peers, sends_heartbeats: false, lacks_heartbeat_rpc: false }
+    }
+
     fn client(&self) -> Result<PeerClient<Channel>, RpcError> {
-        let unknown = || RPCError::Unreachable(Unreachable::from_string("the target is not a member of the cluster"));
-        self.peers.client(self.target).ok_or_else(unknown)
+        self.peers.client(self.target).ok_or_else(unknown_member)
     }
 
     fn header(&self) -> PeerHeader {
         self.peers.header(self.target)
     }
 
-    /// Runs an RPC under openraft's timeout and records whether the peer responded.
-    async fn call<T>(
+    /// Runs an RPC until its deadline, or until its connection is given up.
+    async fn call<T>(&self, call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, RpcError> {
+        tokio::select! {
+            biased;
+            response = self.call_within(self.peers.timing().rpc_timeout(), call) => response,
+            () = self.peers.reconnected(self.target) => Err(network_error("the connection is unresponsive")),
+        }
+    }
+
+    async fn call_within<T>(
         &self,
-        option: &RPCOption,
-        call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+        timeout: Duration,
+        call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, RpcError> {
-        let Ok(response) = tokio::time::timeout(option.soft_ttl(), call).await else {
-            self.peers.record_timeout(self.target);
-            return Err(network_error("request timed out"));
-        };
-        self.peers.record_response(self.target);
-        response.map(tonic::Response::into_inner).map_err(|status| {
+        let response = tokio::time::timeout(timeout, call).await.map_err(|_| network_error("request timed out"))?;
+        response.map_err(|status| {
             self.peers.detect_removal(&status);
             status_to_rpc_error(&status)
         })
+    }
+
+    pub(super) async fn request_pre_vote(
+        &self,
+        rpc: &VoteRequest<TypeConfig>,
+    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let mut client = self.client()?;
+        decode_vote_response(self.call(client.pre_vote(self.encode_vote_request(rpc))).await?.get_ref())
+    }
+
+    async fn send_heartbeat(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
+        if self.peers.heartbeats_paused.load(Ordering::Relaxed) {
+            return Err(network_error("heartbeats are paused because no quorum responds"));
+        }
+        if !self.lacks_heartbeat_rpc {
+            let mut client = PeerHealthClient::new(self.peers.channel(self.target).ok_or_else(unknown_member)?);
+            let request = encode_append_request(&rpc, self.header());
+            let call = async move {
+                match client.heartbeat(request).await {
+                    Err(status) if status.code() == tonic::Code::Unimplemented => Ok(None),
+                    response => response.map(Some),
+                }
+            };
+            if let Some(response) = self.call(call).await? {
+                return decode_append_response(response.get_ref());
+            }
+        }
+        // After a failure the member may have been upgraded.
+        self.lacks_heartbeat_rpc = false;
+        let mut responses = self.open_append_stream(futures::stream::iter([rpc])).await?;
+        let response = responses.next().await.ok_or_else(|| network_error("the heartbeat got no response"))??;
+        // A stream that is dropped before its end looks like a crash to the member.
+        responses.next().await;
+        self.lacks_heartbeat_rpc = true;
+        Ok(response)
+    }
+
+    /// Pipelines the requests: they are sent without waiting for responses, which arrive in order.
+    async fn open_append_stream(
+        &self,
+        input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
+    ) -> Result<BoxStream<'static, AppendResult>, RpcError> {
+        let (header, mut client) = (self.header(), self.client()?);
+        let sent = Arc::new(AtomicU64::new(0));
+        let sent_counter = sent.clone();
+        // When openraft abandons this stream, it opens another that reads from the same source. The HTTP/2 layer may
+        // hold the old stream for a while, so stop it from consuming or waiting on that source.
+        let cancel = CancellationToken::new();
+        let request_guard = cancel.clone().drop_guard();
+        let requests = input.map(move |rpc| {
+            sent_counter.fetch_add(1, Ordering::Relaxed);
+            encode_append_request(&rpc, header.clone())
+        });
+        let requests = requests.take_until(cancel.cancelled_owned());
+        let stream = self.call(client.append(requests)).await?.into_inner();
+        let stall_timeout = self.peers.timing().rpc_timeout();
+        let responses = AppendResponses { stream, sent, received: 0, stall_timeout, _request_guard: request_guard };
+        Ok(Box::pin(futures::stream::unfold(Some(responses), |responses| async { responses?.next().await })))
     }
 
     fn encode_vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> wire::VoteRequest {
@@ -136,8 +215,8 @@ struct AppendResponses {
     stream: tonic::Streaming<wire::AppendResponse>,
     sent: Arc<AtomicU64>,
     received: u64,
-    peers: Arc<Peers>,
-    target: u64,
+    /// How long requests may go unanswered before the stream is closed and reopened.
+    stall_timeout: Duration,
     /// Ends the request stream when dropped.
     _request_guard: DropGuard,
 }
@@ -146,16 +225,14 @@ impl AppendResponses {
     async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         loop {
             let sent_before = self.sent.load(Ordering::Relaxed);
-            match tokio::time::timeout(REPLICATION_STALL_TIMEOUT, self.stream.message()).await {
+            match tokio::time::timeout(self.stall_timeout, self.stream.message()).await {
                 Ok(Ok(Some(response))) => {
                     self.received += 1;
-                    self.peers.record_response(self.target);
                     return Some((decode_append_response(&response), Some(self)));
                 }
                 Ok(Ok(None)) => return None,
                 Ok(Err(status)) => return Some((Err(status_to_rpc_error(&status)), None)),
                 Err(_) if sent_before > self.received => {
-                    self.peers.record_timeout(self.target);
                     return Some((Err(network_error("the replication stream timed out")), None));
                 }
                 Err(_) => {} // No request was outstanding, so the stream is just idle.
@@ -214,69 +291,45 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         Ok(response?.into())
     }
 
-    /// Pipelines the requests: they are sent without waiting for responses, which arrive in order.
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
-        option: RPCOption,
+        mut input: S,
+        _: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let header = self.header();
-            let mut client = self.client()?;
-            let sent = Arc::new(AtomicU64::new(0));
-            let sent_counter = sent.clone();
-            // When openraft abandons this stream, it opens another that reads from the same source. The HTTP/2 layer
-            // may hold the old stream for a while, so stop it from consuming or waiting on that source.
-            let cancel = CancellationToken::new();
-            let request_guard = cancel.clone().drop_guard();
-            let requests = input.map(move |rpc| {
-                sent_counter.fetch_add(1, Ordering::Relaxed);
-                encode_append_request(&rpc, header.clone())
-            });
-            let requests = requests.take_until(cancel.cancelled_owned());
-            let stream = match self.call(&option, client.append(requests)).await {
-                Ok(stream) => stream,
-                Err(error) => {
-                    // openraft backs off only inside the request stream. Without this delay, a member that is down
-                    // would be dialled thousands of times per second.
-                    tokio::time::sleep(RECONNECT_DELAY).await;
-                    return Err(error);
-                }
+            let responses: Result<BoxStream<'s, AppendResult>, RpcError> = if self.sends_heartbeats {
+                let rpc = input.next().await.ok_or_else(|| network_error("there is no heartbeat to send"))?;
+                self.send_heartbeat(rpc).await.map(|response| futures::stream::iter([Ok(response)]).boxed())
+            } else {
+                self.open_append_stream(input).await
             };
-            let responses = AppendResponses {
-                stream,
-                sent,
-                received: 0,
-                peers: self.peers.clone(),
-                target: self.target,
-                _request_guard: request_guard,
-            };
-            let results = futures::stream::unfold(Some(responses), |responses| async { responses?.next().await });
-            Ok(Box::pin(results) as BoxStream<'s, _>)
+            if responses.is_err() {
+                // openraft backs off only inside the request stream. Without this delay, a member that is down would be
+                // dialled thousands of times per second.
+                tokio::time::sleep(RECONNECT_DELAY).await;
+            }
+            responses
         })
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
-        let call = client.vote(self.encode_vote_request(&rpc));
-        decode_vote_response(&self.call(&option, call).await?)
+        decode_vote_response(self.call(client.vote(self.encode_vote_request(&rpc))).await?.get_ref())
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        let mut client = self.client()?;
-        let call = client.pre_vote(self.encode_vote_request(&rpc));
-        decode_vote_response(&self.call(&option, call).await?)
+        self.request_pre_vote(&rpc).await
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::successors(Some(BACKOFF.0), |delay| Some(BACKOFF.1.min(2 * *delay)))))
     }
 
     async fn full_snapshot(
@@ -298,7 +351,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let chunks = futures::stream::unfold(sender, SnapshotSender::next);
         let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            response = self.call(&option, client.install_snapshot(chunks)) => response?,
+            response = self.call_within(option.soft_ttl(), client.install_snapshot(chunks)) => response?.into_inner(),
         };
         let vote = response.vote.as_ref().map(codec::decode_vote);
         let vote = vote.ok_or_else(|| NetworkError::from_string("the snapshot response contains no vote"));
@@ -308,7 +361,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RpcError> {
         let request = wire::TransferLeaderRequest {
             from_leader: Some(codec::encode_vote(req.from_leader())),
@@ -317,7 +370,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
             header: Some(self.header()),
         };
         let mut client = self.client()?;
-        self.call(&option, client.transfer_leader(request)).await?;
+        self.call(client.transfer_leader(request)).await?;
         Ok(Ok(()))
     }
 }

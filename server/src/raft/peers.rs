@@ -4,25 +4,28 @@
 
 use crate::pki::Identity;
 use crate::pki::authority::peer_name;
+use crate::raft::Timing;
+use crate::runtime::latency::Latency;
 use crate::storage::raft_types::MemberAddress;
 use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE_BYTES;
-use fairlead_proto::internal::v1::{PeerHeader, peer_client::PeerClient};
+use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
+use fairlead_proto::internal::v1::{PeerHeader, PingRequest, peer_client::PeerClient};
 use fairlead_proto::tls::Transport;
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// HTTP/2 keepalive interval and timeout. A middlebox may drop an idle connection silently, which would otherwise stall
-/// forwarded reads and writes.
+/// HTTP/2 keepalive interval and minimum timeout. A middlebox may drop a connection silently, which would otherwise
+/// stall forwarded reads and writes.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Number of consecutive timeouts after which a connection is recreated. TCP alone may take minutes to recover after a
-/// partition heals.
-const MAX_CONSECUTIVE_TIMEOUTS: u32 = 5;
+/// Interval between pings to each member.
+const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a leader counts as active after its last message, in milliseconds. Several election timeouts long.
 const LEADER_CONTACT_WINDOW_MS: u64 = 3_000;
 /// Error returned to a removed member. Peers compare this text exactly, so it must stay the same across versions.
@@ -37,6 +40,9 @@ pub(crate) struct Peers {
     fingerprint: String,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     transport: Transport,
+    timing: Timing,
+    /// Set while this member leads without a quorum and lets its followers elect another.
+    pub(super) heartbeats_paused: AtomicBool,
     /// Set when another member reports that this one was removed.
     removed: watch::Sender<bool>,
     created_at: Instant,
@@ -48,7 +54,11 @@ struct Peer {
     address: MemberAddress,
     endpoint: Endpoint,
     channel: Mutex<Channel>,
-    consecutive_timeouts: AtomicU32,
+    /// Notified when `channel` is replaced.
+    reconnected: watch::Sender<()>,
+    /// Whether the last ping was answered, so that the next one does not have to connect first.
+    is_connected: AtomicBool,
+    round_trip: Latency,
 }
 
 impl Peers {
@@ -58,6 +68,7 @@ impl Peers {
         fingerprint: String,
         transport: &Transport,
         members: BTreeMap<u64, MemberAddress>,
+        timing: Timing,
     ) -> Result<Self, tonic::transport::Error> {
         let peers = RwLock::default();
         let this = Self {
@@ -65,6 +76,8 @@ impl Peers {
             fingerprint,
             peers,
             transport: transport.clone(),
+            timing,
+            heartbeats_paused: AtomicBool::new(false),
             removed: watch::Sender::new(false),
             created_at: Instant::now(),
             last_leader_contact_ms: AtomicU64::new(0),
@@ -91,15 +104,16 @@ impl Peers {
 
     fn new_peer(&self, address: MemberAddress) -> Result<Peer, tonic::transport::Error> {
         let endpoint = Endpoint::from_shared(format!("http://{}", address.peer_address))?
-            .connect_timeout(CONNECT_TIMEOUT)
+            .connect_timeout(self.timing.election_timeout())
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE)
+            .keep_alive_timeout(KEEPALIVE.max(self.timing.rpc_timeout()))
             .keep_alive_while_idle(true)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let channel = Mutex::new(self.transport.connect_lazy(&endpoint, peer_name(&address.name)));
-        Ok(Peer { address, channel, endpoint, consecutive_timeouts: AtomicU32::new(0) })
+        let (reconnected, is_connected) = (watch::Sender::new(()), AtomicBool::new(false));
+        Ok(Peer { address, channel, endpoint, reconnected, is_connected, round_trip: Latency::new() })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
@@ -149,24 +163,68 @@ impl Peers {
         Some(client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES))
     }
 
-    /// Records a response from member `id`, resetting its timeout count.
-    pub(crate) fn record_response(&self, id: u64) {
-        if let Some(peer) = self.get(id) {
-            peer.consecutive_timeouts.store(0, Ordering::Relaxed);
+    pub(crate) fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// Returns the round-trip time to the farthest member, or zero if none has been measured.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.read().values().map(|peer| peer.round_trip.median()).max().unwrap_or_default()
+    }
+
+    /// Returns a future that completes when the current connection to member `id` is given up.
+    pub(super) fn reconnected(&self, id: u64) -> impl Future<Output = ()> + use<> {
+        let reconnected = self.get(id).map(|peer| peer.reconnected.subscribe());
+        async move {
+            match reconnected {
+                Some(mut reconnected) => drop(reconnected.changed().await),
+                None => std::future::pending().await,
+            }
         }
     }
 
-    /// Records a timeout for member `id`, and recreates its connection after [`MAX_CONSECUTIVE_TIMEOUTS`].
-    pub(crate) fn record_timeout(&self, id: u64) {
-        let Some(peer) = self.get(id) else {
-            return;
+    /// Pings the other members forever. This also keeps the connections between followers open, so that an election
+    /// does not wait for TCP and TLS handshakes.
+    pub(super) async fn ping_periodically(&self) {
+        let mut interval = tokio::time::interval(PING_INTERVAL);
+        interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut pings, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            tokio::select! {
+                _ = interval.tick() => {
+                    let idle = self.other_ids().into_iter().filter(|id| in_flight.insert(*id));
+                    pings.extend(idle.map(|id| async move { (id, self.ping(id).await) }));
+                }
+                Some((id, _)) = pings.next() => drop(in_flight.remove(&id)),
+            }
+        }
+    }
+
+    /// Measures the round trip to member `id`, and replaces the connection if there is no response. TCP alone may take
+    /// minutes to recover after a partition heals.
+    async fn ping(&self, id: u64) -> Option<()> {
+        let (peer, mut client) = (self.get(id)?, PeerHealthClient::new(self.channel(id)?));
+        let was_connected = peer.is_connected.load(Ordering::Relaxed);
+        let timeout = if was_connected { self.timing.election_timeout() } else { self.timing.rpc_timeout() };
+        let sent_at = Instant::now();
+        let response = tokio::time::timeout(timeout, client.ping(PingRequest {})).await;
+        let is_connected = match &response {
+            Ok(Ok(_)) => true,
+            // The rejection by a release without this service takes a round trip too.
+            Ok(Err(status)) => status.code() == tonic::Code::Unimplemented,
+            Err(_) => false,
         };
-        if peer.consecutive_timeouts.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_CONSECUTIVE_TIMEOUTS {
-            peer.consecutive_timeouts.store(0, Ordering::Relaxed);
-            let mut channel = peer.channel.lock().unwrap_or_else(PoisonError::into_inner);
-            *channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
+        peer.is_connected.store(is_connected, Ordering::Relaxed);
+        if was_connected && is_connected {
+            peer.round_trip.record(sent_at.elapsed());
+        }
+        if response.is_err() {
+            let channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
+            *peer.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
+            peer.reconnected.send_replace(());
             tracing::debug!(peer = peer.address.name, "peer is unresponsive; reconnecting");
         }
+        Some(())
     }
 
     pub(crate) fn header(&self, to: u64) -> PeerHeader {
@@ -253,7 +311,7 @@ mod tests {
     async fn accepts_unknown_members_only_without_leader() {
         let address = |name: &str| MemberAddress { name: name.into(), peer_address: "127.0.0.1:1".into() };
         let known = BTreeMap::from([(1, address("n1")), (2, address("n2"))]);
-        let peers = Peers::new(1, "f".into(), &Transport::plain(), known).unwrap();
+        let peers = Peers::new(1, "f".into(), &Transport::plain(), known, Timing::default()).unwrap();
         let member = |name: &str| Identity::Member(name.into());
         let accepts = |caller: &Identity, from: u64| peers.check_header(caller, Some(&header(from))).is_ok();
         // Without a leader, the log may be empty or outdated, and the current leader may be an unknown member.

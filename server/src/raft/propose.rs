@@ -12,6 +12,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::trace;
 use futures::{Stream, StreamExt as _};
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
@@ -21,6 +22,7 @@ pub(crate) const MAX_PROPOSALS: usize = 4_096;
 /// Total time allowed to find a leader, commit the entry and apply it on this member.
 pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_QUORUM: &str = "no quorum confirmed the write within 5 s";
+const LEASE_EXPIRED: &str = "no quorum has acknowledged the leader recently";
 /// Initial and maximum delay between retries. The delay doubles each time, and a leader change cuts it short.
 ///
 /// It starts small because a new leader rejects writes until a quorum has acknowledged it, which happens quickly and is
@@ -98,11 +100,18 @@ impl Consensus {
         }
     }
 
+    /// Refuses a write on a leader that is cut off, so that its outcome is known and it can be retried elsewhere.
+    fn check_quorum(&self) -> Result<(), ProposeError> {
+        let is_lost = self.inner.failover.quorum_lost.load(Ordering::Relaxed);
+        if is_lost { Err(ProposeError::NotProposed(LEASE_EXPIRED.into())) } else { Ok(()) }
+    }
+
     /// Proposes to the local Raft node without forwarding. On success, this member has applied the entry.
     async fn propose_locally(&self, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
         if !entry.has_known_command() {
             return Err(ProposeError::NotProposed("the entry has no command".into()));
         }
+        self.check_quorum()?;
         let span = commit_span(&entry);
         let write = self.inner.raft.client_write(entry).instrument(span);
         match timeout(PROPOSAL_TIMEOUT, write).await {
@@ -121,8 +130,13 @@ impl Consensus {
     ) -> impl Stream<Item = CommitResult> + use<> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let spans: Vec<_> = entries.iter().map(commit_span).collect();
-        let written = self.inner.raft.client_write_many(entries).await;
-        let results = written.map_err(|fatal| ProposeError::Unknown(fatal.to_string()));
+        let results = match self.check_quorum() {
+            Ok(()) => {
+                let written = self.inner.raft.client_write_many(entries).await;
+                written.map_err(|fatal| ProposeError::Unknown(fatal.to_string()))
+            }
+            Err(error) => Err(error),
+        };
         let results = results.map(|results| {
             results.map(|written| match written {
                 Ok(Ok(response)) => Ok((response.response, response.log_id.index)),
@@ -173,7 +187,7 @@ fn to_propose_error(error: &ClientWriteError<TypeConfig>) -> ProposeError {
             let reason = match forward.reason {
                 ForwardReason::NotLeader => "this member is not the leader",
                 ForwardReason::LeadershipTransfer => "leadership is being transferred to another member",
-                ForwardReason::LeaseExpired => "no quorum has acknowledged the leader recently",
+                ForwardReason::LeaseExpired => LEASE_EXPIRED,
             };
             ProposeError::NotProposed(reason.into())
         }

@@ -26,6 +26,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one attempt within a round.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of round trips by which those timeouts grow. A follower's read takes one to the leader and up to two there,
+/// and may have to wait as long for the previous round.
+const ROUND_TRIPS_PER_READ: u32 = 6;
 /// Delay between attempts within a round.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Maximum number of readers waiting for the next round.
@@ -69,25 +72,34 @@ impl Consensus {
     /// Returns a state that reflects every write acknowledged before this call.
     ///
     /// # Errors
-    /// Returns a [`ReadError`] after at most 3 s.
+    /// Returns a [`ReadError`] after at most 3 s and a few round trips.
     pub async fn read(&self) -> Result<Arc<Snapshot>, ReadError> {
         self.read_at_least(0).await
     }
 
-    /// Like [`Consensus::read`], with `within` as the timeout.
+    /// Like [`Consensus::read`], with `within` in place of the 3 s.
     ///
     /// # Errors
     /// See [`ReadError`].
     pub async fn read_within(&self, within: Duration) -> Result<Arc<Snapshot>, ReadError> {
-        self.read_until(Instant::now() + within, 0).await
+        self.read_until(self.read_deadline(within), 0).await
     }
 
     /// Like [`Consensus::read`], but also waits until the state has reached `revision`.
     ///
     /// # Errors
-    /// Returns a [`ReadError`] after at most 3 s.
+    /// Returns a [`ReadError`] after at most 3 s and a few round trips.
     pub async fn read_at_least(&self, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
-        self.read_until(Instant::now() + READ_TIMEOUT, revision).await
+        self.read_until(self.read_deadline(READ_TIMEOUT), revision).await
+    }
+
+    /// Returns how much longer a read may take because of the distance between the members.
+    pub(crate) fn read_allowance(&self) -> Duration {
+        ROUND_TRIPS_PER_READ * self.round_trip()
+    }
+
+    fn read_deadline(&self, timeout: Duration) -> Instant {
+        Instant::now() + timeout + self.read_allowance()
     }
 
     async fn read_until(&self, deadline: Instant, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
@@ -131,7 +143,8 @@ impl Consensus {
                 return Ok(index);
             }
         }
-        self.read_index(Instant::now() + READ_TIMEOUT).await
+        // Each follower has one request in flight, so waiting for this member's next round would only add latency.
+        self.local_read_index().await.map_err(ReadError::NoLeader)
     }
 
     pub(crate) async fn read_index(&self, deadline: Instant) -> Result<u64, ReadError> {
@@ -155,7 +168,7 @@ impl Consensus {
     }
 
     async fn run_round(&self, client: &ReadIndexClient) -> Result<u64, ReadError> {
-        let deadline = Instant::now() + READ_TIMEOUT;
+        let deadline = self.read_deadline(READ_TIMEOUT);
         let mut last_error = String::from("no leader is elected");
         while Instant::now() < deadline {
             let mut leadership = self.subscribe_leadership();
@@ -174,7 +187,7 @@ impl Consensus {
             let replaced = async { leadership.wait_for(|new| new.is_some_and(|new| new != leader)).await.is_ok() };
             let result = tokio::select! {
                 biased;
-                result = timeout(ATTEMPT_TIMEOUT, attempt) => result,
+                result = timeout_at(self.read_deadline(ATTEMPT_TIMEOUT), attempt) => result,
                 true = replaced => continue,
             };
             match result {

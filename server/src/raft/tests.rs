@@ -258,9 +258,10 @@ fn member_addresses(list: &[(&str, &str)]) -> BTreeMap<u64, raft_types::MemberAd
 async fn sender_must_match_certificate() {
     let list = || member_addresses(&[("n1", "127.0.0.1:1"), ("n2", "127.0.0.1:2")]);
     let own_id = raft_types::member_id("n1");
-    let peers = Peers::new(own_id, "x".into(), &Transport::plain(), list()).unwrap();
-    let header =
-        Peers::new(raft_types::member_id("n2"), "x".into(), &Transport::plain(), list()).unwrap().header(own_id);
+    let peers = Peers::new(own_id, "x".into(), &Transport::plain(), list(), Timing::default()).unwrap();
+    let header = Peers::new(raft_types::member_id("n2"), "x".into(), &Transport::plain(), list(), Timing::default())
+        .unwrap()
+        .header(own_id);
     let user = Identity::user("n2", vec!["fairlead:admins".into()]);
     for (caller, accepted) in [
         (Identity::Member("n2".into()), true),
@@ -276,7 +277,8 @@ async fn sender_must_match_certificate() {
 }
 
 fn forwarder(address: &str) -> Forwarder {
-    let peers = Peers::new(1, "x".into(), &Transport::plain(), member_addresses(&[("n2", address)])).unwrap();
+    let peers = Peers::new(1, "x".into(), &Transport::plain(), member_addresses(&[("n2", address)]), Timing::default())
+        .unwrap();
     let initial = Published { snapshot: Arc::default(), index: 0, digests: Arc::default() };
     Forwarder::new(Arc::new(peers), tokio::sync::watch::channel(initial).1)
 }

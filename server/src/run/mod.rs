@@ -8,6 +8,7 @@
 //!
 //! A second signal aborts the process; `main` implements that.
 
+mod grpc_health;
 mod startup;
 
 use crate::api::access::AccessService;
@@ -42,14 +43,14 @@ use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
 use crate::sync::suspicions;
 use crate::transport::grpc;
-use crate::transport::listener::connections;
+use crate::transport::listener::revocable_connections;
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{
     access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
     maintenance_server::MaintenanceServer, members_server::MembersServer, objects_server::ObjectsServer,
-    workloads_server::WorkloadsServer,
+    revocations_server::RevocationsServer, workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
@@ -107,7 +108,8 @@ async fn serve(
     let mut tasks = Tasks::new(serving.clone());
     let (zone, dns_consensus) = serve_dns(&mut tasks, &config, &options, &serving)?;
     let peer_api = Arc::new(PeerApiHandler::default());
-    let mut consensus_config = consensus_config(&config)?;
+    let mut consensus_config = consensus_config(&config, &options)?;
+    options.timing.apply_to(&mut consensus_config);
     let grpc_address = consensus_config.grpc_address.clone();
     let tls_context = TlsContext::open(&config, &mut consensus_config).await?;
     consensus_config.joined = tokio::select! {
@@ -116,7 +118,7 @@ async fn serve(
     };
     // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
-        started = Consensus::start(consensus_config, peer_api.clone()) => started?,
+        started = Consensus::start_advertising(consensus_config, options.advertise_peer.clone(), peer_api.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
     };
     dns_consensus.send_replace(Some(consensus.clone()));
@@ -153,7 +155,8 @@ async fn serve(
     let routes = grpc_routes(objects, access, members, maintenance, zone, &nodes, &sessions).await?;
     let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
     let routes = TraceLayer { begins: true }.layer(guard.layer(routes));
-    let clients = connections(listeners.grpc, tls_context.security());
+    let revocations = tls_context.certificates.as_ref().map(|certificates| certificates.load_revocations(&consensus));
+    let clients = revocable_connections(listeners.grpc, tls_context.security(), revocations);
     tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
     let https = tls_context.http_listener("https", listeners.https, config.listen_https)?;
     tasks.spawn("https", http::run_server(https, api_router, api_limits, serving.clone()));
@@ -336,9 +339,7 @@ async fn grpc_routes(
 ) -> Result<FastPathService, ServerError> {
     let cluster = ClusterService::new(sessions.consensus.clone(), nodes.clone(), sessions.clone());
     let sync = NodeSyncService(sessions.clone());
-    let (health, health_service) = tonic_health::server::health_reporter();
-    health.set_serving::<ObjectsServer<ObjectsService>>().await;
-    health.set_serving::<NodeSyncService>().await;
+    let health_service = grpc_health::service(sessions.consensus.clone(), sessions.cancel.clone()).await;
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(fairlead_proto::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
@@ -353,6 +354,7 @@ async fn grpc_routes(
         .add_service(NodeDnsService::new(zone, sessions.consensus.clone(), sessions.cancel.clone()))
         .add_service(workloads)
         .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(RevocationsServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(AccessServer::new(access).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(MembersServer::new(members).max_decoding_message_size(MAX_ADMIN_REQUEST))

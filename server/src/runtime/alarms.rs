@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 /// The names of all alarms.
-pub const ALARMS: &[&str] = &["audit", "backup", "disk", "divergence", "mass-failure", "space", "twins"];
+pub const ALARMS: &[&str] =
+    &["address", "audit", "backup", "disk", "divergence", "mass-failure", "rollback", "space", "twins"];
 
 /// The active alarms and their messages, by name.
 #[derive(Default)]

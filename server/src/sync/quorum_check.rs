@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between checks. A read may take 3 s, so nodes are disconnected within 4 s.
+/// Interval between checks. A read may take 3 s, so nodes are disconnected within 4 s and a few round trips.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notifies the waiters of `quorum_lost` each time a linearizable read fails for lack of a leader or because this

@@ -20,10 +20,10 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    /// Returns the result within [`Check::deadline`].
+    /// Returns the result within [`Check::deadline`], plus the time that a read needs between distant members.
     pub(super) async fn run(&self, check: &Check) -> CheckResult {
-        let deadline = Instant::now() + check.deadline();
         let consensus = &self.sessions.consensus;
+        let deadline = Instant::now() + check.deadline() + consensus.read_allowance();
         let targets = match check.purpose {
             Purpose::Owner => Targets::default(),
             _ => Targets::choose(&consensus.local_snapshot().state, &check.node, check.round, self.is_single_host),
