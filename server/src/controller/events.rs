@@ -15,6 +15,8 @@ pub use crate::compat::controller::events::*;
 
 /// How long an Event is kept after its last occurrence, in seconds.
 const EVENT_TTL_SECONDS: i64 = 3_600;
+/// How far in the future a time in an Event may be and still count, in seconds.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 2 * EVENT_TTL_SECONDS;
 /// How often to check for expired Events.
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
 /// Maximum number of Events deleted per check.
@@ -24,7 +26,7 @@ const MAX_DELETIONS_PER_CHECK: usize = 256;
 #[must_use]
 pub fn expired_events(state: &State, now: i64, limit: usize) -> Vec<Delete> {
     let events = state.list(Kind::Event, "").filter(|object| {
-        let last = object.as_event().map(last_seen).unwrap_or_default();
+        let last = object.as_event().map(|event| last_seen(event, now)).unwrap_or_default();
         now.saturating_sub(last) > EVENT_TTL_SECONDS
     });
     let delete = |object: &fairlead_proto::model::ObjectRef| Delete {
@@ -37,14 +39,16 @@ pub fn expired_events(state: &State, now: i64, limit: usize) -> Vec<Delete> {
 }
 
 /// Returns the time of an Event's last occurrence as reported by its client, but no earlier than its creation.
-fn last_seen(event: &Event) -> i64 {
+///
+/// Times far beyond `now` come from a wrong clock and are ignored, because they would keep the Event until then.
+fn last_seen(event: &Event, now: i64) -> i64 {
     let seconds = |text: &str| text.parse().map(jiff::Timestamp::as_second).unwrap_or_default();
     let created = event.metadata.as_ref().map(|metadata| seconds(&metadata.creation_timestamp)).unwrap_or_default();
     let series = serde_json::from_str::<serde_json::Value>(&event.extra_json).unwrap_or_default();
     let last_observed =
         series.pointer("/series/lastObservedTime").and_then(serde_json::Value::as_str).unwrap_or_default();
-    let reported = seconds(&event.last_timestamp).max(seconds(last_observed));
-    reported.max(created)
+    let times = [created, seconds(&event.last_timestamp), seconds(last_observed)];
+    times.into_iter().filter(|time| time.saturating_sub(now) <= MAX_CLOCK_SKEW_SECONDS).max().unwrap_or_default()
 }
 
 /// Deletes expired Events while this member is the leader.
@@ -96,6 +100,8 @@ mod tests {
         // 23:00 is 1_700_002_800.
         assert_eq!(names(1_700_002_800 + EVENT_TTL_SECONDS, 9), ["once", "unclear"]);
         assert_eq!(names(1_700_002_801 + EVENT_TTL_SECONDS, 9), ["again", "once", "series", "unclear"]);
+        assert_eq!(names(created_at - 600, 9), [""; 0]);
+        assert_eq!(names(created_at - 9 * 86_400, 9).len(), 4, "created by a clock that was ahead");
         assert_eq!(names(i64::MAX, 1), ["again"]);
         let delete = expired_events(&world.snapshot.state, i64::MAX, 1).remove(0);
         let revision = delete.expect_revision;

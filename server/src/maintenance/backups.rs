@@ -16,6 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 const SUFFIX: &str = ".snapshot";
 const PARTIAL_SUFFIX: &str = ".partial";
+/// The format of the time in a file name, which sorts chronologically.
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The maximum and minimum interval between checks for whether a backup is due.
 const CHECK_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
 /// Timeout for the linearizable read that confirms that the state is current.
@@ -38,10 +40,12 @@ struct BackupNaming {
     prefix: String,
 }
 
-/// A backup file. Sorts by name, and therefore by time.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// A backup file.
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct BackupFile {
     name: String,
+    /// The time in its name, in [`TIME_FORMAT`].
+    time: String,
     revision: u64,
 }
 
@@ -52,7 +56,7 @@ impl BackupNaming {
 
     /// Returns the file name for a backup, which contains its time to the second and its revision.
     fn file_name(&self, at: jiff::Timestamp, revision: u64) -> String {
-        format!("{}{}-r{revision}{SUFFIX}", self.prefix, at.strftime("%Y%m%dT%H%M%SZ"))
+        format!("{}{}-r{revision}{SUFFIX}", self.prefix, at.strftime(TIME_FORMAT))
     }
 
     /// Parses a file name. Returns `None` unless it is a backup of this member and cluster.
@@ -60,13 +64,22 @@ impl BackupNaming {
         let rest = name.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let (time, revision) = rest.split_once("-r")?;
         let is_time = time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
-        Some(BackupFile { name: name.to_owned(), revision: revision.parse().ok().filter(|_| is_time)? })
+        let revision = revision.parse().ok().filter(|_| is_time)?;
+        Some(BackupFile { name: name.to_owned(), time: time.to_owned(), revision })
     }
 }
 
+/// Sorts backups from the oldest to the newest. Those dated after `now` come first: a clock was wrong, and they would
+/// otherwise displace every new backup.
+fn oldest_first(mut backups: Vec<BackupFile>, now: jiff::Timestamp) -> Vec<BackupFile> {
+    let now = now.strftime(TIME_FORMAT).to_string();
+    backups.sort_by_cached_key(|backup| (backup.time <= now, backup.time.clone(), backup.revision));
+    backups
+}
+
 /// Returns the backups to delete so that `keep` remain, oldest first.
-fn backups_to_prune(mut backups: Vec<BackupFile>, keep: usize) -> Vec<BackupFile> {
-    backups.sort();
+fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp) -> Vec<BackupFile> {
+    let mut backups = oldest_first(backups, now);
     backups.truncate(backups.len().saturating_sub(keep.max(1)));
     backups
 }
@@ -99,7 +112,7 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
     let naming = BackupNaming::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
     let backups = list_backups(&folder, &naming).map_err(|error| error.to_string())?;
-    let newest = backups.iter().max().cloned();
+    let newest = oldest_first(backups.clone(), jiff::Timestamp::now()).pop();
     // Files with a modification time in the future are ignored: the clock was wrong when they were written.
     if backups.iter().filter_map(|entry| age(&folder.join(&entry.name))).any(|age| age < schedule.every) {
         return Ok(());
@@ -116,10 +129,11 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
             // The state is unchanged, so mark the existing backup as fresh instead of writing another.
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
-        let name = naming.file_name(jiff::Timestamp::now(), revision);
+        let now = jiff::Timestamp::now();
+        let name = naming.file_name(now, revision);
         write_atomically(&folder, &name, |file| backup::write(file, &snapshot, position))?;
         tracing::info!(revision, file = %folder.join(&name).display(), "wrote a backup");
-        for pruned in backups_to_prune(list_backups(&folder, &naming)?, keep) {
+        for pruned in backups_to_prune(list_backups(&folder, &naming)?, keep, now) {
             fs::remove_file(folder.join(pruned.name))?;
         }
         Ok(())
@@ -184,8 +198,12 @@ mod tests {
             (0..5).map(|round| naming.file_name(at(round * 100_000), 7 + u64::from(round % 2 == 0))).collect();
         assert_eq!(names[0], "fairlead-c1-n1-20270115T080000Z-r8.snapshot");
         let backups: Vec<BackupFile> = names.iter().rev().map(|name| naming.parse(name).unwrap()).collect();
-        let pruned =
-            |keep: usize| backups_to_prune(backups.clone(), keep).into_iter().map(|file| file.name).collect::<Vec<_>>();
+        let pruned_at = |keep: usize, now| {
+            backups_to_prune(backups.clone(), keep, at(now)).into_iter().map(|file| file.name).collect::<Vec<_>>()
+        };
+        let pruned = |keep: usize| pruned_at(keep, 400_000);
+        assert_eq!(pruned_at(3, 200_000), names[3..], "backups from the future do not displace the newest");
+        assert!(!pruned_at(1, 200_000).contains(&names[2]));
         assert_eq!(pruned(3), names[..2]);
         assert_eq!(pruned(9), [""; 0]);
         assert_eq!(pruned(0), names[..4], "at least one backup is kept");
