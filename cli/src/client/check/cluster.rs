@@ -1,7 +1,7 @@
 //! Evaluates the facts collected from the servers into findings. Pure.
 
 use crate::client::check::host::{ClockSkew, check_skew};
-use crate::client::check::{Section, topic};
+use crate::client::check::{Section, clocks, timing, topic};
 use crate::client::findings::Finding;
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
@@ -67,6 +67,7 @@ pub fn evaluate(cluster: &ClusterFacts) -> Vec<Section> {
     let sections = [
         Section::new("servers", check_servers(cluster)),
         Section::new("alarms", check_alarms(&cluster.status)),
+        Section::new("timing", timing::evaluate(&cluster.status.members)),
         Section::new("clocks", check_clocks(cluster)),
         Section::new("DNS", check_dns(cluster)),
         Section::new("certificates", check_certificates(cluster)),
@@ -204,7 +205,7 @@ fn check_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
                 .with_topic(topic::MEMBERS)
         }
     };
-    cluster.servers.iter().map(clock).collect()
+    cluster.servers.iter().map(clock).chain(clocks::evaluate(&cluster.status)).collect()
 }
 
 fn check_dns(cluster: &ClusterFacts) -> Vec<Finding> {
@@ -308,6 +309,7 @@ fn check_tokens(cluster: &ClusterFacts) -> Vec<Finding> {
         let hint = format!("run `fairlead token delete {}`, and create a token with --ttl when you need one", token.id);
         findings.push(Finding::warn(text, hint).with_topic(topic::TOKENS));
     }
+    findings.extend(tokens.iter().filter_map(|token| clocks::check_token(token, &cluster.status)));
     let expired = tokens.iter().filter(|token| token.expired).count();
     if expired > 0 {
         findings.push(Finding::note(format!("{expired} expired token(s) can be deleted")));

@@ -108,7 +108,7 @@ fn without_startups(events: Vec<HistoryEvent>) -> Vec<HistoryEvent> {
 
 fn is_warning(event: &HistoryEvent, now_s: i64) -> bool {
     let time_s = event.time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
-    event.r#type == "Warning" && now_s.saturating_sub(time_s) < MAX_WARNING_AGE_S
+    event.r#type == "Warning" && now_s.saturating_sub(time_s).saturating_abs() < MAX_WARNING_AGE_S
 }
 
 /// Returns the cluster status and this host's clock skew against each server that responds. The host need not have
@@ -229,5 +229,6 @@ mod tests {
         assert!(is_warning(&event("Warning", "2026-01-01T09:50:00Z"), now));
         assert!(!is_warning(&event("Normal", "2026-01-01T09:50:00Z"), now));
         assert!(!is_warning(&event("Warning", "2026-01-01T09:40:00Z"), now));
+        assert!(!is_warning(&event("Warning", "2026-01-10T10:00:00Z"), now), "recorded by a clock that was ahead");
     }
 }

@@ -1,9 +1,10 @@
 //! The checks of `fairlead check`.
 //!
-//! Two modules collect facts, one from this host and one from the servers. Pure functions in [`host`], [`overlaps`],
-//! [`cluster`], [`nodes`], [`conditions`] and [`resolution`] turn the facts into findings. Each finding with a hint
-//! names a section of CHECKS.md.
+//! Two modules collect facts, one from this host and one from the servers. Pure functions in the others turn the
+//! facts into findings. Each finding with a hint names a section of CHECKS.md.
 
+pub mod addresses;
+pub mod clocks;
 pub mod cluster;
 pub mod cluster_facts;
 pub mod conditions;
@@ -12,6 +13,7 @@ pub mod host_facts;
 pub mod nodes;
 pub mod overlaps;
 pub mod resolution;
+pub mod timing;
 
 use crate::client::findings::{Finding, Level};
 use serde_json::{Value, json};
@@ -45,6 +47,7 @@ topics! {
     HOST_CONDITIONS = "host-conditions",
     KERNEL = "kernel",
     LEADER = "leader",
+    LOAD_BALANCERS = "load-balancers",
     MEMBERS = "members",
     NAME_RESOLUTION = "name-resolution",
     NODES = "nodes",
@@ -52,6 +55,7 @@ topics! {
     PRIVILEGES = "privileges",
     REVERSE_PATH = "reverse-path-filter",
     SERVICE_RANGE = "service-range",
+    TIMING = "timing",
     TOKENS = "tokens",
     VERSIONS = "versions",
     WARNINGS = "warnings",

@@ -3,7 +3,7 @@
 use crate::client::check::host::Roles;
 use crate::client::check::resolution::Expected;
 use crate::client::check::{
-    Section, cluster, cluster_facts, count_findings, host, host_facts, nodes, overlaps, render_sections,
+    Section, addresses, cluster, cluster_facts, count_findings, host, host_facts, nodes, overlaps, render_sections,
 };
 use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
@@ -24,6 +24,8 @@ use std::time::Duration;
 const PROGRAMMED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of Services among which one with a ClusterIP is sought if the `kubernetes` Service does not exist.
 const CANDIDATE_SERVICES: u32 = 100;
+/// Number of LoadBalancer Services fetched per request.
+const PAGE_SIZE: u32 = 500;
 
 /// The role that `--pre` checks a host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -132,6 +134,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let _ = servers.wait_programmed(revision, PROGRAMMED_TIMEOUT).await;
     // The checks must also run without a quorum.
     let servers = servers.with_stale_reads();
+    sections.extend(addresses::evaluate(&list_load_balancers(&servers).await));
     let (resolve, expected) = choose_service(&servers).await.unzip();
     let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
     let (dataplanes, expected) = match servers.dataplane(DataplaneRequest { resolve, ..request.clone() }).await {
@@ -143,6 +146,24 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     sections.extend(nodes::sections(&node_results));
     Ok((sections, nodes::to_json(&node_results)))
+}
+
+async fn list_load_balancers(servers: &ServerPool) -> Result<Vec<Object>, String> {
+    let mut request = ListRequest {
+        kind: Kind::Service.into(),
+        field_selector: "spec.type=LoadBalancer".to_owned(),
+        limit: PAGE_SIZE,
+        ..ListRequest::default()
+    };
+    let mut services = Vec::new();
+    loop {
+        let page = servers.list(request.clone()).await.map_err(|failure| failure.text())?;
+        services.extend(page.items);
+        if page.continue_token.is_empty() {
+            return Ok(services);
+        }
+        request.continue_token = page.continue_token;
+    }
 }
 
 /// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.

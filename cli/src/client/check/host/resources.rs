@@ -7,7 +7,7 @@ use crate::client::findings::Finding;
 /// Fsync latency above which every cluster write becomes slow, in microseconds.
 const FSYNC_WARN_US: u64 = 10_000;
 
-/// Fsync latency at which leader elections become likely, in microseconds.
+/// Fsync latency that the default election timeout does not allow for, in microseconds.
 const FSYNC_FAIL_US: u64 = 500_000;
 
 /// Free space below which a server rejects writes: the default of `--min-free-mib`.
