@@ -69,11 +69,12 @@ pub(super) fn set_drained(txn: &mut Transaction<'_>, set: &SetDrained) -> Result
 }
 
 /// Removes a member and retires its ID.
+///
+/// An ID without a record is retired too: it may be that of an initial member that never started, and so never
+/// registered. The leader has already rejected names that neither Raft nor the state knows.
 pub(super) fn remove(txn: &mut Transaction<'_>, remove: &RemoveMember) -> Result<CommandResult, Rejection> {
     let old = txn.state.member(remove.id).cloned();
-    if !txn.state.remove_member(remove.id) && !txn.state.is_retired(remove.id) {
-        return Err(rejection(Code::NotFound, format!("member {} not found", remove.id)));
-    }
+    txn.state.remove_member(remove.id);
     txn.mark_member(remove.id, old.as_ref());
     Ok(CommandResult::effect(WriteEffect::Deleted))
 }
@@ -107,6 +108,9 @@ mod tests {
             run(Kind::SetMember(SetMember { member: Some(member(1, "a")), join: false })),
             Some(Code::Forbidden)
         );
+        // A member that is removed before it has registered cannot register later.
+        assert_eq!(run(Kind::RemoveMember(RemoveMember { id: 3 })), None);
+        assert_eq!(run(join(member(3, "c"))), Some(Code::Forbidden));
         assert_eq!(free_id(&world.snapshot.state, 1, |attempt| u64::from(attempt) + 7), 8);
         assert_eq!(free_id(&world.snapshot.state, 5, |_| 0), 5);
     }

@@ -90,7 +90,8 @@ impl Consensus {
         }
         let mut leadership = self.subscribe_leadership();
         for _ in 0..MAX_LEADER_ATTEMPTS {
-            let leader = timeout(TRANSFER_TIMEOUT, leadership.wait_for(Option::is_some)).await;
+            let leader =
+                timeout(TRANSFER_TIMEOUT + self.election_allowance(), leadership.wait_for(Option::is_some)).await;
             let leader = leader.ok().and_then(Result::ok).and_then(|leader| *leader);
             let leader = leader.ok_or_else(|| ManageError::Unavailable("no leader is elected".into()))?;
             let is_local = leader == self.inner.id;
@@ -103,7 +104,7 @@ impl Consensus {
                 return result;
             }
             let leader_changed = leadership.wait_for(|current| current.is_some_and(|current| current != leader));
-            let _ = timeout(TRANSFER_TIMEOUT, leader_changed).await;
+            let _ = timeout(TRANSFER_TIMEOUT + self.election_allowance(), leader_changed).await;
         }
         Err(ManageError::Unavailable("leadership keeps changing; try again".into()))
     }
@@ -290,15 +291,20 @@ impl Consensus {
         result.map_err(|error| ManageError::Unavailable(error.to_string()))?;
         let own_id = self.inner.id;
         let transferred = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != own_id));
-        let leader = timeout(TRANSFER_TIMEOUT, transferred).await.ok().and_then(Result::ok).and_then(|leader| *leader);
+        let leader = timeout(TRANSFER_TIMEOUT + self.election_allowance(), transferred)
+            .await
+            .ok()
+            .and_then(Result::ok)
+            .and_then(|leader| *leader);
         leader.ok_or_else(|| ManageError::Unavailable("leadership transfer timed out".into()))
     }
 
     /// Requests the status of member `id`. Returns `None` if the request fails or times out.
     pub(crate) async fn fetch_member_status(&self, id: u64) -> Option<MemberStatus> {
         let mut peer = self.peer_client(id).await.ok()?;
-        let response = timeout(STATUS_TIMEOUT, peer.member_status(MemberStatusRequest {})).await;
-        Some(response.ok()?.ok()?.into_inner())
+        let response = timeout(STATUS_TIMEOUT + self.round_trip(), peer.member_status(MemberStatusRequest {})).await;
+        // The request has no header, and without TLS another member may have taken over the address.
+        Some(response.ok()?.ok()?.into_inner()).filter(|status| status.id == id || status.id == 0)
     }
 
     /// Checks that a majority of the `remaining` voters is reachable now. A membership change cannot be cancelled once
@@ -321,6 +327,22 @@ impl Consensus {
         )))
     }
 
+    /// Replaces the addresses of existing members in Raft's membership. Only the leader can do this.
+    pub(super) async fn set_member_addresses(
+        &self,
+        mut moved: BTreeMap<u64, MemberAddress>,
+    ) -> Result<(), ManageError> {
+        let _guard = self.inner.membership_lock.lock().await;
+        // `SetNodes` would add a member again that was removed in the meantime.
+        let members = self.raft_members();
+        moved.retain(|id, address| members.get(id).is_some_and(|stored| stored != address));
+        if moved.is_empty() {
+            return Ok(());
+        }
+        let change = timeout(CHANGE_TIMEOUT, self.change_membership(ChangeMembers::SetNodes(moved), true)).await;
+        change.map_err(|_| ManageError::Unavailable("the change was not committed in time".into()))?
+    }
+
     async fn change_membership(
         &self,
         change: ChangeMembers<u64, MemberAddress>,
@@ -336,7 +358,7 @@ impl Consensus {
         outcome.rejection.map_or(Ok(()), |rejection| Err(ManageError::Refused(rejection.message)))
     }
 
-    fn raft_members(&self) -> BTreeMap<u64, MemberAddress> {
+    pub(super) fn raft_members(&self) -> BTreeMap<u64, MemberAddress> {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
         metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node.clone())).collect()

@@ -3,6 +3,7 @@
 use crate::pki::Identity;
 use crate::raft::fast_failover::AppendStreamGuard;
 use crate::raft::forward;
+use crate::raft::greeting::Greeter;
 use crate::raft::membership::ManageError;
 use crate::raft::peers::{Peers, REMOVED_MESSAGE};
 use crate::raft::{Consensus, Raft};
@@ -46,6 +47,7 @@ pub trait PeerApi: Send + Sync + 'static {
 #[derive(Clone)]
 pub(crate) struct PeerService {
     pub(crate) peers: Arc<Peers>,
+    pub(crate) greeter: Arc<Greeter>,
     pub(crate) api: Arc<dyn PeerApi>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) snapshot_permits: Arc<Semaphore>,
@@ -113,6 +115,14 @@ impl PeerService {
             return Err(Status::unavailable("this member lost its data and has not caught up yet"));
         }
         Ok(())
+    }
+
+    /// Like [`Self::check_can_vote`], but lets a rejoining member vote for the newest log if nobody could be elected
+    /// otherwise.
+    fn check_can_vote_on(&self, request: &wire::VoteRequest) -> Result<(), Status> {
+        let candidate_log_id = request.last_log_id.as_ref().map(codec::decode_log_id);
+        let required = *self.greeter.required_log_id();
+        if required.is_some() && candidate_log_id >= required { Ok(()) } else { self.check_can_vote() }
     }
 }
 
@@ -186,7 +196,7 @@ impl peer_server::Peer for PeerService {
     async fn vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let (caller, request) = split_request(request);
         self.check_sender(&caller, request.header.as_ref())?;
-        self.check_can_vote()?;
+        self.check_can_vote_on(&request)?;
         let mut request = decode_vote_request(&request)?;
         request.leadership_transfer |= self.consensus()?.can_ignore_leader_lease(request.vote.leader_id.node_id);
         let response = self.raft()?.vote(request).await.map_err(unavailable)?;
@@ -196,7 +206,7 @@ impl peer_server::Peer for PeerService {
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> Result<Response<wire::VoteResponse>, Status> {
         let (caller, request) = split_request(request);
         self.check_sender(&caller, request.header.as_ref())?;
-        self.check_can_vote()?;
+        self.check_can_vote_on(&request)?;
         let (consensus, request) = (self.consensus()?, decode_vote_request(&request)?);
         let response = if consensus.can_ignore_leader_lease(request.vote.leader_id.node_id) {
             consensus.pre_vote_ignoring_lease(&request).await

@@ -1,22 +1,22 @@
 //! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
 mod monitor;
+mod register;
 
 use crate::machine::ranges::Cidrs;
-use crate::machine::version::required_version;
-use crate::machine::{MACHINE_VERSION, members};
 use crate::raft::config::raft_config;
 use crate::raft::fast_failover::FailoverState;
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
+use crate::raft::greeting::Greeter;
 use crate::raft::network::Network;
 use crate::raft::peers::Peers;
 use crate::raft::propose::MAX_PROPOSALS;
 use crate::raft::read::{ReadQueue, Waiter};
 use crate::raft::rejoin;
+use crate::raft::rollback::RollbackDetector;
 use crate::raft::service::{MAX_INCOMING_SNAPSHOTS, PeerApi, PeerService};
-use crate::raft::{Consensus, Inner};
-use crate::runtime::time::stamp;
+use crate::raft::{Consensus, Inner, Timing};
 use crate::storage::joined::JoinRecord;
 use crate::storage::raft_types::fingerprint;
 use crate::storage::raft_types::{MemberAddress, member_id};
@@ -25,12 +25,15 @@ use crate::transport::grpc;
 use crate::transport::listener::{Connection, ListenSocket, Security, connections};
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
+use fairlead_proto::internal::v1::peer_greetings_server::PeerGreetingsServer;
+use fairlead_proto::internal::v1::peer_health_server::PeerHealthServer;
 use fairlead_proto::internal::v1::peer_reads_server::PeerReadsServer;
-use fairlead_proto::internal::v1::{InitCluster, Member, SetMember, command, peer_server::PeerServer};
+use fairlead_proto::internal::v1::peer_server::PeerServer;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
 use monitor::{stop_if_removed, watch_raft_metrics};
+use openraft::storage::RaftStateMachine as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -40,11 +43,11 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Endpoint;
 use tower::Layer as _;
 
 /// How long peer connections may stay open after shutdown starts.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(200);
-const REGISTER_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Configuration of a Raft member.
 #[derive(Clone, Debug)]
@@ -73,7 +76,8 @@ pub struct ConsensusConfig {
     pub keep_entries: u64,
     /// The join record, or `None` for a member listed in `initial_cluster`.
     pub joined: Option<JoinRecord>,
-    /// Notified once the listener and storage are open, before waiting for peers or an election.
+    /// Notified once the listener and storage are open, before waiting for peers or an election. A new cluster of one
+    /// member waits for nobody, and notifies once it is initialized.
     pub opened: Option<Arc<Notify>>,
     /// TLS settings of the peer listener.
     pub security: Security,
@@ -143,37 +147,33 @@ impl Consensus {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: ConsensusConfig, api: Arc<dyn PeerApi>) -> Result<Self, StartError> {
+        Self::start_advertising(config, None, api).await
+    }
+
+    /// Like [`Self::start`]. `advertise_peer` is this member's peer address, if it is not the one in `initial_cluster`.
+    pub(crate) async fn start_advertising(
+        config: ConsensusConfig,
+        advertise_peer: Option<String>,
+        api: Arc<dyn PeerApi>,
+    ) -> Result<Self, StartError> {
         if config.joined.is_none() {
             validate_initial_cluster(&config)?;
         }
+        let advertised = advertised_address(&config, advertise_peer)?;
         let address = config.listen_peer;
         let listener = ListenSocket::open(address).await;
         let listener = listener.map_err(|error| StartError::Listen { address, error })?;
-        let id = config.id();
-        if let Some(reason) = fence::read_marker(&config.data_dir) {
-            return Err(StartError::Fenced(config.data_dir.clone(), reason));
-        }
-        let restore_id =
-            backup::read_restore_id(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
-        let (cluster, fingerprint, members) = resolve_cluster(&config, restore_id.as_deref());
+        let (mut storage, peers, greeter) = open_data_dir(&config, advertised).await?;
         let mut former = recover::read_former_fingerprints(&config.data_dir)
             .map_err(|error| StartError::Founding(error.to_string()))?;
-        former.retain(|candidate| *candidate != fingerprint);
-        let peers = Peers::new(id, fingerprint, &config.transport, members);
-        let peers = Arc::new(peers.map_err(|error| StartError::Founding(format!("--initial-cluster: {error}")))?);
-        if let Some(joined) = &config.joined {
-            joined.check_database(&config.data_dir, &config.name).map_err(StartError::Founding)?;
-        }
-        let mut storage = open_storage(&config, cluster).await?;
-        if let Some(joined) = &config.joined {
-            joined.mark_started(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
-        }
+        former.retain(|candidate| candidate != peers.fingerprint());
         let cancel = CancellationToken::new();
         // Release the port if startup fails or is cancelled.
         let cancel_on_error = cancel.clone().drop_guard();
         let (rejoining, started) = (Arc::new(AtomicBool::new(true)), Arc::new(OnceLock::new()));
         let service = PeerService {
             peers: peers.clone(),
+            greeter: greeter.clone(),
             api,
             snapshots: storage.snapshots.clone(),
             snapshot_permits: Arc::new(Semaphore::new(MAX_INCOMING_SNAPSHOTS)),
@@ -183,22 +183,27 @@ impl Consensus {
             consensus: started.clone(),
         };
         tokio::spawn(serve(connections(listener, config.security.clone()), service, cancel.clone()));
-        if let Some(opened) = &config.opened {
+        let mut opened = config.opened.clone();
+        // With other members, waiting for the cluster would block whoever starts them one after another.
+        let is_new_and_alone = storage.pristine && peers.other_ids().is_empty();
+        if let Some(opened) = opened.take_if(|_| !is_new_and_alone) {
             opened.notify_one();
         }
         // A member that joined has a fresh ID, so it cannot have voted before.
         if config.joined.is_none() {
             rejoin::prepare(&mut storage, &peers, &config).await?;
         }
+        let detector = RollbackDetector::start(&config.name, greeter.clone(), &mut storage).await?;
         rejoining.store(storage.returning, Ordering::Release);
         let marker = storage.rejoin_marker();
-        let (consensus, queue) = Self::start_raft(&config, peers, storage, cancel, rejoining.clone()).await?;
+        let (consensus, queue) = Self::start_raft(&config, peers, greeter, storage, cancel, rejoining.clone()).await?;
         cancel_on_error.disarm();
         let _ = started.set(consensus.clone());
         tokio::spawn(consensus.clone().serve_reads(queue));
         tokio::spawn(consensus.clone().watch_drained_flag());
         tokio::spawn(consensus.clone().lead_as_last_resort());
         tokio::spawn(consensus.clone().run_fast_failover());
+        tokio::spawn(consensus.clone().run_timers());
         if rejoining.load(Ordering::Acquire) {
             tokio::spawn(consensus.clone().finish_rejoin(marker));
         } else if config.joined.is_none()
@@ -208,7 +213,8 @@ impl Consensus {
             return Err(error);
         }
         tokio::spawn(consensus.clone().campaign_after_restart());
-        tokio::spawn(consensus.clone().register(config));
+        tokio::spawn(consensus.clone().run_greetings(detector));
+        tokio::spawn(consensus.clone().register(config, opened));
         Ok(consensus)
     }
 
@@ -216,6 +222,7 @@ impl Consensus {
     async fn start_raft(
         config: &ConsensusConfig,
         peers: Arc<Peers>,
+        greeter: Arc<Greeter>,
         storage: Storage,
         cancel: CancellationToken,
         rejoining: Arc<AtomicBool>,
@@ -234,7 +241,15 @@ impl Consensus {
         let (read_queue, queue) = ReadQueue::new();
         let (leader_tx, leader) = watch::channel(None);
         let failure = watch::Sender::new(None);
-        tokio::spawn(watch_raft_metrics(raft.clone(), peers.clone(), leader_tx, failure.clone(), cancel.clone()));
+        let monitor = watch_raft_metrics(
+            raft.clone(),
+            peers.clone(),
+            greeter.clone(),
+            leader_tx,
+            failure.clone(),
+            cancel.clone(),
+        );
+        tokio::spawn(monitor);
         let failure_tx = failure.clone();
         tokio::spawn(async move {
             if let Ok(reason) = storage_failure.wait_for(Option::is_some).await {
@@ -257,6 +272,7 @@ impl Consensus {
             raft,
             log_size,
             peers,
+            greeter,
             published,
             snapshots,
             leader,
@@ -286,7 +302,7 @@ impl Consensus {
         if initialized.map_err(|error| StartError::Raft(error.to_string()))? {
             return Ok(());
         }
-        match raft.initialize(self.inner.peers.members()).await {
+        match raft.initialize(initial_members(config)).await {
             Ok(()) => Ok(()),
             // A message from another member initialized Raft first.
             Err(error) if raft.is_initialized().await.unwrap_or(false) => {
@@ -296,54 +312,43 @@ impl Consensus {
             Err(error) => Err(StartError::Raft(error.to_string())),
         }
     }
+}
 
-    /// Registers this member in the replicated state, first initializing the cluster if necessary. Retries until the
-    /// registration is applied or rejected.
-    async fn register(self, config: ConsensusConfig) {
-        let address = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-        let own_member = Member {
-            id: self.inner.id,
-            name: config.name.clone(),
-            peer_address: address.map(|(_, address)| address.clone()).unwrap_or_default(),
-            grpc_address: config.grpc_address.clone(),
-            nonce: config.joined.as_ref().map(|joined| joined.nonce.clone()).unwrap_or_default(),
-            ..Member::default()
-        };
-        let mut published = self.inner.published.clone();
-        while !self.inner.cancel.is_cancelled() {
-            let snapshot = published.borrow_and_update().snapshot.clone();
-            let initialized = !snapshot.state.settings().cluster_id.is_empty();
-            let registered = snapshot.state.member(own_member.id).map(members::identity);
-            if initialized && registered.as_ref() == Some(&own_member) {
-                return;
-            }
-            let command = if initialized {
-                let member = Some(own_member.clone());
-                Some(command::Kind::SetMember(SetMember { member, join: false }))
-            } else {
-                // Wait until the machine version that the command requires is active.
-                let init = command::Kind::InitCluster(init_cluster(&config));
-                (self.is_leader() && snapshot.state.machine_version() >= required_version(&init)).then_some(init)
-            };
-            let result = match command {
-                Some(command) => self.propose(stamp(command, None)).await.map(|outcome| outcome.rejection),
-                None => Ok(None),
-            };
-            match result {
-                Ok(None) => {}
-                Ok(Some(rejection)) => {
-                    let rejection = format!("the cluster rejected this member: {}", rejection.message);
-                    self.inner.failure.send_replace(Some(rejection));
-                    return;
-                }
-                Err(error) => tracing::debug!(%error, "member registration was not committed; retrying"),
-            }
-            // Wake on the next applied entry. The timeout covers a leader change that publishes no new state.
-            if matches!(tokio::time::timeout(REGISTER_RETRY_DELAY, published.changed()).await, Ok(Err(_))) {
-                return; // Raft has stopped.
-            }
-        }
+/// Opens the data directory, and prepares the connections to the members that it lists.
+async fn open_data_dir(
+    config: &ConsensusConfig,
+    advertised: String,
+) -> Result<(Storage, Arc<Peers>, Arc<Greeter>), StartError> {
+    let unusable = |error: std::io::Error| StartError::Founding(error.to_string());
+    if let Some(reason) = fence::read_marker(&config.data_dir).map_err(unusable)? {
+        return Err(StartError::Fenced(config.data_dir.clone(), reason));
     }
+    let restore_id = backup::read_restore_id(&config.data_dir).map_err(unusable)?;
+    let cluster = match &config.joined {
+        Some(joined) => {
+            joined.check_database(&config.data_dir, &config.name).map_err(StartError::Founding)?;
+            format!("joined {} as {}", joined.fingerprint, joined.id)
+        }
+        None => backup::cluster_identity(&config.initial_cluster, restore_id.as_deref()),
+    };
+    let mut storage = open_storage(config, cluster.clone()).await?;
+    if let Some(joined) = &config.joined {
+        joined.mark_started(&config.data_dir).map_err(unusable)?;
+    }
+    // The fingerprint stays that of the original list, whatever addresses --initial-cluster has now.
+    let fingerprint =
+        config.joined.as_ref().map_or_else(|| fingerprint(&storage.founding), |joined| joined.fingerprint.clone());
+    let (_, stored) = storage.machine.applied_state().await.map_err(unusable)?;
+    let stored: BTreeMap<_, _> = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
+    let members = if stored.is_empty() { initial_members(config) } else { stored };
+    let peers = Peers::new(config.id(), fingerprint, &config.transport, members, Timing::of(config));
+    let peers = Arc::new(peers.map_err(|error| StartError::Founding(format!("--initial-cluster: {error}")))?);
+    // The original list says nothing new, and its addresses may belong to other hosts by now.
+    let is_edited = config.joined.is_some() || storage.founding != cluster;
+    let configured = if is_edited { config.initial_cluster.clone() } else { Vec::new() };
+    let versions = storage.data_versions.clone();
+    let greeter = Greeter::new(config.id(), advertised, configured, peers.clone(), config.transport.clone(), versions);
+    Ok((storage, peers, Arc::new(greeter)))
 }
 
 async fn open_storage(config: &ConsensusConfig, cluster: String) -> Result<Storage, StartError> {
@@ -361,35 +366,26 @@ impl ConsensusConfig {
     }
 }
 
-/// Returns the cluster identity stored in the data directory, the cluster fingerprint and the initially known members.
-fn resolve_cluster(
-    config: &ConsensusConfig,
-    restore_id: Option<&str>,
-) -> (String, String, BTreeMap<u64, MemberAddress>) {
+/// Returns the members that are known without a log: those in the join response or in `--initial-cluster`.
+fn initial_members(config: &ConsensusConfig) -> BTreeMap<u64, MemberAddress> {
     let address = |name: &String, address: &String| MemberAddress { name: name.clone(), peer_address: address.clone() };
     match &config.joined {
-        Some(joined) => {
-            let members = joined.members.iter().map(|(id, name, peer)| (*id, address(name, peer)));
-            (format!("joined {} as {}", joined.fingerprint, joined.id), joined.fingerprint.clone(), members.collect())
-        }
-        None => {
-            let cluster = backup::cluster_identity(&config.initial_cluster, restore_id);
-            let members = config.initial_cluster.iter().map(|(name, peer)| (member_id(name), address(name, peer)));
-            let fingerprint = fingerprint(&cluster);
-            (cluster, fingerprint, members.collect())
-        }
+        Some(joined) => joined.members.iter().map(|(id, name, peer)| (*id, address(name, peer))).collect(),
+        None => config.initial_cluster.iter().map(|(name, peer)| (member_id(name), address(name, peer))).collect(),
     }
 }
 
-fn init_cluster(config: &ConsensusConfig) -> InitCluster {
-    InitCluster {
-        cluster_id: uuid::Uuid::new_v4().to_string(),
-        service_cidr: config.service_cidr.to_string(),
-        node_port_first: config.node_ports.0.into(),
-        node_port_last: config.node_ports.1.into(),
-        uids: (0..2).map(|_| uuid::Uuid::new_v4().to_string()).collect(),
-        machine_version: if config.initial_cluster.len() > 1 { 0 } else { MACHINE_VERSION },
+/// Returns the peer address that this member asks the others to dial.
+fn advertised_address(config: &ConsensusConfig, advertise_peer: Option<String>) -> Result<String, StartError> {
+    let Some(address) = advertise_peer else {
+        let listed = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
+        return Ok(listed.map(|(_, address)| address.clone()).unwrap_or_default());
+    };
+    let has_port = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
+    if !has_port || Endpoint::from_shared(format!("http://{address}")).is_err() {
+        return Err(StartError::Founding(format!("--advertise-peer: {address:?} is not HOST:PORT")));
     }
+    Ok(address)
 }
 
 fn validate_initial_cluster(config: &ConsensusConfig) -> Result<(), StartError> {
@@ -413,10 +409,13 @@ fn validate_initial_cluster(config: &ConsensusConfig) -> Result<(), StartError> 
 
 async fn serve(connections: ReceiverStream<Connection>, service: PeerService, cancel: CancellationToken) {
     let reads = PeerReadsServer::new(service.clone());
+    let health = PeerHealthServer::new(service.clone());
+    let greetings = PeerGreetingsServer::new(service.clone());
     let service = PeerServer::new(service)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let service = TraceLayer { begins: false }.layer(tonic::service::Routes::new(service).add_service(reads).prepare());
+    let routes = tonic::service::Routes::new(service).add_service(reads).add_service(health).add_service(greetings);
+    let service = TraceLayer { begins: false }.layer(routes.prepare());
     let serving = grpc::run_server(connections, service, grpc::Limits::MEMBERS, cancel.clone());
     // Peer streams never end on their own, so cut them off after a grace period.
     let grace_period = async {

@@ -2,8 +2,8 @@
 
 use crate::api::audit_log::Audit;
 use crate::cluster::Addresses;
-use crate::config::Config;
 use crate::config::advertise;
+use crate::config::{Config, RunOptions};
 use crate::error::ServerError;
 use crate::machine::MACHINE_VERSION;
 use crate::maintenance::certificates::{MemberCertificates, PkiConfig, PkiError};
@@ -68,7 +68,12 @@ impl TlsContext {
         listener: ListenSocket,
         address: SocketAddr,
     ) -> Result<HttpListener, ServerError> {
-        HttpListener::new(listener, self.security()).map_err(|error| ServerError::Listen { face: name, address, error })
+        let revocations = self.certificates.as_ref().map(|certificates| certificates.revocations());
+        HttpListener::revocable(listener, self.security(), revocations).map_err(|error| ServerError::Listen {
+            face: name,
+            address,
+            error,
+        })
     }
 }
 
@@ -156,7 +161,7 @@ pub(super) async fn listen(name: &'static str, address: SocketAddr) -> Result<Li
     ListenSocket::open(address).await.map_err(|error| ServerError::Listen { face: name, address, error })
 }
 
-pub(super) fn consensus_config(config: &Config) -> Result<ConsensusConfig, ServerError> {
+pub(super) fn consensus_config(config: &Config, options: &RunOptions) -> Result<ConsensusConfig, ServerError> {
     let own_entry = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
     let Some((_, own_peer)) = own_entry else {
         let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
@@ -169,6 +174,7 @@ pub(super) fn consensus_config(config: &Config) -> Result<ConsensusConfig, Serve
     if config.initial_cluster.len() > 5 {
         return Err(ServerError::Config("--initial-cluster lists more than 5 servers; use 1, 3 or 5".into()));
     }
+    let own_peer = options.advertise_peer.as_ref().unwrap_or(own_peer);
     let grpc_address = config.advertise_grpc.clone().unwrap_or_else(|| {
         if config.listen_grpc.ip().is_unspecified() {
             let host = own_peer.rsplit_once(':').map_or(own_peer.as_str(), |(host, _)| host);

@@ -1,5 +1,6 @@
 //! Opens a data directory: checks its owner and integrity, and loads its contents. A rejected directory keeps its data.
 
+use crate::storage::data_versions::{DataVersionStore, DataVersions};
 use crate::storage::log::LogStore;
 use crate::storage::machine::StateMachine;
 use crate::storage::snapshot_store::SnapshotStore;
@@ -15,7 +16,7 @@ use std::sync::{Arc, Weak};
 /// Storage format version. A database with a newer one is rejected.
 ///
 /// Version 2 stores events without their new state, and version 3 groups events into runs.
-const FORMAT_VERSION: u64 = 3;
+pub(super) const FORMAT_VERSION: u64 = 3;
 /// Size at which a memtable is flushed to a file.
 const WRITE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Number of level 0 files that triggers a compaction. It is high because reads are rare and much of the data is
@@ -29,6 +30,9 @@ const BLOCK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 /// WAL size above which the oldest memtables are flushed. This bounds disk use and startup time.
 const MAX_WAL_BYTES: u64 = 128 * 1024 * 1024;
 
+/// File that exists while a repair replaces the database. It holds the name of the directory with the damaged files.
+pub(super) const REPAIR_MARKER: &str = "repairing";
+
 /// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
@@ -41,6 +45,16 @@ pub struct Identity {
 impl Identity {
     fn render(&self) -> String {
         format!("{}\n{}", self.name, self.founding)
+    }
+
+    /// Returns whether `founding` differs from this identity's in nothing but the members' addresses.
+    fn has_same_members(&self, founding: &str) -> bool {
+        fn without_addresses(founding: &str) -> (Vec<&str>, &str) {
+            let (list, restore_id) = founding.split_once(" restored from ").unwrap_or((founding, ""));
+            let names = list.split(',').map(|member| member.split_once('=').map_or(member, |(name, _)| name));
+            (names.collect(), restore_id)
+        }
+        without_addresses(&self.founding) == without_addresses(founding)
     }
 }
 
@@ -78,7 +92,7 @@ pub enum OpenError {
     #[error(
         "the data in {path} can't be read and was left unchanged: {why}; if it is damaged and the other \
              members have a quorum, move the directory away and restart, and this member will recover its data \
-             from them before it votes"
+             from them before it votes; if it is the only member, run `fairlead operator repair --data-dir {path}`"
     )]
     Damaged {
         /// Path of the data directory.
@@ -150,6 +164,10 @@ pub struct Storage {
     pub pristine: bool,
     /// Whether this member is rejoining after data loss. See [`Storage::mark_rejoining`].
     pub returning: bool,
+    /// The stored cluster identity, which has the addresses that the initial members had at first.
+    pub(crate) founding: String,
+    /// The data versions when the directory was opened.
+    pub(crate) data_versions: DataVersions,
     pub(super) writer: Writer,
     open_tracker: OpenTracker,
     /// Lets tests inject faults into the database.
@@ -167,7 +185,8 @@ impl Storage {
         std::fs::create_dir_all(path).map_err(directory_error)?;
         let database = Arc::new(open_database(path)?);
         let damaged = |reason: String| OpenError::Damaged { path: path.to_owned(), why: reason };
-        check_identity(&database, path, identity)?;
+        let mut founding = check_identity(&database, path, identity)?;
+        let data_versions = DataVersions::read(&database).map_err(damaged)?;
         let log = load::read_log(&database).map_err(damaged)?;
         let state = load::read_state(&database).map_err(damaged)?;
         let returning = database.get(keys::META, keys::RETURNING).map_err(damaged)?;
@@ -178,6 +197,11 @@ impl Storage {
         }
         delete_inactive_generations(&database, state.generation).map_err(damaged)?;
         let pristine = log.is_empty() && state.applied.is_none() && snapshots.last_log_id().is_none();
+        // A member that has never run with the stored list was probably given a wrong address.
+        if pristine && founding != identity.founding {
+            write_identity(&database, path, identity)?;
+            founding.clone_from(&identity.founding);
+        }
         let open_tracker = OpenTracker(Arc::downgrade(&database.open_token));
         #[cfg(test)]
         let weak = Arc::downgrade(&database);
@@ -188,6 +212,8 @@ impl Storage {
             snapshots,
             pristine,
             returning: returning.is_some(),
+            founding,
+            data_versions,
             writer,
             open_tracker,
             #[cfg(test)]
@@ -213,8 +239,11 @@ impl Storage {
     /// Fails if the write fails.
     pub async fn mark_rejoining(&mut self) -> io::Result<()> {
         self.returning = true;
-        let write = (keys::META, keys::RETURNING.to_vec(), Some(vec![1]));
-        self.writer.write(vec![write], None, true).await
+        self.rejoin_marker().set().await
+    }
+
+    pub(crate) fn data_version_store(&self) -> DataVersionStore {
+        DataVersionStore(self.writer.clone())
     }
 
     /// Returns a handle for clearing the rejoin mark later.
@@ -225,9 +254,16 @@ impl Storage {
 }
 
 /// Handle for clearing the mark set by [`Storage::mark_rejoining`].
+#[derive(Clone)]
 pub struct RejoinMarker(Writer);
 
 impl RejoinMarker {
+    /// Durably marks this member as rejoining.
+    pub(crate) async fn set(&self) -> io::Result<()> {
+        let write = (keys::META, keys::RETURNING.to_vec(), Some(vec![1]));
+        self.0.write(vec![write], None, true).await
+    }
+
     /// Durably records that this member has recovered its data.
     ///
     /// # Errors
@@ -239,12 +275,21 @@ impl RejoinMarker {
 }
 
 pub(super) fn open_database(path: &Path) -> Result<Database, OpenError> {
+    // The database may be missing at this point, and must not be created.
+    if path.join(REPAIR_MARKER).exists() {
+        return Err(OpenError::Damaged { path: path.to_owned(), why: "a repair was interrupted".into() });
+    }
+    // Tolerate only a final record torn by a crash. Earlier corruption or a missing WAL file prevents startup.
+    open_with_recovery_mode(path, DBRecoveryMode::TolerateCorruptedTailRecords)
+}
+
+/// Opens the database. A more tolerant `mode` than that of [`open_database`] discards data, so use it only on a copy.
+pub(super) fn open_with_recovery_mode(path: &Path, mode: DBRecoveryMode) -> Result<Database, OpenError> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // Tolerate only a final record torn by a crash. Earlier corruption or a missing WAL file prevents startup.
-    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    options.set_track_and_verify_wals_in_manifest(true);
+    options.set_track_and_verify_wals_in_manifest(matches!(mode, DBRecoveryMode::TolerateCorruptedTailRecords));
+    options.set_wal_recovery_mode(mode);
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(MAX_WAL_BYTES);
     options.set_keep_log_file_num(4);
@@ -291,8 +336,9 @@ fn family_options() -> Options {
     options
 }
 
-/// Records the owner of a new database, or verifies the owner and format version of an existing one.
-fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Result<(), OpenError> {
+/// Records the owner of a new database, or verifies the owner and format version of an existing one. Returns the
+/// stored cluster identity.
+fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Result<String, OpenError> {
     let path = path.to_owned();
     let damaged = |reason: String| OpenError::Damaged { path: path.clone(), why: reason };
     let format = load::read_meta_u64(database, keys::FORMAT).map_err(damaged)?;
@@ -303,36 +349,37 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
                  version that wrote it"
         )));
     }
-    match database.get(keys::META, keys::IDENTITY).map_err(damaged)? {
-        Some(bytes) if bytes == identity.render().as_bytes() && format == Some(FORMAT_VERSION) => Ok(()),
-        // Raise the format version, because an older binary would misread what is written from now on.
-        Some(bytes) if bytes == identity.render().as_bytes() => {
-            let mut batch = rocksdb::WriteBatch::default();
-            let family = database.family(keys::META).map_err(damaged)?;
-            batch.put_cf(&family, keys::FORMAT, FORMAT_VERSION.to_be_bytes());
-            write_synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
+    let Some(bytes) = database.get(keys::META, keys::IDENTITY).map_err(damaged)? else {
+        let empty = |family| database.is_empty(family).map_err(damaged);
+        if !empty(keys::META)? || !empty(keys::LOG)? || !empty(keys::STATE)? {
+            return Err(damaged("the database has no identity record".into()));
         }
-        Some(bytes) => {
-            let text = String::from_utf8_lossy(&bytes).into_owned();
-            let (name, cluster) = text.split_once('\n').unwrap_or((&text, ""));
-            Err(OpenError::Foreign {
-                path,
-                was: format!("member {name} of the cluster {cluster}"),
-                is: format!("member {} of {}", identity.name, identity.founding),
-            })
-        }
-        None => {
-            let empty = |family| database.is_empty(family).map_err(damaged);
-            if !empty(keys::META)? || !empty(keys::LOG)? || !empty(keys::STATE)? {
-                return Err(damaged("the database has no identity record".into()));
-            }
-            let mut batch = rocksdb::WriteBatch::default();
-            let family = database.family(keys::META).map_err(damaged)?;
-            batch.put_cf(&family, keys::FORMAT, FORMAT_VERSION.to_be_bytes());
-            batch.put_cf(&family, keys::IDENTITY, identity.render());
-            write_synced(database, batch).map_err(|error| OpenError::Directory { path: path.clone(), error })
-        }
+        write_identity(database, &path, identity)?;
+        return Ok(identity.founding.clone());
+    };
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    let (name, cluster) = text.split_once('\n').unwrap_or((&text, ""));
+    if name != identity.name || !identity.has_same_members(cluster) {
+        return Err(OpenError::Foreign {
+            path,
+            was: format!("member {name} of the cluster {cluster}"),
+            is: format!("member {} of {}", identity.name, identity.founding),
+        });
     }
+    // Raise the format version, because an older binary would misread what is written from now on.
+    if format != Some(FORMAT_VERSION) {
+        write_identity(database, &path, &Identity { name: name.to_owned(), founding: cluster.to_owned() })?;
+    }
+    Ok(cluster.to_owned())
+}
+
+/// Records the owner of the database, and the current format version.
+pub(super) fn write_identity(database: &Database, path: &Path, identity: &Identity) -> Result<(), OpenError> {
+    let family = database.family(keys::META).map_err(|why| OpenError::Damaged { path: path.to_owned(), why })?;
+    let mut batch = rocksdb::WriteBatch::default();
+    batch.put_cf(&family, keys::FORMAT, FORMAT_VERSION.to_be_bytes());
+    batch.put_cf(&family, keys::IDENTITY, identity.render());
+    write_synced(database, batch).map_err(|error| OpenError::Directory { path: path.to_owned(), error })
 }
 
 /// Deletes every state generation except the active one. An interrupted snapshot install can leave others behind.

@@ -429,6 +429,7 @@ fn commit(database: &Database, group: &WriteGroup) -> Result<(), String> {
     failpoint::pass(Point::Written);
     if sync {
         metrics::histogram!("fairlead_storage_commit_seconds").record(started.elapsed().as_secs_f64());
+        crate::runtime::latency::FSYNC.record(started.elapsed());
     }
     written
 }

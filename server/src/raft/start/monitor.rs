@@ -1,6 +1,7 @@
 //! Background tasks that follow openraft's metrics and stop a member that was removed.
 
 use crate::machine::Snapshot;
+use crate::raft::greeting::Greeter;
 use crate::raft::peers::{Peers, REMOVED_MESSAGE};
 use crate::raft::rejoin;
 use crate::storage::raft_types::MemberAddress;
@@ -19,6 +20,7 @@ const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) async fn watch_raft_metrics(
     raft: crate::raft::Raft,
     peers: Arc<Peers>,
+    greeter: Arc<Greeter>,
     leader: watch::Sender<Option<u64>>,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
@@ -31,10 +33,8 @@ pub(super) async fn watch_raft_metrics(
             let nodes = metrics.membership_config.membership().nodes();
             let members: BTreeMap<u64, MemberAddress> = nodes.map(|(id, node)| (*id, node.clone())).collect();
             // Keep the initial peers until Raft has a membership.
-            if !members.is_empty()
-                && let Err(error) = peers.set_members(members)
-            {
-                tracing::error!(%error, "invalid peer address in the Raft membership");
+            if !members.is_empty() {
+                greeter.set_membership(members);
             }
             metrics.current_leader
         };

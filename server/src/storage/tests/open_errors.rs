@@ -20,6 +20,19 @@ async fn rejects_foreign_directory_without_changing_it() {
 }
 
 #[tokio::test]
+async fn accepts_changed_addresses_and_keeps_the_original_identity() {
+    let moved = Identity { founding: "n1=other:1,n2=h:7".into(), ..identity() };
+    let mut node = TestStorage::with_entries(3).await;
+    node.close();
+    assert_eq!(Storage::open(node.dir.path(), &moved).unwrap().founding, identity().founding);
+    let restored = Identity { founding: format!("{} restored from 1", identity().founding), ..identity() };
+    assert!(matches!(Storage::open(node.dir.path(), &restored), Err(OpenError::Foreign { .. })));
+    let mut unused = TestStorage::new();
+    unused.close();
+    assert_eq!(Storage::open(unused.dir.path(), &moved).unwrap().founding, moved.founding);
+}
+
+#[tokio::test]
 async fn rejects_locked_directory() {
     let node = TestStorage::new();
     let error = Storage::open(node.dir.path(), &identity()).map(drop).unwrap_err();
