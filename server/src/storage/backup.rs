@@ -106,7 +106,7 @@ pub fn inspect(path: &Path) -> io::Result<BackupInfo> {
     })
 }
 
-fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
+pub(super) fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
     let mut hasher = Sha256::new();
     io::copy(&mut File::open(path)?, &mut hasher)?;
     // With an empty temporary path, dropping the handle deletes nothing.
@@ -220,7 +220,7 @@ pub fn read_restore_id(data_dir: &Path) -> io::Result<Option<String>> {
 
 /// Derives a new cluster's state: raises the revision by `revision_bump`, and drops the members, the event history and
 /// the request deduplication sessions.
-fn reset_for_new_cluster(snapshot: &Snapshot, revision_bump: u64) -> Result<Snapshot, DecodeError> {
+pub(super) fn reset_for_new_cluster(snapshot: &Snapshot, revision_bump: u64) -> Result<Snapshot, DecodeError> {
     let records = snapshot.records().filter_map(|mut record| {
         match &mut record.kind {
             Some(Kind::Meta(meta)) => {

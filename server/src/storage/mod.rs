@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod codec;
+pub(crate) mod data_versions;
 pub mod disk;
 mod events;
 pub mod joined;
@@ -14,9 +15,11 @@ mod load;
 mod log;
 pub mod log_size;
 mod machine;
+mod objects;
 mod open;
 pub mod raft_types;
 pub mod recover;
+pub mod repair;
 mod snapshot;
 mod snapshot_store;
 mod writer;

@@ -87,24 +87,7 @@ pub fn recover(path: &Path, dry_run: bool) -> Result<RecoveryReport, OpenError> 
     let term = vote_term.max(last.map_or(0, |id| codec::encode_log_id(&id).term)) + 1;
     let entry = single_member_entry(term, id, index + 1, &own_address.name, &own_address.peer_address)
         .map_err(|reason| damaged(reason.to_string()))?;
-    let old_fingerprint = joined.as_ref().map_or_else(|| fingerprint(cluster), |joined| joined.fingerprint.clone());
-    // Write this first. If a later step fails, the listed fingerprint is still the current one, which startup ignores.
-    let fingerprints =
-        [read_former_fingerprints(path).map_err(directory_error)?, vec![old_fingerprint]].concat().join("\n");
-    write_private(&path.join(FORMER_FINGERPRINTS_FILE), &fingerprints).map_err(directory_error)?;
-    let recovery_id = uuid::Uuid::new_v4().simple().to_string()[..16].to_owned();
-    let cluster = match &joined {
-        Some(joined) => {
-            let updated = JoinRecord { fingerprint: recovery_id.clone(), ..joined.clone() };
-            updated.write(path).map_err(directory_error)?;
-            format!("joined {recovery_id} as {id}")
-        }
-        None => {
-            backup::write_restore_id(path, &recovery_id).map_err(directory_error)?;
-            let list = cluster.split(" restored from ").next().unwrap_or(cluster);
-            format!("{list} restored from {recovery_id}")
-        }
-    };
+    let cluster = renew_fingerprint(path, cluster, joined.as_ref()).map_err(directory_error)?;
     let mut batch = rocksdb::WriteBatch::default();
     let meta = database.family(keys::META).map_err(damaged)?;
     batch.put_cf(&meta, keys::IDENTITY, format!("{name}\n{cluster}"));
@@ -114,6 +97,22 @@ pub fn recover(path: &Path, dry_run: bool) -> Result<RecoveryReport, OpenError> 
     batch.put_cf(&family, keys::log(index + 1), codec::encode_log_record(index + 1, &entry));
     open::write_synced(&database, batch).map_err(directory_error)?;
     Ok(report)
+}
+
+/// Gives the cluster in `path` a new fingerprint. Returns the identity that must replace `cluster` in the database.
+pub(super) fn renew_fingerprint(path: &Path, cluster: &str, joined: Option<&JoinRecord>) -> io::Result<String> {
+    let old_fingerprint = joined.map_or_else(|| fingerprint(cluster), |joined| joined.fingerprint.clone());
+    // Write this first. If a later step fails, the listed fingerprint is still the current one, which startup ignores.
+    let fingerprints = [read_former_fingerprints(path)?, vec![old_fingerprint]].concat().join("\n");
+    write_private(&path.join(FORMER_FINGERPRINTS_FILE), &fingerprints)?;
+    let recovery_id = uuid::Uuid::new_v4().simple().to_string()[..16].to_owned();
+    if let Some(joined) = joined {
+        JoinRecord { fingerprint: recovery_id.clone(), ..joined.clone() }.write(path)?;
+        return Ok(format!("joined {recovery_id} as {}", joined.id));
+    }
+    backup::write_restore_id(path, &recovery_id)?;
+    let list = cluster.split(" restored from ").next().unwrap_or(cluster);
+    Ok(format!("{list} restored from {recovery_id}"))
 }
 
 /// Reads the fingerprints that the cluster had before its recoveries.

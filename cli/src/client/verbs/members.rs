@@ -5,6 +5,7 @@ use crate::client::connect::InterceptedChannel;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::table::Aligner;
+use crate::client::verbs::repair;
 use crate::options::GlobalOptions;
 use clap::Subcommand;
 use fairlead_proto::v1::members_client::MembersClient;
@@ -58,6 +59,15 @@ pub enum OperatorVerb {
         #[arg(long)]
         data_dir: PathBuf,
         /// Perform the recovery; without this flag, only print what would happen
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Repair the only server of a cluster after damage to its write-ahead log; writes after the damage are lost
+    Repair {
+        /// Data directory of the server, which must be stopped
+        #[arg(long)]
+        data_dir: PathBuf,
+        /// Perform the repair; without this flag, only print what would be kept and lost
         #[arg(long)]
         yes: bool,
     },
@@ -138,7 +148,7 @@ pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Fail
 ///
 /// # Errors
 /// `transfer-leader` fails if no server responds or the request is rejected. `recover` fails if the data directory is
-/// in use or damaged, or, with `--yes`, if another member is still reachable.
+/// in use or damaged, or, with `--yes`, if another member is still reachable. See [`repair::run`] for `repair`.
 pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), Failure> {
     match verb {
         OperatorVerb::TransferLeader { name } => {
@@ -146,6 +156,7 @@ pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), 
             let transfer = async |mut client: Client, request| client.transfer_leader(request).await;
             print_change(servers.members(TransferRequest { name: name.unwrap_or_default() }, transfer).await?)
         }
+        OperatorVerb::Repair { data_dir, yes } => repair::run(&data_dir, yes),
         OperatorVerb::Recover { data_dir, yes } => {
             let preview = recover(&data_dir, true).map_err(|error| Failure::local(error.to_string()))?;
             let reachable_member = preview.lost.iter().find(|member| accepts_connections(&member.peer_address));

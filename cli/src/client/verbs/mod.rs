@@ -20,6 +20,7 @@ pub mod kubeconfig;
 pub mod label;
 pub mod manifests;
 pub mod members;
+pub mod repair;
 pub mod snapshot;
 pub mod sort;
 pub mod status;
