@@ -15,10 +15,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub async fn run(consensus: Consensus, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut leadership = consensus.subscribe_leadership();
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
             _ = tick.tick() => {}
+            // A new dual-stack cluster is not initialized until the version has risen.
+            Ok(()) = leadership.changed() => {}
         }
         let state = consensus.local_snapshot().state.clone();
         // This also runs before the cluster is initialized, because initialization may need a newer version than the

@@ -57,8 +57,8 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the router for `/livez`, `/healthz` and `/readyz`.
 ///
-/// A member is live while its storage works. It is ready while it also has its data and a quorum confirms reads, which
-/// tells a rolling restart that it may proceed to the next member.
+/// A member is live while its storage works. It is ready while it also has its data, a quorum confirms reads and the
+/// cluster is initialized. That tells a client that it may write, and a rolling restart that it may proceed.
 pub fn health(consensus: Consensus) -> Router {
     Router::new()
         .route("/livez", get(livez))
@@ -98,6 +98,8 @@ pub async fn run_server(
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(MAX_BUFFER);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(limits.streams).max_header_list_size(MAX_HEADERS);
+    // After a stall, every request that the client has cancelled meanwhile arrives at once.
+    builder.http2().max_pending_accept_reset_streams(limits.streams as usize);
     builder.http2().keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
     loop {
         let next = async {
@@ -166,9 +168,10 @@ async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -
     let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
     let recovering =
         consensus.is_rejoining().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
+    let initialized = ("initialized", consensus.initialization_error());
     health_response(
         "readyz",
-        vec![check_storage(&consensus), ("data", recovering), ("quorum", quorum)],
+        vec![check_storage(&consensus), ("data", recovering), ("quorum", quorum), initialized],
         &HealthQuery::parse(query.as_deref()),
     )
 }

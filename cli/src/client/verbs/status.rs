@@ -1,5 +1,6 @@
 //! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
 
+use crate::client::check::timing::format_micros;
 use crate::client::failure::Failure;
 use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
@@ -48,10 +49,24 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
         "version": status.version,
         "machineVersion": status.machine_version,
         "clusterDomain": status.cluster_domain,
+        "quorum": describe_missing_quorum(status).is_none(),
         "alarms": status.alarms,
         "members": status.members.iter().map(member_to_json).collect::<Vec<_>>(),
         "nodes": status.nodes.iter().map(node_to_json).collect::<Vec<_>>(),
     })
+}
+
+/// Returns why the responding server has no quorum, or `None` if it has one.
+fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let (total, reachable) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
+    let (server, needed) = (&status.server, total / 2 + 1);
+    // Count first: a leader that has lost its followers still calls itself the leader for a few seconds.
+    if reachable < needed {
+        return Some(format!("{server} reaches {reachable} of {total} voters and needs {needed}"));
+    }
+    let has_leader = status.members.iter().any(|member| member.leader);
+    (!has_leader).then(|| format!("{server} reaches {reachable} of {total} voters, but none of them is the leader"))
 }
 
 fn member_to_json(member: &MemberStatus) -> Value {
@@ -67,6 +82,10 @@ fn member_to_json(member: &MemberStatus) -> Value {
         "revision": member.revision,
         "stateDigest": member.state_digest,
         "machineVersion": member.machine_version,
+        "roundTripMicros": member.round_trip_us,
+        "fsyncMicros": member.fsync_us,
+        "heartbeatIntervalMs": member.heartbeat_interval_ms,
+        "electionTimeoutMs": member.election_timeout_ms,
         "error": member.error,
     })
 }
@@ -90,7 +109,11 @@ fn render_table(status: &StatusResponse) -> String {
         "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
         status.cluster_id, status.revision, status.machine_version, status.server, status.version
     );
-    let headers = ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "ERROR"];
+    if let Some(reason) = describe_missing_quorum(status) {
+        text.push_str(&format!("WARNING: no quorum: {reason}; it cannot serve writes or consistent reads\n\n"));
+    }
+    let headers =
+        ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "RTT", "FSYNC", "ERROR"];
     let mut rows = vec![headers.map(str::to_owned).to_vec()];
     rows.extend(status.members.iter().map(|member| {
         vec![
@@ -102,6 +125,8 @@ fn render_table(status: &StatusResponse) -> String {
             member.revision.to_string(),
             member.state_digest.chars().take(DIGEST_PREFIX_LEN).collect(),
             member.grpc_address.clone(),
+            format_micros(member.round_trip_us),
+            format_micros(member.fsync_us),
             member.error.clone(),
         ]
     }));
@@ -169,6 +194,7 @@ mod tests {
             cluster_domain: "cluster.local".into(),
             version: "0.1.0".into(),
             machine_version: 2,
+            ..StatusResponse::default()
         }
     }
 
@@ -183,6 +209,20 @@ mod tests {
         assert_eq!(value["members"][0]["stateDigest"].as_str().unwrap().len(), 64);
         assert_eq!((&value["nodes"][0]["acknowledged"], &value["nodes"][0]["lag"]), (&json!(6), &json!(1)));
         assert_eq!((&value["nodes"][0]["mode"], &value["nodes"][0]["error"]), (&json!("iptables"), &json!("")));
+    }
+
+    #[test]
+    fn reports_missing_quorum() {
+        let mut status = status();
+        assert!(to_json(&status)["quorum"] == true && !render_table(&status).contains("no quorum"));
+        let down = MemberStatus { voter: true, error: "refused".into(), ..MemberStatus::default() };
+        status.members.extend([down.clone(), down, MemberStatus::default()]);
+        assert_eq!(to_json(&status)["quorum"], false);
+        assert!(render_table(&status).contains("no quorum: n1 reaches 1 of 3 voters and needs 2"));
+        status.members[1].error.clear();
+        assert_eq!(to_json(&status)["quorum"], true);
+        status.members[0].leader = false;
+        assert!(render_table(&status).contains("no quorum: n1 reaches 2 of 3 voters, but none of them is the leader"));
     }
 
     #[test]
