@@ -115,7 +115,9 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
 }
 
 async fn download(servers: &crate::client::connect::ServerPool, stale: bool, temp_path: &Path) -> Result<(), Failure> {
-    let open = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(temp_path);
+    // An existing file would keep its owner and permissions, and a link would be followed.
+    let _ = std::fs::remove_file(temp_path);
+    let open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path);
     let mut file: File = open.map_err(|error| write_failure(temp_path, &error))?;
     let call =
         async |channel: InterceptedChannel, request| MaintenanceClient::new(channel).save_snapshot(request).await;
