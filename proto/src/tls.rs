@@ -3,6 +3,12 @@
 //! Clients verify servers by the name [`SERVER_NAME`], not by address. A cluster's CAs issue that name only to servers,
 //! so addresses can change and load balancers can sit in front of the servers.
 
+mod rejection;
+mod validity;
+
+pub use rejection::is_certificate_rejection;
+pub use validity::Validity;
+
 use crate::simulation::{self, Duplex, Network};
 use crate::token::{JoinToken, hex};
 use hyper_util::rt::TokioIo;
@@ -20,10 +26,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
+use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
-use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 #[doc(hidden)]
 pub use crate::compat::tls::*;
@@ -32,6 +38,8 @@ pub use crate::compat::tls::*;
 pub const SERVER_NAME: &str = "server.fairlead.internal";
 /// Timeout for one TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a server to accept or reject the client certificate before using the connection anyway.
+const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An error from setting up TLS.
 #[derive(Debug, thiserror::Error)]
@@ -243,7 +251,8 @@ impl Transport {
     /// Connects to `endpoint`. With TLS, the server's certificate must be valid for `name`.
     ///
     /// # Errors
-    /// Returns tonic's transport error, whose innermost source is the root cause.
+    /// Returns tonic's transport error, whose innermost source is the root cause. See also
+    /// [`is_certificate_rejection`].
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.0, simulation::network()) {
             (None, None) => endpoint.connect().await,
@@ -280,15 +289,31 @@ impl Transport {
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
                 let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or(7400))).await?;
                 tcp.set_nodelay(true)?;
-                let name = ServerName::try_from(name).map_err(std::io::Error::other)?;
-                let handshake = TlsConnector::from(config).connect(name, tcp);
-                let timeout_error =
-                    |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out after 5 s");
-                let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timeout_error)??;
-                Ok(TokioIo::new(stream))
+                let stream = handshake(&config, name, tcp).await;
+                stream.map(TokioIo::new).map_err(|error| rejection::explain(error, &config))
             }
         })
     }
+}
+
+async fn handshake(
+    config: &Arc<ClientConfig>,
+    name: String,
+    tcp: TcpStream,
+) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+    // Members skip the wait below, because it would add a round trip to elections.
+    let awaits_acceptance = name == SERVER_NAME && config.client_auth_cert_resolver.has_certs();
+    let name = ServerName::try_from(name).map_err(io::Error::other)?;
+    let connecting = TlsConnector::from(config.clone()).connect(name, tcp);
+    let timeout_error = |_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out after 5 s");
+    let mut stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting).await.map_err(timeout_error)??;
+    // In TLS 1.3, the client's handshake ends before the server has checked the client certificate. The server then sends
+    // either an alert or its HTTP/2 settings. Sending a request earlier would hide the alert behind a closed connection,
+    // and make the outcome of a write unknown.
+    if awaits_acceptance && let Ok(Err(error)) = tokio::time::timeout(ACCEPTANCE_TIMEOUT, stream.fill_buf()).await {
+        return Err(error);
+    }
+    Ok(stream)
 }
 
 fn simulated_connector(
@@ -334,19 +359,15 @@ pub fn certificate_request(names: &[String]) -> Result<(String, String), TlsErro
 /// Returns whether two thirds of a certificate's validity period have passed, or the certificate cannot be parsed.
 #[must_use]
 pub fn is_renewal_due(certificate: &str, now_s: i64) -> bool {
-    validity_period(certificate).is_none_or(|(from, to)| now_s.saturating_sub(from) >= to.saturating_sub(from) / 3 * 2)
+    Validity::of(certificate).is_none_or(|Validity { not_before, not_after }| {
+        now_s.saturating_sub(not_before) >= not_after.saturating_sub(not_before) / 3 * 2
+    })
 }
 
 /// Returns a certificate's expiry in seconds since the epoch, or `None` if it cannot be parsed.
 #[must_use]
 pub fn not_after(certificate: &str) -> Option<i64> {
-    validity_period(certificate).map(|(_, to)| to)
-}
-
-fn validity_period(certificate: &str) -> Option<(i64, i64)> {
-    let chain = parse_certificates(certificate, "the certificate").ok()?;
-    let (_, parsed) = X509Certificate::from_der(chain.first()?).ok()?;
-    Some((parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp()))
+    Validity::of(certificate).map(|validity| validity.not_after)
 }
 
 /// Atomically and durably writes a file that only its owner can access.
@@ -354,11 +375,24 @@ fn validity_period(certificate: &str) -> Option<(i64, i64)> {
 /// # Errors
 /// Returns the IO error, with `path` in its message.
 pub fn write_private(path: &Path, text: &str) -> io::Result<()> {
+    write_private_for(path, text, None)
+}
+
+/// Like [`write_private`], but gives the file to `owner`, a user ID and a group ID, if there is one.
+///
+/// # Errors
+/// Returns the IO error, with `path` in its message.
+pub fn write_private_for(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".new");
     let temp_path = PathBuf::from(temp_path);
     let write_atomically = || -> io::Result<()> {
-        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
+        // The directory may belong to another user, so never open an existing file, which could be a symbolic link.
+        let _ = std::fs::remove_file(&temp_path);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
+        if let Some((user, group)) = owner {
+            std::os::unix::fs::fchown(&file, Some(user), Some(group))?;
+        }
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         std::fs::rename(&temp_path, path)?;

@@ -2,23 +2,33 @@
 //! thirds of its lifetime.
 //!
 //! Only the streams to the servers need it: the rules of the saved view are maintained without any server.
+//!
+//! The certificate before the latest is kept too. If a renewal took place while a clock was ahead, the latest is not valid
+//! yet, and the node uses the previous one to renew again.
 
 use crate::config::{Config, Security};
 use fairlead_proto::enroll::{self, EnrollError};
-use fairlead_proto::tls::{self, Credentials, TlsError, Transport, write_private};
+use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity, write_private_for};
 use fairlead_proto::token::JoinToken;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks whether the certificate is due for renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval for the first 60 checks, so that very short lifetimes work in experiments.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between warnings that the join token does not work.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A certificate that becomes valid within this many seconds is awaited rather than replaced. If this host's clock is
+/// behind, a replacement would start even later.
+const MAX_WAIT_FOR_VALIDITY_S: i64 = 3_600;
 const CERTIFICATE_FILE: &str = "node.pem";
+const PREVIOUS_FILE: &str = "node-previous.pem";
 const CA_FILE: &str = "ca.pem";
 
 /// Why no usable node certificate is available.
@@ -47,9 +57,16 @@ pub struct NodeCertificate {
     node: String,
     servers: Mutex<Vec<String>>,
     dir: PathBuf,
-    credentials: Mutex<Option<Credentials>>,
+    /// The user and group IDs for new files, if they are not this process's.
+    owner: Option<(u32, u32)>,
+    /// The latest credentials, followed by the previous ones.
+    stored: Mutex<Vec<Credentials>>,
     /// Set after repeated connection failures, which the certificate may have caused.
     rejoin_requested: AtomicBool,
+    /// Set when a server has rejected the certificate.
+    is_rejected: AtomicBool,
+    /// When a failure to replace the certificate was last logged.
+    last_warning: Mutex<Option<Instant>>,
 }
 
 impl NodeCertificate {
@@ -58,30 +75,38 @@ impl NodeCertificate {
     /// # Errors
     /// Fails if a file exists but cannot be read.
     pub fn open(config: &Config) -> io::Result<Self> {
-        let credentials = match (
-            read_optional(&config.state_dir.join(CERTIFICATE_FILE))?,
-            read_optional(&config.state_dir.join(CA_FILE))?,
-        ) {
-            (Some(pem), Some(ca)) => Some(Credentials { ca, certificate: pem.clone(), key: pem }),
-            _ => None,
+        let read = |name| read_optional(&config.state_dir.join(name));
+        let stored: Vec<Credentials> = match (read(CERTIFICATE_FILE)?, read(CA_FILE)?) {
+            (Some(latest), Some(ca)) => std::iter::once(latest)
+                .chain(read(PREVIOUS_FILE)?)
+                .map(|pem| Credentials { ca: ca.clone(), certificate: pem.clone(), key: pem })
+                .collect(),
+            _ => Vec::new(),
         };
-        credentials.iter().for_each(record_expiry_metric);
+        stored.iter().take(1).for_each(record_expiry_metric);
         Ok(Self {
             security: config.security.clone(),
             node: config.node_name.clone(),
             servers: Mutex::new(config.servers.clone()),
             dir: config.state_dir.clone(),
-            credentials: Mutex::new(credentials),
+            owner: None,
+            stored: Mutex::new(stored),
             rejoin_requested: AtomicBool::new(false),
+            is_rejected: AtomicBool::new(false),
+            last_warning: Mutex::new(None),
         })
     }
 
     /// Makes the next connection attempt join again, if a token is configured.
     ///
-    /// Called after repeated connection failures. The certificate's CA may no longer be trusted, or this node may lack
-    /// the newest CA, and a failed handshake reveals neither.
+    /// Called after repeated connection failures, because this node may lack the newest CA.
     pub fn request_rejoin(&self) {
         self.rejoin_requested.store(true, Ordering::Relaxed);
+    }
+
+    /// Like [`Self::request_rejoin`], for a certificate that a server has rejected.
+    pub(super) fn on_rejected(&self) {
+        self.is_rejected.store(true, Ordering::Relaxed);
     }
 
     /// Sets the servers to use for renewal.
@@ -123,8 +148,15 @@ impl NodeCertificate {
             return Ok(Transport::plain());
         };
         let rejoin_requested = self.rejoin_requested.swap(false, Ordering::Relaxed);
+        let is_rejected = self.is_rejected.swap(false, Ordering::Relaxed);
         let credentials = match (self.credentials(), token) {
-            (Some(credentials), Some(token)) if is_expired(&credentials) => self.join(server, token).await?,
+            // If joining fails, the server decides about the existing certificate: this host's clock may be wrong.
+            (Some(credentials), Some(token)) if is_rejected || !is_valid(&credentials, now_seconds()) => {
+                self.join(server, token).await.unwrap_or_else(|error| {
+                    self.warn_of_failed_rejoin(server, &error);
+                    credentials
+                })
+            }
             (Some(credentials), Some(token)) if rejoin_requested => {
                 self.join(server, token).await.unwrap_or_else(|error| {
                     tracing::debug!(server, %error, "failed to rejoin; using the existing certificate");
@@ -138,6 +170,14 @@ impl NodeCertificate {
         Ok(Transport::tls(tls::client_config(&credentials)?))
     }
 
+    fn warn_of_failed_rejoin(&self, server: &str, error: &CertificateError) {
+        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *last_warning = Some(Instant::now());
+            tracing::warn!(server, %error, "failed to replace the node certificate with the join token; will retry");
+        }
+    }
+
     async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, CertificateError> {
         let issued = enroll::enroll_node(server, token, &self.node).await?;
         self.save(&issued)?;
@@ -148,13 +188,15 @@ impl NodeCertificate {
     /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
         for round in 0_usize.. {
-            if let Some(credentials) =
-                self.credentials().filter(|credentials| tls::is_renewal_due(&credentials.certificate, now_seconds()))
-            {
+            if let Some(credentials) = self.credentials().filter(|_| self.is_renewal_due()) {
                 let server = self.pick_server(round);
                 let renewed = enroll::renew(&server, &credentials).await.map_err(CertificateError::from);
                 match renewed.and_then(|issued| Ok(self.save(&issued)?)) {
                     Ok(()) => tracing::info!(server, "renewed the node certificate"),
+                    // The sync stream reports why the certificate is unusable.
+                    Err(error) if !is_valid(&credentials, now_seconds()) => {
+                        tracing::debug!(%error, "failed to renew an invalid node certificate");
+                    }
                     Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
@@ -172,17 +214,40 @@ impl NodeCertificate {
         expiry.and_then(|expiry| u64::try_from(expiry).ok()).unwrap_or(0)
     }
 
+    /// Returns the credentials to connect with.
     fn credentials(&self) -> Option<Credentials> {
-        self.credentials.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        select(&self.stored.lock().unwrap_or_else(PoisonError::into_inner), now_seconds()).cloned()
+    }
+
+    fn is_renewal_due(&self) -> bool {
+        let stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let now_s = now_seconds();
+        stored.first().is_some_and(|latest| {
+            let starts_in = Validity::of(&latest.certificate).map_or(0, |validity| validity.not_before - now_s);
+            starts_in > MAX_WAIT_FOR_VALIDITY_S || tls::is_renewal_due(&latest.certificate, now_s)
+        })
     }
 
     fn save(&self, issued: &Credentials) -> io::Result<()> {
-        write_private(&self.dir.join(CA_FILE), &issued.ca)?;
-        write_private(&self.dir.join(CERTIFICATE_FILE), &format!("{}{}", issued.certificate, issued.key))?;
-        *self.credentials.lock().unwrap_or_else(PoisonError::into_inner) = Some(issued.clone());
+        // Held while writing, because a renewal and a rejoin can finish at the same time.
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let write = |name, text: &str| write_private_for(&self.dir.join(name), text, self.owner);
+        // The files hold the certificate and the key together, so that they always match.
+        let pem = format!("{}{}", issued.certificate, issued.key);
+        let previous = select(&stored, now_seconds()).map(|previous| previous.certificate.clone());
+        write(CA_FILE, &issued.ca)?;
+        previous.iter().try_for_each(|previous| write(PREVIOUS_FILE, previous))?;
+        write(CERTIFICATE_FILE, &pem)?;
+        let to_credentials = |pem: String| Credentials { ca: issued.ca.clone(), certificate: pem.clone(), key: pem };
+        *stored = std::iter::once(pem).chain(previous).map(to_credentials).collect();
         record_expiry_metric(issued);
         Ok(())
     }
+}
+
+/// Returns the latest of `stored` that is valid at `now_s`, or the latest if none is.
+fn select(stored: &[Credentials], now_s: i64) -> Option<&Credentials> {
+    stored.iter().find(|credentials| is_valid(credentials, now_s)).or(stored.first())
 }
 
 /// Updates the certificate expiry metric.
@@ -199,7 +264,7 @@ fn record_expiry_metric(credentials: &Credentials) {
 /// # Errors
 /// Returns [`CertificateError`] if there is no certificate, no server renews it, or it cannot be saved.
 pub async fn renew(config: &Config) -> Result<(), CertificateError> {
-    let certificate = NodeCertificate::open(config)?;
+    let certificate = NodeCertificate { owner: agent_user(&config.state_dir), ..NodeCertificate::open(config)? };
     let credentials = certificate.credentials().ok_or(CertificateError::NoToken)?;
     let mut last_error = CertificateError::NoToken;
     for server in &config.servers {
@@ -211,9 +276,16 @@ pub async fn renew(config: &Config) -> Result<(), CertificateError> {
     Err(last_error)
 }
 
-/// Returns whether the certificate has expired or cannot be parsed. It can then only be replaced by joining again.
-fn is_expired(credentials: &Credentials) -> bool {
-    tls::not_after(&credentials.certificate).is_none_or(|expiry| expiry <= now_seconds())
+/// If this process runs as root, returns the user and group IDs of an agent that does not. The agent could not read
+/// files that belong to root.
+fn agent_user(state_dir: &Path) -> Option<(u32, u32)> {
+    let owners = [state_dir.join(CERTIFICATE_FILE), state_dir.to_owned()].map(|path| std::fs::metadata(path).ok());
+    let owner = owners.into_iter().flatten().find(|metadata| metadata.uid() != 0)?;
+    nix::unistd::geteuid().is_root().then(|| (owner.uid(), owner.gid()))
+}
+
+fn is_valid(credentials: &Credentials, now_s: i64) -> bool {
+    Validity::of(&credentials.certificate).is_some_and(|validity| validity.contains(now_s))
 }
 
 fn now_seconds() -> i64 {

@@ -28,6 +28,7 @@ use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::ViewStore;
 use crate::workload::report::WorkloadReporter;
 use fairlead_proto::mutant::{self, Mutant};
+use fairlead_proto::tls::is_certificate_rejection;
 use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, Welcome};
 use fairlead_proto::view::FoldError;
 use rand::Rng as _;
@@ -248,7 +249,9 @@ impl SyncClient {
                 Err(_) => Outcome::Failed,
             };
             let delay = rotation.on_end(outcome, started.elapsed(), Instant::now());
-            if rotation.should_rejoin() {
+            if end.as_ref().is_err_and(needs_new_certificate) {
+                self.certificate.on_rejected();
+            } else if rotation.should_rejoin() {
                 self.certificate.request_rejoin();
             }
             let jittered = delay.mul_f64(rand::rng().random_range(0.5..1.0));
@@ -264,7 +267,9 @@ fn log_end(server: &str, end: &Result<Interruption, StreamEnd>, last_reason: &st
     let reason = end.as_ref().map_or_else(ToString::to_string, ToString::to_string);
     if reason == last_reason {
         tracing::debug!(server, reason, "still not connected to a server");
-    } else if end.as_ref().is_err_and(|end| matches!(end, StreamEnd::OtherCluster { .. }) || is_rejection(end)) {
+    } else if end.as_ref().is_err_and(|end| {
+        matches!(end, StreamEnd::OtherCluster { .. }) || is_rejection(end) || needs_new_certificate(end)
+    }) {
         tracing::error!(server, reason, "the server rejected this node");
     } else {
         tracing::warn!(server, reason, "not connected to a server; existing rules stay in place");
@@ -304,6 +309,10 @@ pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
         cause = source;
     }
     cause.to_string()
+}
+
+fn needs_new_certificate(end: &StreamEnd) -> bool {
+    matches!(end, StreamEnd::Connect(error) if is_certificate_rejection(error))
 }
 
 fn is_rejection(end: &StreamEnd) -> bool {

@@ -132,7 +132,8 @@ pub struct AgentArgs {
     /// [default: disabled]
     #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_METRICS")]
     listen_metrics: Option<SocketAddr>,
-    /// Join token from `fairlead token create`; needed only while this node has no certificate
+    /// Join token from `fairlead token create`; needed only while this node has no certificate that the servers
+    /// accept
     #[arg(long, env = "FAIRLEAD_TOKEN", hide_env_values = true)]
     token: Option<String>,
     /// File that contains the join token. --token takes precedence, and a missing file counts as no token
