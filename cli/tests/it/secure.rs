@@ -562,6 +562,8 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Access/Certificates", "vea"),
     ("Access/RotateAuthority", "a"),
     ("Access/RetireAuthority", "a"),
+    ("Revocations/RevokeCertificates", "a"),
+    ("Revocations/ListRevocations", "a"),
     ("Objects/Create", "deqa"),
     ("Objects/Apply", "deqa"),
     ("Objects/Update", "deqa"),
@@ -762,11 +764,10 @@ fn every_rpc_allows_exactly_the_expected_identities() {
                     .map_err(|call_error| format!("{call_error:?}")),
                 Err(error) => Err(error),
             };
-            // The request never reaches the service. Whether the client sees the TLS alert or the closed connection
-            // first is a race.
+            // The request never reaches the service. If the TLS alert is late, the client sees a closed connection.
             let message = response.expect_err(label);
             assert!(
-                !message.contains("token") && (message.contains("alert") || message.contains("closed")),
+                !message.contains("token is not valid") && (message.contains("alert") || message.contains("closed")),
                 "{label}: {message}"
             );
         }

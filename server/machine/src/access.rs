@@ -1,4 +1,4 @@
-//! Access control records: CAs, join tokens, user bearer tokens and role bindings.
+//! Access control records: CAs, join tokens, user bearer tokens, role bindings and certificate revocations.
 //!
 //! These records are not objects. They cannot be listed or watched through the object API, and changing them takes no
 //! revision.
@@ -16,6 +16,8 @@ pub const JOIN_TOKEN_PREFIX: &str = "token/";
 pub const USER_TOKEN_PREFIX: &str = "usertoken/";
 /// Key prefix of role bindings.
 pub const BINDING_PREFIX: &str = "binding/";
+/// Key prefix of certificate revocations.
+pub const REVOCATION_PREFIX: &str = "revocation/";
 /// Maximum number of access records of each kind.
 pub const MAX_RECORDS_PER_KIND: usize = 1_000;
 
@@ -27,7 +29,20 @@ pub fn access_key(record: &AccessRecord) -> Option<String> {
         access_record::Kind::Token(token) => token_key(&token.id),
         access_record::Kind::Binding(binding) => format!("{BINDING_PREFIX}{}/{}", binding.subject, binding.namespace),
         access_record::Kind::UserToken(token) => user_token_key(&token.id),
+        access_record::Kind::Revocation(revocation) => revocation_key(&revocation.subject),
     })
+}
+
+/// Returns the key of the revocation of `subject`, such as `user:alice`.
+#[must_use]
+pub fn revocation_key(subject: &str) -> String {
+    format!("{REVOCATION_PREFIX}{subject}")
+}
+
+/// Returns true if the command revokes certificates.
+#[must_use]
+pub fn is_revocation(put: &PutAccess) -> bool {
+    matches!(put.record, Some(AccessRecord { kind: Some(access_record::Kind::Revocation(_)) }))
 }
 
 /// Returns the key of a user bearer token.

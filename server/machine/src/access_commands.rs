@@ -1,9 +1,10 @@
 //! The commands that store, delete and use access records.
 
-use crate::access::{AUTHORITY_PREFIX, MAX_RECORDS_PER_KIND, access_key, token_key};
+use crate::access::{AUTHORITY_PREFIX, MAX_RECORDS_PER_KIND, REVOCATION_PREFIX, access_key, token_key};
 use crate::outcome;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
+use crate::version::OPERATIONS_VERSION;
 use fairlead_proto::internal::v1::{
     AccessRecord, DeleteAccess, JoinToken, PutAccess, Rejection, UseToken, access_record, rejection::Code,
 };
@@ -12,11 +13,26 @@ use fairlead_proto::v1::WriteEffect;
 
 /// Creates or replaces an access record.
 pub(super) fn put(txn: &mut Transaction<'_>, put: &PutAccess) -> Result<CommandResult, Rejection> {
-    let record = put.record.clone().unwrap_or_default();
+    let mut record = put.record.clone().unwrap_or_default();
     let key = access_key(&record).ok_or_else(|| outcome::invalid_command(&[Invalid::required("record", "")]))?;
     let old = txn.state.access_record(&key).cloned();
     if old.is_some() && put.create {
         return Err(rejection(Code::AlreadyExists, format!("{key} already exists")));
+    }
+    match &mut record.kind {
+        // Replacing the certificates of a CA must not bring it back if it was retired in the meantime.
+        Some(access_record::Kind::Authority(_))
+            if old.is_none() && !put.create && txn.state.machine_version() >= OPERATIONS_VERSION =>
+        {
+            return Err(rejection(Code::NotFound, format!("{key} not found")));
+        }
+        Some(access_record::Kind::Revocation(revocation)) => {
+            revocation.ca_generation = client_ca_generations(txn).last().copied().unwrap_or_default();
+            if old.is_none() {
+                make_space_for_revocation(txn)?;
+            }
+        }
+        _ => {}
     }
     if old.as_deref() == Some(&record) {
         return Ok(CommandResult::configured(false));
@@ -32,6 +48,41 @@ pub(super) fn put(txn: &mut Transaction<'_>, put: &PutAccess) -> Result<CommandR
     }
     txn.put_access(&key, Some(record));
     Ok(CommandResult::effect(if old.is_some() { WriteEffect::Configured } else { WriteEffect::Created }))
+}
+
+/// Returns the trusted generations of the client CA, oldest first.
+fn client_ca_generations(txn: &Transaction<'_>) -> Vec<u32> {
+    let records = txn.state.access(&format!("{AUTHORITY_PREFIX}client/"));
+    let generations = records.filter_map(|(_, record)| match &record.kind {
+        Some(access_record::Kind::Authority(authority)) => Some(authority.generation),
+        _ => None,
+    });
+    generations.collect()
+}
+
+/// At the limit, deletes the revocations whose certificates were all signed by CAs that have since been retired.
+fn make_space_for_revocation(txn: &mut Transaction<'_>) -> Result<(), Rejection> {
+    if txn.state.access(REVOCATION_PREFIX).count() < MAX_RECORDS_PER_KIND {
+        return Ok(());
+    }
+    let oldest = client_ca_generations(txn).first().copied().unwrap_or_default();
+    let is_obsolete = |record: &AccessRecord| match &record.kind {
+        Some(access_record::Kind::Revocation(revocation)) => revocation.ca_generation < oldest,
+        _ => false,
+    };
+    let records = txn.state.access(REVOCATION_PREFIX);
+    let obsolete: Vec<String> = records.filter(|(_, record)| is_obsolete(record)).map(|(key, _)| key.clone()).collect();
+    if obsolete.is_empty() {
+        let message = format!(
+            "the limit of {MAX_RECORDS_PER_KIND} revoked users and nodes is reached; to free it, run `fairlead cert rotate \
+             client` and retire the older generations"
+        );
+        return Err(rejection(Code::Exhausted, message));
+    }
+    for key in obsolete {
+        txn.put_access(&key, None);
+    }
+    Ok(())
 }
 
 /// Deletes an access record. The newest generation of a CA, which signs certificates, cannot be deleted.

@@ -17,7 +17,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 10;
+pub const MACHINE_VERSION: u32 = 11;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -28,11 +28,16 @@ pub const HOST_NETWORKS_VERSION: u32 = 9;
 /// failover, and an expired lease has a kind of outage.
 pub const FAILOVER_VERSION: u32 = 10;
 
+/// The machine version from which the endpoints of a large Service are stored one by one, the cluster's clock recovers
+/// from a timestamp in the future, and certificates can be revoked.
+pub const OPERATIONS_VERSION: u32 = 11;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
     match command {
+        command::Kind::PutAccess(put) if access::is_revocation(put) => OPERATIONS_VERSION,
         command if uses_failover(command) => FAILOVER_VERSION,
         command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS_VERSION,

@@ -58,8 +58,15 @@ pub struct AccessService {
 
 impl AccessService {
     /// Returns the state after a linearizable read.
+    ///
+    /// If the caller's certificate is revoked in that state, its connection fails before this returns. A revoked caller
+    /// therefore never receives a new credential, even from a member that lags.
     pub(super) async fn read_state(&self) -> Result<State, Status> {
-        Ok(self.consensus.read().await.map_err(|error| status::read_failed(&error))?.state.clone())
+        let state = self.consensus.read().await.map_err(|error| status::read_failed(&error))?.state.clone();
+        if let Some(certificates) = &self.keeper {
+            certificates.load_revocations(&self.consensus);
+        }
+        Ok(state)
     }
 
     /// Waits up to [`CA_WAIT_TIMEOUT`] for the first leader to store the client CA, so that creating a token right
@@ -180,15 +187,15 @@ impl AccessService {
         if let Some(message) = user_error(&request.name, &request.groups) {
             return Err(status::bad_request(message));
         }
-        check_csr_size(&request.certificate_request)?;
         let lifetime = match request.ttl_seconds {
             0 => DEFAULT_USER_CERT_LIFETIME,
             seconds => Duration::from_secs(seconds).min(DEFAULT_USER_CERT_LIFETIME * 10),
         };
-        let authorities = Self::require_cas(&self.read_state().await?, Purpose::Client)?;
+        let state = self.read_state().await?;
+        let authorities = Self::require_cas(&state, Purpose::Client)?;
         let subject = Subject::User(request.name.clone(), request.groups.clone());
-        let signed = authority::sign_request(&authorities, &subject, &request.certificate_request, now_ms(), lifetime);
-        Ok(IssueUserResponse { certificate: signed.map_err(sign_error_status)?, ca: authority::bundle(&authorities) })
+        let certificate = sign(&state, &authorities, &subject, &request.certificate_request, lifetime)?;
+        Ok(IssueUserResponse { certificate, ca: authority::bundle(&authorities) })
     }
 
     async fn bind_subject(&self, identity: &Identity, binding: &RoleBinding) -> Result<BindResponse, Status> {
@@ -270,8 +277,9 @@ impl access_server::Access for AccessService {
     async fn issue_user(&self, request: Request<IssueUserRequest>) -> Result<Response<IssueUserResponse>, Status> {
         let identity = caller(&request);
         let result = self.issue_user_certificate(request.get_ref()).await;
-        let target =
-            format!("user {:?} groups {:?}", truncate_for_log(&request.get_ref().name), request.get_ref().groups);
+        let IssueUserRequest { name, groups, .. } = request.get_ref();
+        let groups: Vec<&str> = groups.iter().take(MAX_GROUPS).map(|group| truncate_for_log(group)).collect();
+        let target = format!("user {:?} groups {groups:?}", truncate_for_log(name));
         self.audit_and_respond(&identity, "IssueUser", &target, result)
     }
 
@@ -421,13 +429,21 @@ pub(super) fn is_expired(token: &StoredToken, now_ms: u64) -> bool {
     token.expires_at_ms != 0 && token.expires_at_ms <= now_ms
 }
 
-pub(super) fn check_csr_size(request: &str) -> Result<(), Status> {
+/// Signs the CSR `request` with the newest of `authorities`, so that no revocation in `state` applies to it.
+pub(super) fn sign(
+    state: &State,
+    authorities: &[Authority],
+    subject: &Subject,
+    request: &str,
+    lifetime: Duration,
+) -> Result<String, Status> {
     if request.len() > MAX_CSR_BYTES {
         return Err(status::bad_request(format!(
             "the certificate signing request must be at most {MAX_CSR_BYTES} bytes"
         )));
     }
-    Ok(())
+    let id = subject.revocation_id(state);
+    authority::sign_after_revocation(authorities, subject, id, request, now_ms(), lifetime).map_err(sign_error_status)
 }
 
 pub(super) fn sign_error_status(error: SignError) -> Status {

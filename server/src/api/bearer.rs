@@ -115,7 +115,8 @@ fn token_owner(state: &State, token: &UserToken, now_ms: u64) -> Option<Identity
     })
 }
 
-/// Returns whether the credential of `identity` is still valid. Certificates are not rechecked and always pass.
+/// Returns whether the credential of `identity` is still valid. Certificates always pass, because the
+/// listener closes the connection of a revoked one.
 fn is_credential_valid(state: &State, identity: &Identity, now_ms: u64) -> bool {
     identity.token().is_none_or(|id| find_unexpired_token(state, id, now_ms).is_some())
 }

@@ -1,6 +1,6 @@
 //! The `Bootstrap` gRPC service: exchanges a join token for a first certificate, and renews node certificates.
 
-use crate::api::access::{AccessService, check_csr_size, is_expired, join_tokens, sign_error_status, truncate_for_log};
+use crate::api::access::{AccessService, is_expired, join_tokens, sign, truncate_for_log};
 use crate::api::guard::caller;
 use crate::api::status;
 use crate::machine::State;
@@ -28,10 +28,7 @@ impl AccessService {
         }
         let client_cas = Self::require_cas(&state, Purpose::Client)?;
         let name = request.name.clone();
-        let sign = |authorities: &[Authority], subject: Subject, csr: &str| {
-            check_csr_size(csr)?;
-            authority::sign_request(authorities, &subject, csr, now_ms(), lifetime).map_err(sign_error_status)
-        };
+        let sign = |cas: &[Authority], subject: Subject, csr: &str| sign(&state, cas, &subject, csr, lifetime);
         let mut response = EnrollResponse { ca: authority::bundle(&client_cas), ..EnrollResponse::default() };
         if request.role == "server" {
             let peer_cas = Self::require_cas(&state, Purpose::Peer)?;
@@ -69,7 +66,7 @@ impl bootstrap_server::Bootstrap for AccessService {
         let request = request.into_inner();
         let about = format!(
             "{} {:?} token {:?}",
-            request.role,
+            truncate_for_log(&request.role).escape_debug(),
             truncate_for_log(&request.name),
             truncate_for_log(&request.token_id)
         );
@@ -89,12 +86,10 @@ impl bootstrap_server::Bootstrap for AccessService {
             return Err(Status::failed_precondition("only nodes can renew their certificates with this RPC"));
         };
         let request = request.into_inner();
-        check_csr_size(&request.certificate_request)?;
         let lifetime = self.require_tls()?.lifetime();
-        let authorities = Self::require_cas(&self.read_state().await?, Purpose::Client)?;
-        let subject = Subject::Node(name);
-        let signed = authority::sign_request(&authorities, &subject, &request.certificate_request, now_ms(), lifetime);
-        let certificate = signed.map_err(sign_error_status)?;
+        let state = self.read_state().await?;
+        let authorities = Self::require_cas(&state, Purpose::Client)?;
+        let certificate = sign(&state, &authorities, &Subject::Node(name), &request.certificate_request, lifetime)?;
         let ca = authority::bundle(&authorities);
         Ok(Response::new(EnrollResponse { certificate, ca, ..EnrollResponse::default() }))
     }

@@ -23,6 +23,7 @@ pub mod maintenance;
 pub mod members;
 pub mod objects;
 mod pool_status;
+mod revocations;
 pub mod status;
 mod user_tokens;
 pub mod watch;

@@ -69,7 +69,7 @@ pub(super) fn list_tokens(state: &State, now_ms: u64) -> ListUserTokensResponse 
     ListUserTokensResponse { tokens: statuses.collect() }
 }
 
-fn stored_tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
+pub(super) fn stored_tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
     state.access(USER_TOKEN_PREFIX).filter_map(|(_, record)| match &record.kind {
         Some(access_record::Kind::UserToken(token)) => Some(token),
         _ => None,

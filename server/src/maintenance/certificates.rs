@@ -3,34 +3,38 @@
 //! At startup, the member uses its existing certificate files. Without them, it signs new ones with the CAs in
 //! `pki/ca`, which a single-member cluster generates itself, or enrolls with a join token.
 //!
-//! A certificate is renewed with the CAs in the replicated state after two thirds of its lifetime, and whenever the CAs
-//! change. New connections use the newest certificate; open connections are unaffected.
+//! A certificate is renewed with the CAs in the replicated state after two thirds of its lifetime, when the CAs or the
+//! member's names change, and when it is not valid yet because the clock was ahead. That needs no quorum. New
+//! connections use the newest certificate; open connections are unaffected.
 
-use crate::machine::State;
-use crate::machine::access::AUTHORITY_PREFIX;
+mod admin;
+
+pub use admin::{admin_config, render_client_config};
+
+use crate::machine::version::OPERATIONS_VERSION;
+use crate::machine::{Snapshot, State};
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::pki::authority::{self, SignError, Subject};
 use crate::pki::files::PkiDir;
-use crate::pki::identity::ADMINS_GROUP;
+use crate::pki::repair::repair;
+use crate::pki::revocation::RevocationList;
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::time::now_ms;
 use crate::transport::listener::Security;
 use fairlead_proto::internal::v1::{AccessRecord, Authority, PutAccess, access_record, command};
-use fairlead_proto::tls::{self, Credentials, TlsError, Transport};
+use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Lifetime of the administrator certificate in `admin.yaml`.
-const ADMIN_CERT_LIFETIME: Duration = Duration::from_secs(365 * 86_400);
-/// Maximum interval between certificate checks.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum interval between certificate checks. It bounds the recovery after the clock is corrected.
+const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member's certificate settings.
 #[derive(Clone, Debug)]
@@ -77,6 +81,7 @@ pub struct MemberCertificates {
     dir: PkiDir,
     current: Mutex<[Credentials; 2]>,
     server_configs: [RwLock<Arc<ServerConfig>>; 2],
+    revocations: RevocationList,
     /// The transport for connections to other members.
     pub peers: Transport,
 }
@@ -97,16 +102,21 @@ impl MemberCertificates {
                 dir.save_credentials(purpose, &issued)?;
                 current[slot] = Some(issued);
             }
-            write_admin_config(
-                &config,
-                std::slice::from_ref(&authorities[1]),
-                std::slice::from_ref(&config.grpc_address),
-            )?;
+            admin::refresh(&config, &State::default(), std::slice::from_ref(&authorities[1]), true)?;
         }
         let [Some(peer), Some(client)] = current else {
             return Err(PkiError::Nothing(dir.ca_dir().display().to_string()));
         };
-        Self::from_credentials(config, dir, [peer, client])
+        let certificates = Self::from_credentials(config, dir, [peer, client])?;
+        // A founding member needs valid certificates to reach the others, before it has any replicated state.
+        for purpose in Purpose::ALL {
+            if let Some(authority) = certificates.dir.authority(purpose)?
+                && authority.certificate_pem == certificates.credentials(purpose).ca
+            {
+                certificates.renew_if_needed(purpose, &[authority])?;
+            }
+        }
+        Ok(certificates)
     }
 
     /// Saves and uses the certificates that a joining member received from the cluster.
@@ -131,12 +141,26 @@ impl MemberCertificates {
     }
 
     fn from_credentials(config: PkiConfig, dir: PkiDir, current: [Credentials; 2]) -> Result<Self, PkiError> {
+        let revocations = RevocationList::default();
         let server_configs = [
-            RwLock::new(Arc::new(build_server_config(Purpose::Peer, &current[0])?)),
-            RwLock::new(Arc::new(build_server_config(Purpose::Client, &current[1])?)),
+            RwLock::new(Arc::new(build_server_config(Purpose::Peer, &current[0], &revocations)?)),
+            RwLock::new(Arc::new(build_server_config(Purpose::Client, &current[1], &revocations)?)),
         ];
         let peers = Transport::tls(tls::client_config(&current[0])?);
-        Ok(Self { config, dir, current: Mutex::new(current), server_configs, peers })
+        Ok(Self { config, dir, current: Mutex::new(current), server_configs, revocations, peers })
+    }
+
+    /// Returns the revocations that the client-facing ports enforce.
+    #[must_use]
+    pub fn revocations(&self) -> RevocationList {
+        self.revocations.clone()
+    }
+
+    /// Like [`Self::revocations`], but first updates them from this member's state. Call it before accepting clients.
+    pub fn load_revocations(&self, consensus: &Consensus) -> RevocationList {
+        // The subscription is updated first, so it is never behind a completed read.
+        self.revocations.update(|| consensus.subscribe().borrow().state.clone());
+        self.revocations()
     }
 
     /// Returns the TLS settings for the listener of `purpose`. They always use the newest certificate.
@@ -154,54 +178,57 @@ impl MemberCertificates {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)].clone()
     }
 
-    /// Renews the certificates as needed, and stores the bootstrap CAs in the replicated state.
+    /// Renews the certificates as needed, keeps the CAs in the replicated state usable, and enforces revocations.
     pub async fn run(self: Arc<Self>, consensus: Consensus, proposer: Proposer, cancel: CancellationToken) {
-        let mut states = consensus.subscribe();
+        // Separate loops, so that a proposal that waits for a quorum does not delay a revocation.
+        tokio::select! {
+            () = cancel.cancelled() => {}
+            () = self.follow_revocations(&consensus) => {}
+            () = self.keep_current(&consensus, &proposer) => {}
+        }
+    }
+
+    async fn follow_revocations(&self, consensus: &Consensus) {
+        let mut snapshots = consensus.subscribe();
         loop {
-            let state = states.borrow_and_update().state.clone();
-            if let Err(error) = self.reconcile(&state, &consensus, &proposer).await {
-                tracing::error!(%error, "failed to renew this member's certificates");
-            }
-            let previous = ca_change_key(&state);
-            let changed = states.wait_for(|snapshot| ca_change_key(&snapshot.state) != previous);
-            tokio::select! {
-                () = cancel.cancelled() => return,
-                () = tokio::time::sleep(self.check_interval()) => {}
-                changed = changed => if changed.is_err() { return },
+            let seen = snapshots.borrow_and_update().clone();
+            self.load_revocations(consensus);
+            if !access_changed(&mut snapshots, seen).await {
+                return;
             }
         }
     }
 
-    async fn reconcile(&self, state: &State, consensus: &Consensus, proposer: &Proposer) -> Result<(), PkiError> {
-        if state.settings().cluster_id.is_empty() {
-            return Ok(());
+    async fn keep_current(&self, consensus: &Consensus, proposer: &Proposer) {
+        let mut snapshots = consensus.subscribe();
+        loop {
+            let seen = snapshots.borrow_and_update().clone();
+            if let Err(error) = self.reconcile(&seen.state) {
+                tracing::error!(%error, "failed to renew this member's certificates");
+            }
+            if consensus.is_leader()
+                && let Err(error) = self.store_authorities(&seen.state, proposer).await
+            {
+                tracing::error!(%error, "failed to update the cluster's CAs");
+            }
+            if tokio::time::timeout(self.check_interval(), access_changed(&mut snapshots, seen)).await == Ok(false) {
+                return;
+            }
         }
+    }
+
+    fn reconcile(&self, state: &State) -> Result<(), PkiError> {
         for purpose in Purpose::ALL {
-            let authorities = authorities(state, purpose);
+            let mut authorities = authorities(state, purpose);
             if authorities.is_empty() {
-                if consensus.is_leader()
-                    && let Some(authority) = self.dir.authority(purpose)?
-                {
-                    let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(authority)) });
-                    let put = command::Kind::PutAccess(PutAccess { record, create: true });
-                    if let Err(error) = proposer.propose(put).await {
-                        tracing::debug!(%error, "failed to store the bootstrap CA in the cluster; will retry");
-                    }
-                }
+                authorities.extend(self.dir.authority(purpose)?);
+            }
+            if authorities.is_empty() {
                 continue;
             }
             let was_renewed = self.renew_if_needed(purpose, &authorities)?;
             if purpose == Purpose::Client {
-                // A member that was just restored has no members in its state, not even itself.
-                let own_address = std::iter::once(self.config.grpc_address.clone());
-                let others = state.members().map(|member| member.grpc_address.clone());
-                let servers: BTreeSet<String> =
-                    own_address.chain(others).filter(|address| !address.is_empty()).collect();
-                let servers: Vec<String> = servers.into_iter().collect();
-                let admin_yaml = std::fs::read_to_string(admin_file(&self.config)).unwrap_or_default();
-                if was_renewed || !servers.iter().all(|server| admin_yaml.contains(server)) {
-                    write_admin_config(&self.config, &authorities, &servers)?;
-                }
+                admin::refresh(&self.config, state, &authorities, was_renewed)?;
             }
         }
         if Purpose::ALL.into_iter().all(|purpose| !authorities(state, purpose).is_empty()) {
@@ -210,23 +237,57 @@ impl MemberCertificates {
         Ok(())
     }
 
-    /// Renews this member's certificate if it is due or the CAs have changed. Returns whether it was renewed.
+    /// Stores the bootstrap CAs in the replicated state, and replaces CA certificates that clients would reject.
+    async fn store_authorities(&self, state: &State, proposer: &Proposer) -> Result<(), PkiError> {
+        if state.settings().cluster_id.is_empty() {
+            return Ok(());
+        }
+        for purpose in Purpose::ALL {
+            let stored = authorities(state, purpose);
+            if stored.is_empty()
+                && let Some(authority) = self.dir.authority(purpose)?
+            {
+                store_authority(proposer, authority, true).await;
+            }
+            // Before this version, replacing a CA could bring it back after it was retired.
+            if state.machine_version() < OPERATIONS_VERSION {
+                continue;
+            }
+            for (position, authority) in stored.iter().enumerate() {
+                if let Some(repaired) = repair(purpose, authority, stored[..position].last(), now_ms())? {
+                    tracing::info!(
+                        purpose = purpose.name(),
+                        generation = authority.generation,
+                        "replacing a CA certificate that is not valid yet or has no Authority Key Identifier"
+                    );
+                    store_authority(proposer, repaired, false).await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Renews this member's certificate if it is due or outdated. Returns whether it was renewed.
     fn renew_if_needed(&self, purpose: Purpose, authorities: &[Authority]) -> Result<bool, PkiError> {
         let current = self.credentials(purpose);
-        if current.ca == authority::bundle(authorities)
-            && !tls::is_renewal_due(&current.certificate, i64::try_from(now_ms() / 1_000).unwrap_or(i64::MAX))
-        {
-            return Ok(false);
-        }
+        let has_chain = authorities.iter().all(|authority| current.certificate.contains(&authority.cross_pem));
+        let reason = if current.ca != authority::bundle(authorities) || !has_chain {
+            Some("the CAs changed")
+        } else if purpose == Purpose::Client && !authority::has_names(&current.certificate, &self.config.names) {
+            Some("the names or addresses changed")
+        } else {
+            renewal_reason(&current.certificate)
+        };
+        let Some(reason) = reason else { return Ok(false) };
         let renewed = issue_own_certificate(&self.config, purpose, authorities)?;
         self.dir.save_credentials(purpose, &renewed)?;
-        let config = Arc::new(build_server_config(purpose, &renewed)?);
+        let config = Arc::new(build_server_config(purpose, &renewed, &self.revocations)?);
         *self.server_configs[index(purpose)].write().unwrap_or_else(PoisonError::into_inner) = config;
         if purpose == Purpose::Peer {
             self.peers.renew(tls::client_config(&renewed)?);
         }
         self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)] = renewed;
-        tracing::info!(purpose = purpose.name(), "renewed this member's certificate");
+        tracing::info!(purpose = purpose.name(), reason, "renewed this member's certificate");
         Ok(true)
     }
 
@@ -241,10 +302,35 @@ impl MemberCertificates {
     }
 }
 
-/// Returns a value that changes when the cluster is initialized or its CAs change.
-fn ca_change_key(state: &State) -> (bool, Vec<String>) {
-    let keys = state.access(AUTHORITY_PREFIX).map(|(key, _)| key.clone()).collect();
-    (state.settings().cluster_id.is_empty(), keys)
+/// Returns why a certificate must be replaced at the current time, or `None` if it can stay.
+fn renewal_reason(certificate: &str) -> Option<&'static str> {
+    let now_s = i64::try_from(now_ms() / 1_000).unwrap_or(i64::MAX);
+    if Validity::of(certificate).is_some_and(|validity| now_s < validity.not_before) {
+        return Some("it was not valid yet, so the clock is or was wrong");
+    }
+    tls::is_renewal_due(certificate, now_s).then_some("it was due")
+}
+
+/// Waits until the cluster is initialized, or its access records or machine version differ from `seen`. Returns false if
+/// Raft has stopped.
+async fn access_changed(snapshots: &mut watch::Receiver<Arc<Snapshot>>, mut seen: Arc<Snapshot>) -> bool {
+    let key = |state: &State| (state.settings().cluster_id.is_empty(), state.machine_version());
+    while snapshots.changed().await.is_ok() {
+        let next = snapshots.borrow_and_update().clone();
+        if !next.state.shares_access_records(&seen.state) || key(&next.state) != key(&seen.state) {
+            return true;
+        }
+        // Holding on to an old snapshot would keep its objects in memory.
+        seen = next;
+    }
+    false
+}
+
+async fn store_authority(proposer: &Proposer, authority: Authority, create: bool) {
+    let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(authority)) });
+    if let Err(error) = proposer.propose(command::Kind::PutAccess(PutAccess { record, create })).await {
+        tracing::debug!(%error, "failed to store a CA in the cluster; will retry");
+    }
 }
 
 fn index(purpose: Purpose) -> usize {
@@ -283,13 +369,17 @@ fn issue_own_certificate(
 }
 
 /// Builds a listener's TLS configuration. The peer port requires a certificate from the peer CA. On other ports a
-/// client certificate is optional, but must be valid if presented.
-fn build_server_config(purpose: Purpose, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
+/// client certificate is optional, but must be valid and not revoked if presented.
+fn build_server_config(
+    purpose: Purpose,
+    credentials: &Credentials,
+    revocations: &RevocationList,
+) -> Result<ServerConfig, TlsError> {
     let verifier =
         WebPkiClientVerifier::builder_with_provider(tls::parse_root_store(&credentials.ca)?, tls::provider());
     let verifier = match purpose {
         Purpose::Peer => verifier.build(),
-        Purpose::Client => verifier.allow_unauthenticated().build(),
+        Purpose::Client => verifier.allow_unauthenticated().build().map(|inner| revocations.verifier(inner)),
     };
     let verifier = verifier.map_err(|error| TlsError::Verifier(error.to_string()))?;
     let chain = tls::parse_certificates(&credentials.certificate, "the certificate")?;
@@ -298,52 +388,9 @@ fn build_server_config(purpose: Purpose, credentials: &Credentials) -> Result<Se
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, tls::parse_private_key(&credentials.key)?)?;
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // A resumed session would skip the checks for expiry and revocation.
+    config.send_tls13_tickets = 0;
     Ok(config)
-}
-
-/// Writes `admin.yaml`, which gives access even if all other certificates are lost. It grants nothing new: anyone who
-/// can read the data directory already has the CA keys.
-fn write_admin_config(config: &PkiConfig, authorities: &[Authority], servers: &[String]) -> Result<(), PkiError> {
-    let text = admin_config(authorities, servers)?;
-    Ok(tls::write_private(&admin_file(config), &text)?)
-}
-
-fn admin_file(config: &PkiConfig) -> PathBuf {
-    config.data_dir.join("admin.yaml")
-}
-
-/// Issues an administrator certificate and returns a client configuration for it, as JSON (which is valid YAML).
-///
-/// # Errors
-/// See [`PkiError`].
-pub fn admin_config(authorities: &[Authority], servers: &[String]) -> Result<String, PkiError> {
-    let (key, request) = tls::certificate_request(&[])?;
-    let subject = Subject::User("admin".into(), vec![ADMINS_GROUP.into()]);
-    let certificate = authority::sign_request(authorities, &subject, &request, now_ms(), ADMIN_CERT_LIFETIME)?;
-    let credentials = Credentials { ca: authority::bundle(authorities), certificate, key };
-    Ok(render_client_config("fairlead", "admin", servers, &credentials))
-}
-
-/// Renders a kubeconfig-shaped client configuration with one context.
-#[must_use]
-pub fn render_client_config(cluster: &str, user: &str, servers: &[String], credentials: &Credentials) -> String {
-    let urls: Vec<String> = servers.iter().map(|server| format!("https://{server}")).collect();
-    let value = serde_json::json!({
-        "apiVersion": "v1",
-        "kind": "Config",
-        "clusters": [{"name": cluster, "cluster": {"server": urls.join(","), "certificate-authority-data": base64(&credentials.ca)}}],
-        "users": [{"name": user, "user": {
-            "client-certificate-data": base64(&credentials.certificate),
-            "client-key-data": base64(&credentials.key),
-        }}],
-        "contexts": [{"name": cluster, "context": {"cluster": cluster, "user": user, "namespace": "default"}}],
-        "current-context": cluster,
-    });
-    format!("{value:#}\n")
-}
-
-fn base64(pem: &str) -> String {
-    data_encoding::BASE64.encode(pem.as_bytes())
 }
 
 /// Generates both CAs and an administrator's client configuration in `dir`, for a cluster with several initial members.

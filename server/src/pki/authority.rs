@@ -7,16 +7,20 @@
 use crate::machine::State;
 use crate::machine::access::AUTHORITY_PREFIX;
 use crate::pki::identity::{MEMBER_PREFIX, MEMBERS_GROUP, NODE_PREFIX, NODES_GROUP};
+use crate::pki::revocation::{ID_PREFIX, required_id};
 use fairlead_proto::internal::v1::Authority;
 use fairlead_proto::internal::v1::{AccessRecord, access_record};
-use fairlead_proto::tls::SERVER_NAME;
+use fairlead_proto::tls::{self, SERVER_NAME, Validity};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber,
 };
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 #[doc(hidden)]
 pub use crate::compat::pki::authority::*;
@@ -27,7 +31,7 @@ const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// cross-certificates through all of them, and rustls allows at most six intermediates.
 pub const MAX_GENERATIONS: usize = 6;
 /// How far certificates are backdated, to tolerate clock skew between hosts.
-const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(300);
+pub(super) const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(300);
 /// Maximum number of DNS names and IP addresses that a CSR may request.
 const MAX_NAMES: usize = 64;
 
@@ -73,6 +77,18 @@ pub enum Subject {
     User(String, Vec<String>),
 }
 
+impl Subject {
+    /// Returns the ID that a new certificate must contain if the subject has been revoked in `state`.
+    #[must_use]
+    pub fn revocation_id<'a>(&self, state: &'a State) -> Option<&'a str> {
+        match self {
+            Self::Node(name) => required_id(state, &format!("node:{name}")),
+            Self::User(name, _) => required_id(state, &format!("user:{name}")),
+            Self::Server(_) | Self::Peer(_) => None,
+        }
+    }
+}
+
 /// Why a certificate could not be signed.
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
@@ -98,17 +114,13 @@ pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64
     let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
     let generation = previous.map_or(1, |previous| previous.generation + 1);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(ca_error)?;
-    let mut params = CertificateParams::default();
     // A random suffix keeps the CAs of different clusters from having the same name.
     let suffix = uuid::Uuid::new_v4().simple().to_string();
-    params.distinguished_name =
-        distinguished_name(&format!("Fairlead {} CA {generation} {}", purpose.name(), &suffix[..8]), &[]);
-    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    let name = format!("Fairlead {} CA {generation} {}", purpose.name(), &suffix[..8]);
     let now = to_datetime(now_ms).map_err(|message| SignError::Authority(purpose.name(), message))?;
-    (params.not_before, params.not_after) = (now - CLOCK_SKEW_ALLOWANCE, now + CA_LIFETIME);
+    let params = ca_params(&name, now - CLOCK_SKEW_ALLOWANCE, now + CA_LIFETIME);
     let cross_pem = match previous {
-        Some(previous) => params.signed_by(&key, &issuer(purpose, previous)?).map_err(ca_error)?.pem(),
+        Some(previous) => cross_sign(purpose, &params, &key, previous)?,
         None => String::new(),
     };
     let certificate_pem = params.self_signed(&key).map_err(ca_error)?.pem();
@@ -120,6 +132,35 @@ pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64
         cross_pem,
         made_at_ms: now_ms,
     })
+}
+
+/// Returns the contents of a CA certificate.
+pub(super) fn ca_params(name: &str, not_before: OffsetDateTime, not_after: OffsetDateTime) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = distinguished_name(name, &[]);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    // rcgen would derive the serial number from the key, which can be certified more than once.
+    params.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
+    (params.not_before, params.not_after) = (not_before, not_after);
+    params
+}
+
+/// Returns a certificate for the CA with `params` and `key` that is signed by its `previous` generation.
+pub(super) fn cross_sign(
+    purpose: Purpose,
+    params: &CertificateParams,
+    key: &KeyPair,
+    previous: &Authority,
+) -> Result<String, SignError> {
+    let mut params = params.clone();
+    params.use_authority_key_identifier_extension = true;
+    // Backdated to its issuer's start, so that a rotation under a clock that is ahead locks out no client.
+    let issuer_start = Validity::of(&previous.certificate_pem)
+        .and_then(|validity| OffsetDateTime::from_unix_timestamp(validity.not_before).ok());
+    params.not_before = issuer_start.map_or(params.not_before, |start| start.min(params.not_before));
+    let signed = params.signed_by(key, &issuer(purpose, previous)?);
+    signed.map(|signed| signed.pem()).map_err(|error| SignError::Authority(purpose.name(), error.to_string()))
 }
 
 /// Returns the PEM bundle of all given generations, for use as trust roots.
@@ -142,6 +183,22 @@ pub fn sign_request(
     now_ms: u64,
     lifetime: Duration,
 ) -> Result<String, SignError> {
+    sign_after_revocation(authorities, subject, None, request, now_ms, lifetime)
+}
+
+/// Like [`sign_request`], for a subject that may have been revoked. `revocation_id` comes from
+/// [`Subject::revocation_id`].
+///
+/// # Errors
+/// See [`SignError`].
+pub fn sign_after_revocation(
+    authorities: &[Authority],
+    subject: &Subject,
+    revocation_id: Option<&str>,
+    request: &str,
+    now_ms: u64,
+    lifetime: Duration,
+) -> Result<String, SignError> {
     let purpose = if matches!(subject, Subject::Peer(_)) { Purpose::Peer } else { Purpose::Client };
     let request_error = |message: &str| SignError::Request(message.to_owned());
     let newest = authorities.last().ok_or_else(|| SignError::Authority(purpose.name(), "it does not exist".into()))?;
@@ -150,6 +207,8 @@ pub fn sign_request(
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
+    // Adds the Basic Constraints and the Subject Key Identifier.
+    params.is_ca = IsCa::ExplicitNoCa;
     let now = to_datetime(now_ms).map_err(|message| request_error(&message))?;
     (params.not_before, params.not_after) = (now - CLOCK_SKEW_ALLOWANCE, now + lifetime);
     let dns_name = |name: &str| {
@@ -161,7 +220,7 @@ pub fn sign_request(
                 return Err(request_error("it lists too many DNS names and IP addresses"));
             }
             let is_allowed = |name: &SanType| match name {
-                SanType::DnsName(name) => !name.as_str().ends_with(".fairlead.internal"),
+                SanType::DnsName(name) => !is_reserved_name(name.as_str()),
                 SanType::IpAddress(_) => true,
                 _ => false,
             };
@@ -183,10 +242,39 @@ pub fn sign_request(
             params.distinguished_name = self::distinguished_name(user, &groups);
         }
     }
+    if let Some(id) = revocation_id {
+        params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{ID_PREFIX}{id}"));
+    }
     let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
     let signed = params.signed_by(&csr.public_key, &issuer(purpose, newest)?).map_err(ca_error)?;
     let cross_certificates = authorities.iter().rev().map(|authority| authority.cross_pem.as_str());
     Ok(std::iter::once(signed.pem().as_str()).chain(cross_certificates).collect::<String>() + &bundle(authorities))
+}
+
+/// Returns whether the server certificate in `pem` lists exactly the DNS names and IP addresses that a request for `names`
+/// would get.
+#[must_use]
+pub fn has_names(pem: &str, names: &[String]) -> bool {
+    let listed = || -> Option<BTreeSet<String>> {
+        let chain = tls::parse_certificates(pem, "the certificate").ok()?;
+        let (_, parsed) = X509Certificate::from_der(chain.first()?).ok()?;
+        let extension = parsed.subject_alternative_name().ok()??;
+        let texts = extension.value.general_names.iter().filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+                v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
+            }
+            _ => None,
+        });
+        Some(texts.filter(|name| !is_reserved_name(name)).collect())
+    };
+    let canonical = |name: &String| name.parse::<IpAddr>().map_or_else(|_| name.clone(), |ip| ip.to_string());
+    listed() == Some(names.iter().filter(|name| !is_reserved_name(name)).map(canonical).collect())
+}
+
+fn is_reserved_name(name: &str) -> bool {
+    name.ends_with(".fairlead.internal")
 }
 
 fn issuer(purpose: Purpose, authority: &Authority) -> Result<Issuer<'static, KeyPair>, SignError> {
@@ -205,7 +293,7 @@ fn distinguished_name(common_name: &str, organisations: &[&str]) -> Distinguishe
     name
 }
 
-fn to_datetime(ms: u64) -> Result<OffsetDateTime, String> {
+pub(super) fn to_datetime(ms: u64) -> Result<OffsetDateTime, String> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
     OffsetDateTime::from_unix_timestamp(seconds)
         .map_err(|_| "the system clock is out of range; check this host's time".to_owned())
@@ -225,9 +313,18 @@ pub fn authorities(state: &State, purpose: Purpose) -> Vec<Authority> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::tls;
     use rustls::pki_types::UnixTime;
     use rustls::server::WebPkiClientVerifier;
+
+    #[test]
+    fn compares_names_as_they_are_certified() {
+        let ca = [new_authority(Purpose::Client, None, 1_800_000_000_000).unwrap()];
+        let names = ["API.example", "10.0.0.1", "2001:DB8:0::1", "x.fairlead.internal"].map(str::to_owned);
+        let (_, request) = tls::certificate_request(&names).unwrap();
+        let pem = sign_request(&ca, &Subject::Server("a".into()), &request, 1_800_000_000_000, CA_LIFETIME).unwrap();
+        assert!(has_names(&pem, &names));
+        assert!(!has_names(&pem, &names[1..]) && !has_names(&pem, &[&names[..], &["b".to_owned()]].concat()));
+    }
 
     #[test]
     fn oldest_generation_verifies_certificate_from_newest() {

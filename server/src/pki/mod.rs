@@ -1,4 +1,4 @@
-//! The cluster's CAs, each member's certificate files, and caller identities.
+//! The cluster's CAs, each member's certificate files, revocations, and caller identities.
 //!
 //! There are two CAs, so that no node or user certificate is accepted on the peer port. The `peer` CA secures traffic
 //! between members. The `client` CA signs the certificates of nodes, users and the servers' client-facing ports. Both
@@ -8,6 +8,8 @@
 pub mod authority;
 pub mod files;
 pub mod identity;
+pub mod repair;
+pub mod revocation;
 
 pub use authority::{Purpose, Subject};
 pub use identity::Identity;

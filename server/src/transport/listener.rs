@@ -2,9 +2,13 @@
 //!
 //! Handshakes run concurrently and are limited in number and duration. At the limit, the oldest is evicted, so clients
 //! that connect and send nothing cannot block others.
+//!
+//! Once a connection's client certificate is revoked, every read and write fails. That ends all its requests and streams,
+//! whatever their protocol.
 
 use crate::pki::Identity;
 use crate::pki::identity::issuer;
+use crate::pki::revocation::{RevocationList, TrackedCertificate};
 use crate::transport::connection_limit::ConnectionLimit;
 use fairlead_proto::simulation::{self, Duplex};
 use rustls::ServerConfig;
@@ -65,6 +69,7 @@ pub struct Caller {
 pub struct Connection {
     stream: Stream,
     caller: Caller,
+    certificate: Option<TrackedCertificate>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -120,12 +125,27 @@ impl ListenSocket {
 /// Spawns an accept loop and returns the stream of established connections.
 #[must_use]
 pub fn connections(listener: ListenSocket, security: Security) -> ReceiverStream<Connection> {
+    revocable_connections(listener, security, None)
+}
+
+/// Like [`connections`], but a connection fails once `revocations` contains its client certificate.
+#[must_use]
+pub fn revocable_connections(
+    listener: ListenSocket,
+    security: Security,
+    revocations: Option<RevocationList>,
+) -> ReceiverStream<Connection> {
     let (ready, receiver) = mpsc::channel(READY_QUEUE_SIZE);
-    tokio::spawn(accept(listener, security, ready));
+    tokio::spawn(accept(listener, security, revocations, ready));
     ReceiverStream::new(receiver)
 }
 
-async fn accept(listener: ListenSocket, security: Security, ready: mpsc::Sender<Connection>) {
+async fn accept(
+    listener: ListenSocket,
+    security: Security,
+    revocations: Option<RevocationList>,
+    ready: mpsc::Sender<Connection>,
+) {
     let handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
     let connection_limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -148,13 +168,14 @@ async fn accept(listener: ListenSocket, security: Security, ready: mpsc::Sender<
         };
         let Security::Tls(config) = &security else {
             let caller = Caller { identity: Identity::Unsecured, issuer: None, remote: Some(remote) };
-            if ready.send(Connection { stream, caller, _permit: permit }).await.is_err() {
+            if ready.send(Connection { stream, caller, certificate: None, _permit: permit }).await.is_err() {
                 return;
             }
             continue;
         };
         let Stream::Plain(tcp) = stream else { continue }; // Simulations do not use TLS.
         let (acceptor, ready, slot) = (TlsAcceptor::from(config()), ready.clone(), handshakes.acquire().await);
+        let revocations = revocations.clone();
         tokio::spawn(async move {
             let handshake = tokio::select! {
                 handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)) => handshake,
@@ -169,8 +190,9 @@ async fn accept(listener: ListenSocket, security: Security, ready: mpsc::Sender<
                     let is_user = matches!(identity, Identity::User { .. });
                     let issuer = certificate.filter(|_| is_user).map(|certificate| issuer(certificate).into());
                     let caller = Caller { identity, issuer, remote: Some(remote) };
-                    let _ =
-                        ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _permit: permit }).await;
+                    let certificate = certificate.zip(revocations).map(|(certificate, list)| list.track(certificate));
+                    let stream = Stream::Tls(Box::new(stream));
+                    let _ = ready.send(Connection { stream, caller, certificate, _permit: permit }).await;
                 }
                 Ok(Err(error)) => record_failed_handshake(remote, &error.to_string()),
                 Err(_) => record_failed_handshake(remote, "timed out after 5 s"),
@@ -209,10 +231,19 @@ impl Connection {
     pub fn caller(&self) -> Caller {
         self.caller.clone()
     }
+
+    /// Fails if the client certificate is revoked. Otherwise, the task is woken once it is.
+    fn check_revocation(&self, cx: &Context<'_>) -> io::Result<()> {
+        if self.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked(cx.waker())) {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate was revoked"));
+        }
+        Ok(())
+    }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_revocation(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
             Stream::Tls(stream) => Pin::new(stream).poll_read(cx, buffer),
@@ -223,6 +254,7 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_revocation(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_write(cx, bytes),
             Stream::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
@@ -235,6 +267,7 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.check_revocation(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
             Stream::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, parts),
@@ -251,6 +284,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_revocation(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_flush(cx),
             Stream::Tls(stream) => Pin::new(stream).poll_flush(cx),
@@ -259,6 +293,7 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_revocation(cx)?;
         match &mut self.stream {
             Stream::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
             Stream::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
@@ -279,8 +314,20 @@ impl HttpListener {
     /// # Errors
     /// Fails if the listener's local address is unavailable.
     pub fn new(listener: ListenSocket, security: Security) -> io::Result<Self> {
+        Self::revocable(listener, security, None)
+    }
+
+    /// Like [`Self::new`], but a connection fails once `revocations` contains its client certificate.
+    ///
+    /// # Errors
+    /// Fails if the listener's local address is unavailable.
+    pub fn revocable(
+        listener: ListenSocket,
+        security: Security,
+        revocations: Option<RevocationList>,
+    ) -> io::Result<Self> {
         let address = listener.local_addr()?;
-        Ok(Self { connections: connections(listener, security), address })
+        Ok(Self { connections: revocable_connections(listener, security, revocations), address })
     }
 }
 

@@ -1,19 +1,23 @@
-//! The `token`, `cert`, `auth` and `user` commands, which manage join tokens, CAs, role bindings and user credentials.
+//! The `token`, `cert`, `auth` and `user` commands, which manage join tokens, certificates, role bindings and user
+//! credentials.
 
 use crate::client::Session;
-use crate::client::connect::InterceptedChannel;
+use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
 use crate::client::output::print;
+use crate::client::retry::RequestKind;
 use crate::client::table::Aligner;
 use crate::options::GlobalOptions;
 use crate::options::duration::parse_timeout;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::tls::{self, Credentials};
 use fairlead_proto::v1::access_client::AccessClient;
+use fairlead_proto::v1::revocations_client::RevocationsClient;
 use fairlead_proto::v1::{
     BindRequest, BindResponse, CanIRequest, CertificatesRequest, CreateTokenRequest, CreateUserTokenRequest,
-    DeleteTokenRequest, DeleteUserTokenRequest, IssueUserRequest, ListBindingsRequest, ListTokensRequest,
-    ListUserTokensRequest, RetireAuthorityRequest, RoleBinding, RotateAuthorityRequest, UnbindRequest,
+    DeleteTokenRequest, DeleteUserTokenRequest, IssueUserRequest, ListBindingsRequest, ListRevocationsRequest,
+    ListTokensRequest, ListUserTokensRequest, RetireAuthorityRequest, RevokeCertificatesRequest, RoleBinding,
+    RotateAuthorityRequest, UnbindRequest,
 };
 use fairlead_server::maintenance::certificates;
 use std::path::PathBuf;
@@ -118,6 +122,14 @@ pub enum CertVerb {
         #[arg(long)]
         force: bool,
     },
+    /// Revoke every certificate issued to a user or node so far, and close its connections; certificates issued
+    /// afterwards are valid
+    Revoke {
+        /// User or node, as user:NAME or node:NAME
+        subject: String,
+    },
+    /// List the users and nodes whose certificates have been revoked
+    Revocations,
 }
 
 /// Subcommands of `auth`.
@@ -211,6 +223,11 @@ fn value_name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
+/// Rounds a lifetime up to whole seconds. Rounding down could give 0, which means the default or no expiry.
+fn ttl_seconds(ttl: Duration) -> u64 {
+    ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)
+}
+
 fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }
@@ -231,7 +248,7 @@ pub async fn token(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failur
         TokenVerb::Create(args) => {
             let request = CreateTokenRequest {
                 role: value_name(args.role),
-                ttl_seconds: args.ttl.as_secs(),
+                ttl_seconds: ttl_seconds(args.ttl),
                 single_use: args.single_use,
                 description: args.description,
             };
@@ -320,7 +337,31 @@ pub async fn cert(global: &GlobalOptions, verb: CertVerb) -> Result<(), Failure>
             servers.access(request, retire).await?;
             print(&format!("{} CA generation {generation} is no longer trusted\n", value_name(authority)))
         }
+        CertVerb::Revoke { subject } => revoke(&servers, subject).await,
+        CertVerb::Revocations => list_revocations(&servers).await,
     }
+}
+
+async fn revoke(servers: &ServerPool, subject: String) -> Result<(), Failure> {
+    let call = async |channel: InterceptedChannel, request: RevokeCertificatesRequest| {
+        RevocationsClient::new(channel).revoke_certificates(request).await
+    };
+    let request = RevokeCertificatesRequest { subject: subject.clone() };
+    for warning in servers.send(request, RequestKind::Sequential, call).await?.warnings {
+        eprintln!("warning: {warning}");
+    }
+    print(&format!("revoked every certificate issued to {subject} so far\n"))
+}
+
+async fn list_revocations(servers: &ServerPool) -> Result<(), Failure> {
+    let call = async |channel: InterceptedChannel, request: ListRevocationsRequest| {
+        RevocationsClient::new(channel).list_revocations(request).await
+    };
+    let response = servers.send(ListRevocationsRequest {}, RequestKind::Read, call).await?;
+    let rows = response.revocations.into_iter().map(|revocation| {
+        vec![revocation.subject, revocation.revoked, revocation.revoked_by, revocation.ca_generation.to_string()]
+    });
+    print_table(&["SUBJECT", "REVOKED", "REVOKED BY", "CA GENERATION"], rows)
 }
 
 /// Runs `auth`.
@@ -400,7 +441,7 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
         name: args.name.clone(),
         groups: args.group,
         certificate_request,
-        ttl_seconds: args.ttl.as_secs(),
+        ttl_seconds: ttl_seconds(args.ttl),
     };
     let response =
         servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
@@ -415,6 +456,7 @@ async fn user_token(global: &GlobalOptions, verb: UserTokenVerb) -> Result<(), F
             let request = CreateUserTokenRequest {
                 name: args.name,
                 groups: args.group,
+                // Not rounded up, so that the server rejects a lifetime below its minimum.
                 ttl_seconds: args.ttl.as_secs(),
                 description: args.description,
             };

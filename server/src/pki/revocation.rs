@@ -1,0 +1,246 @@
+//! Rejects revoked certificates in TLS handshakes, and marks the open connections that use one.
+//!
+//! A revocation names a user or node and has a random ID. Certificates that are issued to that name afterwards contain
+//! the ID, and every other certificate with the name is revoked. This needs neither a list of issued certificates nor a
+//! clock, and unlike a counter, an ID does not repeat after a backup is restored.
+//!
+//! A request costs no lookup: each connection has a flag, which is set when the revocations change.
+
+use crate::machine::State;
+use crate::machine::access::{REVOCATION_PREFIX, revocation_key};
+use crate::pki::Identity;
+use fairlead_proto::internal::v1::{AccessRecord, Revocation, access_record};
+use futures::task::AtomicWaker;
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+/// Precedes the revocation ID in the organizational unit of a certificate's subject.
+pub(super) const ID_PREFIX: &str = "after-revocation:";
+
+/// Returns the stored revocations, ordered by subject.
+pub fn revocations(state: &State) -> impl Iterator<Item = &Revocation> {
+    state.access(REVOCATION_PREFIX).filter_map(|(_, record)| as_revocation(record))
+}
+
+/// Returns the ID that a new certificate of `subject`, such as `user:alice`, must contain to be valid.
+pub(super) fn required_id<'a>(state: &'a State, subject: &str) -> Option<&'a str> {
+    Some(&as_revocation(state.access_record(&revocation_key(subject))?)?.id)
+}
+
+/// Returns whether `certificate` is revoked in `state`.
+#[must_use]
+pub fn is_revoked(state: &State, certificate: &CertificateDer<'_>) -> bool {
+    let holder = Holder::of(certificate);
+    required_id(state, &holder.subject).is_some_and(|id| id != holder.id)
+}
+
+fn as_revocation(record: &AccessRecord) -> Option<&Revocation> {
+    match &record.kind {
+        Some(access_record::Kind::Revocation(revocation)) => Some(revocation),
+        _ => None,
+    }
+}
+
+/// The parts of a certificate that decide whether it is revoked.
+#[derive(Debug)]
+struct Holder {
+    subject: String,
+    /// Empty if the certificate was issued before any revocation.
+    id: String,
+}
+
+impl Holder {
+    fn of(certificate: &CertificateDer<'_>) -> Self {
+        let id = X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| {
+            let unit = parsed.subject().iter_organizational_unit().next()?.as_str().ok()?;
+            unit.strip_prefix(ID_PREFIX).map(str::to_owned)
+        });
+        Self { subject: Identity::from_certificate(certificate).to_string(), id: id.unwrap_or_default() }
+    }
+
+    fn is_revoked(&self, ids: &BTreeMap<String, String>) -> bool {
+        ids.get(&self.subject).is_some_and(|id| *id != self.id)
+    }
+}
+
+/// A member's copy of the revocations, and its open connections. Clones share both.
+#[derive(Clone, Debug, Default)]
+pub struct RevocationList(Arc<Mutex<Shared>>);
+
+#[derive(Debug, Default)]
+struct Shared {
+    /// The ID of each subject's revocation.
+    ids: BTreeMap<String, String>,
+    /// Bounded by the listeners' connection limits.
+    connections: BTreeMap<u64, (Holder, Arc<Flag>)>,
+    next_key: u64,
+}
+
+#[derive(Debug, Default)]
+struct Flag {
+    is_revoked: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl RevocationList {
+    /// Loads the revocations from the `latest` state, and marks the connections whose certificates are now revoked.
+    ///
+    /// `latest` is called under a lock, so that concurrent updates cannot bring back an older list.
+    pub fn update(&self, latest: impl FnOnce() -> State) {
+        let mut shared = self.lock();
+        let state = latest();
+        let ids = revocations(&state).map(|revocation| (revocation.subject.clone(), revocation.id.clone())).collect();
+        if ids == shared.ids {
+            return;
+        }
+        for (holder, flag) in shared.connections.values() {
+            if holder.is_revoked(&ids) && !flag.is_revoked.swap(true, Ordering::AcqRel) {
+                tracing::info!(identity = holder.subject, "closing a connection because its certificate was revoked");
+                flag.task.wake();
+            }
+        }
+        shared.ids = ids;
+    }
+
+    /// Tracks a connection that was authenticated with `certificate`, until the result is dropped.
+    #[must_use]
+    pub fn track(&self, certificate: &CertificateDer<'_>) -> TrackedCertificate {
+        let (holder, flag) = (Holder::of(certificate), Arc::new(Flag::default()));
+        let mut shared = self.lock();
+        // The certificate may have been revoked since the handshake verified it.
+        flag.is_revoked.store(holder.is_revoked(&shared.ids), Ordering::Release);
+        let key = shared.next_key;
+        shared.next_key += 1;
+        shared.connections.insert(key, (holder, flag.clone()));
+        TrackedCertificate { list: self.clone(), key, flag }
+    }
+
+    /// Returns a verifier that accepts what `inner` accepts, except for revoked certificates.
+    #[must_use]
+    pub fn verifier(&self, inner: Arc<dyn ClientCertVerifier>) -> Arc<dyn ClientCertVerifier> {
+        Arc::new(Verifier { inner, list: self.clone() })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The client certificate of one open connection.
+#[derive(Debug)]
+pub struct TrackedCertificate {
+    list: RevocationList,
+    key: u64,
+    flag: Arc<Flag>,
+}
+
+impl TrackedCertificate {
+    /// Returns whether the certificate has been revoked. Otherwise, the latest `task` is woken once it is.
+    #[must_use]
+    pub fn is_revoked(&self, task: &Waker) -> bool {
+        self.flag.task.register(task);
+        self.flag.is_revoked.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for TrackedCertificate {
+    fn drop(&mut self) {
+        self.list.lock().connections.remove(&self.key);
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    inner: Arc<dyn ClientCertVerifier>,
+    list: RevocationList,
+}
+
+impl ClientCertVerifier for Verifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.inner.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.inner.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
+        let holder = Holder::of(end_entity);
+        if holder.is_revoked(&self.list.lock().ids) {
+            return Err(CertificateError::Revoked.into());
+        }
+        Ok(verified)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.inner.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.inner.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::fixtures::World;
+    use crate::pki::authority::{Purpose, Subject, new_authority, sign_after_revocation};
+    use fairlead_proto::internal::v1::{PutAccess, command};
+    use fairlead_proto::tls;
+    use std::time::Duration;
+
+    #[test]
+    fn only_certificates_issued_after_the_latest_revocation_stay_valid() {
+        let ca = [new_authority(Purpose::Client, None, 1_800_000_000_000).unwrap()];
+        let issue = |subject: &Subject, id| {
+            let (_, request) = tls::certificate_request(&[]).unwrap();
+            let pem = sign_after_revocation(&ca, subject, id, &request, 1_800_000_000_000, Duration::from_secs(9));
+            tls::parse_certificates(&pem.unwrap(), "chain").unwrap().remove(0)
+        };
+        let (user, node) = (Subject::User("a".into(), Vec::new()), Subject::Node("a".into()));
+        let certificates = [issue(&user, None), issue(&user, Some("1")), issue(&user, Some("2")), issue(&node, None)];
+        let (mut world, list) = (World::newest(), RevocationList::default());
+        let open: Vec<_> = certificates.iter().map(|certificate| list.track(certificate)).collect();
+        for (id, expected) in [("1", [true, false, true, false]), ("2", [true, true, false, false])] {
+            let revocation = Revocation { subject: "user:a".into(), id: id.into(), ..Revocation::default() };
+            let record = Some(AccessRecord { kind: Some(access_record::Kind::Revocation(revocation)) });
+            world.run(command::Kind::PutAccess(PutAccess { record, create: false }));
+            list.update(|| world.state().clone());
+            assert_eq!(certificates.each_ref().map(|certificate| is_revoked(world.state(), certificate)), expected);
+            let is_closed = |certificate| list.track(certificate).is_revoked(Waker::noop());
+            assert_eq!(certificates.each_ref().map(is_closed), expected);
+        }
+        let closed: Vec<_> = open.iter().map(|connection| connection.is_revoked(Waker::noop())).collect();
+        assert_eq!(closed, [true, true, true, false]);
+        drop(open);
+        assert!(list.lock().connections.is_empty());
+    }
+}
