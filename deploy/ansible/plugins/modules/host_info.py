@@ -19,6 +19,11 @@ options:
     description: The package or program that is to be installed, on the host.
     type: path
     default: ""
+  servers:
+    description: Servers, as C(host:port), to ask whether they accept the node's certificate.
+    type: list
+    elements: str
+    default: []
 author:
   - The Fairlead authors (@fairlead)
 attributes:
@@ -52,7 +57,10 @@ server:
   type: dict
   returned: always
 agent:
-  description: The agent; C(joined) if it has a certificate.
+  description:
+    - The agent; C(joined) if it has a certificate.
+    - C(certificate) is C(accepted) if one of O(servers) accepts it. Otherwise it is C(rejected) if the certificate is expired,
+      not valid yet, revoked or from a retired CA, and C(unknown) if no server gave an answer.
   type: dict
   returned: always
 firewall:
@@ -82,6 +90,8 @@ import hashlib
 import os
 import pwd
 import re
+import socket
+import ssl
 import time
 
 from ansible.module_utils.basic import AnsibleModule
@@ -90,6 +100,9 @@ PROGRAM = "/usr/bin/fairlead"
 SERVER = "/var/lib/fairlead/server"
 AGENT = "/var/lib/fairlead/agent"
 FOUNDING = "/var/lib/fairlead/founding"
+REJECTIONS = ("SSLV3_ALERT_CERTIFICATE_EXPIRED", "SSLV3_ALERT_CERTIFICATE_REVOKED", "TLSV1_ALERT_UNKNOWN_CA")
+# OpenSSL's verification errors for a chain that leads to no trusted CA.
+UNKNOWN_ISSUER = (2, 19, 20)
 
 
 def text_of(path):
@@ -178,9 +191,47 @@ def differs(module, staged):
     return here.strip() != f"installed {version}"
 
 
+def handshake(context, server):
+    """Returns whether the server accepted or rejected the client certificate, or unknown."""
+    host, port = server.rsplit(":", 1)
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), timeout=5) as plain:
+            with context.wrap_socket(plain, server_hostname="server.fairlead.internal") as secure:
+                # In TLS 1.3 the answer follows the handshake: either an alert or the server's HTTP/2 settings.
+                return "accepted" if secure.recv(1) else "unknown"
+    except ssl.SSLCertVerificationError as error:
+        return "rejected" if error.verify_code in UNKNOWN_ISSUER else "unknown"
+    except ssl.SSLError as error:
+        return "rejected" if error.reason in REJECTIONS else "unknown"
+    except OSError:
+        return "unknown"
+
+
+def certificate_status(state_dir, servers):
+    """Returns whether the servers accept the node's certificate: accepted, rejected or unknown."""
+    if not servers or not os.path.exists(f"{state_dir}/node.pem"):
+        return "unknown"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    try:
+        context.load_verify_locations(f"{state_dir}/ca.pem")
+        context.load_cert_chain(f"{state_dir}/node.pem")
+    except OSError:
+        return "rejected"
+    status = "unknown"
+    for server in servers:
+        answer = handshake(context, server)
+        if answer == "accepted":
+            return answer
+        if answer == "rejected":
+            status = answer
+    return status
+
+
 def main():
     """Looks, and tells."""
-    module = AnsibleModule(argument_spec={"staged": {"type": "path", "default": ""}}, supports_check_mode=True)
+    options = {"staged": {"type": "path", "default": ""}, "servers": {"type": "list", "elements": "str", "default": []}}
+    module = AnsibleModule(argument_spec=options, supports_check_mode=True)
     settings = text_of("/etc/fairlead/server.toml")
     server = unit(module, "fairlead-server", "/etc/fairlead/server.toml")
     server.update(
@@ -192,7 +243,7 @@ def main():
         certificates=os.path.exists(f"{SERVER}/pki/peer.pem"),
     )
     agent = unit(module, "fairlead-agent", "/etc/fairlead/agent.toml")
-    agent.update(joined=os.path.exists(f"{AGENT}/node.pem"))
+    agent.update(joined=os.path.exists(f"{AGENT}/node.pem"), certificate=certificate_status(AGENT, module.params["servers"]))
     module.exit_json(
         changed=False,
         installed=installed(module),

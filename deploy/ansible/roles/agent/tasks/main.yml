@@ -7,10 +7,16 @@
     group: root
     mode: "0644"
 
-- name: Prepare a new node to join
+- name: Check whether the servers accept the node certificate
+  fairlead.fairlead.host_info:
+    servers: "{{ fairlead_servers.split(',') }}"
+  register: agent_before
+
+# The rules stay in the kernel while the agent restarts with the token.
+- name: Prepare the node to join
   ansible.builtin.include_tasks: token.yml
   when:
-    - not fairlead_host.agent.joined
+    - not fairlead_host.agent.joined or agent_before.agent.certificate == 'rejected'
     - not ansible_check_mode
 
 - name: Start the agent
@@ -26,6 +32,17 @@
     timeout: "{{ agent_patience }}"
   when:
     - not fairlead_host.agent.joined
+    - not ansible_check_mode
+
+- name: Wait for the node to join again
+  fairlead.fairlead.host_info:
+    servers: "{{ fairlead_servers.split(',') }}"
+  register: agent_after
+  retries: "{{ (agent_patience | int / 3) | int }}"
+  delay: 3
+  until: agent_after.agent.certificate == 'accepted'
+  when:
+    - agent_before.agent.certificate == 'rejected'
     - not ansible_check_mode
 
 - name: Remove the join token
