@@ -1,23 +1,27 @@
 //! Sets up logging to standard error, OTLP trace export if a collector is configured, and the recorder for `/metrics`.
 //!
-//! The standard OpenTelemetry environment variables keep their meaning. An unreachable collector only causes spans to
-//! be dropped.
+//! The standard OpenTelemetry environment variables keep their meaning. They are often set for a whole host, so an
+//! invalid one never stops a daemon. An unreachable collector only causes spans to be dropped.
+
+mod connector;
+mod exporter;
+mod otlp_config;
 
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
+use crate::telemetry::exporter::Exporter;
+use crate::telemetry::otlp_config::{ConfiguredEndpoint, Environment};
 use anyhow::Context as _;
 use fairlead_proto::metric::{Metric, MetricKind};
 use fairlead_proto::trace;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::trace::{self as trace_sdk, SdkTracerProvider};
+use opentelemetry_sdk::resource::TelemetryResourceDetector;
+use opentelemetry_sdk::trace::{BatchSpanProcessor, SdkTracerProvider};
 use std::io::IsTerminal as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tracing_subscriber::filter::{LevelFilter, filter_fn};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -33,13 +37,16 @@ const BUCKETS: &[f64] =
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Default log filter of the daemons. It silences openraft's individual steps (the server logs their results), h2's
-/// message for each disconnected client, and OpenTelemetry's error for each batch ([`Collector`] logs it once).
+/// message for each disconnected client, and OpenTelemetry's error for each batch ([`Exporter`] logs it once).
 pub const DEFAULT_LOG_FILTER: &str = "info,openraft=error,h2=error,opentelemetry=off";
 
 /// Time limit for exporting the remaining spans when a daemon exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same limit for client commands. It is shorter because a user is waiting.
 const CLIENT_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often a daemon sends a batch of spans again after a transient failure. Client commands do not retry.
+const EXPORT_RETRIES: u32 = 3;
 
 /// Logging and tracing settings of a process.
 #[derive(Clone, Debug, Default)]
@@ -48,9 +55,9 @@ pub struct Settings {
     pub filter: &'static str,
     /// The log format.
     pub format: LogFormat,
-    /// URL of the OTLP collector. `None` disables tracing.
+    /// URL of the OTLP collector, from `--otlp-endpoint`, its variable or the configuration file.
     pub otlp_endpoint: Option<String>,
-    /// The service name in traces, if `OTEL_SERVICE_NAME` is unset.
+    /// The service name in traces, unless the environment sets one.
     pub service: &'static str,
     /// The instance ID in traces: the name of the member or node.
     pub instance: String,
@@ -70,43 +77,10 @@ impl Telemetry {
     }
 }
 
-/// A span exporter that logs once when exporting starts to fail and once when it recovers.
-#[derive(Debug)]
-struct Collector {
-    exporter: SpanExporter,
-    is_failing: AtomicBool,
-}
-
-impl trace_sdk::SpanExporter for Collector {
-    async fn export(&self, batch: Vec<trace_sdk::SpanData>) -> OTelSdkResult {
-        let result = self.exporter.export(batch).await;
-        match &result {
-            Err(error) if !self.is_failing.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(%error, "failed to export traces; dropping spans until the collector is available");
-            }
-            Ok(()) if self.is_failing.swap(false, Ordering::Relaxed) => tracing::info!("trace export recovered"),
-            _ => {}
-        }
-        result
-    }
-
-    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
-        self.exporter.shutdown_with_timeout(timeout)
-    }
-
-    fn force_flush(&self) -> OTelSdkResult {
-        self.exporter.force_flush()
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.exporter.set_resource(resource);
-    }
-}
-
 /// Starts logging, and tracing if a collector is configured. Tracing needs a Tokio runtime.
 ///
 /// # Errors
-/// Fails if the log filter or the collector URL is invalid.
+/// Fails if the log filter is invalid, or the collector URL of the flag or the configuration file.
 pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let filter = std::env::var("FAIRLEAD_LOG").unwrap_or_else(|_| settings.filter.to_owned());
     let filter = EnvFilter::try_new(&filter).with_context(|| {
@@ -121,26 +95,27 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let no_trace =
         format!("{}=off", trace::TARGET).parse().context("failed to build the log filter for trace spans")?;
     let logging = tracing_subscriber::registry().with(text.with_filter(filter.add_directive(no_trace)));
-    let provider = tracer_provider(settings)?;
+    let (provider, warnings) = tracer_provider(settings, EXPORT_RETRIES)?;
     // Avoid an `Option` layer: `None` has no filter, which would enable every span of every library.
     let started = match &provider {
         Some(provider) => logging.with(export_layer(provider)).try_init(),
         None => logging.try_init(),
     };
     started.context("logging is already initialized")?;
+    for warning in warnings {
+        tracing::warn!("{warning}");
+    }
     Ok(enable_tracing(provider, FLUSH_TIMEOUT))
 }
 
-/// Starts tracing for a client command, which does not log. An invalid collector URL causes a warning, not a failure.
+/// Starts tracing for a client command, which does not log. An invalid setting causes a warning, not a failure.
 pub fn start_for_client(global: &GlobalOptions) -> Telemetry {
     let settings = Settings { service: "fairlead", otlp_endpoint: global.otlp_endpoint.clone(), ..Settings::default() };
-    let provider = match tracer_provider(&settings) {
-        Ok(provider) => provider,
-        Err(error) => {
-            eprintln!("Warning: tracing is disabled: {error:#}");
-            None
-        }
-    };
+    let (provider, warnings) =
+        tracer_provider(&settings, 0).unwrap_or_else(|error| (None, vec![tracing_disabled(&error)]));
+    for warning in warnings {
+        eprintln!("Warning: {warning}");
+    }
     let Some(provider) = provider else { return Telemetry(None) };
     match tracing_subscriber::registry().with(export_layer(&provider)).try_init() {
         Ok(()) => enable_tracing(Some(provider), CLIENT_FLUSH_TIMEOUT),
@@ -168,47 +143,52 @@ where
         .with_filter(span_filter.with_max_level_hint(LevelFilter::INFO))
 }
 
-/// Builds the tracer provider, or returns `None` if tracing is disabled.
-fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvider>> {
-    let Some(endpoint) = settings.otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty()) else {
-        return Ok(None);
+/// Returns the tracer provider, unless tracing is disabled, and a warning for each unusable variable.
+fn tracer_provider(settings: &Settings, retries: u32) -> anyhow::Result<(Option<SdkTracerProvider>, Vec<String>)> {
+    let lossy = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+    let mut environment = Environment::new(std::env::vars_os().map(|(name, value)| (lossy(name), lossy(value))));
+    // The setting does not say where it came from, but only the flag overrides the variable for traces.
+    let has_flag = std::env::args_os().map(lossy).any(|arg| arg.split('=').next() == Some("--otlp-endpoint"));
+    let configured = match settings.otlp_endpoint.as_deref() {
+        Some(endpoint) if has_flag => ConfiguredEndpoint::Flag(endpoint),
+        endpoint => ConfiguredEndpoint::File(endpoint),
     };
-    let env_equals = |variable: &str, expected: &str| {
-        std::env::var(variable).is_ok_and(|value| value.eq_ignore_ascii_case(expected))
+    let exporter = match environment.exporter(configured) {
+        Ok(None) => return Ok((None, environment.warnings)),
+        Ok(Some(config)) => Exporter::new(config, retries),
+        Err(invalid) if invalid.is_from_environment => Err(anyhow::Error::msg(invalid.message)),
+        Err(invalid) => anyhow::bail!(invalid.message),
     };
-    if env_equals("OTEL_SDK_DISABLED", "true") || env_equals("OTEL_TRACES_EXPORTER", "none") {
-        return Ok(None);
-    }
-    anyhow::ensure!(
-        is_collector_url(endpoint),
-        "invalid --otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}: must be the http://HOST:PORT of \
-             an OTLP/gRPC collector"
-    );
-    let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
-    let exporter = exporter.with_context(|| format!("--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}"))?;
-    let exporter = Collector { exporter, is_failing: AtomicBool::new(false) };
-    let mut resource = Resource::builder();
-    if std::env::var_os("OTEL_SERVICE_NAME").is_none_or(|name| name.is_empty()) {
-        resource = resource.with_service_name(settings.service);
-    }
-    if !settings.instance.is_empty() {
-        resource = resource.with_attribute(KeyValue::new("service.instance.id", settings.instance.clone()));
-    }
-    resource = resource.with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")));
-    Ok(Some(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource.build()).build()))
+    let provider = match exporter {
+        Ok(exporter) => SdkTracerProvider::builder()
+            .with_span_processor(
+                BatchSpanProcessor::builder(exporter).with_batch_config(environment.batching()).build(),
+            )
+            .with_sampler(environment.sampler())
+            .with_resource(resource(settings, &mut environment))
+            .build(),
+        Err(error) => {
+            environment.warnings.push(tracing_disabled(&error));
+            return Ok((None, environment.warnings));
+        }
+    };
+    Ok((Some(provider), environment.warnings))
 }
 
-/// Returns whether `endpoint` has the form `http://HOST[:PORT]`. A gRPC endpoint has no path.
-fn is_collector_url(endpoint: &str) -> bool {
-    let Ok(uri) = endpoint.parse::<http::Uri>() else { return false };
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let after_ipv6 = authority.rsplit_once(']').map_or(authority, |(_, rest)| rest);
-    let port_is_valid = !after_ipv6.contains(':') || uri.port_u16().is_some();
-    uri.scheme_str() == Some("http")
-        && !authority.is_empty()
-        && port_is_valid
-        && uri.path() == "/"
-        && uri.query().is_none()
+fn tracing_disabled(error: &anyhow::Error) -> String {
+    format!("tracing is disabled: {error:#}")
+}
+
+/// Describes this process in traces. The environment overrides the defaults.
+fn resource(settings: &Settings, environment: &mut Environment) -> Resource {
+    let instance = KeyValue::new("service.instance.id", settings.instance.clone());
+    Resource::builder_empty()
+        .with_detector(Box::new(TelemetryResourceDetector))
+        .with_service_name(settings.service)
+        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attributes((!settings.instance.is_empty()).then_some(instance))
+        .with_attributes(environment.resource_attributes())
+        .build()
 }
 
 /// Installs the global metrics recorder with the metrics in `tables`, and returns a function that renders them in
@@ -253,24 +233,6 @@ async fn run_recorder_upkeep(recorder: PrometheusHandle) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn validates_collector_url() {
-        for valid in ["http://127.0.0.1:4317", "http://collector", "http://[::1]:4317/", "http://[::1]"] {
-            assert!(is_collector_url(valid), "{valid}");
-        }
-        for invalid in [
-            "nonsense",
-            "https://a:1",
-            "http://",
-            "http://a:99999",
-            "http://a:x",
-            "http://a:1/v1/traces",
-            "http://[::1]:70000",
-        ] {
-            assert!(!is_collector_url(invalid), "{invalid}");
-        }
-    }
 
     #[tokio::test]
     async fn aggregates_histogram_samples_without_scrapes() {

@@ -5,7 +5,7 @@ pub mod service_cidr;
 pub mod settings;
 
 use anyhow::Context as _;
-use clap::builder::FalseyValueParser;
+use clap::builder::{FalseyValueParser, OsStringValueParser, TypedValueParser as _};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -40,9 +40,11 @@ pub struct GlobalOptions {
     /// Timeout for each request, including retries; 0 disables it [default: 30s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_timeout)]
     pub request_timeout: Option<Duration>,
-    /// Export traces over gRPC to this OTLP collector, such as http://HOST:4317; OTEL_SERVICE_NAME, OTEL_TRACES_SAMPLER
-    /// and related variables also apply
-    #[arg(long, global = true, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
+    /// Export traces to this OTLP collector, such as http://HOST:4317 or https://HOST:4317; the standard OTEL_*
+    /// variables also apply
+    #[arg(long, global = true, env = "OTEL_EXPORTER_OTLP_ENDPOINT", hide_env_values = true, value_name = "URL")]
+    // Lossy, so that a variable that is not UTF-8 disables tracing instead of stopping the program.
+    #[arg(value_parser = OsStringValueParser::new().map(|url| url.to_string_lossy().into_owned()))]
     pub otlp_endpoint: Option<String>,
     /// Log format for server, agent and dev [default: text]
     #[arg(long, global = true, env = "FAIRLEAD_LOG_FORMAT", value_enum, value_name = "text|json")]
