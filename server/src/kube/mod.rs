@@ -3,9 +3,10 @@
 //! implemented in `api`.
 //!
 //! A request is parsed (`request`), its effective identity is resolved (`impersonate`), and it is dispatched to `read`,
-//! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`] or a [`Failure`]. `body` decodes
-//! request bodies, `view` maps resources to stored objects, `leases` and `service_cidrs` synthesize the resources that
-//! are not stored, `derived` handles writes to derived objects, and `render_cache` shares serialized objects.
+//! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`] or a [`Failure`]. `request_body`
+//! receives request bodies and `body` decodes them, `view` maps resources to stored objects, `leases` and
+//! `service_cidrs` synthesize the resources that are not stored, `derived` handles writes to derived objects, and
+//! `render_cache` shares serialized objects.
 //!
 //! Content negotiation, tables, patches, server-side apply, OpenAPI, discovery and protobuf decoding are implemented in
 //! the [`fairlead_kube`] crate.
@@ -22,7 +23,10 @@ mod derived;
 mod document;
 mod impersonate;
 mod leases;
+mod live_object;
 mod read;
+mod render;
+mod request_body;
 mod review;
 mod service_cidrs;
 mod watch;
@@ -37,6 +41,7 @@ use crate::cluster::Nodes;
 use crate::kube::failure::Failure;
 use crate::kube::render_cache::RenderCache;
 use crate::kube::request::{ApiPath, QueryOptions, Target};
+use crate::kube::request_body::RequestBody;
 use crate::kube::response::ApiResponse;
 use crate::kube::write::WriteRequest;
 use crate::pki::Identity;
@@ -50,23 +55,15 @@ use fairlead_kube::accept::{LIST_AS_PARTIAL, OBJECT_AS_PARTIAL_LIST, ResponseFor
 use fairlead_kube::fields::resolve_manager_name;
 use fairlead_kube::patch::PatchType;
 use fairlead_proto::manifest::ParsedDocument;
-use futures::StreamExt as _;
 use http_body::Frame;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 #[doc(hidden)]
 pub use crate::compat::kube::*;
-
-/// Time limit for receiving a request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time limit for draining a request body that the handler did not read.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// An oversized body is read and discarded up to this multiple of the size limit.
-const DRAIN_FACTOR: usize = 16;
 
 /// The Kubernetes REST API of one server.
 pub struct RestApi {
@@ -108,12 +105,14 @@ async fn serve(
 ) -> Response<Body> {
     let started = Instant::now();
     let (mut parts, body) = request.into_parts();
-    let body = DrainOnDrop(Some(body));
+    let mut body = RequestBody::new(body);
     let identity = api.bearer_auth.authenticate(&caller.identity, &mut parts.headers).await;
     let headers = parts.headers.clone();
     let result = match identity {
         Ok(identity) => match api.inflight_limit.try_acquire(&identity, parts.method == Method::GET) {
-            Some(permit) => api.dispatch(&identity, &parts, body).await.map(|(verb, reply)| (verb, reply, permit)),
+            Some(permit) => {
+                api.dispatch(&identity, &parts, &mut body).await.map(|(verb, reply)| (verb, reply, permit))
+            }
             None => Err(too_many_requests()),
         },
         Err(status) if status.code() == Code::Unauthenticated => Err(Failure::unauthorized()),
@@ -133,7 +132,7 @@ async fn serve(
     let code = response.status().as_u16().to_string();
     metrics::counter!("fairlead_kube_requests_total", "verb" => verb, "code" => code).increment(1);
     metrics::histogram!("fairlead_kube_request_seconds", "verb" => verb).record(started.elapsed().as_secs_f64());
-    response
+    body.finish(&parts, response)
 }
 
 fn too_many_requests() -> Failure {
@@ -189,7 +188,7 @@ impl RestApi {
         &self,
         identity: &Identity,
         parts: &axum::http::request::Parts,
-        body: DrainOnDrop,
+        body: &mut RequestBody,
     ) -> Result<(&'static str, Reply), Failure> {
         let path = request::parse_path(parts.uri.path())?;
         let query = request::parse_query(&parts.method, parts.uri.query().unwrap_or_default())?;
@@ -264,12 +263,12 @@ impl RestApi {
         &self,
         context: &WriteRequest<'_>,
         parts: &axum::http::request::Parts,
-        mut body: DrainOnDrop,
+        body: &mut RequestBody,
     ) -> Result<ApiResponse, Failure> {
         let media_type =
             body::media_type(parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()));
         let verb = context.verb;
-        let decoded_body = decode_write_body(verb, &media_type, &read_body(body.0.take().unwrap_or_default()).await?)?;
+        let decoded_body = decode_write_body(verb, &media_type, &body.read().await?)?;
         if matches!(verb, "delete" | "deletecollection") {
             let options = decoded_body.value;
             return if verb == "delete" {
@@ -353,44 +352,6 @@ fn apply_output_format(reply: Reply, query: &QueryOptions, format: ResponseForma
         Reply::Buffered(api_response) if query.pretty => Reply::Buffered(api_response.into_pretty()),
         reply => reply,
     }
-}
-
-/// A request body that is drained in the background, within size and time limits, if it is dropped unread. Closing the
-/// stream while the client is still sending would look like a transport error to the client.
-struct DrainOnDrop(Option<Body>);
-
-impl Drop for DrainOnDrop {
-    fn drop(&mut self) {
-        if let Some(body) = self.0.take().filter(|body| !http_body::Body::is_end_stream(body)) {
-            tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, read_limited(body, body::MAX_BODY / DRAIN_FACTOR)));
-        }
-    }
-}
-
-async fn read_body(body: Body) -> Result<Vec<u8>, Failure> {
-    let read = tokio::time::timeout(BODY_TIMEOUT, read_limited(body, body::MAX_BODY)).await;
-    read.map_err(|_| Failure::new(408, "Timeout", "timed out after 30s waiting for the request body"))?
-}
-
-/// Reads a body of at most `limit` bytes. An oversized body is still read and discarded, up to [`DRAIN_FACTOR`] times
-/// the limit, because many clients read the response only after sending the whole request.
-async fn read_limited(body: Body, limit: usize) -> Result<Vec<u8>, Failure> {
-    let (mut chunks, mut buffer, mut length) = (body.into_data_stream(), Vec::new(), 0_usize);
-    while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
-        length = length.saturating_add(chunk.len());
-        if length <= limit {
-            buffer.extend_from_slice(&chunk);
-        } else if length > limit.saturating_mul(DRAIN_FACTOR) {
-            break;
-        } else {
-            buffer = Vec::new();
-        }
-    }
-    if length <= limit {
-        return Ok(buffer);
-    }
-    Err(Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {limit}")))
 }
 
 fn header_str(headers: &HeaderMap, name: header::HeaderName) -> &str {

@@ -1,0 +1,133 @@
+//! Receives a request body within size and time limits, and discards whatever the handler did not read.
+//!
+//! Many clients read the response only after they have sent the whole request. If the server stopped reading, they
+//! would report a broken connection instead of its error.
+
+use crate::kube::body::MAX_BODY;
+use crate::kube::failure::Failure;
+use axum::body::Body;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Response, Version, header};
+use http_body::Body as _;
+use http_body_util::BodyExt as _;
+use std::time::Duration;
+
+/// Time limit for receiving a request body, and again for discarding its remainder.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of bytes to discard. After that, the stream or the HTTP/1 connection is closed.
+const MAX_DRAIN_BYTES: usize = 1024 * 1024 * 1024;
+
+/// A request body. Its unread part is discarded in the background when it is dropped.
+pub(super) struct RequestBody(Option<Body>);
+
+impl RequestBody {
+    pub(super) fn new(body: Body) -> Self {
+        Self((!body.is_end_stream()).then_some(body))
+    }
+
+    /// Reads the whole body. Fails with 413 as soon as it is known to exceed [`MAX_BODY`].
+    pub(super) async fn read(&mut self) -> Result<Vec<u8>, Failure> {
+        let Some(body) = &mut self.0 else { return Ok(Vec::new()) };
+        let result = tokio::time::timeout(BODY_TIMEOUT, read_limited(body))
+            .await
+            .unwrap_or_else(|_| Err(Failure::new(408, "Timeout", "timed out after 30s waiting for the request body")));
+        if !result.as_ref().is_err_and(|failure| failure.code == 413) {
+            self.0 = None;
+        }
+        result
+    }
+
+    /// Starts to discard the unread part of the body, without inviting the client to send more of it.
+    pub(super) fn finish(self, request: &Parts, mut response: Response<Body>) -> Response<Body> {
+        if self.0.is_none() || request.version >= Version::HTTP_2 || !request.headers.contains_key(header::EXPECT) {
+            return response;
+        }
+        // The client may or may not send the body now, so the start of a next request could not be found.
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        // A read before the response has started would send "100 Continue". `map_err` delays the drop until then.
+        response.map(|body| {
+            Body::new(body.map_err(move |error| {
+                let _unread = &self;
+                error
+            }))
+        })
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        if let Some(body) = self.0.take() {
+            tokio::spawn(tokio::time::timeout(BODY_TIMEOUT, drain(body)));
+        }
+    }
+}
+
+async fn read_limited(body: &mut Body) -> Result<Vec<u8>, Failure> {
+    let too_large =
+        || Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {MAX_BODY}"));
+    if body.size_hint().lower() > MAX_BODY as u64 {
+        return Err(too_large());
+    }
+    let mut buffer = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
+        let chunk = frame.into_data().unwrap_or_default();
+        if buffer.len() + chunk.len() > MAX_BODY {
+            return Err(too_large());
+        }
+        buffer.extend_from_slice(&chunk);
+    }
+    Ok(buffer)
+}
+
+async fn drain(mut body: Body) {
+    let mut discarded = 0;
+    while discarded < MAX_DRAIN_BYTES
+        && let Some(Ok(frame)) = body.frame().await
+    {
+        discarded += frame.data_ref().map_or(0, bytes::Bytes::len);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use tokio::sync::mpsc;
+    use tokio_stream::wrappers::ReceiverStream;
+
+    fn streamed_body() -> (mpsc::Sender<std::io::Result<Bytes>>, RequestBody) {
+        let (sender, receiver) = mpsc::channel(1);
+        (sender, RequestBody::new(Body::from_stream(ReceiverStream::new(receiver))))
+    }
+
+    #[tokio::test]
+    async fn accepts_exactly_the_limit() {
+        assert_eq!(RequestBody::new(vec![0_u8; MAX_BODY].into()).read().await.unwrap().len(), MAX_BODY);
+        assert_eq!(RequestBody::new(vec![0_u8; MAX_BODY + 1].into()).read().await.unwrap_err().code, 413);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn endless_body_is_rejected_at_once_and_drained_up_to_the_limit() {
+        let (sender, mut body) = streamed_body();
+        let sending = tokio::spawn(async move {
+            let (chunk, mut sent) = (Bytes::from(vec![0; MAX_BODY]), 0);
+            while sender.send(Ok(chunk.clone())).await.is_ok() {
+                sent += chunk.len();
+            }
+            sent
+        });
+        assert_eq!(body.read().await.unwrap_err().code, 413);
+        drop(body);
+        let sent = sending.await.unwrap();
+        assert!((MAX_DRAIN_BYTES..MAX_DRAIN_BYTES + 5 * MAX_BODY).contains(&sent), "{sent}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_body_is_drained_until_the_timeout() {
+        let ((sender, body), start) = (streamed_body(), tokio::time::Instant::now());
+        drop(body);
+        sender.closed().await;
+        assert_eq!(start.elapsed().as_secs(), BODY_TIMEOUT.as_secs());
+    }
+}
