@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Makes a Python environment in a folder of the cache that holds Kubernetes' client: the packages of python-client.txt, in these
-# versions, and no others. Nothing of this machine's Python is changed. Usage: python-client.sh    prints the path of its python3
+# Creates a Python environment in the cache with the Kubernetes and gRPC clients pinned in python-client.txt, and prints
+# the path of its python3. The system's Python is not changed.
+# Usage: python-client.sh
 set -euo pipefail
 bin=$("$(dirname "$(realpath "$0")")/venv.sh" python-client)
 echo "$bin/python3"

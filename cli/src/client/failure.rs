@@ -136,16 +136,16 @@ impl Failure {
 
 /// Returns the [`Problem`] in the status details, or builds one from the code and message if there is none.
 pub fn problem_from_status(status: &Status) -> Problem {
-    if let Ok(problem) = Problem::decode(status.details())
-        && !problem.reason.is_empty()
-    {
-        return problem;
-    }
-    Problem {
+    decode_problem(status).unwrap_or_else(|| Problem {
         reason: reason_for_code(status.code()).to_owned(),
         message: status.message().to_owned(),
         ..Problem::default()
-    }
+    })
+}
+
+/// Returns the [`Problem`] in the status details. Other details, such as a proxy's, say nothing about a write's outcome.
+pub fn decode_problem(status: &Status) -> Option<Problem> {
+    Problem::decode(status.details()).ok().filter(|problem| !problem.reason.is_empty())
 }
 
 fn reason_for_code(code: Code) -> &'static str {

@@ -196,7 +196,7 @@ impl ServerPool {
                 failure::describe_status(&status)
             ));
         }
-        if status.details().is_empty() {
+        if failure::decode_problem(&status).is_none() {
             // Errors from the API carry details. Without them, the connection broke or a proxy responded.
             match status.code() {
                 Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal | Code::DeadlineExceeded => {

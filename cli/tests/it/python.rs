@@ -9,8 +9,8 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Returns the path of a Python interpreter that has the client, installing it if necessary.
-fn python() -> PathBuf {
+/// Returns the path of a Python interpreter that has the Kubernetes and gRPC clients, installing them if necessary.
+pub fn python() -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/build/python-client.sh");
     let output = Command::new(script).output().unwrap();
     assert!(output.status.success(), "failed to fetch the Python client: {}", text(&output.stderr));

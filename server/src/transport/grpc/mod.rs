@@ -7,12 +7,14 @@
 
 pub mod call;
 pub mod cork;
+mod error_format;
 pub mod framed;
 mod inline_calls;
 pub mod stream;
 
 use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::transport::connection_limit::{ConnectionLimit, ConnectionSlot, InFlightGuard};
+use crate::transport::grpc::error_format::ErrorFormat;
 use crate::transport::listener::Connection;
 use crate::transport::{KEEPALIVE, MAX_HEADERS};
 use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
@@ -34,18 +36,19 @@ use tower::Service;
 pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// The HTTP/2 flow-control window of a connection, in bytes.
 pub(crate) const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
-/// Maximum number of streams per connection that were reset before being accepted. Exceeding it closes the connection,
-/// which defends against rapid reset attacks (CVE-2023-44487).
-const MAX_PENDING_RESETS: usize = 20;
 /// Maximum number of streams per connection that are reset because of client protocol errors (RUSTSEC-2024-0003).
 const MAX_ERROR_RESETS: usize = 1_024;
+
+/// The reflection method under its older name, which Python's client uses. The messages of both versions are the same.
+const REFLECTION_V1ALPHA: &str = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo";
+const REFLECTION_V1: &str = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";
 
 /// Resource limits of a gRPC listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// Maximum number of open connections. At the limit, an idle connection is evicted to admit a new one.
     pub connections: usize,
-    /// Maximum number of concurrent calls per connection.
+    /// Maximum number of concurrent calls per connection, and of cancelled calls that wait to be discarded.
     pub streams: u32,
     /// Number of concurrent calls per connection that get their own task, which gives the lowest latency. Further calls
     /// run inline on the connection's task.
@@ -115,10 +118,18 @@ async fn serve_connection(
                 () = &mut keepalive_failed => return Some(()),
                 () = &mut shutdown => calls.graceful_shutdown(),
                 next = calls.accept() => {
-                    let ((mut request, respond), in_flight) = (next?.ok()?, InFlightGuard::new(slot.requests.clone()));
+                    let (mut request, mut respond) = next?.ok()?;
+                    if stream::is_cancelled(&mut respond) {
+                        continue;
+                    }
+                    if request.uri().path() == REFLECTION_V1ALPHA {
+                        *request.uri_mut() = http::Uri::from_static(REFLECTION_V1);
+                    }
+                    let in_flight = InFlightGuard::new(slot.requests.clone());
+                    let error_format = ErrorFormat::for_request(request.headers());
                     request.extensions_mut().insert(caller.clone());
                     let response = call_with_timeout(&mut services, request.map(|body| Body::new(stream::RequestBody(body))));
-                    let response = stream::send_response(response, respond).map(|_| drop(in_flight));
+                    let response = stream::send_response(response, respond, error_format).map(|_| drop(in_flight));
                     match slot.requests.load(Ordering::Relaxed) {
                         // The HTTP/2 stream limit excludes calls that were reset but are still running.
                         count if count > 2 * limits.streams as usize => return None,
@@ -175,7 +186,9 @@ fn http2_builder(limits: Limits) -> Builder {
         .max_concurrent_streams(limits.streams)
         .max_frame_size(limits.frame)
         .max_header_list_size(MAX_HEADERS)
-        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        // After a stall, every call that the client has cancelled meanwhile arrives at once. More than it may have open
+        // closes the connection, which bounds the memory of a rapid reset attack (CVE-2023-44487).
+        .max_pending_accept_reset_streams(limits.streams as usize)
         .max_local_error_reset_streams(Some(MAX_ERROR_RESETS));
     builder
 }

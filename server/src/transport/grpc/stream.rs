@@ -4,6 +4,7 @@
 //! Invariant: the data queued for a client is bounded by [`SEND_BUFFER`], [`CREDIT`] and the size of one send. A sender
 //! with more data waits.
 
+use crate::transport::grpc::error_format::ErrorFormat;
 use crate::transport::grpc::framed::Framed;
 use bytes::Bytes;
 use futures::FutureExt as _;
@@ -13,7 +14,7 @@ use http_body::{Body as _, Frame};
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use tonic::Status;
 use tonic::body::Body;
 
@@ -85,7 +86,7 @@ impl MessageSender {
     }
 
     /// Sends `body` until it ends or the client is gone.
-    async fn send_body(&self, mut body: Body) -> Option<()> {
+    async fn send_body(&self, mut body: Body, error_format: ErrorFormat) -> Option<()> {
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
                 Poll::Pending => {
@@ -96,7 +97,9 @@ impl MessageSender {
             let chunk = match next.await?.map(|frame| frame.map(Frame::into_data)) {
                 Some(Ok(Ok(chunk))) => chunk,
                 Some(Ok(Err(trailers))) => {
-                    return self.lock().take()?.stream.send_trailers(trailers.into_trailers().ok()?).ok();
+                    let mut trailers = trailers.into_trailers().ok()?;
+                    error_format.rewrite(&mut trailers);
+                    return self.lock().take()?.stream.send_trailers(trailers).ok();
                 }
                 Some(Err(_)) => {
                     return self.lock().take().map(|mut state| state.stream.send_reset(Reason::INTERNAL_ERROR));
@@ -125,10 +128,16 @@ impl SendState {
     }
 }
 
+/// Returns whether the client has already cancelled the call.
+pub(super) fn is_cancelled(respond: &mut SendResponse<Bytes>) -> bool {
+    respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready()
+}
+
 /// Awaits the response and sends it. The response future is dropped as soon as the client resets the stream.
 pub(super) async fn send_response(
     response: impl Future<Output = http::Response<Body>>,
     mut respond: SendResponse<Bytes>,
+    error_format: ErrorFormat,
 ) -> Option<()> {
     let (sender, body) = {
         let (mut head, body) = tokio::select! {
@@ -136,10 +145,12 @@ pub(super) async fn send_response(
             response = response => response.into_parts(),
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return None,
         };
+        // A response without messages has its status in the headers.
+        error_format.rewrite(&mut head.headers);
         let sender = head.extensions.remove::<MessageSender>().unwrap_or_default();
         let stream = respond.send_response(http::Response::from_parts(head, ()), body.is_end_stream()).ok()?;
         *sender.lock() = Some(SendState { stream, credit: INITIAL_CREDIT });
         (sender, body)
     };
-    if body.is_end_stream() { Some(()) } else { sender.send_body(body).await }
+    if body.is_end_stream() { Some(()) } else { sender.send_body(body, error_format).await }
 }

@@ -144,6 +144,39 @@ async fn call_is_dropped_on_stream_reset_or_disconnect() {
     }
 }
 
+/// Returns the frames of `count` calls that are each cancelled at once, followed by one that is not.
+fn cancelled_calls(count: u32) -> Vec<u8> {
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0".to_vec();
+    for index in 0..=count {
+        let id = (2 * index + 1).to_be_bytes();
+        // HEADERS with POST, http and / from HPACK's static table, then RST_STREAM with CANCEL.
+        bytes.extend([&[0, 0, 3, 1, 5][..], &id, &[0x83, 0x86, 0x84]].concat());
+        if index < count {
+            bytes.extend([&[0, 0, 4, 3, 0][..], &id, &[0, 0, 0, 8]].concat());
+        }
+    }
+    bytes
+}
+
+#[tokio::test]
+async fn burst_of_cancelled_calls_is_discarded_up_to_the_stream_limit() {
+    let mut server = TestServer::start().await;
+    // The server shares this thread, so it reads nothing until the whole burst is in the socket.
+    let send = |count| {
+        let mut socket = std::net::TcpStream::connect(server.address).unwrap();
+        std::io::Write::write_all(&mut socket, &cancelled_calls(count)).unwrap();
+        socket.set_nonblocking(true).unwrap();
+        TcpStream::from_std(socket).unwrap()
+    };
+    let (mut excessive, mut received) = (send(Limits::CLIENTS.streams + 1), Vec::new());
+    let _ = excessive.read_to_end(&mut received).await;
+    assert!(received.ends_with(b"too_many_resets"), "{received:?}");
+
+    let _allowed = send(Limits::CLIENTS.streams);
+    let call = tokio::time::timeout(KEEPALIVE, server.calls.recv()).await.unwrap().unwrap();
+    assert!(!call.is_closed() && server.calls.is_empty(), "only the last call may reach the service");
+}
+
 #[tokio::test]
 async fn enforces_grpc_timeout() {
     let server = TestServer::start().await;
