@@ -118,7 +118,16 @@ impl Client {
     /// # Errors
     /// Always [`CallError::Refused`], because a failed read has no effect.
     pub async fn get(&mut self, namespaced_name: (&str, &str)) -> Result<(Option<Object>, u64), CallError> {
-        let request = GetRequest { key: Some(service_key(namespaced_name)), ..GetRequest::default() };
+        self.get_object(Kind::Service, namespaced_name).await
+    }
+
+    /// Like [`Client::get`], for any kind.
+    pub(crate) async fn get_object(
+        &mut self,
+        kind: Kind,
+        namespaced_name: (&str, &str),
+    ) -> Result<(Option<Object>, u64), CallError> {
+        let request = GetRequest { key: Some(object_key(kind, namespaced_name)), ..GetRequest::default() };
         match self.call(async |client| client.get(request).await).await {
             Ok(ObjectResponse { object, revision, .. }) => Ok((object, revision)),
             Err(CallError::Refused(reason) | CallError::Unknown(reason)) => Err(CallError::Refused(reason)),
@@ -155,6 +164,13 @@ impl Client {
         self.call(async |client| client.update(request).await).await
     }
 
+    /// Replaces an object's status.
+    pub(crate) async fn update_status(&mut self, object: Object) -> Result<ObjectResponse, CallError> {
+        let options = WriteOptions { status: true, ..WriteOptions::default() };
+        let request = UpdateRequest { input: Some(typed_input(object)), options: Some(options) };
+        self.call(async |client| client.update(request).await).await
+    }
+
     /// Deletes a Service.
     ///
     /// # Errors
@@ -164,8 +180,18 @@ impl Client {
         namespaced_name: (&str, &str),
         id: Option<RequestId>,
     ) -> Result<ObjectResponse, CallError> {
+        self.delete_object(Kind::Service, namespaced_name, id).await
+    }
+
+    /// Like [`Client::delete`], for any kind.
+    pub(crate) async fn delete_object(
+        &mut self,
+        kind: Kind,
+        namespaced_name: (&str, &str),
+        id: Option<RequestId>,
+    ) -> Result<ObjectResponse, CallError> {
         let request = DeleteRequest {
-            key: Some(service_key(namespaced_name)),
+            key: Some(object_key(kind, namespaced_name)),
             options: Some(write_options(id)),
             ..DeleteRequest::default()
         };
@@ -173,8 +199,8 @@ impl Client {
     }
 }
 
-fn service_key((namespace, name): (&str, &str)) -> ObjectKey {
-    ObjectKey { kind: Kind::Service as i32, namespace: namespace.to_owned(), name: name.to_owned() }
+fn object_key(kind: Kind, (namespace, name): (&str, &str)) -> ObjectKey {
+    ObjectKey { kind: kind as i32, namespace: namespace.to_owned(), name: name.to_owned() }
 }
 
 fn typed_input(object: Object) -> Input {

@@ -1,6 +1,8 @@
 //! The processes under test: one server or agent per host, each with its own data directory. Signals are only sent to
 //! processes that this module started.
 
+mod arguments;
+
 use crate::detection::Detection;
 use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
@@ -23,7 +25,7 @@ pub use crate::compat::cluster::*;
 
 /// gRPC port of every server.
 pub const GRPC_PORT: u16 = 7400;
-/// Peer port of every server.
+/// Peer port of every server, until it moves.
 pub const PEER_PORT: u16 = 7401;
 /// Port of every server's Kubernetes API.
 pub const HTTPS_PORT: u16 = 7443;
@@ -79,6 +81,8 @@ pub struct Cluster {
     pub transport: Transport,
     /// How node failures are detected.
     pub(crate) detection: Detection,
+    /// The latency that is added between servers.
+    pub(crate) round_trip: Duration,
     program: PathBuf,
     /// The old binary of each host that has not been upgraded yet.
     old_binaries: Mutex<BTreeMap<Host, PathBuf>>,
@@ -88,6 +92,8 @@ pub struct Cluster {
     mount_points: Mutex<Vec<PathBuf>>,
     /// Servers that were replaced. They start with `--join` instead of `--initial-cluster`.
     joined: Mutex<BTreeSet<Host>>,
+    /// The peer ports of the servers that have moved.
+    moved_peer_ports: Mutex<BTreeMap<Host, u16>>,
     /// The servers' FUSE disks. Empty unless the scenario simulates power loss.
     disks: BTreeMap<Host, Disk>,
 }
@@ -115,12 +121,14 @@ impl Cluster {
             admin: None,
             transport: Transport::plain(),
             detection: Detection::default(),
+            round_trip: Duration::ZERO,
             program: program.to_owned(),
             old_binaries: Mutex::default(),
             processes: process_hosts.map(|host| (host, Mutex::default())).collect(),
             environment: Mutex::default(),
             mount_points: Mutex::default(),
             joined: Mutex::default(),
+            moved_peer_ports: Mutex::default(),
             disks: BTreeMap::new(),
         };
         for host in cluster.processes.keys() {
@@ -144,12 +152,14 @@ impl Cluster {
             admin: None,
             transport: Transport::plain(),
             detection: Detection::default(),
+            round_trip: Duration::ZERO,
             program: PathBuf::new(),
             old_binaries: Mutex::default(),
             processes: BTreeMap::new(),
             environment: Mutex::default(),
             mount_points: Mutex::default(),
             joined: Mutex::default(),
+            moved_peer_ports: Mutex::default(),
             disks: BTreeMap::new(),
         }
     }
@@ -222,6 +232,17 @@ impl Cluster {
     pub fn dns_agents(&self) -> Vec<Host> {
         let old_binaries = lock(&self.old_binaries);
         self.all_hosts().filter(|host| matches!(host, Host::Agent(_)) && !old_binaries.contains_key(host)).collect()
+    }
+
+    /// Returns whether latency is added between the servers.
+    pub(crate) fn is_distant(&self) -> bool {
+        !self.round_trip.is_zero()
+    }
+
+    /// Returns how many clients share the creation of the registers, and their final reads. One client would need
+    /// minutes if the servers are distant.
+    pub(crate) fn bulk_clients(&self) -> usize {
+        if self.is_distant() { 30 } else { 1 }
     }
 
     fn process(&self, host: Host) -> Option<MutexGuard<'_, Process>> {
@@ -302,39 +323,6 @@ impl Cluster {
         Ok(())
     }
 
-    fn add_server_args(&self, command: &mut Command, number: u8) {
-        let host = Host::Server(number);
-        let members: Vec<String> =
-            self.server_hosts().map(|host| format!("{}={}:{PEER_PORT}", host.name(), host.address())).collect();
-        let address = host.address();
-        self.configure_transport(command, host);
-        command.args(["server", "--name", &host.name(), "--data-dir"]).arg(self.data_dir(host));
-        match self.server_hosts().find(|other| *other != host).filter(|_| self.has_joined(host)) {
-            Some(other) => {
-                command.args(["--join", &format!("{}:{GRPC_PORT}", other.address())]);
-                command.args(["--advertise-peer", &format!("{address}:{PEER_PORT}")]);
-            }
-            None => drop(command.args(["--initial-cluster", &members.join(",")])),
-        }
-        command.args(self.detection.server_args());
-        command.args(["--service-cidr", SERVICE_CIDR]);
-        command.args(["--node-port-range", &format!("{}-{}", NODE_PORTS.0, NODE_PORTS.1), "--min-free-mib", "8"]);
-        for (flag, port) in
-            [("grpc", GRPC_PORT), ("peer", PEER_PORT), ("https", HTTPS_PORT), ("dns", 53), ("metrics", 7402)]
-        {
-            command.args([&format!("--listen-{flag}"), &format!("{address}:{port}")]);
-        }
-    }
-
-    fn add_agent_args(&self, command: &mut Command, number: u8) {
-        let host = Host::Agent(number);
-        self.configure_transport(command, host);
-        command.args(["--server", &self.server_addresses(), "agent", "--mode", "nftables"]);
-        command.args(["--node-name", &host.name(), "--node-ip", &host.address().to_string()]);
-        let grace = if !self.detection.equal_leases && host == self.lease_test_host() { "3" } else { "40" };
-        command.args(["--renew-seconds", "1", "--grace-seconds", grace, "--state-dir"]).arg(self.data_dir(host));
-    }
-
     /// Returns the servers' gRPC addresses, comma-separated as `--server` expects.
     #[must_use]
     pub fn server_addresses(&self) -> String {
@@ -413,7 +401,7 @@ impl Cluster {
 
     /// Queries all servers and returns the reported leader with the highest term.
     pub async fn leader(&self) -> Option<Host> {
-        let timeout = Duration::from_millis(800);
+        let timeout = Duration::from_millis(800) + self.round_trip * 8;
         let requests = self.server_hosts().map(|host| self.status(host, timeout));
         let mut newest = None;
         for status in futures::future::join_all(requests).await.into_iter().flatten() {
@@ -430,8 +418,13 @@ impl Cluster {
     /// # Errors
     /// Fails if the connection cannot be established.
     pub async fn dial(&self, host: Host) -> anyhow::Result<Channel> {
-        let endpoint = Channel::from_shared(format!("http://{}:{GRPC_PORT}", host.address()))?;
-        let endpoint = endpoint.connect_timeout(Duration::from_millis(500)).tcp_nodelay(true);
+        self.dial_port(host, GRPC_PORT, Duration::from_millis(500)).await
+    }
+
+    /// Opens an HTTP/2 connection to one of a server's ports.
+    pub(crate) async fn dial_port(&self, host: Host, port: u16, timeout: Duration) -> anyhow::Result<Channel> {
+        let endpoint = Channel::from_shared(format!("http://{}:{port}", host.address()))?;
+        let endpoint = endpoint.connect_timeout(timeout).tcp_nodelay(true);
         Ok(self.transport.connect(endpoint, SERVER_NAME).await?)
     }
 }

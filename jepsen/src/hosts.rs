@@ -203,7 +203,16 @@ impl Hosts {
     /// # Errors
     /// Fails if the namespace cannot be opened or entered.
     pub fn enter(&self, host: Host) -> anyhow::Result<()> {
-        let path = format!("/run/netns/{}", self.namespace(&host.name()));
+        self.enter_namespace(&host.name())
+    }
+
+    /// Like [`Hosts::enter`], for the switch.
+    pub(crate) fn enter_switch(&self) -> anyhow::Result<()> {
+        self.enter_namespace("sw")
+    }
+
+    fn enter_namespace(&self, name: &str) -> anyhow::Result<()> {
+        let path = format!("/run/netns/{}", self.namespace(name));
         let file = File::open(&path).with_context(|| path.clone())?;
         setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("setns {path}"))
     }

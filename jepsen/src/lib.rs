@@ -3,7 +3,7 @@
 //!
 //! - [`scenario`] selects the faults, [`setup`] creates the initial state, and [`run`] drives a run.
 //! - [`hosts`] and [`cluster`] manage the namespaces and processes; [`certificates`] bootstraps TLS as an operator
-//!   would.
+//!   would, and `distance` delays the packets between servers.
 //! - [`workload`] holds the clients, [`nemesis`] injects faults, and [`disk`] is a file system that simulates power
 //!   loss.
 //! - [`checker`] and [`validate`] evaluate the recorded observations. Both are pure.
@@ -17,6 +17,7 @@ pub mod cluster;
 mod compat;
 mod detection;
 pub mod disk;
+mod distance;
 pub mod edn;
 pub mod history;
 pub mod hosts;

@@ -82,9 +82,13 @@ impl Report {
             ("deaths of a node", to_u64(lock(&context.deaths).len())),
         ]);
         let periods = lock(&context.failover.periods);
+        let large_service = lock(&context.large_service);
         let in_some_scenarios = [
             ("agents silent with a live pod", lock(&context.silences).len()),
             ("pool lists", lock(&context.pool_snapshots).len()),
+            ("lists of the large Service's pods", large_service.pods.len()),
+            ("versions of its Endpoints", large_service.versions.len()),
+            ("peer addresses changed", context.cluster.moves()),
             ("host faults", lock(&context.failover.disturbances).len()),
             ("ARP surveys", periods.iter().map(|period| period.surveys.len()).sum()),
         ];

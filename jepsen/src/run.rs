@@ -4,23 +4,25 @@
 //! Invariant: a run that lacks a planned fault class, or that completed too few operations, is inconclusive and never a
 //! pass.
 
-use crate::checker;
+mod checks;
+
 use crate::cluster::{Cluster, lock};
+use crate::distance::Relay;
 use crate::history::{Anomaly, Verdict};
 use crate::hosts::{Host, Hosts};
-use crate::nemesis::{self, Class, FaultRecord, Kind, PlannedFault, Schedule};
+use crate::nemesis::{self, Class, FaultRecord, PlannedFault, Schedule};
 use crate::random::Random;
 use crate::report::{Outcome, Report};
 use crate::scenario;
-use crate::setup::{AGENTS, set_up, set_up_failover};
+use crate::setup::{AGENTS, NoProgress, set_up, set_up_failover};
 use crate::validate;
-use crate::workload::{self, RunContext, Worker, dataplane, dns, failover, lists, registers, set};
+use crate::workload::{self, RunContext, Worker, dataplane, dns, failover, large_service, lists, registers, set};
 use anyhow::{Context as _, ensure};
+use checks::{check_names, check_nodes, run_checks};
 use fairlead_proto::v1::Kind as ObjectKind;
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -35,6 +37,8 @@ pub use crate::compat::run::*;
 const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for the failover workload, which waits up to seven times for the cluster to settle.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time limit for the large Service workload to go through its sizes once more and see its consumers converge.
+const LARGE_SERVICE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Time limit for the servers to converge after the last fault.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the agents' data planes to match the servers' state.
@@ -68,11 +72,23 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
         std::fs::remove_dir_all(&dir).with_context(|| dir.display().to_string())?;
     }
     std::fs::create_dir_all(&dir).with_context(|| dir.display().to_string())?;
+    let round_trip = plan.scenario.distance().map(|distance| distance.round_trip);
+    let _relay = round_trip.map(|round_trip| Relay::start(&hosts, plan.scenario.servers, round_trip)).transpose()?;
     let mut cluster = Cluster::create(hosts, plan.scenario.servers, AGENTS, &plan.program, &dir, plan.scenario.disks)?;
     cluster.detection = plan.scenario.detection();
+    cluster.round_trip = round_trip.unwrap_or_default();
     let cluster = Arc::new(if plan.scenario.uses_tls() { cluster.with_certificates()? } else { cluster });
     let context = Arc::new(RunContext::new(cluster.clone()));
-    let report = run_phases(plan, &context, &dir).await;
+    let report = match run_phases(plan, &context, &dir).await {
+        // The distance is this scenario's fault, so a cluster that cannot even be set up has failed the test.
+        Err(error) if round_trip.is_some() && error.is::<NoProgress>() => {
+            let anomaly = Anomaly { kind: "no-progress", what: format!("{error:#}"), operations: Vec::new() };
+            let report =
+                Report::from_parts(plan, &context, Vec::new(), vec![("progress", Verdict::Broken(vec![anomaly]))]);
+            report.save(&dir, &lock(&context.history)).map(|()| report)
+        }
+        result => result,
+    };
     // Stop the threads and tasks that still hold the context.
     context.stop();
     if report.as_ref().is_ok_and(|report| report.outcome() == Outcome::Broken) && plan.environment.is_empty() {
@@ -92,10 +108,10 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     if let Some(program) = &plan.kubectl {
         tokio::spawn(workload::kubectl::run_client(context.clone(), random.fork(), 1, program.clone()));
     }
-    warm_up(context).await?;
-    let schedule = plan.schedule.clone();
-    let schedule =
-        schedule.unwrap_or_else(|| nemesis::generate_schedule(plan.scenario.faults, plan.seconds, plan.seed ^ 0x5eed));
+    let large_service =
+        plan.scenario.has_large_service().then(|| tokio::spawn(large_service::run(context.clone(), random.fork())));
+    warm_up(context).await.context(NoProgress)?;
+    let schedule = plan.schedule.clone().unwrap_or_else(|| generate_schedule(plan));
     std::fs::write(dir.join("schedule.json"), serde_json::to_vec_pretty(&schedule)?)?;
     let faults_began = context.now();
     let faults = inject_faults(context, schedule, plan).await;
@@ -105,8 +121,14 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
         Some(pools) => Some(wait_for_pools(context, pools).await),
         None => None,
     };
+    let recovery = check_recovery(context, &plan.scenario, large_service, &mut random).await;
     let (converged, dataplanes) = finish(context, &mut random).await;
-    let mut checks = run_checks(context);
+    let mut checks = run_checks(context, &plan.scenario);
+    checks.extend(recovery);
+    if context.cluster.is_distant() {
+        let history = lock(&context.history);
+        checks.push(("progress", validate::progress::check_progress(&history, plan.scenario.servers, &fault_phase)));
+    }
     checks.extend(check_nodes(context, &plan.scenario));
     checks.extend(pools.map(|verdict| ("pools", verdict)));
     checks.extend(check_names(context, &plan.scenario, fault_phase));
@@ -118,6 +140,11 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     report.save(dir, &lock(&context.history))?;
     std::fs::write(dir.join("nodes.txt"), failover::render_log(&context.failover))?;
     Ok(report)
+}
+
+fn generate_schedule(plan: &scenario::Plan) -> Schedule {
+    let schedule = nemesis::generate_schedule(plan.scenario.faults, plan.seconds, plan.seed ^ 0x5eed);
+    if plan.scenario.distance().is_some() { nemesis::space_out(&schedule) } else { schedule }
 }
 
 /// Starts the workloads that act on the nodes. Returns the task that fails nodes, which ends after the faults.
@@ -187,7 +214,10 @@ async fn inject_faults(context: &Arc<RunContext>, schedule: Schedule, plan: &sce
         }
     }
     for host in context.cluster.fault_targets() {
-        if let Ok(disk) = context.cluster.disk(host) {
+        // The disks of distant servers stay slow.
+        if let Ok(disk) = context.cluster.disk(host)
+            && !context.cluster.is_distant()
+        {
             let _ = disk.command("heal");
         }
         context.cluster.resume(host);
@@ -236,7 +266,12 @@ async fn run_lane(
         }
         tokio::time::sleep(Duration::from_millis(fault.after_ms)).await;
         let started = context.begun.elapsed().as_secs_f64();
-        let installed = tokio::time::timeout(FAULT_TIMEOUT, nemesis::install(&context.cluster, fault)).await;
+        let install = if plan.scenario.moves_servers() && fault.kind.class() == Class::Process {
+            nemesis::moves::install(&context.cluster, fault).left_future()
+        } else {
+            nemesis::install(&context.cluster, fault).right_future()
+        };
+        let installed = tokio::time::timeout(FAULT_TIMEOUT, install).await;
         let installed = installed.context("timed out installing the fault").flatten();
         let (mut hosts, mut skipped) = (Vec::new(), None);
         match installed {
@@ -284,6 +319,33 @@ async fn wait_for_pools(context: &RunContext, pools: JoinHandle<()>) -> Verdict 
     Verdict::Broken(vec![Anomaly { kind: "pools-stuck", what: message, operations: Vec::new() }])
 }
 
+/// Runs the checks that wait, under load, for the large Service, the peer addresses and the time to be in order.
+async fn check_recovery(
+    context: &Arc<RunContext>,
+    scenario: &scenario::Scenario,
+    large_service: Option<JoinHandle<()>>,
+    random: &mut Random,
+) -> Vec<(&'static str, Verdict)> {
+    let mut checks = Vec::new();
+    if let Some(large_service) = large_service {
+        let has_ended = tokio::time::timeout(LARGE_SERVICE_TIMEOUT, large_service).await.is_ok();
+        let mut verdict = validate::large_service::check_large_service(&lock(&context.large_service));
+        if !has_ended && !matches!(verdict, Verdict::Broken(_)) {
+            let what = "the large Service's pods cannot be written after the last fault".to_owned();
+            verdict = Verdict::Broken(vec![Anomaly { kind: "large-service-stuck", what, operations: Vec::new() }]);
+        }
+        checks.push(("large Service", verdict));
+    }
+    if scenario.moves_servers() {
+        checks.push(("peer addresses", nemesis::moves::check_addresses(&context.cluster).await));
+    }
+    if scenario.clocks {
+        let worker = Worker::new(context.clone(), random.fork(), 1);
+        checks.push(("timestamps", workload::timestamps::wait_for_correct_timestamp(worker).await));
+    }
+    checks
+}
+
 /// Stops the load, waits for convergence and reads all data from every server. Returns the verdicts on convergence and
 /// on the data planes.
 async fn finish(context: &Arc<RunContext>, random: &mut Random) -> (Verdict, Verdict) {
@@ -307,11 +369,18 @@ async fn finish(context: &Arc<RunContext>, random: &mut Random) -> (Verdict, Ver
 
 /// Reads all registers, the lists and the set from one server. `server` is numbered from 0.
 pub(crate) async fn read_all_from(context: &Arc<RunContext>, random: &mut Random, server: u8) -> Worker {
-    let mut worker = Worker::new(context.clone(), random.fork(), server);
-    worker.client.switch_server(Host::Server(server + 1));
-    for number in 0..registers::KEYS {
-        registers::read(&mut worker, &registers::name(number)).await;
+    let clients = context.cluster.bulk_clients();
+    let mut reads = Vec::new();
+    for first in 0..clients {
+        let mut worker = Worker::new(context.clone(), random.fork(), server);
+        reads.push(async move {
+            for number in (0..registers::KEYS).skip(first).step_by(clients) {
+                registers::read(&mut worker, &registers::name(number)).await;
+            }
+        });
     }
+    futures::future::join_all(reads).await;
+    let mut worker = Worker::new(context.clone(), random.fork(), server);
     lists::read(&mut worker).await;
     set::read(&mut worker).await;
     worker
@@ -366,84 +435,6 @@ pub(crate) async fn wait_for_convergence(context: &RunContext) -> Verdict {
     }
 }
 
-/// Runs the checks of the recorded observations and the logs.
-fn run_checks(context: &RunContext) -> Vec<(&'static str, Verdict)> {
-    let history = lock(&context.history).clone();
-    let mut checks = checker::check(&history);
-    let sessions = lock(&context.watched);
-    checks.push(("watches", validate::watches::check_watches(&sessions, &history)));
-    checks.push(("addresses", validate::addresses::check_addresses(&sessions)));
-    checks.push(("logs", check_logs(context)));
-    checks
-}
-
-/// Runs the checks of the workloads that act on the nodes.
-fn check_nodes(context: &RunContext, scenario: &scenario::Scenario) -> Vec<(&'static str, Verdict)> {
-    let changes = lock(&context.failover.changes);
-    if scenario.host_faults().is_some() {
-        return vec![
-            ("outages", validate::outages::check_outages(&changes, &lock(&context.failover.disturbances))),
-            ("owners", validate::owners::check_owners(&lock(&context.failover.periods))),
-        ];
-    }
-    let (observations, short_lease) = (lock(&context.sights), context.cluster.lease_test_host().name());
-    vec![
-        ("leases", validate::leases::check_leases(&observations, &lock(&context.deaths))),
-        ("silent agents", validate::leases::check_silent_agents(&observations, &lock(&context.silences))),
-        ("outages", validate::outages::check_live_nodes(&changes, &short_lease, scenario.has_pool_workload())),
-        ("connections", check_connections(context)),
-    ]
-}
-
-/// Runs the checks of the DNS answers from servers and agents.
-fn check_names(
-    context: &RunContext,
-    scenario: &scenario::Scenario,
-    fault_phase: Range<u64>,
-) -> Vec<(&'static str, Verdict)> {
-    let (lookups, records) = (lock(&context.lookups), lock(&context.records));
-    // During an upgrade, agents may have no server that can confirm their answers.
-    let disturbs_agents = scenario.faults.iter().any(|kind| matches!(kind, Kind::IsolateLeader | Kind::KillAgent));
-    let period = if disturbs_agents && !scenario.has_upgrades() && scenario.host_faults().is_none() {
-        validate::dns::period_of_fresh_answers(&lookups, fault_phase)
-    } else {
-        fault_phase.start..u64::MAX
-    };
-    let mut checks = vec![
-        ("names", validate::dns::check_dns(&lookups, &records)),
-        ("agent names", validate::dns::check_agent_dns(&lock(&context.agent_lookups), &records, &period)),
-    ];
-    // Earlier releases give stale NXDOMAIN answers.
-    if !scenario.has_upgrades() {
-        checks.push(("stale denials", validate::dns::check_stale_denials(&lookups)));
-    }
-    checks
-}
-
-fn check_connections(context: &RunContext) -> Verdict {
-    let (answered, failed) = (&context.connections.answered, &context.connections.failed);
-    let (answered, failed) = (answered.load(Ordering::Relaxed), failed.load(Ordering::Relaxed));
-    let failures = lock(&context.connections.failures);
-    if failed > 0 || !failures.is_empty() {
-        let message = format!("{failed} of {} connections failed: {}", answered + failed, failures.join("; "));
-        return Verdict::Broken(vec![Anomaly { kind: "connection-failed", what: message, operations: Vec::new() }]);
-    }
-    if answered == 0 { Verdict::Unknown("no connection was made".to_owned()) } else { Verdict::Valid }
-}
-
-/// Reports panics in the logs of all servers and agents.
-fn check_logs(context: &RunContext) -> Verdict {
-    let mut anomalies = Vec::new();
-    for host in context.cluster.all_hosts() {
-        let text = std::fs::read(context.cluster.log_path(host)).unwrap_or_default();
-        for line in String::from_utf8_lossy(&text).lines().filter(|line| line.contains("panicked at")).take(3) {
-            let message = format!("{}: {line}", host.name());
-            anomalies.push(Anomaly { kind: "panic", what: message, operations: Vec::new() });
-        }
-    }
-    if anomalies.is_empty() { Verdict::Valid } else { Verdict::Broken(anomalies) }
-}
-
 /// Checks that every planned fault class was injected often enough.
 fn check_coverage(plan: &scenario::Plan, faults: &[FaultRecord]) -> Verdict {
     let missing = missing_classes(plan, faults);
@@ -475,6 +466,7 @@ fn missing_classes(plan: &scenario::Plan, faults: &[FaultRecord]) -> Vec<(Class,
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::nemesis::Kind;
     use crate::scenario::find_scenario;
     use std::path::PathBuf;
 

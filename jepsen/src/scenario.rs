@@ -5,6 +5,7 @@ use crate::nemesis::Kind;
 use crate::nemesis::Schedule;
 use crate::nemesis::hosts::HostFault;
 use std::path::PathBuf;
+use std::time::Duration;
 
 #[doc(hidden)]
 pub use crate::compat::scenario::*;
@@ -244,9 +245,38 @@ const FAILOVER: [Scenario; 3] = [
     },
 ];
 
+/// The scenarios in which servers are far apart or change their addresses.
+const TOPOLOGY: [Scenario; 2] = [
+    Scenario {
+        name: "distance",
+        about: "a 200 ms round trip between servers and slow disks throughout, with leader kills and partitions",
+        faults: &[Kind::KillLeader, Kind::IsolateLeader, Kind::IsolateFollower],
+        servers: 3,
+        clocks: false,
+        disks: true,
+    },
+    Scenario {
+        name: "moves",
+        about: "servers are killed or stopped and return with another peer address, during partitions",
+        faults: &[Kind::KillLeader, Kind::KillFollower, Kind::TerminateLeader, Kind::IsolateFollower],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
+];
+
+/// Conditions that last for a whole run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Distance {
+    /// The round-trip time between any two servers.
+    pub(crate) round_trip: Duration,
+    /// The duration of each sync of a server's disk.
+    pub(crate) sync_delay: Duration,
+}
+
 /// Returns every scenario.
 pub fn all() -> impl Iterator<Item = &'static Scenario> {
-    let lists: [&'static [Scenario]; 2] = [&ALL, &FAILOVER];
+    let lists: [&'static [Scenario]; 3] = [&ALL, &FAILOVER, &TOPOLOGY];
     lists.into_iter().flatten()
 }
 
@@ -255,6 +285,22 @@ impl Scenario {
     #[must_use]
     pub fn has_pool_workload(&self) -> bool {
         self.name == "pools" || self.has_upgrades()
+    }
+
+    /// Returns whether the large Service workload runs. It needs the agents' hosts to be reachable.
+    pub(crate) fn has_large_service(&self) -> bool {
+        self.host_faults().is_none()
+    }
+
+    /// Returns the latency of the network and the disks, if the scenario adds any.
+    pub(crate) fn distance(&self) -> Option<Distance> {
+        let (round_trip, sync_delay) = (Duration::from_millis(200), Duration::from_millis(100));
+        (self.name == "distance").then_some(Distance { round_trip, sync_delay })
+    }
+
+    /// Returns whether each server that a fault stops returns with another peer address.
+    pub(crate) fn moves_servers(&self) -> bool {
+        self.name == "moves"
     }
 
     /// Returns the faults that the failover workload injects on the agents' hosts, if it runs. It replaces the

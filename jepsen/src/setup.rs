@@ -8,8 +8,10 @@ use crate::hosts::Host;
 use crate::nemesis::{disk, process};
 use crate::random::Random;
 use crate::scenario::Plan;
-use crate::workload::{NAMESPACES, RunContext, Worker, dataplane, failover, lease, lists, pools, registers};
-use anyhow::{Context as _, bail, ensure};
+use crate::workload::{
+    NAMESPACES, RunContext, Worker, dataplane, failover, large_service, lease, lists, pools, registers,
+};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use fairlead_proto::model::host::stored_report;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
@@ -25,6 +27,16 @@ pub(crate) const AGENTS: u8 = 2;
 /// Time limit for the servers to start, and again for the agents to program their data planes.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The context of an error which shows that the servers do not accept writes, although no fault has been injected.
+#[derive(Debug)]
+pub(crate) struct NoProgress;
+
+impl std::fmt::Display for NoProgress {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("the cluster makes no progress")
+    }
+}
+
 /// Starts the servers, agents and pods and creates the initial objects. Returns the ClusterIP of the `web` Service.
 pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Result<IpAddr> {
     let cluster = &context.cluster;
@@ -36,26 +48,29 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
         if plan.scenario.clocks {
             environment.extend(disk::clock_environment(cluster, host)?);
         }
+        if let Some(distance) = plan.scenario.distance() {
+            cluster.disk(host)?.command(&format!("sync-delay {}", distance.sync_delay.as_millis()))?;
+        }
         cluster.set_environment(host, environment);
         cluster.start(host)?;
     }
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     while cluster.leader().await.is_none() {
-        ensure!(
-            Instant::now() < deadline,
-            "no leader was elected; end of the log of n1: {}",
-            log_tail(&cluster.log_path(Host::Server(1)))
-        );
+        if Instant::now() >= deadline {
+            let log = log_tail(&cluster.log_path(Host::Server(1)));
+            return Err(anyhow!("no leader was elected; end of the log of n1: {log}").context(NoProgress));
+        }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let mut vip = None;
     let lease_manifests = [service_manifest(lease::APP), pod_manifest(lease::APP, AGENTS + 1, 0)];
-    for manifest in initial_manifests().into_iter().chain(lease_manifests) {
+    for manifest in initial_manifests().into_iter().chain(lease_manifests).chain(large_service::manifests()) {
         // Retry, because the first log entries may not be committed yet.
         let applied = loop {
             match apply(cluster, &manifest).await {
                 Ok(applied) => break applied,
-                Err(error) => ensure!(Instant::now() < deadline, "{error:#}: {manifest}"),
+                Err(_) if Instant::now() < deadline => {}
+                Err(error) => return Err(error.context(manifest).context(NoProgress)),
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         };
@@ -71,7 +86,7 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
         cluster.set_environment(Host::Agent(agent), plan.environment.clone());
         cluster.start(Host::Agent(agent))?;
     }
-    create_registers_and_lists(context).await?;
+    create_registers_and_lists(context).await.context(NoProgress)?;
     wait_programmed(cluster, AGENTS + 1).await?;
     vip.context("the web Service has no ClusterIP")
 }
@@ -161,13 +176,21 @@ pub(crate) async fn apply(cluster: &Cluster, manifest: &str) -> anyhow::Result<O
 }
 
 pub(crate) async fn create_registers_and_lists(context: &Arc<RunContext>) -> anyhow::Result<()> {
+    let clients = context.cluster.bulk_clients();
+    futures::future::try_join_all((0..clients).map(|first| create_share(context, first, clients))).await?;
+    Ok(())
+}
+
+/// Creates the registers and lists with the numbers `first`, `first + step` and so on.
+async fn create_share(context: &RunContext, first: usize, step: usize) -> anyhow::Result<()> {
     let mut client = Client::new(&context.cluster, Host::Server(1));
-    for number in 0..registers::KEYS {
+    let process = u32::MAX - u32::try_from(first)?;
+    for number in (0..registers::KEYS).skip(first).step_by(step) {
         let (key, value, called) = (registers::name(number), context.next_value(), context.now());
         let object = build_service(registers::NAMESPACE, &key, &value.to_string(), true);
         match client.create(object.into(), None).await {
             Ok(response) => lock(&context.history).push(Operation {
-                process: u32::MAX,
+                process,
                 node: 1,
                 called,
                 returned: context.now(),
@@ -177,7 +200,7 @@ pub(crate) async fn create_registers_and_lists(context: &Arc<RunContext>) -> any
             Err(error) => bail!("failed to create register {key}: {error:?}"),
         }
     }
-    for number in 0..lists::KEYS {
+    for number in (0..lists::KEYS).skip(first).step_by(step) {
         let key = lists::name(number);
         if let Err(error) = client.create(build_service(lists::NAMESPACE, &key, "", true).into(), None).await {
             bail!("failed to create list {key}: {error:?}");

@@ -26,7 +26,11 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
     match kind {
         Kind::DiskFullAtLeader => fill_disk(cluster, find_leader(cluster).await?),
         Kind::DiskFullAtFollower => fill_disk(cluster, pick_follower(cluster, random).await?),
-        Kind::ClockForward => skew_clock(cluster, random, "+3600"),
+        // Only the leader's clock reaches the log. It jumps back when the fault is healed.
+        Kind::ClockForward => {
+            let jump = random.choose(&["+9d", "+60d"]).context("no jump")?;
+            skew_clock_of(cluster, find_leader(cluster).await?, jump)
+        }
         Kind::ClockBack => skew_clock(cluster, random, "-3600"),
         Kind::ClockFast => skew_clock(cluster, random, "+0 x3"),
         Kind::ClockSlow => skew_clock(cluster, random, "+0 x0.3"),
@@ -71,7 +75,10 @@ fn clock_file(cluster: &Cluster, host: Host) -> PathBuf {
 
 fn skew_clock(cluster: &Cluster, random: &mut Random, faketime_spec: &str) -> anyhow::Result<InstalledFault> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
-    let host = *random.pick(&servers).context("no server")?;
+    skew_clock_of(cluster, *random.pick(&servers).context("no server")?, faketime_spec)
+}
+
+fn skew_clock_of(cluster: &Cluster, host: Host, faketime_spec: &str) -> anyhow::Result<InstalledFault> {
     ensure!(
         clock_file(cluster, host).exists(),
         "the server does not run under libfaketime, so its clock cannot be changed"

@@ -8,6 +8,7 @@ pub mod clients;
 pub mod disk;
 pub mod hosts;
 mod members;
+pub(crate) mod moves;
 pub mod network;
 mod power;
 pub mod process;
@@ -270,6 +271,16 @@ fn generate_lane(kinds: &[Kind], total_ms: u64, mut random: Random) -> Vec<Plann
         planned.push(PlannedFault { after_ms, for_ms, kind, seed: random.next_u64() });
     }
     planned
+}
+
+/// Merges the lanes of a schedule into one, makes each fault outlast an election between distant servers, and leaves
+/// time after it in which writes can succeed.
+pub(crate) fn space_out(schedule: &Schedule) -> Schedule {
+    let longest = schedule.iter().map(Vec::len).max().unwrap_or(0);
+    let merged = (0..longest).flat_map(|index| schedule.iter().filter_map(move |lane| lane.get(index)));
+    let spaced =
+        merged.map(|fault| PlannedFault { after_ms: fault.after_ms + 3_000, for_ms: fault.for_ms + 2_000, ..*fault });
+    vec![spaced.collect()]
 }
 
 /// The record of an injected or skipped fault.

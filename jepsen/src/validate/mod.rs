@@ -1,12 +1,14 @@
 //! Validators for the observations outside the operation history: watches, address allocation, DNS answers, node
-//! leases and failover. Pure.
+//! leases, endpoints and failover, and for the progress of writes. Pure.
 
 pub mod addresses;
 pub mod dns;
+pub mod large_service;
 pub mod leases;
 pub mod outages;
 pub mod owners;
 pub mod pools;
+pub mod progress;
 pub mod watches;
 
 use crate::history::{Anomaly, Verdict};

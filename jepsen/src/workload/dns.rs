@@ -122,10 +122,12 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
 /// Resolves the name of every Service that still exists on `host`, a server or an agent.
 pub async fn resolve_all(worker: &mut Worker, host: Host) {
     let records = lock(&worker.stage.records).clone();
+    let mut queries = JoinSet::new();
     for record in records.into_iter().filter(|record| record.removing == u64::MAX) {
         let id = random_id(worker);
-        resolve_and_record(worker.stage.clone(), host, record.name, id).await;
+        queries.spawn(resolve_and_record(worker.stage.clone(), host, record.name, id));
     }
+    queries.join_all().await;
 }
 
 /// Resolves `name` on one agent and one server. Only the server is awaited, so that an unresponsive agent does not
@@ -185,7 +187,7 @@ pub async fn resolve(host: Host, name: &str, id: u16) -> Option<(DnsAnswer, bool
     }
 }
 
-fn record_address(data: &RData) -> Option<IpAddr> {
+pub(super) fn record_address(data: &RData) -> Option<IpAddr> {
     match data {
         RData::A(address) => Some(IpAddr::V4(address.0)),
         _ => None,

@@ -6,12 +6,14 @@ pub mod dataplane;
 pub mod dns;
 pub mod failover;
 pub mod kubectl;
+pub mod large_service;
 pub mod lease;
 pub mod lists;
 pub mod operator;
 pub mod pools;
 pub mod registers;
 pub mod set;
+pub(crate) mod timestamps;
 pub mod watchers;
 
 use crate::client::Client;
@@ -64,6 +66,8 @@ pub struct RunContext {
     pub silences: Mutex<Vec<lease::SilentAgent>>,
     /// The lists of the address pool workload.
     pub pool_snapshots: Mutex<Vec<pools::PoolSnapshot>>,
+    /// The observations of the large Service workload.
+    pub large_service: Mutex<large_service::Observations>,
     /// The changes of the Nodes, and the records of the failover workload.
     pub failover: failover::Records,
     /// The operator workload's current activity, or the error of its last command.
@@ -93,6 +97,7 @@ impl RunContext {
             deaths: Mutex::default(),
             silences: Mutex::default(),
             pool_snapshots: Mutex::default(),
+            large_service: Mutex::default(),
             failover: failover::Records::default(),
             occupied: Mutex::default(),
         }
