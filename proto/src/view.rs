@@ -4,6 +4,12 @@
 //! deltas are split or coalesced. [`NodeView::fold`] accepts any input: it returns an error for a delta that does not
 //! apply, and the agent then requests a full view. A fold costs O(delta), including the digest update.
 
+mod endpoint_list;
+mod persistent_map;
+
+pub use endpoint_list::{EndpointChange, EndpointId, EndpointList};
+pub use persistent_map::{Difference, PersistentMap, PersistentSet};
+
 use crate::digest::SetDigest;
 use crate::v1::{Endpoint, EndpointRef, NodeDelta, NodeItem, Pod, ServiceEndpoints, ServiceItem};
 use prost::Message as _;
@@ -41,9 +47,6 @@ impl std::fmt::Display for NamespacedName {
     }
 }
 
-/// Identity of an endpoint within its service: address, then pod name.
-pub type EndpointId = (String, String);
-
 /// A Service and its endpoints. Both are stored encoded, at about a fifth of their decoded size, because a node holds
 /// every Service but reads few of them at a time.
 #[derive(Clone, Default, PartialEq)]
@@ -72,94 +75,6 @@ impl std::fmt::Debug for ServiceView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ServiceView").field("item", &self.item()).field("endpoints", &self.endpoints).finish()
     }
-}
-
-/// A list of encoded endpoints, sorted by [`EndpointId`].
-#[derive(Clone, Default, PartialEq)]
-pub struct EndpointList(Vec<Box<[u8]>>);
-
-impl EndpointList {
-    /// Iterates over the endpoints in order, decoding each.
-    pub fn values(&self) -> impl Iterator<Item = Endpoint> {
-        self.0.iter().map(|encoded| decode_endpoint(encoded))
-    }
-
-    /// Returns the number of endpoints.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// Returns whether the list is empty.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Returns the endpoint with the given ID.
-    #[must_use]
-    pub fn get(&self, id: &EndpointId) -> Option<Endpoint> {
-        self.find(id).ok().map(|index| decode_endpoint(&self.0[index]))
-    }
-
-    /// Inserts an endpoint and returns the one that it replaces, if any.
-    pub fn insert(&mut self, endpoint: &Endpoint) -> Option<Endpoint> {
-        let encoded = endpoint.encode_to_vec().into_boxed_slice();
-        match self.find(&endpoint_id(endpoint)) {
-            Ok(index) => Some(decode_endpoint(&std::mem::replace(&mut self.0[index], encoded))),
-            Err(index) => {
-                if self.0.len() < SMALL_LIST_LEN {
-                    self.0.reserve_exact(1);
-                }
-                self.0.insert(index, encoded);
-                None
-            }
-        }
-    }
-
-    /// Removes and returns the referenced endpoint. A reference without a pod name also matches an endpoint if no other
-    /// has the same address.
-    fn take(&mut self, reference: &EndpointRef) -> Option<Endpoint> {
-        let index = match self.find(&(reference.address.clone(), reference.pod_name.clone())) {
-            Ok(index) => index,
-            // The list is sorted by address first, so an endpoint with this address would be at the insertion point.
-            Err(index) if reference.pod_name.is_empty() => {
-                let has_address = |index: usize| {
-                    self.0.get(index).is_some_and(|encoded| decode_endpoint(encoded).address == reference.address)
-                };
-                Some(index).filter(|index| has_address(*index) && !has_address(index + 1))?
-            }
-            Err(_) => return None,
-        };
-        Some(decode_endpoint(&self.0.remove(index)))
-    }
-
-    fn find(&self, id: &EndpointId) -> Result<usize, usize> {
-        self.0.binary_search_by(|encoded| endpoint_id(&decode_endpoint(encoded)).cmp(id))
-    }
-}
-
-impl FromIterator<Endpoint> for EndpointList {
-    fn from_iter<T: IntoIterator<Item = Endpoint>>(endpoints: T) -> Self {
-        let mut list = Self::default();
-        for endpoint in endpoints {
-            list.insert(&endpoint);
-        }
-        list
-    }
-}
-
-impl std::fmt::Debug for EndpointList {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_list().entries(self.values()).finish()
-    }
-}
-
-/// Decodes an element of an [`EndpointList`].
-///
-/// INVARIANT: the list contains only encoded endpoints, so decoding cannot fail.
-fn decode_endpoint(encoded: &[u8]) -> Endpoint {
-    Endpoint::decode(encoded).unwrap_or_default()
 }
 
 /// All the state that a node needs to program its kernel.
@@ -215,8 +130,6 @@ pub fn shrink_map<K: Ord, V>(map: &mut BTreeMap<K, V>) {
     *map = std::mem::take(map).into_iter().collect();
 }
 
-/// Endpoint lists shorter than this grow without spare capacity.
-const SMALL_LIST_LEN: usize = 8;
 /// Length of a view's digest in bytes.
 const DIGEST_BYTES: usize = 8;
 const SERVICE_TAG: u8 = 1;
@@ -514,23 +427,5 @@ mod tests {
                 assert_eq!(folded, expected, "{services} services, {items} items");
             }
         }
-    }
-
-    #[test]
-    fn removes_endpoint_by_address_only_if_unambiguous() {
-        let all = ["a p", "b ", "b p", "c p", "c q"].map(|pair| pair.split_once(' ').unwrap());
-        let list: EndpointList = all.iter().map(|(address, pod)| endpoint(address, pod)).collect();
-        let remove = |address: &str, pod_name: &str| {
-            let reference =
-                EndpointRef { address: address.into(), pod_name: pod_name.into(), ..EndpointRef::default() };
-            list.clone().take(&reference).map(|endpoint| endpoint.pod_name)
-        };
-        assert_eq!(remove("a", "").as_deref(), Some("p"));
-        assert_eq!(remove("a", "p").as_deref(), Some("p"));
-        assert_eq!(remove("a", "q"), None);
-        assert_eq!(remove("b", "").as_deref(), Some(""));
-        assert_eq!(remove("c", ""), None, "the address is ambiguous");
-        assert_eq!(remove("c", "q").as_deref(), Some("q"));
-        assert_eq!(remove("d", ""), None);
     }
 }

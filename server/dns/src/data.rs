@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Applying the result of [`ZoneData::to_updates`] to any zone yields an equal zone.
 //! - Any update can be applied. Entries that are not valid are skipped.
-//! - An update costs O(log n) per entry, plus moving the endpoints of a changed Service. A changed node costs O(nodes).
+//! - An update costs O(log n) per entry.
 
 use crate::service::{PortLists, Service, decode_address, encode_address};
 use crate::zone::{BadZone, Zone};
@@ -33,8 +33,8 @@ pub struct ZoneData {
     /// The number of pods by address and namespace.
     pods: BTreeMap<(IpAddr, Arc<str>), u32>,
     nodes: BTreeMap<String, Vec<IpNet>>,
-    /// The networks of all nodes, merged, sorted and without overlaps.
-    node_networks: Vec<IpNet>,
+    /// The networks of all nodes by prefix length, each with the number of nodes that have it.
+    node_networks: BTreeMap<u8, HashMap<IpNet, u32>>,
     port_lists: PortLists,
 }
 
@@ -53,7 +53,7 @@ impl ZoneData {
             services_by_address: BTreeSet::new(),
             pods: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            node_networks: Vec::new(),
+            node_networks: BTreeMap::new(),
             port_lists: PortLists::default(),
         }
     }
@@ -115,7 +115,7 @@ impl ZoneData {
 
     fn remove_service(&mut self, name: &str) {
         let Some((name, service)) = self.services.remove_entry(name) else { return };
-        let endpoints = service.endpoints.iter().filter(|_| service.is_headless()).map(|endpoint| endpoint.address);
+        let endpoints = service.endpoints.keys().filter(|_| service.is_headless()).map(|endpoint| endpoint.address);
         for address in endpoints.chain(service.cluster_ips().iter().copied()) {
             self.services_by_address.remove(&(address, name.clone()));
         }
@@ -132,11 +132,11 @@ impl ZoneData {
             affected.extend(changed.filter_map(|endpoint| decode_address(&endpoint.address)));
         }
         if was_headless != service.is_headless() {
-            affected.extend(service.endpoints.iter().map(|endpoint| endpoint.address));
+            affected.extend(service.endpoints.keys().map(|endpoint| endpoint.address));
         }
         for address in affected {
             let is_named = service.cluster_ips().contains(&address)
-                || (service.is_headless() && !service.endpoints_at(address).is_empty());
+                || (service.is_headless() && service.endpoints_at(address).next().is_some());
             if is_named {
                 self.services_by_address.insert((address, name.clone()));
             } else {
@@ -161,16 +161,27 @@ impl ZoneData {
     }
 
     fn update_nodes(&mut self, nodes: &[ZoneNode], removed: &[String]) {
-        if nodes.is_empty() && removed.is_empty() {
-            return;
-        }
         for name in removed {
-            self.nodes.remove(name);
+            for network in self.nodes.remove(name).unwrap_or_default() {
+                self.count_node_network(network, -1);
+            }
         }
         for node in nodes {
-            self.nodes.insert(node.name.clone(), node.cidrs.iter().filter_map(|cidr| cidr.parse().ok()).collect());
+            let networks: Vec<IpNet> = node.cidrs.iter().filter_map(|cidr| cidr.parse().ok()).collect();
+            networks.iter().for_each(|network| self.count_node_network(*network, 1));
+            for network in self.nodes.insert(node.name.clone(), networks).unwrap_or_default() {
+                self.count_node_network(network, -1);
+            }
         }
-        self.node_networks = IpNet::aggregate(&self.nodes.values().flatten().copied().collect());
+    }
+
+    fn count_node_network(&mut self, network: IpNet, change: i32) {
+        let networks = self.node_networks.entry(network.prefix_len()).or_default();
+        let count = networks.entry(network.trunc()).or_default();
+        *count = count.saturating_add_signed(change);
+        if *count == 0 {
+            networks.remove(&network.trunc());
+        }
     }
 
     /// Returns the complete zone in parts of bounded size. A Service's endpoints are never split.
@@ -211,8 +222,10 @@ impl ZoneData {
     /// Returns whether `address` belongs to a member, a node, a node's pod CIDR or a pod.
     #[must_use]
     pub fn is_cluster_address(&self, address: IpAddr) -> bool {
-        let after = self.node_networks.partition_point(|network| network.network() <= address);
-        self.node_networks[..after].last().is_some_and(|network| network.contains(&address))
+        let has_address = |(length, networks): (&u8, &HashMap<IpNet, u32>)| {
+            IpNet::new(address, *length).is_ok_and(|network| networks.contains_key(&network.trunc()))
+        };
+        self.node_networks.iter().any(has_address)
             || self.servers.contains(&address)
             || self.pod_namespaces(address).next().is_some()
     }

@@ -153,7 +153,7 @@ impl<'a> Lookup<'a, '_> {
             _ if service.is_headless() && service.endpoints.is_empty() => None,
             RecordType::SRV => Some(service_srv(name, service, |_| true).into()),
             _ if service.is_headless() => {
-                Some(self.addresses(service.endpoints.iter().map(|endpoint| endpoint.address)))
+                Some(self.addresses(service.endpoints.keys().map(|endpoint| endpoint.address)))
             }
             _ => Some(self.addresses(service.cluster_ips().iter().copied())),
         }
@@ -170,7 +170,7 @@ impl<'a> Lookup<'a, '_> {
             "" => Some(endpoint.address) == address,
             hostname => hostname == label,
         };
-        let named: Vec<&Endpoint> = service.endpoints.iter().filter(is_named).collect();
+        let named: Vec<&Endpoint> = service.endpoints.keys().filter(is_named).collect();
         match self.query.kind {
             _ if named.is_empty() => None,
             RecordType::SRV => Some(endpoint_srv(name, named, |_| true).into()),
@@ -200,8 +200,9 @@ impl<'a> Lookup<'a, '_> {
         let mut hosts = Vec::new();
         for (name, service) in self.data.services_at(address) {
             if service.is_headless() {
-                let named = service.endpoints_at(address).chunk_by(|left, right| left.hostname == right.hostname);
-                hosts.extend(named.map(|same_name| Host { service: name, endpoint: same_name.first() }));
+                let endpoints: Vec<&Endpoint> = service.endpoints_at(address).collect();
+                let named = endpoints.chunk_by(|left, right| left.hostname == right.hostname);
+                hosts.extend(named.map(|same_name| Host { service: name, endpoint: same_name.first().copied() }));
             } else {
                 hosts.push(Host { service: name, endpoint: None });
             }
@@ -228,7 +229,7 @@ impl<'a> From<SrvSet<'a>> for Found<'a> {
 /// its own.
 fn service_srv<'a>(name: &'a str, service: &'a Service, matches: impl Fn(&Port) -> bool) -> SrvSet<'a> {
     if service.is_headless() {
-        return endpoint_srv(name, &service.endpoints, matches);
+        return endpoint_srv(name, service.endpoints.keys(), matches);
     }
     let mut ports: Vec<u16> = service.ports.iter().filter(|port| matches(port)).map(|port| port.port).collect();
     ports.sort_unstable();

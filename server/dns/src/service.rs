@@ -1,6 +1,7 @@
 //! One Service as DNS sees it: what its name stands for, its ports and its ready endpoints.
 
 use fairlead_proto::v1::{ZoneEndpoint, ZonePort, ZoneService};
+use fairlead_proto::view::PersistentSet;
 use hickory_proto::rr::Name;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -41,8 +42,7 @@ pub(crate) struct Endpoint {
 pub(crate) struct Service {
     pub target: Target,
     pub ports: Arc<[Port]>,
-    /// Sorted and without duplicates.
-    pub endpoints: Vec<Endpoint>,
+    pub endpoints: PersistentSet<Endpoint>,
 }
 
 impl Service {
@@ -58,10 +58,9 @@ impl Service {
     }
 
     /// Returns the endpoints that have `address`.
-    pub fn endpoints_at(&self, address: IpAddr) -> &[Endpoint] {
-        let start = self.endpoints.partition_point(|endpoint| endpoint.address < address);
-        let end = self.endpoints.partition_point(|endpoint| endpoint.address <= address);
-        &self.endpoints[start..end]
+    pub fn endpoints_at(&self, address: IpAddr) -> impl Iterator<Item = &Endpoint> {
+        let endpoints = self.endpoints.iter_from(move |endpoint| endpoint.address < address);
+        endpoints.map(|(endpoint, ())| endpoint).take_while(move |endpoint| endpoint.address == address)
     }
 
     /// Applies an update. Invalid addresses and ports in it are skipped.
@@ -78,17 +77,10 @@ impl Service {
             Some(Endpoint { address: decode_address(&endpoint.address)?, hostname, ports })
         };
         for endpoint in update.removed_endpoints.iter().filter_map(&mut decode) {
-            if let Ok(index) = self.endpoints.binary_search(&endpoint) {
-                self.endpoints.remove(index);
-            }
-        }
-        if self.endpoints.is_empty() {
-            self.endpoints.reserve_exact(update.endpoints.len());
+            self.endpoints.remove(&endpoint);
         }
         for endpoint in update.endpoints.iter().filter_map(&mut decode) {
-            if let Err(index) = self.endpoints.binary_search(&endpoint) {
-                self.endpoints.insert(index, endpoint);
-            }
+            self.endpoints.insert(endpoint, ());
         }
     }
 
@@ -107,7 +99,7 @@ impl Service {
                 _ => None,
             },
             ports: self.ports.iter().map(encode_port).collect(),
-            endpoints: self.endpoints.iter().map(encode_endpoint).collect(),
+            endpoints: self.endpoints.keys().map(encode_endpoint).collect(),
             removed_endpoints: Vec::new(),
         }
     }
