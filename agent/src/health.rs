@@ -14,7 +14,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, StatusCode, header};
 use axum::response::IntoResponse;
-use fairlead_proto::view::{NamespacedName, ServiceView};
+use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -50,9 +50,31 @@ struct ServiceHealth {
 /// Returns a Service's health check port and its number of ready endpoints on `node`, or `None` if it has no such port.
 #[must_use]
 pub fn health_check_port(service: &ServiceView, node: &str) -> Option<(u16, usize)> {
-    let port = u16::try_from(service.item().health_check_node_port).ok().filter(|port| *port != 0)?;
-    let local_ready = service.endpoints.values().filter(|endpoint| endpoint.ready && endpoint.node_name == node);
-    Some((port, local_ready.map(|endpoint| endpoint.address).collect::<BTreeSet<_>>().len()))
+    let request = Request::default().updated(service, node)?;
+    Some((request.port, request.local_ready.len()))
+}
+
+/// One Service's request for a health check port.
+#[derive(Default)]
+struct Request {
+    port: u16,
+    endpoints: EndpointList,
+    /// The number of ready endpoints on this node, by address.
+    local_ready: PersistentMap<String, u32>,
+}
+
+impl Request {
+    /// Returns the Service's current request, if it has one. Visits only the endpoints that have changed.
+    fn updated(mut self, service: &ServiceView, node: &str) -> Option<Self> {
+        let port = u16::try_from(service.item().health_check_node_port).ok().filter(|port| *port != 0)?;
+        for change in service.endpoints.changes_since(&self.endpoints) {
+            for (endpoint, sign) in change.signed().filter(|(endpoint, _)| endpoint.ready && endpoint.node_name == node)
+            {
+                self.local_ready.add_to_count(endpoint.address.clone(), sign);
+            }
+        }
+        Some(Self { port, endpoints: service.endpoints.clone(), local_ready: self.local_ready })
+    }
 }
 
 /// The task that keeps the health check listeners in sync with the view.
@@ -61,8 +83,11 @@ pub struct HealthChecks {
     node: String,
     progress: watch::Receiver<Progress>,
     namespace: Option<PathBuf>,
-    /// The port and local endpoint count of each Service that has a health check port.
-    requested: BTreeMap<NamespacedName, (u16, usize)>,
+    requested: BTreeMap<NamespacedName, Request>,
+    /// The same Services, by port.
+    by_port: BTreeSet<(u16, NamespacedName)>,
+    /// The ports that could not be opened.
+    failed: BTreeSet<u16>,
     open: BTreeMap<u16, OpenPort>,
 }
 
@@ -81,7 +106,8 @@ impl HealthChecks {
         progress: watch::Receiver<Progress>,
         namespace: Option<PathBuf>,
     ) -> Self {
-        Self { shared, node, progress, namespace, requested: BTreeMap::new(), open: BTreeMap::new() }
+        let (by_port, failed) = (BTreeSet::new(), BTreeSet::new());
+        Self { shared, node, progress, namespace, requested: BTreeMap::new(), by_port, failed, open: BTreeMap::new() }
     }
 
     /// Serves health checks until cancelled.
@@ -100,44 +126,60 @@ impl HealthChecks {
 
     /// Opens, closes and updates ports to match the view. Returns `false` if a port could not be opened.
     fn sync_ports(&mut self) -> bool {
-        let Self { requested, node, .. } = self;
-        self.shared.take_for_checks(|view, touched| {
-            // Visit only the changed Services, so that the cost does not grow with the view.
-            let all = touched.all.then(|| view.services.keys()).into_iter().flatten();
-            requested.retain(|name, _| !touched.all || view.services.contains_key(name));
-            for name in touched.services.iter().chain(all) {
-                match view.services.get(name).and_then(|service| health_check_port(service, node)) {
-                    Some(entry) => requested.insert(name.clone(), entry),
-                    None => requested.remove(name),
-                };
+        for port in self.read_view().into_iter().chain(std::mem::take(&mut self.failed)).collect::<BTreeSet<u16>>() {
+            let Some(health) = self.health_of(port) else {
+                self.open.remove(&port);
+                continue;
+            };
+            if let Some(open) = self.open.get(&port) {
+                open.health.send_replace(health);
+                continue;
             }
-        });
-        // Allocation prevents two Services from sharing a port. If they do anyway, the first by name wins.
-        let mut desired: BTreeMap<u16, ServiceHealth> = BTreeMap::new();
-        for (service, (port, local_endpoints)) in &self.requested {
-            desired
-                .entry(*port)
-                .or_insert_with(|| ServiceHealth { service: service.clone(), local_endpoints: *local_endpoints });
-        }
-        self.open.retain(|port, _| desired.contains_key(port));
-        let mut all_open = true;
-        for (port, health) in desired {
-            match self.open.get(&port) {
-                Some(open) => {
-                    open.health.send_replace(health);
+            match self.listen(port) {
+                Ok(listener) => drop(self.open.insert(port, self.serve(listener, health))),
+                Err(error) => {
+                    self.failed.insert(port);
+                    tracing::error!(port, service = %health.service, %error, "failed to listen on the health check NodePort; will retry");
                 }
-                None => match self.listen(port) {
-                    Ok(listener) => {
-                        self.open.insert(port, self.serve(listener, health));
-                    }
-                    Err(error) => {
-                        all_open = false;
-                        tracing::error!(port, service = %health.service, %error, "failed to listen on the health check NodePort; will retry");
-                    }
-                },
             }
         }
-        all_open
+        self.failed.is_empty()
+    }
+
+    /// Records the requests of the changed Services, and returns the ports that they had or have.
+    fn read_view(&mut self) -> Vec<u16> {
+        let Self { shared, requested, by_port, node, .. } = self;
+        shared.take_for_checks(|view, mut touched| {
+            if touched.all {
+                touched.services.extend(view.services.keys().chain(requested.keys()).cloned());
+            }
+            let mut ports = Vec::new();
+            for name in touched.services {
+                let old = requested.remove(&name);
+                if let Some(old) = &old {
+                    by_port.remove(&(old.port, name.clone()));
+                    ports.push(old.port);
+                }
+                if let Some(new) =
+                    view.services.get(&name).and_then(|service| old.unwrap_or_default().updated(service, node))
+                {
+                    by_port.insert((new.port, name.clone()));
+                    ports.push(new.port);
+                    requested.insert(name, new);
+                }
+            }
+            ports
+        })
+    }
+
+    /// Allocation prevents two Services from sharing a port. If they do anyway, the first by name wins.
+    fn health_of(&self, port: u16) -> Option<ServiceHealth> {
+        let (_, service) =
+            self.by_port.range((port, NamespacedName::new("", ""))..).next().filter(|(at, _)| *at == port)?;
+        Some(ServiceHealth {
+            service: service.clone(),
+            local_endpoints: self.requested.get(service)?.local_ready.len(),
+        })
     }
 
     fn listen(&self, port: u16) -> Result<tokio::net::TcpListener, KernelError> {
@@ -211,4 +253,30 @@ async fn respond(
         (HeaderName::from_static("x-load-balancing-endpoint-weight"), health.local_endpoints.to_string()),
     ];
     (status, headers, body)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{Endpoint, ServiceItem};
+
+    #[test]
+    fn counts_each_local_ready_address_once() {
+        let item = ServiceItem { health_check_node_port: 31_000, ..ServiceItem::default() };
+        let (mut service, mut request) = (ServiceView::new(&item, EndpointList::default()), Request::default());
+        for (address, pod, node, ready, expected) in [
+            ("10.0.0.1", "a", "here", true, 1),
+            ("10.0.0.1", "b", "here", true, 1),
+            ("10.0.0.2", "c", "there", true, 1),
+            ("10.0.0.3", "d", "here", true, 2),
+            ("10.0.0.1", "a", "here", false, 2),
+            ("10.0.0.1", "b", "here", false, 1),
+        ] {
+            let (address, pod_name, node_name) = (address.into(), pod.into(), node.into());
+            service.endpoints.insert(&Endpoint { address, pod_name, node_name, ready, ..Endpoint::default() });
+            request = request.updated(&service, "here").unwrap();
+            assert_eq!(request.local_ready.len(), expected, "after pod {pod}");
+            assert_eq!(health_check_port(&service, "here"), Some((31_000, expected)));
+        }
+    }
 }

@@ -7,21 +7,28 @@
 //! - At most half of the endpoints that a traffic policy can choose from are ejected, so never the last one.
 //! - Among more failing endpoints than that, those that failed first are ejected, so the choice is stable.
 
-use crate::service::{Protocol, node_port, parse_addresses, port_backends, rank, target_address};
+use crate::eligibility::Tier;
+use crate::service::{Protocol, node_port, parse_addresses, target_address};
+use crate::service_index::ServiceIndex;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::{Endpoint, ServicePort};
-use fairlead_proto::view::ServiceView;
+use fairlead_proto::view::{PersistentMap, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The endpoints that the TCP ports of a Service can choose from.
 #[derive(Clone, Debug, Default)]
 pub struct Candidates {
+    index: ServiceIndex,
     ports: Vec<PortCandidates>,
+    addresses: CandidateAddresses,
     /// Whether the Service's annotation allows ejection.
     is_enabled: bool,
 }
+
+/// The addresses of a Service's candidates, each with the number of ports and traffic policies that have it.
+pub type CandidateAddresses = PersistentMap<SocketAddr, u32>;
 
 /// The candidates of one port in one family. The set of a traffic policy that is not in use is empty.
 ///
@@ -29,8 +36,8 @@ pub struct Candidates {
 #[derive(Clone, Debug)]
 struct PortCandidates {
     port: ServicePort,
-    cluster: BTreeSet<SocketAddr>,
-    local: BTreeSet<SocketAddr>,
+    cluster: PersistentMap<SocketAddr, u32>,
+    local: PersistentMap<SocketAddr, u32>,
     /// Whether the candidates are ready endpoints, as opposed to terminating ones that are the last resort.
     are_ready: bool,
 }
@@ -49,33 +56,57 @@ impl Candidates {
     /// Finds the candidates of `service` on the node that `facts` describe.
     #[must_use]
     pub fn new(service: &ServiceView, facts: &NodeFacts) -> Self {
+        Self::default().updated(service, facts)
+    }
+
+    /// Like [`Self::new`], but costs only O(log n) per endpoint that has changed since these candidates were found.
+    #[must_use]
+    pub fn updated(&self, service: &ServiceView, facts: &NodeFacts) -> Self {
         let item = service.item();
-        let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
         let has_external_address = !item.external_ips.is_empty() || !item.load_balancer_ips.is_empty();
-        let mut ports = Vec::new();
-        for family in Family::ALL.into_iter().filter(|family| !parse_addresses(&item.cluster_ips, *family).is_empty()) {
-            let is_tcp = |port: &&ServicePort| Protocol::from_kubernetes(&port.protocol) == Some(Protocol::Tcp);
-            for port in item.ports.iter().filter(is_tcp) {
-                let backends = port_backends(&endpoints, port, facts, family);
-                let is_external = has_external_address || node_port(&item, port).is_some();
-                let uses_cluster = !item.internal_local || is_external;
-                let uses_local = item.internal_local || (item.external_local && is_external);
-                ports.push(PortCandidates {
-                    port: port.clone(),
-                    cluster: most_eligible(&backends, |_| uses_cluster),
-                    local: most_eligible(&backends, |endpoint| uses_local && endpoint.node_name == facts.node_name),
-                    are_ready: backends.values().any(|endpoint| rank(endpoint) == 2),
-                });
+        let is_tcp = |port: &&ServicePort| Protocol::from_kubernetes(&port.protocol) == Some(Protocol::Tcp);
+        let families = Family::ALL.into_iter().filter(|family| !parse_addresses(&item.cluster_ips, *family).is_empty());
+        let tcp_ports: Vec<(Family, &ServicePort)> =
+            families.flat_map(|family| item.ports.iter().filter(is_tcp).map(move |port| (family, port))).collect();
+        let index = self.index.updated(&service.endpoints, tcp_ports.iter().copied(), facts, "");
+        let port_candidates = |(family, port): (Family, &ServicePort)| {
+            let endpoints = index.port(family, port);
+            let is_external = has_external_address || node_port(&item, port).is_some();
+            let uses_cluster = !item.internal_local || is_external;
+            let uses_local = item.internal_local || (item.external_local && is_external);
+            PortCandidates {
+                port: port.clone(),
+                cluster: endpoints.select(if uses_cluster { Tier::CLUSTER } else { &[] }).weights,
+                local: endpoints.select(if uses_local { Tier::LOCAL } else { &[] }).weights,
+                are_ready: !endpoints.select(&[Tier::Ready]).weights.is_empty(),
+            }
+        };
+        let ports: Vec<PortCandidates> = tcp_ports.into_iter().map(port_candidates).collect();
+        let is_enabled = item.annotations.get(annotations::OUTLIER_EJECTION).is_none_or(|value| value != "false");
+        Self { addresses: self.addresses_for(&ports), index, ports, is_enabled }
+    }
+
+    /// Returns the addresses of `ports`, by applying their differences from these candidates.
+    fn addresses_for(&self, ports: &[PortCandidates]) -> CandidateAddresses {
+        let lists = |port: Option<&PortCandidates>| {
+            port.map(|port| [port.cluster.clone(), port.local.clone()]).unwrap_or_default()
+        };
+        let mut addresses = self.addresses.clone();
+        for position in 0..ports.len().max(self.ports.len()) {
+            for (new, old) in lists(ports.get(position)).iter().zip(&lists(self.ports.get(position))) {
+                for change in new.diff(old) {
+                    let sign = i32::from(change.new.is_some()) - i32::from(change.old.is_some());
+                    addresses.add_to_count(*change.key, sign);
+                }
             }
         }
-        let is_enabled = item.annotations.get(annotations::OUTLIER_EJECTION).is_none_or(|value| value != "false");
-        Self { ports, is_enabled }
+        addresses
     }
 
     /// Returns the addresses of all candidates.
     #[must_use]
-    pub fn addresses(&self) -> BTreeSet<SocketAddr> {
-        self.ports.iter().flat_map(|port| port.cluster.union(&port.local)).copied().collect()
+    pub fn addresses(&self) -> &CandidateAddresses {
+        &self.addresses
     }
 
     /// Returns whether the Service could eject any endpoint.
@@ -84,19 +115,18 @@ impl Candidates {
         self.is_enabled && self.ports.iter().any(|port| port.cluster.len() > 1 || port.local.len() > 1)
     }
 
-    /// Selects the endpoints to eject. `failing_since` returns when an endpoint failed, or `None` if it works.
+    /// Selects the endpoints to eject among the `failing` ones, each of which comes with the time that it failed.
     #[must_use]
-    pub fn select<T: Ord>(&self, failing_since: impl Fn(SocketAddr) -> Option<T>) -> Vec<EjectedEndpoint> {
+    pub fn select<T: Ord>(&self, failing: impl Iterator<Item = (T, SocketAddr)>) -> Vec<EjectedEndpoint> {
+        let failing: BTreeSet<(T, SocketAddr)> = failing.collect();
         let mut ejected = Vec::new();
         for PortCandidates { port, cluster, local, are_ready } in self.ports.iter().filter(|_| self.is_enabled) {
-            let with_time = |address: &SocketAddr| Some((failing_since(*address)?, *address));
-            let failing: BTreeSet<(T, SocketAddr)> = cluster.union(local).filter_map(with_time).collect();
             let (mut cluster_quota, mut local_quota) = (cluster.len() / 2, local.len() / 2);
-            for (_, address) in failing {
-                let in_cluster = cluster.contains(&address);
-                let is_last_local = in_cluster && *are_ready && local.len() == 1 && local.contains(&address);
-                let costs = (usize::from(in_cluster), usize::from(local.contains(&address) && !is_last_local));
-                if costs.0 <= cluster_quota && costs.1 <= local_quota {
+            for address in failing.iter().map(|(_, address)| *address) {
+                let (in_cluster, in_local) = (cluster.contains_key(&address), local.contains_key(&address));
+                let is_last_local = in_cluster && *are_ready && local.len() == 1 && in_local;
+                let costs = (usize::from(in_cluster), usize::from(in_local && !is_last_local));
+                if (in_cluster || in_local) && costs.0 <= cluster_quota && costs.1 <= local_quota {
                     (cluster_quota, local_quota) = (cluster_quota - costs.0, local_quota - costs.1);
                     ejected.push(EjectedEndpoint { address, port: port.clone(), is_last_local });
                 }
@@ -106,18 +136,8 @@ impl Candidates {
     }
 }
 
-/// Returns the ready endpoints among those that `includes` accepts or, if there is none, the terminating ones that
-/// still serve.
-fn most_eligible(
-    backends: &BTreeMap<SocketAddr, &Endpoint>,
-    includes: impl Fn(&Endpoint) -> bool,
-) -> BTreeSet<SocketAddr> {
-    let included = || backends.iter().filter(|(_, endpoint)| includes(endpoint));
-    let best = included().map(|(_, endpoint)| rank(endpoint)).max().filter(|best| *best > 0);
-    included().filter(|(_, endpoint)| Some(rank(endpoint)) == best).map(|(address, _)| *address).collect()
-}
-
-/// Returns `service` with the `ejected` endpoints drained.
+/// Returns `service` with the `ejected` endpoints drained. Visits only the endpoints at their addresses and at
+/// this host's.
 #[must_use]
 pub fn eject(service: &ServiceView, ejected: &[EjectedEndpoint], facts: &NodeFacts) -> ServiceView {
     let mut by_port: BTreeMap<&str, (&ServicePort, BTreeMap<SocketAddr, bool>)> = BTreeMap::new();
@@ -125,7 +145,10 @@ pub fn eject(service: &ServiceView, ejected: &[EjectedEndpoint], facts: &NodeFac
         by_port.entry(&port.name).or_insert_with(|| (port, BTreeMap::new())).1.insert(*address, *is_last_local);
     }
     let mut adjusted = service.clone();
-    for mut endpoint in service.endpoints.values() {
+    // A published port is ejected by its container's address, but its endpoint has the host's.
+    let ips: BTreeSet<IpAddr> =
+        ejected.iter().map(|to| to.address.ip()).chain(facts.node_ips.iter().copied()).collect();
+    for mut endpoint in ips.into_iter().flat_map(|ip| service.endpoints.with_ip(ip)) {
         for (port, addresses) in by_port.values() {
             let Some(is_last_local) = target_address(&endpoint, port, facts).and_then(|to| addresses.get(&to)) else {
                 continue;
@@ -194,7 +217,7 @@ mod tests {
     }
 
     fn plan_with(service: &ServiceView, failing: &[SocketAddr], facts: &NodeFacts) -> Vec<PortPlan> {
-        let ejected = Candidates::new(service, facts).select(|address| failing.iter().position(|a| *a == address));
+        let ejected = Candidates::new(service, facts).select(failing.iter().copied().enumerate());
         plan_ports(&eject(service, &ejected, facts), facts, "", Family::V4)
     }
 

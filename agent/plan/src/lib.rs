@@ -7,6 +7,7 @@
 pub mod chain_names;
 mod compat;
 pub mod ejection;
+mod eligibility;
 mod facts;
 mod family;
 pub mod flows;
@@ -19,6 +20,7 @@ mod protocol;
 pub mod published;
 pub mod release;
 pub mod service;
+mod service_index;
 pub mod slow_start;
 pub mod trace;
 

@@ -8,6 +8,7 @@ use crate::protocol::Protocol;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 /// A port of the host that leads to one address of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -22,11 +23,19 @@ pub struct PublishedPort {
     pub container: SocketAddr,
 }
 
-/// Published ports, indexed by their host side.
+/// Published ports, indexed by their host side. Clones share the index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PublishedPorts(BTreeMap<(Family, Protocol, Option<IpAddr>, u16), SocketAddr>);
+pub struct PublishedPorts(Arc<BTreeMap<HostPort, SocketAddr>>);
+
+type HostPort = (Family, Protocol, Option<IpAddr>, u16);
 
 impl PublishedPorts {
+    /// Returns whether no port is published.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns the container address for `endpoint`, if it is a published port on one of the `host` addresses.
     #[must_use]
     pub fn container(&self, protocol: Protocol, endpoint: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
@@ -43,7 +52,7 @@ impl FromIterator<PublishedPort> for PublishedPorts {
             let key = (Family::from_ip(port.container.ip()), port.protocol, port.host_address, port.host_port);
             index.entry(key).or_insert(port.container);
         }
-        Self(index)
+        Self(Arc::new(index))
     }
 }
 

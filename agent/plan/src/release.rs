@@ -9,7 +9,7 @@
 //! other endpoint.
 
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::{EndpointId, NamespacedName, ServiceView, endpoint_id};
+use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,9 +22,26 @@ pub const LINGER_MS: u64 = 600_000;
 /// The released endpoints of each Service, with their expiry times.
 #[derive(Clone, Debug, Default)]
 pub struct ReleasedEndpoints {
-    services: BTreeMap<NamespacedName, BTreeMap<EndpointId, (u64, Endpoint)>>,
-    /// The earliest expiry time. [`Self::expire`] has nothing to do before it.
-    next_expiry_ms: Option<u64>,
+    services: BTreeMap<NamespacedName, Released>,
+    /// Every released endpoint, by expiry time.
+    expiries: BTreeSet<(u64, NamespacedName, EndpointId)>,
+}
+
+/// The released endpoints of one Service.
+#[derive(Clone, Debug, Default)]
+struct Released {
+    endpoints: EndpointList,
+    expiries_ms: BTreeMap<EndpointId, u64>,
+    /// The last result of [`Self::merge`], from which the next one is derived.
+    last: Option<Merged>,
+}
+
+/// A Service's current and released endpoints, and the list that combines them.
+#[derive(Clone, Debug)]
+struct Merged {
+    current: EndpointList,
+    released: EndpointList,
+    combined: EndpointList,
 }
 
 impl ReleasedEndpoints {
@@ -34,39 +51,54 @@ impl ReleasedEndpoints {
             // Marked as not serving, so that UDP and SCTP flows are deleted: they might otherwise never end.
             let released = Endpoint { ready: false, serving: false, weight: Some(0), ..endpoint.clone() };
             let expires_at_ms = now_ms + LINGER_MS;
-            self.next_expiry_ms = Some(self.next_expiry_ms.map_or(expires_at_ms, |next| next.min(expires_at_ms)));
+            let (service, id) = (self.services.entry(name.clone()).or_default(), endpoint_id(endpoint));
+            service.endpoints.insert(&released);
             // Releasing an endpoint again restarts its timer.
-            self.services.entry(name.clone()).or_default().insert(endpoint_id(endpoint), (expires_at_ms, released));
+            if let Some(old) = service.expiries_ms.insert(id.clone(), expires_at_ms) {
+                self.expiries.remove(&(old, name.clone(), id.clone()));
+            }
+            self.expiries.insert((expires_at_ms, name.clone(), id));
         }
     }
 
     /// Removes the released endpoints of a deleted Service.
     pub fn remove(&mut self, name: &NamespacedName) {
-        self.services.remove(name);
+        for (id, expires_at_ms) in self.services.remove(name).into_iter().flat_map(|service| service.expiries_ms) {
+            self.expiries.remove(&(expires_at_ms, name.clone(), id));
+        }
     }
 
     /// Removes the Services for which `exists` returns `false`.
     pub fn retain(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
         self.services.retain(|name, _| exists(name));
+        self.expiries.retain(|(_, name, _)| self.services.contains_key(name));
     }
 
     /// Removes the expired endpoints and returns the Services that they belonged to.
     pub fn expire(&mut self, now_ms: u64) -> BTreeSet<NamespacedName> {
         let mut changed = BTreeSet::new();
-        if self.next_expiry_ms.is_none_or(|next| next > now_ms) {
-            return changed;
-        }
-        self.services.retain(|name, released| {
-            let before = released.len();
-            released.retain(|_, (expires_at_ms, _)| *expires_at_ms > now_ms);
-            if released.len() < before {
-                changed.insert(name.clone());
+        while self.next_expiry().is_some_and(|next| next <= now_ms)
+            && let Some((_, name, id)) = self.expiries.pop_first()
+        {
+            let Some(service) = self.services.get_mut(&name) else { continue };
+            service.endpoints.remove(&id);
+            service.expiries_ms.remove(&id);
+            if service.endpoints.is_empty() {
+                self.services.remove(&name);
             }
-            !released.is_empty()
-        });
-        self.next_expiry_ms =
-            self.services.values().flat_map(BTreeMap::values).map(|(expires_at_ms, _)| *expires_at_ms).min();
+            changed.insert(name);
+        }
         changed
+    }
+
+    /// Records the current endpoints of a Service, so that [`Self::add_to_service`] costs only O(log n) per endpoint
+    /// that has changed since.
+    pub fn observe(&mut self, name: &NamespacedName, service: &ServiceView) {
+        if let Some(released) = self.services.get_mut(name) {
+            let combined = released.merge(&service.endpoints);
+            released.last =
+                Some(Merged { current: service.endpoints.clone(), released: released.endpoints.clone(), combined });
+        }
     }
 
     /// Returns `service` with its released endpoints added, except those whose address belongs to a current endpoint.
@@ -76,17 +108,37 @@ impl ReleasedEndpoints {
             return service;
         };
         let mut service = service.into_owned();
-        let current_addresses: BTreeSet<String> = service.endpoints.values().map(|endpoint| endpoint.address).collect();
-        for (_, endpoint) in released.values().filter(|(_, endpoint)| !current_addresses.contains(&endpoint.address)) {
-            service.endpoints.insert(endpoint);
-        }
+        service.endpoints = released.merge(&service.endpoints);
         Cow::Owned(service)
     }
 
     /// Returns the earliest time at which an endpoint may expire.
     #[must_use]
     pub fn next_expiry(&self) -> Option<u64> {
-        self.next_expiry_ms
+        self.expiries.first().map(|(expires_at_ms, ..)| *expires_at_ms)
+    }
+}
+
+impl Released {
+    /// Returns `current`, and the released endpoints at the addresses that it does not have.
+    fn merge(&self, current: &EndpointList) -> EndpointList {
+        let first =
+            || Merged { current: current.clone(), released: EndpointList::default(), combined: current.clone() };
+        let Merged { current: old_current, released: old_released, mut combined } =
+            self.last.clone().unwrap_or_else(first);
+        let changes = current.changes_since(&old_current).chain(self.endpoints.changes_since(&old_released));
+        let addresses: BTreeSet<String> =
+            changes.filter_map(|change| Some(change.new.or(change.old)?.address)).collect();
+        for address in addresses {
+            for endpoint in combined.with_address(&address) {
+                combined.remove(&endpoint_id(&endpoint));
+            }
+            let endpoints = Some(current.with_address(&address)).filter(|endpoints| !endpoints.is_empty());
+            for endpoint in endpoints.unwrap_or_else(|| self.endpoints.with_address(&address)) {
+                combined.insert(&endpoint);
+            }
+        }
+        combined
     }
 }
 
@@ -132,7 +184,7 @@ mod tests {
         releases.remove(&name());
         releases.record(&[(name(), endpoint("TCP", blue))], 500);
         releases.record(&[(name(), endpoint("TCP", blue))], 1_000);
-        assert_eq!(releases.services[&name()].len(), 1, "an endpoint that is released twice is recorded once");
+        assert_eq!(releases.expiries.len(), 1, "an endpoint that is released twice is recorded once");
         let tcp = service("TCP", &[green]);
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], vec![blue.to_owned()]));
         assert_eq!(

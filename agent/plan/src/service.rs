@@ -1,8 +1,8 @@
 //! The data-plane-independent plan for a Service: its addresses, and the endpoints that each kind of traffic may reach.
 //!
-//! Endpoint selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and
-//! KEP-4444 for traffic distribution). Invalid input, such as port 0 or an unparsable address, is skipped.
+//! Invalid input, such as port 0 or an unparsable address, is skipped.
 
+use crate::eligibility::{Eligibility, Rank, Tier};
 pub use crate::protocol::Protocol;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
@@ -16,13 +16,17 @@ use std::net::{IpAddr, SocketAddr};
 #[doc(hidden)]
 pub use crate::compat::service::*;
 
+/// A Service with more endpoints than this is large: the agent spends memory on indexes for it, so that the cost of a
+/// change does not grow with it.
+pub const MAX_SMALL_SERVICE_ENDPOINTS: usize = 128;
+
 /// An endpoint and its share of new connections, relative to the other endpoints in its list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backend {
     /// The endpoint's address and port.
     pub address: SocketAddr,
     /// The weight, at least 1. The weights in a list are divided by their greatest common divisor, so equal weights are
-    /// all 1.
+    /// all 1, except in a large Service with slow start.
     pub weight: u32,
 }
 
@@ -96,23 +100,56 @@ pub struct NodeTopology<'a> {
     pub zone: &'a str,
 }
 
+/// Returns whether `service` has more than [`MAX_SMALL_SERVICE_ENDPOINTS`] endpoints.
+#[must_use]
+pub fn is_large(service: &ServiceView) -> bool {
+    service.endpoints.len() > MAX_SMALL_SERVICE_ENDPOINTS
+}
+
 /// Plans every port of `service` in one family. Returns nothing if the Service has no ClusterIP in that family.
 #[must_use]
 pub fn plan_ports(service: &ServiceView, facts: &NodeFacts, zone: &str, family: Family) -> Vec<PortPlan> {
     let item = &service.item();
+    let ports = plan_frontends(item, facts, family);
+    let endpoints: Vec<Endpoint> = if ports.is_empty() { Vec::new() } else { service.endpoints.values().collect() };
+    let add_endpoints = |(port, mut plan): (&ServicePort, PortPlan)| {
+        let mut by_address: BTreeMap<SocketAddr, Eligibility> = BTreeMap::new();
+        for endpoint in &endpoints {
+            let address = target_address(endpoint, port, facts).filter(|to| Family::from_ip(to.ip()) == family);
+            let Some(address) = address else { continue };
+            let new = Eligibility::new(endpoint, plan.protocol, &facts.node_name, zone);
+            by_address.entry(address).and_modify(|best| *best = new.max(*best)).or_insert(new);
+        }
+        [plan.cluster, plan.local] = policy_tiers(&plan, item).map(|tiers| {
+            let mut backends = select_backends(&by_address, tiers);
+            let divisor = weight_divisor(service, item, backends.iter().map(|backend| backend.weight));
+            backends.iter_mut().for_each(|backend| backend.weight /= divisor);
+            backends
+        });
+        plan.kept = draining_endpoints(&plan, &by_address);
+        plan.has_endpoints = by_address.values().any(|endpoint| endpoint.rank > Rank::Unusable);
+        plan
+    };
+    ports.into_iter().map(add_endpoints).collect()
+}
+
+/// Like [`plan_ports`], but leaves out the endpoints.
+pub(crate) fn plan_frontends<'a>(
+    item: &'a ServiceItem,
+    facts: &NodeFacts,
+    family: Family,
+) -> Vec<(&'a ServicePort, PortPlan)> {
     let mut cluster_ips = parse_addresses(&item.cluster_ips, family);
     if cluster_ips.is_empty() {
         return Vec::new();
     }
     cluster_ips.retain(|ip| !facts.host.conflicts_with(*ip, serves_dns(item)));
-    let topology = NodeTopology { node: &facts.node_name, zone };
-    let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
     let mut ports = Vec::new();
     for port in &item.ports {
         let (Some(protocol), Some(number)) = (Protocol::from_kubernetes(&port.protocol), parse_port(port.port)) else {
             continue;
         };
-        let mut plan = PortPlan {
+        let plan = PortPlan {
             name: port_name(item, port),
             protocol,
             port: number,
@@ -131,13 +168,7 @@ pub fn plan_ports(service: &ServiceView, facts: &NodeFacts, zone: &str, family: 
             kept: Vec::new(),
             has_endpoints: false,
         };
-        select_backends(
-            &mut plan,
-            &port_backends(&endpoints, port, facts, family),
-            topology,
-            &item.traffic_distribution,
-        );
-        ports.push(plan);
+        ports.push((port, plan));
     }
     ports
 }
@@ -158,28 +189,6 @@ pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
     }
 }
 
-/// Returns the endpoints that serve `port`, keyed by [`target_address`].
-pub(crate) fn port_backends<'a>(
-    endpoints: &'a [Endpoint],
-    port: &ServicePort,
-    facts: &NodeFacts,
-    family: Family,
-) -> BTreeMap<SocketAddr, &'a Endpoint> {
-    let mut by_address: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
-    for endpoint in endpoints {
-        let Some(address) = target_address(endpoint, port, facts).filter(|to| Family::from_ip(to.ip()) == family)
-        else {
-            continue;
-        };
-        // Host-network pods can share an address and port. Use the one that is most eligible for traffic.
-        let existing = by_address.entry(address).or_insert(endpoint);
-        if rank(endpoint) > rank(existing) {
-            *existing = endpoint;
-        }
-    }
-    by_address
-}
-
 /// Returns the address to which this node sends the traffic of `port` for `endpoint`. A published port of this host is
 /// replaced by its container's address.
 pub(crate) fn target_address(endpoint: &Endpoint, port: &ServicePort, facts: &NodeFacts) -> Option<SocketAddr> {
@@ -195,29 +204,40 @@ pub(crate) fn target_address(endpoint: &Endpoint, port: &ServicePort, facts: &No
     Some(container.unwrap_or(address))
 }
 
-/// Ranks an endpoint's eligibility for new connections: 2 if ready, 1 if usable as a fallback, otherwise 0.
-pub(crate) fn rank(endpoint: &Endpoint) -> u8 {
-    match weight(endpoint) {
-        0 => 0,
-        _ if endpoint.ready => 2,
-        _ => u8::from(is_fallback(endpoint)),
-    }
+/// Returns the tiers that the `Cluster` and the `Local` policy try. A policy that is not in use has none.
+pub(crate) fn policy_tiers(plan: &PortPlan, item: &ServiceItem) -> [&'static [Tier]; 2] {
+    let uses_cluster = !plan.internal_local || plan.is_external();
+    let uses_local = plan.internal_local || (plan.external_local && plan.is_external());
+    [
+        if uses_cluster { Tier::for_distribution(&item.traffic_distribution) } else { &[] },
+        if uses_local { Tier::LOCAL } else { &[] },
+    ]
 }
 
-/// Returns the endpoint's weight, 1 by default. An endpoint with weight 0 gets no new connections.
-fn weight(endpoint: &Endpoint) -> u32 {
-    endpoint.weight.unwrap_or(1)
-}
-
-/// Converts endpoints to [`Backend`]s, dividing the weights by their greatest common divisor.
-fn weighted_backends<'a>(endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)>) -> Vec<Backend> {
-    let mut backends: Vec<Backend> =
-        endpoints.map(|(address, endpoint)| Backend { address: *address, weight: weight(endpoint) }).collect();
-    let divisor = backends.iter().fold(0, |divisor, backend| gcd(divisor, backend.weight)).max(1);
-    backends.iter_mut().for_each(|backend| backend.weight /= divisor);
+/// Returns the endpoints of the first of `tiers` that has any.
+fn select_backends(endpoints: &BTreeMap<SocketAddr, Eligibility>, tiers: &[Tier]) -> Vec<Backend> {
+    let members = |tier: &Tier| -> Vec<Backend> {
+        let members = endpoints.iter().filter(|(_, endpoint)| tier.includes(endpoint));
+        members.map(|(address, endpoint)| Backend { address: *address, weight: endpoint.weight }).collect()
+    };
+    let mut backends = tiers.iter().map(members).find(|backends| !backends.is_empty()).unwrap_or_default();
     // These lists are numerous and long-lived, so spare capacity adds up.
     backends.shrink_to_fit();
     backends
+}
+
+fn draining_endpoints(plan: &PortPlan, endpoints: &BTreeMap<SocketAddr, Eligibility>) -> Vec<SocketAddr> {
+    let chosen: BTreeSet<SocketAddr> = plan.cluster.iter().chain(&plan.local).map(|backend| backend.address).collect();
+    let draining =
+        endpoints.iter().filter(|(address, endpoint)| endpoint.keeps_connections && !chosen.contains(address));
+    draining.map(|(address, _)| *address).collect()
+}
+
+/// Returns the number by which a list's `weights` are divided: their greatest common divisor.
+///
+/// It is 1 in a large Service with slow start, where each ramp would otherwise change the weights of all endpoints.
+pub(crate) fn weight_divisor(service: &ServiceView, item: &ServiceItem, weights: impl Iterator<Item = u32>) -> u32 {
+    if is_large(service) && slow_start_seconds(item).is_some() { 1 } else { weights.fold(0, gcd).max(1) }
 }
 
 fn gcd(mut a: u32, mut b: u32) -> u32 {
@@ -227,68 +247,10 @@ fn gcd(mut a: u32, mut b: u32) -> u32 {
     a
 }
 
-/// Returns `true` if the endpoint is terminating but still serving. Such endpoints are used only if none is ready.
-fn is_fallback(endpoint: &Endpoint) -> bool {
-    endpoint.serving && endpoint.terminating
-}
-
-/// Fills in the endpoint lists of `plan` according to its traffic policies and traffic distribution.
-fn select_backends(
-    plan: &mut PortPlan,
-    backends: &BTreeMap<SocketAddr, &Endpoint>,
-    topology: NodeTopology<'_>,
-    distribution: &str,
-) {
-    let pick = |predicate: &dyn Fn(&Endpoint) -> bool| -> Vec<Backend> {
-        weighted_backends(backends.iter().filter(|(_, endpoint)| weight(endpoint) > 0 && predicate(endpoint)))
-    };
-    let external = plan.is_external();
-    plan.has_endpoints = backends.values().any(|endpoint| rank(endpoint) > 0);
-    if !plan.internal_local || external {
-        plan.cluster =
-            preferred_backends(backends, topology, distribution).unwrap_or_else(|| pick(&|endpoint| endpoint.ready));
-        if plan.cluster.is_empty() {
-            plan.cluster = pick(&is_fallback);
-        }
-    }
-    if plan.internal_local || (plan.external_local && external) {
-        let is_local = |endpoint: &Endpoint| endpoint.node_name == topology.node;
-        plan.local = pick(&|endpoint| endpoint.ready && is_local(endpoint));
-        if plan.local.is_empty() {
-            plan.local = pick(&|endpoint| is_fallback(endpoint) && is_local(endpoint));
-        }
-    }
-    plan.kept = draining_endpoints(plan, backends);
-}
-
-fn draining_endpoints(plan: &PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>) -> Vec<SocketAddr> {
-    let chosen: BTreeSet<SocketAddr> = plan.cluster.iter().chain(&plan.local).map(|backend| backend.address).collect();
-    let keeps_connections =
-        |endpoint: &Endpoint| !endpoint.lost && (endpoint.serving || plan.protocol == Protocol::Tcp);
-    let draining =
-        backends.iter().filter(|(address, endpoint)| keeps_connections(endpoint) && !chosen.contains(address));
-    draining.map(|(address, _)| *address).collect()
-}
-
-/// Returns the ready endpoints that `spec.trafficDistribution` prefers, or `None` if there is no preference or no such
-/// endpoint.
-fn preferred_backends(
-    backends: &BTreeMap<SocketAddr, &Endpoint>,
-    topology: NodeTopology<'_>,
-    distribution: &str,
-) -> Option<Vec<Backend>> {
-    let pick = |predicate: &dyn Fn(&Endpoint) -> bool| -> Option<Vec<Backend>> {
-        let selected =
-            weighted_backends(backends.iter().filter(|(_, endpoint)| rank(endpoint) == 2 && predicate(endpoint)));
-        (!selected.is_empty()).then_some(selected)
-    };
-    let in_same_zone = |endpoint: &Endpoint| !topology.zone.is_empty() && endpoint.zone == topology.zone;
-    let on_same_node = |endpoint: &Endpoint| endpoint.node_name == topology.node;
-    match distribution {
-        "PreferSameNode" => pick(&on_same_node).or_else(|| pick(&in_same_zone)),
-        "PreferClose" | "PreferSameZone" => pick(&in_same_zone),
-        _ => None,
-    }
+/// Returns the slow-start duration from the Service's annotation, if it is valid and non-zero.
+pub(crate) fn slow_start_seconds(item: &ServiceItem) -> Option<u32> {
+    let text = item.annotations.get(annotations::SLOW_START)?;
+    annotations::parse_slow_start(text).filter(|seconds| *seconds > 0)
 }
 
 pub(crate) fn parse_addresses(texts: &[String], family: Family) -> Vec<IpAddr> {

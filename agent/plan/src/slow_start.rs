@@ -5,11 +5,12 @@
 //! - An endpoint that was ready when its Service was first seen has its full weight, so an agent restart starts no
 //!   ramp.
 //! - Every ramp ends.
+//! - An endpoint that changes or advances a step costs O(log n). Time must not go backwards.
 //! - Endpoints that are all at the same step have the same relative weights as without slow start.
 
-use fairlead_proto::model::annotations;
+use crate::service::{is_large, slow_start_seconds};
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::{EndpointId, NamespacedName, ServiceView, endpoint_id};
+use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,32 +30,47 @@ pub struct SlowStartTracker {
 struct Ramp {
     /// The duration of one step, in milliseconds.
     step_ms: u64,
-    /// When each endpoint became ready, or `None` if it was already ready when the Service was first seen.
-    ready_since_ms: BTreeMap<EndpointId, Option<u64>>,
+    /// The endpoints that were last observed.
+    observed: EndpointList,
+    /// The same endpoints, each with its weight multiplied by its step.
+    weighted: EndpointList,
+    /// For each endpoint below its full weight in `weighted`, when it became ready and when its next step is due.
+    times_ms: BTreeMap<EndpointId, (u64, u64)>,
+    /// Those endpoints by the time of their next step.
+    schedule: BTreeSet<(u64, EndpointId)>,
 }
 
 impl SlowStartTracker {
     /// Records the current endpoints of a Service, or removes the Service if `service` is `None`. `now_ms` is measured
     /// from an arbitrary fixed instant.
     pub fn observe(&mut self, name: &NamespacedName, service: Option<&ServiceView>, now_ms: u64) {
-        let Some((service, seconds)) = service.and_then(|service| Some((service, slow_start_seconds(service)?))) else {
+        let seconds = service.and_then(|service| slow_start_seconds(&service.item()));
+        let Some((service, seconds)) = service.zip(seconds) else {
             self.remove(name);
             return;
         };
-        let previous = self.services.remove(name);
-        let since = |id: &EndpointId| match &previous {
-            None => None,
-            Some(ramp) => ramp.ready_since_ms.get(id).copied().unwrap_or(Some(now_ms)),
-        };
-        let ready = service.endpoints.values().filter(|endpoint| endpoint.ready).map(|endpoint| endpoint_id(&endpoint));
-        let since = ready.map(|id| (id.clone(), since(&id))).collect();
-        let ramp = Ramp { step_ms: u64::from(seconds) * 1_000 / u64::from(STEPS), ready_since_ms: since };
-        if ramp.is_ramping(now_ms) {
-            self.ramping.insert(name.clone());
-        } else {
-            self.ramping.remove(name);
+        let is_first = !self.services.contains_key(name);
+        let ramp = self.services.entry(name.clone()).or_default();
+        let step_ms = u64::from(seconds) * 1_000 / u64::from(STEPS);
+        if std::mem::replace(&mut ramp.step_ms, step_ms) != step_ms {
+            ramp.advance(ramp.times_ms.keys().cloned().collect(), now_ms);
         }
-        self.services.insert(name.clone(), ramp);
+        let old = std::mem::replace(&mut ramp.observed, service.endpoints.clone());
+        for change in service.endpoints.changes_since(&old) {
+            let Some(id) = change.new.as_ref().or(change.old.as_ref()).map(endpoint_id) else { continue };
+            let is_ready = |endpoint: &Option<Endpoint>| endpoint.as_ref().is_some_and(|endpoint| endpoint.ready);
+            let since = match (is_ready(&change.old), is_ready(&change.new)) {
+                (false, true) if !is_first => Some(now_ms),
+                (true, true) => ramp.since(&id),
+                _ => None,
+            };
+            ramp.record(id, since, now_ms);
+        }
+        if ramp.schedule.is_empty() {
+            self.ramping.remove(name);
+        } else {
+            self.ramping.insert(name.clone());
+        }
     }
 
     fn remove(&mut self, name: &NamespacedName) {
@@ -69,6 +85,8 @@ impl SlowStartTracker {
     }
 
     /// Returns `service` with the endpoint weights that apply at `now_ms`.
+    ///
+    /// A large Service keeps its scaled weights between ramps, so that the start of one changes only its endpoint.
     #[must_use]
     pub fn apply_weights<'a>(
         &self,
@@ -76,49 +94,86 @@ impl SlowStartTracker {
         service: &'a ServiceView,
         now_ms: u64,
     ) -> Cow<'a, ServiceView> {
-        let Some(ramp) = self.services.get(name).filter(|ramp| ramp.is_ramping(now_ms)) else {
+        let is_scaled = |ramp: &&Ramp| is_large(service) || ramp.next_step_at(now_ms).is_some();
+        let Some(ramp) = self.services.get(name).filter(is_scaled) else {
             return Cow::Borrowed(service);
         };
-        let scale_weight = |endpoint: Endpoint| {
-            let step =
-                ramp.ready_since_ms.get(&endpoint_id(&endpoint)).map_or(STEPS, |since| ramp.step(*since, now_ms));
-            Endpoint { weight: Some(endpoint.weight.unwrap_or(1) * step), ..endpoint }
-        };
         let mut adjusted = service.clone();
-        adjusted.endpoints = service.endpoints.values().map(scale_weight).collect();
+        adjusted.endpoints = ramp.weighted.clone();
+        // Nothing is outdated if the caller has passed the same endpoints and time to the methods that record them.
+        let changes = service.endpoints.changes_since(&ramp.observed);
+        let unobserved = changes.filter_map(|change| change.new.or(change.old)).map(|endpoint| endpoint_id(&endpoint));
+        for id in unobserved.chain(ramp.due(now_ms).cloned()) {
+            copy_weighted(&service.endpoints, &mut adjusted.endpoints, &id, ramp.step(ramp.since(&id), now_ms));
+        }
         Cow::Owned(adjusted)
     }
 
     /// Returns the Services in which an endpoint advanced a step between the two times, and stops tracking completed
-    /// ramps as active. Costs O(ramping Services).
+    /// ramps as active. Costs O(ramping Services), and O(log n) per step.
     #[must_use]
     pub fn changed_between(&mut self, before_ms: u64, now_ms: u64) -> BTreeSet<NamespacedName> {
-        let Self { services, ramping } = self;
-        let step_changed = |ramp: &Ramp| ramp.steps(before_ms).ne(ramp.steps(now_ms));
-        let changed = ramping.iter().filter(|name| services.get(*name).is_some_and(step_changed)).cloned().collect();
-        ramping.retain(|name| services.get(name).is_some_and(|ramp| ramp.is_ramping(now_ms)));
+        let mut changed = BTreeSet::new();
+        self.ramping.retain(|name| {
+            let Some(ramp) = self.services.get_mut(name) else { return false };
+            let due: Vec<EndpointId> = ramp.due(now_ms).cloned().collect();
+            if due.iter().map(|id| ramp.since(id)).any(|since| ramp.step(since, before_ms) != ramp.step(since, now_ms))
+            {
+                changed.insert(name.clone());
+            }
+            ramp.advance(due, now_ms);
+            !ramp.schedule.is_empty()
+        });
         changed
     }
 
     /// Returns the time of the next step, or `None` if every endpoint has its full weight.
     #[must_use]
     pub fn next_step_at(&self, now_ms: u64) -> Option<u64> {
-        let next = |ramp: &Ramp| {
-            let ramping =
-                ramp.ready_since_ms.values().flatten().filter(|since| ramp.step(Some(**since), now_ms) < STEPS);
-            ramping.map(|since| since + u64::from(ramp.step(Some(*since), now_ms)) * ramp.step_ms).min()
-        };
-        self.ramping.iter().filter_map(|name| next(self.services.get(name)?)).min()
+        self.ramping.iter().filter_map(|name| self.services.get(name)?.next_step_at(now_ms)).min()
     }
 }
 
 impl Ramp {
-    fn is_ramping(&self, now_ms: u64) -> bool {
-        self.steps(now_ms).any(|step| step < STEPS)
+    /// Returns when an endpoint became ready, if it is still ramping up.
+    fn since(&self, id: &EndpointId) -> Option<u64> {
+        self.times_ms.get(id).map(|(since, _)| *since)
     }
 
-    fn steps(&self, now_ms: u64) -> impl Iterator<Item = u32> {
-        self.ready_since_ms.values().map(move |since| self.step(*since, now_ms))
+    /// Returns the endpoints whose step in `weighted` is outdated at `now_ms`.
+    fn due(&self, now_ms: u64) -> impl Iterator<Item = &EndpointId> {
+        self.schedule.iter().take_while(move |(at, _)| *at <= now_ms).map(|(_, id)| id)
+    }
+
+    fn advance(&mut self, endpoints: Vec<EndpointId>, now_ms: u64) {
+        for id in endpoints {
+            let since = self.since(&id);
+            self.record(id, since, now_ms);
+        }
+    }
+
+    /// Brings one endpoint's weight and schedule up to date with `observed`.
+    fn record(&mut self, id: EndpointId, since: Option<u64>, now_ms: u64) {
+        if let Some((_, at)) = self.times_ms.remove(&id) {
+            self.schedule.remove(&(at, id.clone()));
+        }
+        let step = self.step(since, now_ms);
+        copy_weighted(&self.observed, &mut self.weighted, &id, step);
+        if let Some((since, at)) = since.zip(self.end_of_step(since, now_ms)) {
+            self.times_ms.insert(id.clone(), (since, at));
+            self.schedule.insert((at, id));
+        }
+    }
+
+    fn next_step_at(&self, now_ms: u64) -> Option<u64> {
+        let scheduled = self.schedule.iter().map(|(at, _)| *at).find(|at| *at > now_ms);
+        self.due(now_ms).filter_map(|id| self.end_of_step(self.since(id), now_ms)).chain(scheduled).min()
+    }
+
+    /// Returns when an endpoint's current step ends, or `None` if it has its full weight.
+    fn end_of_step(&self, since: Option<u64>, now_ms: u64) -> Option<u64> {
+        let step = Some(self.step(since, now_ms)).filter(|step| *step < STEPS)?;
+        Some(since? + u64::from(step) * self.step_ms)
     }
 
     /// Returns an endpoint's current step, from 1 when it becomes ready up to [`STEPS`].
@@ -131,16 +186,18 @@ impl Ramp {
     }
 }
 
-/// Returns the slow-start duration from the Service's annotation, if it is valid and non-zero.
-fn slow_start_seconds(service: &ServiceView) -> Option<u32> {
-    let item = service.item();
-    let text = item.annotations.get(annotations::SLOW_START)?;
-    annotations::parse_slow_start(text).filter(|seconds| *seconds > 0)
+/// Copies one endpoint with its weight multiplied by `step`, or removes it if `from` does not have it.
+fn copy_weighted(from: &EndpointList, to: &mut EndpointList, id: &EndpointId, step: u32) {
+    match from.get(id) {
+        Some(endpoint) => to.insert(&Endpoint { weight: Some(endpoint.weight.unwrap_or(1) * step), ..endpoint }),
+        None => to.remove(id),
+    };
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fairlead_proto::model::annotations;
     use fairlead_proto::v1::ServiceItem;
 
     fn service(endpoints: &[(&str, bool)]) -> ServiceView {

@@ -114,8 +114,10 @@ impl HostController {
     pub fn update_facts(&mut self, view: &NodeView, touched: &ViewChanges, facts: &mut NodeFacts) -> Invalidated {
         if touched.all || touched.nodes {
             let others = view.nodes.values().filter(|node| node.name != facts.node_name);
-            self.peers = others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
-            self.facts_are_stale = true;
+            let peers: BTreeSet<IpAddr> =
+                others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
+            self.facts_are_stale |= touched.all || peers != self.peers;
+            self.peers = peers;
         }
         // A container's ports are published before its pod is written, so they must not be seen later than its endpoint.
         self.facts_are_stale |= self.inputs.published.has_changed().unwrap_or(false);

@@ -111,7 +111,8 @@ impl SettingsContext<'_> {
     /// unless the container's port is in hairpin mode, which Docker leaves off while its userland proxy is in use.
     fn apply_hairpin(&self, record: &mut Record) -> HostCondition {
         record.hairpin_ports.retain(|port| self.network.interfaces.contains_key(port));
-        let ports = if sysctl::is_on(BRIDGE_NETFILTER) { self.ports_without_hairpin() } else { Vec::new() };
+        let is_affected = !self.facts.host.published.is_empty() && sysctl::is_on(BRIDGE_NETFILTER);
+        let ports = if is_affected { self.ports_without_hairpin() } else { Vec::new() };
         for (port, services) in &ports {
             let enabled = self.may_change.then(|| RouteSocket::open()?.set_hairpin(*port, true));
             if !matches!(enabled, Some(Ok(()))) {
@@ -127,7 +128,7 @@ impl SettingsContext<'_> {
     fn ports_without_hairpin(&self) -> Vec<(u32, BTreeSet<NamespacedName>)> {
         let mut containers: BTreeMap<IpAddr, BTreeSet<NamespacedName>> = BTreeMap::new();
         for (service, endpoints) in &self.usage.local {
-            for (protocol, endpoint) in &endpoints.targets {
+            for (protocol, endpoint) in endpoints.targets.keys() {
                 if let Some(container) = self.facts.host.published.container(*protocol, *endpoint, &self.facts.node_ips)
                 {
                     containers.entry(container.ip()).or_default().insert(service.clone());

@@ -1,9 +1,9 @@
 //! Tracks what the Services require of this host besides rules, updated one Service at a time. Pure.
 
-use crate::plan::service::{Protocol, serves_dns};
+use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
-use fairlead_proto::v1::{Endpoint, ServiceItem};
-use fairlead_proto::view::{NamespacedName, ServiceView};
+use fairlead_proto::v1::ServiceItem;
+use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -29,13 +29,25 @@ pub struct Usage {
     pub samples: BTreeMap<NamespacedName, Sample>,
     /// Whether a Service was left out of `samples` because of the limit.
     pub samples_are_partial: bool,
+    /// The endpoints of the large Services, kept so that a change visits only those that changed.
+    large: BTreeMap<NamespacedName, Targets>,
+}
+
+/// A Service's endpoints, counted by target.
+#[derive(Debug, Default)]
+struct Targets {
+    endpoints: EndpointList,
+    /// Those at an address of this host.
+    local: PersistentMap<Target, u32>,
+    /// The ready ones at other addresses.
+    remote: BTreeMap<(Family, Protocol), PersistentMap<SocketAddr, u32>>,
 }
 
 /// A Service's endpoints at an address of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalEndpoints {
-    /// The endpoints.
-    pub targets: BTreeSet<Target>,
+    /// The number of endpoints at each target.
+    pub targets: PersistentMap<Target, u32>,
     /// Whether the traffic policies let other nodes connect to the endpoints.
     pub used_by_other_nodes: bool,
     /// Whether the Service has a NodePort or an external address.
@@ -55,10 +67,16 @@ pub struct Sample {
 
 impl Usage {
     /// Records a Service, or its removal. Returns whether anything other than its sample changed.
+    ///
+    /// If the node's addresses change, the caller must start again with an empty [`Usage`].
     pub fn record(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) -> bool {
         let item = service.map(ServiceView::item).unwrap_or_default();
-        let endpoints = service.into_iter().flat_map(|service| service.endpoints.values());
-        let (local, remote) = split_endpoints(endpoints, facts);
+        let mut targets = self.large.remove(name).unwrap_or_default();
+        targets.update(service.map(|service| service.endpoints.clone()).unwrap_or_default(), facts);
+        let (local, remote) = (targets.local.clone(), targets.sample_remote());
+        if service.is_some_and(is_large) {
+            self.large.insert(name.clone(), targets);
+        }
         let external_ips: Vec<IpAddr> =
             parse_ips(&item.external_ips).chain(parse_ips(&item.load_balancer_ips)).collect();
         let node_ports = node_ports(&item);
@@ -106,31 +124,36 @@ fn node_ports(item: &ServiceItem) -> Vec<(Protocol, u16)> {
     ports.filter_map(|port| Protocol::from_kubernetes(&port.protocol).zip(u16::try_from(port.node_port).ok())).collect()
 }
 
-/// Returns every endpoint at an address of this host, and a sample of the others.
-fn split_endpoints(endpoints: impl Iterator<Item = Endpoint>, facts: &NodeFacts) -> (BTreeSet<Target>, Vec<Target>) {
-    let (mut local, mut remote) = (BTreeSet::new(), BTreeMap::new());
-    for endpoint in endpoints {
-        let Ok(ip) = endpoint.address.parse::<IpAddr>() else { continue };
-        let ports = endpoint.ports.iter();
-        let ports =
-            ports.filter_map(|port| Protocol::from_kubernetes(&port.protocol).zip(u16::try_from(port.port).ok()));
-        for (protocol, port) in ports {
-            let target = (protocol, SocketAddr::new(ip, port));
-            if facts.node_ips.contains(&ip) {
-                local.insert(target);
-            } else if endpoint.ready {
-                remote.entry((Family::from_ip(ip), protocol)).or_insert(target);
+impl Targets {
+    fn update(&mut self, endpoints: EndpointList, facts: &NodeFacts) {
+        for change in endpoints.changes_since(&self.endpoints) {
+            for (endpoint, sign) in change.signed() {
+                let Ok(ip) = endpoint.address.parse::<IpAddr>() else { continue };
+                for port in &endpoint.ports {
+                    let protocol = Protocol::from_kubernetes(&port.protocol);
+                    let Some((protocol, port)) = protocol.zip(u16::try_from(port.port).ok()) else { continue };
+                    let address = SocketAddr::new(ip, port);
+                    if facts.node_ips.contains(&ip) {
+                        self.local.add_to_count((protocol, address), sign);
+                    } else if endpoint.ready {
+                        self.remote.entry((Family::from_ip(ip), protocol)).or_default().add_to_count(address, sign);
+                    }
+                }
             }
         }
+        self.endpoints = endpoints;
     }
-    (local, remote.into_values().collect())
+
+    /// Returns one remote endpoint per family and protocol.
+    fn sample_remote(&self) -> Vec<Target> {
+        self.remote.iter().filter_map(|((_, protocol), ready)| Some((*protocol, *ready.keys().next()?))).collect()
+    }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use fairlead_proto::v1::{EndpointPort, ServicePort};
-    use fairlead_proto::view::EndpointList;
+    use fairlead_proto::v1::{Endpoint, EndpointPort, ServicePort};
 
     /// A Service at 10.96.0.80 with TCP endpoints on port 8080.
     pub fn service(node_port: i32, endpoints: &[&str]) -> ServiceView {
@@ -153,10 +176,25 @@ pub(super) mod tests {
         let (mut usage, web) = (Usage::default(), NamespacedName::new("default", "web"));
         assert!(usage.record(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.12"])), &facts()));
         assert!(usage.forwarded.contains(&web));
-        assert_eq!(usage.local[&web].targets, [(Protocol::Tcp, "10.0.0.11:8080".parse().unwrap())].into());
+        assert!(usage.local[&web].targets.keys().eq([&(Protocol::Tcp, "10.0.0.11:8080".parse().unwrap())]));
         assert!(!usage.record(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.13"])), &facts()));
         assert!(usage.record(&web, None, &facts()));
         assert!(usage.local.is_empty() && usage.forwarded.is_empty() && usage.samples.is_empty());
+    }
+
+    #[test]
+    fn large_service_forwards_while_any_remote_endpoint_is_ready() {
+        let (mut usage, web) = (Usage::default(), NamespacedName::new("default", "web"));
+        let addresses: Vec<String> = (0..200).map(|host| format!("10.0.0.{host}")).collect();
+        let mut service = service(30080, &addresses.iter().map(String::as_str).collect::<Vec<_>>());
+        for endpoint in service.clone().endpoints.values() {
+            usage.record(&web, Some(&service), &facts());
+            assert!(usage.forwarded.contains(&web) && usage.local[&web].targets.len() == 1);
+            service.endpoints.insert(&Endpoint { ready: false, ..endpoint });
+        }
+        assert!(usage.record(&web, Some(&service), &facts()) && usage.forwarded.is_empty());
+        usage.record(&web, None, &facts());
+        assert!(usage.local.is_empty() && usage.large.is_empty());
     }
 
     #[test]

@@ -112,6 +112,11 @@ impl Detector {
         self.failing.get(&endpoint).copied()
     }
 
+    /// Returns the failing endpoints.
+    pub(super) fn failing(&self) -> impl Iterator<Item = SocketAddr> {
+        self.failing.keys().copied()
+    }
+
     /// Returns the duration of the endpoint's last successful probe, or zero if there was none.
     pub(super) fn rtt(&self, endpoint: SocketAddr) -> Duration {
         self.histories.get(&endpoint).map_or(Duration::ZERO, |history| history.rtt)

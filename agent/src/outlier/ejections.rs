@@ -61,7 +61,7 @@ impl Ejections {
             return changed.for_each(plan);
         }
         let is_deleted = |name: &&NamespacedName| !view.services.contains_key(*name);
-        let deleted: Vec<NamespacedName> = lock(&self.0.state).index.names().filter(is_deleted).cloned().collect();
+        let deleted: Vec<NamespacedName> = lock(&self.0.state).services().filter(is_deleted).cloned().collect();
         view.services.keys().chain(&deleted).for_each(plan);
     }
 

@@ -3,6 +3,7 @@
 //! An endpoint is watched if a Service that could eject it has it.
 
 use crate::plan::Family;
+use crate::plan::ejection::CandidateAddresses;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -21,15 +22,8 @@ pub(super) struct EndpointIndex {
 
 #[derive(Debug, Default)]
 struct Entry {
-    /// Sorted.
-    endpoints: Box<[SocketAddr]>,
+    endpoints: CandidateAddresses,
     is_watched: bool,
-}
-
-impl Entry {
-    fn has(&self, endpoint: &SocketAddr) -> bool {
-        self.endpoints.binary_search(endpoint).is_ok()
-    }
 }
 
 /// What an update removed from the index.
@@ -42,27 +36,23 @@ pub(super) struct Removed {
 }
 
 impl EndpointIndex {
-    /// Replaces the endpoints of a Service.
-    pub(super) fn update(
-        &mut self,
-        name: &NamespacedName,
-        endpoints: BTreeSet<SocketAddr>,
-        is_watched: bool,
-    ) -> Removed {
+    /// Replaces the endpoints of a Service. Visits only those that differ, unless `is_watched` changes.
+    pub(super) fn update(&mut self, name: &NamespacedName, endpoints: CandidateAddresses, is_watched: bool) -> Removed {
         let (name, old) =
             self.services.remove_entry(name).unwrap_or_else(|| (Arc::new(name.clone()), Entry::default()));
-        let new = Entry { endpoints: endpoints.into_iter().collect(), is_watched };
-        let mut removed = Removed::default();
-        for endpoint in &old.endpoints {
-            let stays = new.has(endpoint);
-            removed.departed.extend((!stays).then_some(*endpoint));
-            if old.is_watched && !(stays && is_watched) {
-                self.watched.remove(&(*endpoint, name.clone()));
-                removed.unwatched.extend((!self.is_watched(*endpoint)).then_some(*endpoint));
+        let new = Entry { endpoints, is_watched };
+        let departed = new.endpoints.diff(&old.endpoints).filter(|change| change.new.is_none());
+        let mut removed = Removed { departed: departed.map(|change| *change.key).collect(), unwatched: Vec::new() };
+        let [was, is] = [&old, &new]
+            .map(|entry| if entry.is_watched { entry.endpoints.clone() } else { CandidateAddresses::default() });
+        for change in is.diff(&was) {
+            if change.new.is_some() {
+                self.watched.insert((*change.key, name.clone()));
+            } else {
+                self.watched.remove(&(*change.key, name.clone()));
+                removed.unwatched.extend((!self.is_watched(*change.key)).then_some(*change.key));
             }
         }
-        let is_new = |endpoint: &&SocketAddr| is_watched && !(old.is_watched && old.has(endpoint));
-        self.watched.extend(new.endpoints.iter().filter(is_new).map(|endpoint| (*endpoint, name.clone())));
         if !new.endpoints.is_empty() {
             self.services.insert(name, new);
         }
@@ -76,7 +66,7 @@ impl EndpointIndex {
 
     /// Returns whether the Service has the endpoint.
     pub(super) fn contains(&self, name: &NamespacedName, endpoint: SocketAddr) -> bool {
-        self.services.get(name).is_some_and(|entry| entry.has(&endpoint))
+        self.services.get(name).is_some_and(|entry| entry.endpoints.contains_key(&endpoint))
     }
 
     /// Returns the Services for which `endpoint` is watched.
@@ -109,9 +99,11 @@ impl EndpointIndex {
         let Some(entry) = self.services_of(endpoint).next().and_then(|name| self.services.get(name)) else {
             return Vec::new();
         };
-        let (before, after) = entry.endpoints.split_at(entry.endpoints.partition_point(|other| *other < endpoint));
         let is_sibling = |other: &SocketAddr| *other != endpoint && other.is_ipv4() == endpoint.is_ipv4();
-        let nearby = after.iter().chain(before).copied().filter(is_sibling).take(MAX_SIBLINGS_EXAMINED);
+        let after = entry.endpoints.iter_from(|other| *other <= endpoint).map(|(other, _)| *other);
+        // IPv4 addresses sort first.
+        let before = entry.endpoints.iter_from(|other| other.is_ipv4() && endpoint.is_ipv6()).map(|(other, _)| *other);
+        let nearby = after.take_while(is_sibling).chain(before.take_while(is_sibling)).take(MAX_SIBLINGS_EXAMINED);
         let mut siblings: Vec<SocketAddr> = nearby.filter(|other| is_usable(*other)).collect();
         siblings.sort_by_key(|other| (other.ip() == endpoint.ip(), other.port() != endpoint.port()));
         siblings
@@ -130,23 +122,27 @@ mod tests {
         texts.iter().map(|text| text.parse::<SocketAddr>().unwrap()).collect()
     }
 
+    fn candidates(texts: &[&str]) -> CandidateAddresses {
+        addresses::<Vec<_>>(texts).into_iter().map(|address| (address, 1)).collect()
+    }
+
     #[test]
     fn endpoint_is_watched_while_any_service_watches_it() {
         let (a, b) = (NamespacedName::new("n", "a"), NamespacedName::new("n", "b"));
         let (one, two, six) = ("10.0.0.1:80", "10.0.0.2:80", "[fd00::1]:80");
         let mut index = EndpointIndex::default();
-        index.update(&a, addresses(&[one, two]), true);
+        index.update(&a, candidates(&[one, two]), true);
         assert_eq!(index.families(), [Family::V4]);
-        index.update(&b, addresses(&[two, six]), true);
+        index.update(&b, candidates(&[two, six]), true);
         assert_eq!(index.families(), Family::ALL);
         let all: Vec<_> = std::iter::successors(index.next_watched(None), |at| index.next_watched(Some(*at))).collect();
         assert_eq!(all, addresses::<Vec<_>>(&[one, two, six]));
-        let removed = index.update(&a, addresses(&[one]), false);
+        let removed = index.update(&a, candidates(&[one]), false);
         assert_eq!(removed, Removed { departed: addresses(&[two]), unwatched: addresses(&[one]) });
-        assert_eq!(index.update(&b, addresses(&[six]), true).unwatched, addresses::<Vec<_>>(&[two]));
+        assert_eq!(index.update(&b, candidates(&[six]), true).unwatched, addresses::<Vec<_>>(&[two]));
         assert_eq!(index.families(), [Family::V6]);
-        index.update(&a, BTreeSet::new(), false);
-        index.update(&b, BTreeSet::new(), false);
+        index.update(&a, candidates(&[]), false);
+        index.update(&b, candidates(&[]), false);
         assert!(index.services.is_empty() && index.watched.is_empty());
     }
 
@@ -154,7 +150,7 @@ mod tests {
     fn siblings_on_other_addresses_come_first() {
         let mut index = EndpointIndex::default();
         let all = ["10.0.0.1:80", "10.0.0.2:80", "10.0.0.2:81", "10.0.0.3:81", "10.0.0.4:80", "[fd00::1]:80"];
-        index.update(&NamespacedName::new("n", "a"), addresses(&all), true);
+        index.update(&NamespacedName::new("n", "a"), candidates(&all), true);
         let siblings = index.siblings(all[1].parse().unwrap(), |other| other.to_string() != all[4]);
         assert_eq!(siblings, addresses::<Vec<_>>(&[all[0], all[3], all[2]]));
     }

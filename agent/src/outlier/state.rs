@@ -7,6 +7,7 @@ use crate::outlier::detector::{Detector, Outcome, Reason};
 use crate::outlier::index::EndpointIndex;
 use crate::outlier::rescue::Rescues;
 use crate::plan::ejection::{Candidates, EjectedEndpoint};
+use crate::plan::service::is_large;
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::Ejection;
 use fairlead_proto::view::{NamespacedName, ServiceView};
@@ -36,6 +37,8 @@ pub(super) struct State {
     pub(super) families: Vec<Family>,
     /// The name of this node, once a Service has been planned.
     pub(super) node_name: String,
+    /// The candidates of the large Services, kept so that a change visits only the endpoints that changed.
+    large: BTreeMap<NamespacedName, Candidates>,
     /// The ejections in the desired rules, with their reasons.
     planned: BTreeMap<NamespacedName, (Vec<EjectedEndpoint>, BTreeMap<SocketAddr, Reason>)>,
     /// The ejections in the kernel, with their reasons and start times.
@@ -50,14 +53,22 @@ impl State {
     /// Records the current endpoints of a Service, or its deletion, and selects those to eject.
     pub(super) fn plan(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) {
         self.node_name.clone_from(&facts.node_name);
-        let candidates = service.map(|service| Candidates::new(service, facts)).unwrap_or_default();
-        let removed = self.index.update(name, candidates.addresses(), candidates.allow_ejection());
+        let previous = self.large.remove(name).unwrap_or_default();
+        let candidates = service.map(|service| previous.updated(service, facts)).unwrap_or_default();
+        let removed = self.index.update(name, candidates.addresses().clone(), candidates.allow_ejection());
         removed.unwatched.into_iter().for_each(|endpoint| self.detector.forget(endpoint));
         if service.is_some() {
             let room = MAX_DEPARTED.saturating_sub(self.departed.len());
             self.departed.extend(removed.departed.into_iter().take(room));
         }
-        let ejected = candidates.select(|endpoint| self.detector.failure(endpoint).map(|failure| failure.since));
+        let with_time = |endpoint: SocketAddr| Some((self.detector.failure(endpoint)?.since, endpoint));
+        let ejected = if service.is_some_and(is_large) {
+            let ejected = candidates.select(self.detector.failing().filter_map(with_time));
+            self.large.insert(name.clone(), candidates);
+            ejected
+        } else {
+            candidates.select(candidates.addresses().keys().copied().filter_map(with_time))
+        };
         if self.planned.remove(name).is_some() || !ejected.is_empty() {
             self.unprogrammed.insert(name.clone());
         }
@@ -67,6 +78,11 @@ impl State {
             let reasons = ejected.iter().filter_map(with_reason).collect();
             self.planned.insert(name.clone(), (ejected, reasons));
         }
+    }
+
+    /// Returns the Services about which something is recorded.
+    pub(super) fn services(&self) -> impl Iterator<Item = &NamespacedName> {
+        self.index.names().chain(self.large.keys())
     }
 
     /// Returns the endpoints that the desired rules of a Service leave out.

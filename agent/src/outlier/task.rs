@@ -10,7 +10,7 @@ use crate::outlier::{Context, probe};
 use fairlead_proto::v1::agent_message::Kind;
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -178,8 +178,8 @@ impl Detection {
             (state.index.services_of(endpoint).next().cloned(), state.node_name.clone(), state.detector.rtt(endpoint))
         });
         let node = self.context.shared.with_view(|view| {
-            let mut endpoints = view.services.get(&service?)?.endpoints.values();
-            endpoints.find(|other| other.address.parse::<IpAddr>() == Ok(endpoint.ip())).map(|found| found.node_name)
+            let endpoints = view.services.get(&service?)?.endpoints.with_ip(endpoint.ip());
+            endpoints.into_iter().next().map(|found| found.node_name)
         });
         if let Some(node) = node.filter(|node| !node.is_empty() && *node != this_node) {
             self.context.link.suspect_host(&node, Some(rtt).filter(|rtt| !rtt.is_zero()));

@@ -9,6 +9,7 @@
 //!
 //! Invariant: a revision is reported as applied only after the kernel has accepted it.
 
+mod adjustments;
 pub mod consistent_read;
 mod drift_check;
 mod drift_repair;
@@ -21,9 +22,8 @@ use crate::kernel::{Kernel, KernelError};
 use crate::metrics::now;
 use crate::outlier::Ejections;
 use crate::plan::compile::ServiceAdjuster;
-use crate::plan::release::ReleasedEndpoints;
-use crate::plan::slow_start::SlowStartTracker;
 use crate::plan::{Desired, DiffStyle, Family, KernelUpdate, NodeFacts, Plane, compile};
+use crate::reconcile::adjustments::Adjustments;
 use crate::reconcile::consistent_read::{ActiveReads, ReadRequest};
 use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, DriftCheck};
 use crate::reconcile::drift_reports::DriftReports;
@@ -73,14 +73,11 @@ pub struct Reconciler<P: Plane> {
     last_read_error: Option<String>,
     /// Whether another drift check is needed soon, for example after an external change since the last one started.
     recheck_needed: bool,
-    slow_starts: SlowStartTracker,
-    releases: ReleasedEndpoints,
+    adjustments: Adjustments,
     /// The endpoints that outlier detection leaves out of `desired`, if it runs.
     ejections: Option<Ejections>,
-    /// Origin of the millisecond timestamps in `slow_starts` and `releases`.
+    /// Origin of the millisecond timestamps in `adjustments`.
     epoch: Instant,
-    /// When `desired` was last compiled, in milliseconds since `epoch`.
-    compiled_at_ms: u64,
     /// When a slow start or a release next changes `desired`. `None` if none is pending, or if the time passed while
     /// there was no view to compile.
     recompile_at: Option<Instant>,
@@ -134,11 +131,9 @@ impl<P: Plane> Reconciler<P> {
             cooldown_until: Instant::now(),
             last_read_error: None,
             recheck_needed: false,
-            slow_starts: SlowStartTracker::default(),
-            releases: ReleasedEndpoints::default(),
+            adjustments: Adjustments::default(),
             ejections: None,
             epoch: Instant::now(),
-            compiled_at_ms: 0,
             recompile_at: None,
             stale_flows_deleted: false,
             active_reads: ActiveReads::default(),
@@ -307,40 +302,23 @@ impl<P: Plane> Reconciler<P> {
         let zone_changed = touched.nodes && compile::node_zone(view, &self.facts) != desired.zone;
         let recompile_all = is_first || touched.all || zone_changed || invalidated == Invalidated::Everything;
         let now = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut due = self.slow_starts.changed_between(self.compiled_at_ms, now);
-        self.releases.record(&touched.released, now);
-        due.append(&mut self.releases.expire(now));
-        self.compiled_at_ms = now;
+        let mut due = self.adjustments.update(view, touched, recompile_all, now);
         if let Invalidated::Services(mut services) = invalidated {
             due.append(&mut services);
         }
         if let Some(host) = &mut self.host {
             host.note_services(view, (!recompile_all).then_some(&touched.services), &self.facts);
         }
-        if recompile_all {
-            self.slow_starts.retain(|name| view.services.contains_key(name));
-            self.releases.retain(|name| view.services.contains_key(name));
-        }
-        // Visit only the changed Services, so that the cost does not grow with the view.
-        let changed_services =
-            touched.services.iter().chain(recompile_all.then(|| view.services.keys()).into_iter().flatten());
-        for name in changed_services {
-            let service = view.services.get(name);
-            self.slow_starts.observe(name, service, now);
-            if service.is_none() {
-                self.releases.remove(name);
-            }
-        }
         if let Some(ejections) = &self.ejections {
             due.append(&mut ejections.take_outdated());
             ejections.plan(view, (!recompile_all).then(|| touched.services.union(&due)), &self.facts);
         }
         let adjust_service: ServiceAdjuster<'_> = &|name, service| {
-            let mut service = self.slow_starts.apply_weights(name, service, now);
-            if let Some(ejections) = &self.ejections {
-                service = ejections.apply(name, service, &self.facts);
+            let service = self.adjustments.apply(name, service);
+            match &self.ejections {
+                Some(ejections) => ejections.apply(name, service, &self.facts),
+                None => service,
             }
-            self.releases.add_to_service(name, service)
         };
         let services_to_update = || touched.services.union(&due).cloned().collect();
         let KernelUpdate { ops, complete } = match (self.in_sync, recompile_all) {
@@ -350,8 +328,7 @@ impl<P: Plane> Reconciler<P> {
             (false, false) => desired.update_without_ops(view, &services_to_update(), adjust_service),
         };
         self.in_sync &= complete;
-        let next = self.slow_starts.next_step_at(now).into_iter().chain(self.releases.next_expiry()).min();
-        self.recompile_at = next.map(|next| self.epoch + Duration::from_millis(next));
+        self.recompile_at = self.adjustments.next_change_ms().map(|next| self.epoch + Duration::from_millis(next));
         (is_first || revision_changed || !complete || !ops.is_empty()).then_some(ops)
     }
 

@@ -20,10 +20,10 @@ type Desired = fairlead_agent::plan::Desired<NftablesPlane>;
 /// An in-memory kernel. It panics on operations that a real kernel rejects, and checks invariants after every
 /// transaction.
 #[derive(Clone, Default)]
-struct KernelModel(Observed);
+pub struct KernelModel(pub Observed);
 
 impl KernelModel {
-    fn execute(&mut self, ops: &[Op]) {
+    pub fn execute(&mut self, ops: &[Op]) {
         for (position, transaction) in transactions(ops).into_iter().enumerate() {
             let before = self.0.clone();
             for op in &transaction {
@@ -74,7 +74,7 @@ impl KernelModel {
                         let chain = table.structure.picks.get(&class).expect("every class must have a chain");
                         assert!(table.structure.chains.contains_key(chain), "{chain}");
                         let class = Class::from_chain_name(chain).unwrap();
-                        for slot in 0..class.slots {
+                        for slot in 0..class.guaranteed_slots() {
                             let key = Bytes::slot(pool_entry & POOL_MASK, slot);
                             let endpoint = table
                                 .elements
@@ -131,7 +131,7 @@ fn transactions(ops: &[Op]) -> Vec<Vec<Op>> {
     vec![declarations, element_updates, late_removals, teardown]
 }
 
-fn programmed(view: &NodeView, facts: &NodeFacts) -> (KernelModel, Desired) {
+pub fn programmed(view: &NodeView, facts: &NodeFacts) -> (KernelModel, Desired) {
     let desired: Desired = compile(view, facts);
     let mut model = KernelModel::default();
     model.execute(&NftablesPlane::diff(&model.0, &desired, DiffStyle::Edit));

@@ -8,12 +8,17 @@ use crate::nftables::set::MAX_CLASSES;
 use crate::service::Protocol;
 use std::collections::BTreeMap;
 
+/// A pool with up to this many slots has a class for exactly its size.
+const MAX_EXACT_SLOTS: u32 = 64;
+/// Beyond that, there are this many classes between one power of two and the next.
+const CLASSES_PER_DOUBLING: u32 = 8;
+
 /// The parameters that determine how an endpoint is selected from a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class {
     /// The pool's transport protocol.
     pub protocol: Protocol,
-    /// The number of slots in the pool.
+    /// The number of slots that the chain picks from. A pool may have fewer; see [`Class::slots_for`].
     pub slots: u32,
     /// Whether the slot is chosen by a hash of the source address rather than at random.
     pub maglev: bool,
@@ -22,6 +27,24 @@ pub struct Class {
 }
 
 impl Class {
+    /// Returns [`Class::slots`] for a pool with `size` slots that does not use Maglev.
+    ///
+    /// Large sizes are rounded up by less than an eighth. Otherwise a growing pool would need a new chain for each
+    /// endpoint, and would run out of class numbers.
+    #[must_use]
+    pub fn slots_for(size: u32) -> u32 {
+        size.checked_next_multiple_of(size_step(size)).unwrap_or(size)
+    }
+
+    /// Returns a number of slots that every pool of this class has.
+    #[must_use]
+    pub fn guaranteed_slots(self) -> u32 {
+        match size_step(self.slots) {
+            step @ 2.. if !self.maglev => (self.slots - 1) / step * step,
+            _ => self.slots,
+        }
+    }
+
     /// Returns the name of the chain that selects endpoints for this class.
     #[must_use]
     pub fn chain_name(self) -> String {
@@ -50,6 +73,11 @@ impl Class {
         };
         Some(Self { protocol, slots: slots.parse().ok().filter(|slots| *slots > 0)?, maglev, affinity })
     }
+}
+
+/// Returns the distance between the sizes that have a class, around `size`.
+fn size_step(size: u32) -> u32 {
+    if size <= MAX_EXACT_SLOTS { 1 } else { (1 << (size - 1).ilog2()) / CLASSES_PER_DOUBLING }
 }
 
 /// The numbers assigned to the classes of one address family.
@@ -101,6 +129,18 @@ impl Classes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn few_classes_cover_all_sizes() {
+        let mut sizes = std::collections::BTreeSet::new();
+        for size in 1..=65_536 {
+            let class = Class { protocol: Protocol::Tcp, slots: Class::slots_for(size), maglev: false, affinity: None };
+            assert!((class.guaranteed_slots()..=class.slots).contains(&size), "{size}: {class:?}");
+            assert!((class.slots - size) * 9 < class.slots, "{size}: a pick must miss less than once in nine times");
+            sizes.insert(class.slots);
+        }
+        assert_eq!(sizes.len(), 64 + 10 * 8);
+    }
 
     fn class(slots: u32) -> Class {
         Class { protocol: Protocol::Tcp, slots, maglev: false, affinity: None }

@@ -150,9 +150,10 @@ fn purge_affinity(family: Family, before: &Table, services: &Services, ops: &mut
             continue;
         };
         for pool in port.cluster.iter().chain(&port.local) {
+            let remaining: BTreeSet<&SocketAddr> = pool.slots.iter().collect();
             let removed: BTreeSet<SocketAddr> = observed_slots(before, port.plan.protocol, pool.id, family)
                 .into_iter()
-                .filter(|endpoint| !pool.slots.contains(endpoint))
+                .filter(|endpoint| !remaining.contains(endpoint))
                 .collect();
             ops.extend(removed.into_iter().map(|endpoint| Op::Purge { family, seconds, pool: pool.id, endpoint }));
         }
@@ -234,7 +235,7 @@ pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
                 adopt_port(port, table, family, &mut resources);
             }
         }
-        *packed = Arc::new(PackedRules::from(&rules));
+        *packed = Arc::new(packed.rearranged(&rules));
     }
     // Allocate new IDs only now that all of the adopted ones are reserved.
     for (name, packed) in &mut desired.services {
@@ -245,7 +246,7 @@ pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
             allocated = true;
         }
         if allocated {
-            *packed = Arc::new(PackedRules::from(&rules));
+            *packed = Arc::new(packed.rearranged(&rules));
         }
         resources.register(name, &rules, &desired.facts);
     }

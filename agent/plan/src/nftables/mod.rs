@@ -7,35 +7,39 @@
 //! Invariants:
 //! - After `diff(observed, desired)` is executed, the kernel contains `desired` and a further `diff` is empty.
 //! - An incremental update produces the same kernel state as a `diff`.
-//! - A change writes O(changed endpoints) elements.
+//! - A change writes O(changed endpoints) elements. In a large Service, each costs O(log n) to compute.
 //! - After every transaction, a packet finds either the old or the new endpoint, never neither.
 
 pub mod class;
 pub mod diff;
+mod indexed_rules;
 mod jhash;
 pub mod op;
+mod packed_rules;
 mod parse;
 pub mod pool;
 pub mod rules;
 pub mod set;
 pub mod shared_resources;
+mod slot_table;
 pub mod structure;
 pub mod trace;
 
 pub use op::Op;
-pub use rules::{PackedRules, Rules};
+pub use packed_rules::PackedRules;
+pub use rules::Rules;
 pub use set::{Bytes, Set};
 pub use shared_resources::SharedResources;
 pub use structure::Structure;
 
 use crate::compile::{Changes, Desired};
-use crate::nftables::rules::Elements;
+use crate::nftables::rules::{Elements, WHOLE_POOLS};
+use crate::nftables::shared_resources::ServiceChange;
 use crate::plane::{DiffStyle, Plane};
 use crate::trace::{Packet, PacketTrace};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 #[doc(hidden)]
 pub use crate::compat::nftables::*;
@@ -55,18 +59,17 @@ impl Plane for NftablesPlane {
         node_and_zone: (&NodeFacts, &str),
         (old, resources): (Option<&PackedRules>, &mut SharedResources),
     ) -> Option<PackedRules> {
-        let old = old.map(PackedRules::unpack);
-        let rules = Rules::compile(view, node_and_zone, old.as_ref(), &mut resources.numbers);
-        (!rules.is_empty()).then(|| PackedRules::from(&rules))
+        PackedRules::compile(view, node_and_zone, old, &mut resources.numbers)
     }
 
     fn step(changes: &Changes<Self>, facts: &NodeFacts, resources: &mut SharedResources) -> (Vec<Op>, bool) {
         let (mut ops, mut complete) = (Vec::new(), true);
         for (name, change) in changes {
-            let rules = |packed: &Option<Arc<PackedRules>>| packed.as_ref().map(|packed| packed.unpack());
-            let (old, new) = (rules(&change.old), rules(&change.new));
-            let service_change = shared_resources::ServiceChange { name, old: old.as_ref(), new: new.as_ref() };
-            complete &= resources.apply_change(service_change, facts, &mut ops);
+            let excerpts = PackedRules::excerpts(change.old.as_deref(), change.new.as_deref());
+            let [old, new] = excerpts.each_ref().map(|excerpt| excerpt.as_ref().map(|excerpt| &excerpt.rules));
+            let pools =
+                excerpts.each_ref().map(|excerpt| excerpt.as_ref().map_or(WHOLE_POOLS, |excerpt| &excerpt.pools));
+            complete &= resources.apply_partial_change(ServiceChange { name, old, new }, pools, facts, &mut ops);
         }
         (op::coalesce(ops), complete)
     }

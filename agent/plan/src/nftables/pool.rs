@@ -21,21 +21,43 @@ pub struct Pool {
     pub slots: Vec<SocketAddr>,
 }
 
-/// The approximate maximum number of slots in a weighted pool. Weights with a larger sum are scaled down and rounded,
-/// but every endpoint keeps at least one slot.
+/// The approximate maximum number of slots in a weighted pool of up to 128 endpoints. Weights with a larger sum are
+/// scaled down and rounded, but every endpoint keeps at least one slot.
 pub const MAX_WEIGHTED_SLOTS: u32 = 2_048;
+/// The approximate maximum of the mean number of slots per endpoint in a pool with more endpoints.
+const MAX_MEAN_SLOTS: u64 = 16;
+
+/// The factor from a weight to a number of slots.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SlotScale {
+    numerator: u64,
+    denominator: u64,
+}
+
+impl SlotScale {
+    /// Returns the scale of a pool from the number of its endpoints and the sum of their weights.
+    pub fn new(endpoints: usize, total: u64) -> Self {
+        let (max_slots, max_slots_if_large) = (u64::from(MAX_WEIGHTED_SLOTS), endpoints as u64 * MAX_MEAN_SLOTS);
+        if max_slots_if_large > max_slots {
+            // A power of two seldom changes, and each change rewrites the whole pool.
+            Self { numerator: 1, denominator: total.div_ceil(max_slots_if_large).next_power_of_two() }
+        } else {
+            Self { numerator: max_slots, denominator: total.max(max_slots) }
+        }
+    }
+
+    /// Returns the number of slots for `weight`, at least 1.
+    pub fn slots(self, weight: u32) -> usize {
+        let count = (u64::from(weight) * self.numerator + self.denominator / 2) / self.denominator;
+        usize::try_from(count.max(1)).unwrap_or(1)
+    }
+}
 
 /// Returns slots in which each endpoint appears in proportion to its weight.
 #[must_use]
 pub fn weighted_slots(endpoints: &[Backend]) -> Vec<SocketAddr> {
-    let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
-    let max_slots = u64::from(MAX_WEIGHTED_SLOTS).max(endpoints.len() as u64);
-    let count = |weight: u32| {
-        let weight = u64::from(weight);
-        let count = if total > max_slots { (weight * max_slots + total / 2) / total } else { weight };
-        usize::try_from(count.max(1)).unwrap_or(1)
-    };
-    endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint.address, count(endpoint.weight))).collect()
+    let scale = SlotScale::new(endpoints.len(), endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum());
+    endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint.address, scale.slots(endpoint.weight))).collect()
 }
 
 /// The size of a Maglev table, regardless of the number of endpoints. It is prime and the same as in IPVS.
@@ -57,9 +79,8 @@ pub fn maglev_table(endpoints: &[Backend]) -> Vec<SocketAddr> {
         endpoints.iter().map(|endpoint| SlotPermutation::new(endpoint.address)).collect();
     while remaining > 0 && !endpoints.is_empty() {
         for (endpoint, permutation) in endpoints.iter().zip(&mut permutations) {
-            for _ in 0..(endpoint.weight / scale).max(1) {
-                let empty = (0..size).map(|_| permutation.next(size)).find(|slot| table[*slot].is_none());
-                let Some(slot) = empty.filter(|_| remaining > 0) else {
+            for _ in 0..((endpoint.weight / scale).max(1) as usize).min(remaining) {
+                let Some(slot) = (0..size).map(|_| permutation.next(size)).find(|slot| table[*slot].is_none()) else {
                     break;
                 };
                 table[slot] = Some(endpoint.address);

@@ -3,6 +3,7 @@
 //! The endpoints have already been selected in the [`PortPlan`]. The fixed rules of the table look up these elements.
 
 use crate::nftables::class::{Class, Classes};
+pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
 use crate::service::{Backend, PortPlan, plan_ports};
@@ -12,7 +13,7 @@ use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::fmt;
+use std::net::SocketAddr;
 
 #[doc(hidden)]
 pub use crate::compat::nftables::rules::*;
@@ -40,31 +41,17 @@ pub struct Rules {
     pub v6: Vec<Port>,
 }
 
-/// [`Rules`] encoded to about a tenth of their size. A node stores the rules of every Service but rarely reads them.
-#[derive(Clone, PartialEq, Eq)]
-pub struct PackedRules(Box<[u8]>);
-
-impl PackedRules {
-    /// Decodes the rules.
-    #[must_use]
-    pub fn unpack(&self) -> Rules {
-        // Cannot fail: the bytes are always an encoded `Rules`.
-        postcard::from_bytes(&self.0).unwrap_or_default()
-    }
+/// A pool's size, and those of its slots that a change affects.
+pub(super) struct PartialPool {
+    pub size: usize,
+    pub slots: Vec<(u32, SocketAddr)>,
 }
 
-impl From<&Rules> for PackedRules {
-    fn from(rules: &Rules) -> Self {
-        // Cannot fail: every field of `Rules` is serializable.
-        Self(postcard::to_allocvec(rules).unwrap_or_default().into_boxed_slice())
-    }
-}
+/// By ID, the pools whose [`Pool::slots`] only lists the endpoints that a change affects.
+pub(super) type PartialPools = BTreeMap<u32, PartialPool>;
 
-impl fmt::Debug for PackedRules {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.unpack().fmt(f)
-    }
-}
+/// The [`PartialPools`] of complete rules.
+pub(super) const WHOLE_POOLS: &PartialPools = &BTreeMap::new();
 
 /// Allocates pool IDs in rotation, so that a freed ID is reused as late as possible. A packet that read the ID just
 /// before it was freed must not find another Service's endpoints.
@@ -157,27 +144,39 @@ impl Rules {
     /// Returns the Service's set and map elements in `family`.
     #[must_use]
     pub fn elements(&self, family: Family, (facts, classes): (&NodeFacts, &Classes)) -> Elements {
+        self.partial_elements(family, facts, classes, WHOLE_POOLS)
+    }
+
+    /// Like [`Self::elements`], for rules that have the `partial` pools.
+    pub(super) fn partial_elements(
+        &self,
+        family: Family,
+        facts: &NodeFacts,
+        classes: &Classes,
+        partial: &PartialPools,
+    ) -> Elements {
         let mut elements = Elements::new();
         for port in self.family(family) {
-            port.add_elements(facts, classes, &mut elements);
+            port.pools().for_each(|pool| port.add_pool(pool, classes, partial, &mut elements));
+            port.add_frontends(facts, &mut elements);
         }
         elements
     }
 
     /// Returns the class of each pool in `family`.
     pub fn classes(&self, family: Family) -> impl Iterator<Item = Class> {
-        self.family(family).iter().flat_map(Port::classes)
+        self.partial_classes(family, WHOLE_POOLS)
+    }
+
+    /// Like [`Self::classes`], for rules that have the `partial` pools.
+    pub(super) fn partial_classes(&self, family: Family, partial: &PartialPools) -> impl Iterator<Item = Class> {
+        self.family(family).iter().flat_map(move |port| port.pools().map(move |pool| port.class(pool, partial)))
     }
 }
 
 impl Port {
     fn with_pools(plan: PortPlan, before: &[Self], pool_ids: &mut PoolIdAllocator) -> Self {
-        // A different affinity setting needs a new pool: the affinity entries of the old pool do not apply to it.
-        let is_same_port = |port: &&Self| {
-            let key = |plan: &PortPlan| (plan.name.clone(), plan.protocol, plan.affinity_seconds);
-            key(&port.plan) == key(&plan)
-        };
-        let old = before.iter().find(is_same_port);
+        let old = before.iter().find(|port| keeps_pools(&port.plan, &plan));
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
                 return None;
@@ -196,23 +195,18 @@ impl Port {
         Self { plan, cluster, local }
     }
 
-    fn classes(&self) -> impl Iterator<Item = Class> {
-        self.cluster.iter().chain(&self.local).map(|pool| self.class(pool))
+    fn pools(&self) -> impl Iterator<Item = &Pool> {
+        self.cluster.iter().chain(&self.local)
     }
 
-    fn class(&self, pool: &Pool) -> Class {
-        Class {
-            protocol: self.plan.protocol,
-            maglev: is_maglev(&self.plan),
-            slots: u32::try_from(pool.slots.len()).unwrap_or(u32::MAX),
-            affinity: self.plan.affinity_seconds,
-        }
+    fn class(&self, pool: &Pool, partial: &PartialPools) -> Class {
+        let size = partial.get(&pool.id).map_or(pool.slots.len(), |partial| partial.size);
+        let (size, maglev) = (u32::try_from(size).unwrap_or(u32::MAX), is_maglev(&self.plan));
+        let slots = if maglev { size } else { Class::slots_for(size) };
+        Class { protocol: self.plan.protocol, maglev, slots, affinity: self.plan.affinity_seconds }
     }
 
-    fn add_elements(&self, facts: &NodeFacts, classes: &Classes, elements: &mut Elements) {
-        for pool in self.cluster.iter().chain(&self.local) {
-            self.add_pool(pool, classes, elements);
-        }
+    fn add_frontends(&self, facts: &NodeFacts, elements: &mut Elements) {
         self.add_cluster_ips(elements);
         for ip in self.plan.external_ips.iter().chain(&self.plan.load_balancer_ips) {
             let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
@@ -226,15 +220,20 @@ impl Port {
         }
     }
 
-    fn add_pool(&self, pool: &Pool, classes: &Classes, elements: &mut Elements) {
-        let Some(class) = classes.number(self.class(pool)) else {
+    fn add_pool(&self, pool: &Pool, classes: &Classes, partial: &PartialPools, elements: &mut Elements) {
+        let Some(class) = classes.number(self.class(pool, partial)) else {
             return;
         };
         let tag = u32::from(class) << CLASS_SHIFT | pool.id;
         elements.insert((Set::Pools, Bytes::number(pool.id)), Bytes::number(tag));
-        for (slot, endpoint) in (0..).zip(&pool.slots) {
-            elements
-                .insert((Set::Endpoints(self.plan.protocol), Bytes::slot(pool.id, slot)), Bytes::endpoint(*endpoint));
+        let slot_element = |(slot, endpoint): (u32, SocketAddr)| {
+            ((Set::Endpoints(self.plan.protocol), Bytes::slot(pool.id, slot)), Bytes::endpoint(endpoint))
+        };
+        match partial.get(&pool.id) {
+            Some(partial) => elements.extend(partial.slots.iter().copied().map(slot_element)),
+            None => elements.extend((0..).zip(pool.slots.iter().copied()).map(slot_element)),
+        }
+        for endpoint in &pool.slots {
             let pair = Bytes::address(endpoint.ip()).with_network(endpoint.ip().into());
             elements.insert((Set::Hairpins, pair), Bytes::none());
         }
@@ -306,6 +305,12 @@ impl Port {
             elements.insert((Set::GuardedNodePorts, key), Bytes::none());
         }
     }
+}
+
+/// Returns whether `new` continues the pools of `old`. A different affinity setting needs new pools, because the
+/// affinity entries of the old ones do not apply to it.
+pub(super) fn keeps_pools(old: &PortPlan, new: &PortPlan) -> bool {
+    (&old.name, old.protocol, old.affinity_seconds) == (&new.name, new.protocol, new.affinity_seconds)
 }
 
 /// Returns `true` if the port uses Maglev hashing. The table then dictates the slot positions, so they must not be

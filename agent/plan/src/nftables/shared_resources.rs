@@ -8,7 +8,7 @@ use crate::flows;
 use crate::nftables::class::{Class, Classes};
 use crate::nftables::diff;
 use crate::nftables::op::Op;
-use crate::nftables::rules::{Elements, PoolIdAllocator, Port, Rules};
+use crate::nftables::rules::{Elements, PartialPools, PoolIdAllocator, Port, Rules, WHOLE_POOLS};
 use crate::nftables::set::{Bytes, Set};
 use crate::nftables::structure::{RequiredFeatures, Structure, desired_structure};
 use crate::{Family, NodeFacts};
@@ -81,9 +81,20 @@ impl SharedResources {
     ///
     /// Returns `false` if the class numbers are exhausted. A full diff is then required to free the unused ones.
     pub fn apply_change(&mut self, change: ServiceChange<'_>, facts: &NodeFacts, ops: &mut Vec<Op>) -> bool {
+        self.apply_partial_change(change, [WHOLE_POOLS; 2], facts, ops)
+    }
+
+    /// Like [`Self::apply_change`], for old and new rules that have the `partial` pools.
+    pub(super) fn apply_partial_change(
+        &mut self,
+        change: ServiceChange<'_>,
+        partial: [&PartialPools; 2],
+        facts: &NodeFacts,
+        ops: &mut Vec<Op>,
+    ) -> bool {
         let mut complete = true;
         for family in Family::ALL {
-            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, ops };
+            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, partial, ops };
             complete &= writer.apply_change(change);
         }
         let retained_ids: BTreeSet<u32> = change.new.into_iter().flat_map(Rules::pools).map(|pool| pool.id).collect();
@@ -97,10 +108,10 @@ impl SharedResources {
     pub fn register(&mut self, name: &NamespacedName, rules: &Rules, facts: &NodeFacts) {
         let change = ServiceChange { name, old: None, new: Some(rules) };
         for family in Family::ALL.into_iter().filter(|family| !rules.family(*family).is_empty()) {
-            let ops = &mut Vec::new();
-            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, ops };
+            let (partial, ops) = ([WHOLE_POOLS; 2], &mut Vec::new());
+            let mut writer = OpWriter { resources: self.family_mut(family), family, facts, partial, ops };
             writer.extend_structure(change);
-            let mut elements = writer.elements(change.new);
+            let mut elements = writer.elements(change.new, WHOLE_POOLS);
             let shared = split_shared(&mut elements, rules.family(family), family);
             writer.diff_shared_elements(name, &Elements::new(), &shared);
         }
@@ -171,6 +182,8 @@ struct OpWriter<'a> {
     resources: &'a mut FamilyResources,
     family: Family,
     facts: &'a NodeFacts,
+    /// The partial pools of the old and of the new rules.
+    partial: [&'a PartialPools; 2],
     ops: &'a mut Vec<Op>,
 }
 
@@ -181,7 +194,8 @@ impl OpWriter<'_> {
             return true;
         }
         let complete = self.extend_structure(change);
-        let (mut before, mut after) = (self.elements(change.old), self.elements(change.new));
+        let mut before = self.elements(change.old, self.partial[0]);
+        let mut after = self.elements(change.new, self.partial[1]);
         self.delete_stale_flows(change);
         let split = |elements: &mut Elements, rules: Option<&Rules>| {
             split_shared(elements, rules.map_or(&[], |rules| rules.family(self.family)), self.family)
@@ -193,9 +207,9 @@ impl OpWriter<'_> {
         complete
     }
 
-    fn elements(&self, rules: Option<&Rules>) -> Elements {
-        let context = (self.facts, &self.resources.classes);
-        rules.map(|rules| rules.elements(self.family, context)).unwrap_or_default()
+    fn elements(&self, rules: Option<&Rules>, partial: &PartialPools) -> Elements {
+        let classes = &self.resources.classes;
+        rules.map(|rules| rules.partial_elements(self.family, self.facts, classes, partial)).unwrap_or_default()
     }
 
     /// Creates the table, classes, sets and rules that the new version of the Service requires. Returns `false` if the
@@ -205,8 +219,8 @@ impl OpWriter<'_> {
             return true;
         };
         let mut required = RequiredFeatures::default();
-        let mut missing: Vec<Class> =
-            new.classes(self.family).filter(|class| self.resources.classes.number(*class).is_none()).collect();
+        let classes = new.partial_classes(self.family, self.partial[1]);
+        let mut missing: Vec<Class> = classes.filter(|class| self.resources.classes.number(*class).is_none()).collect();
         missing.sort_unstable();
         missing.dedup();
         for port in new.family(self.family) {
@@ -318,7 +332,7 @@ impl OpWriter<'_> {
                 continue;
             };
             for pool in port.cluster.iter().chain(&port.local) {
-                let remaining = after.get(&pool.id).copied().unwrap_or_default();
+                let remaining: BTreeSet<_> = after.get(&pool.id).copied().unwrap_or_default().iter().collect();
                 let removed: BTreeSet<_> = pool.slots.iter().filter(|endpoint| !remaining.contains(endpoint)).collect();
                 let purge = |endpoint| Op::Purge { family: self.family, seconds, pool: pool.id, endpoint };
                 self.ops.extend(removed.into_iter().copied().map(purge));

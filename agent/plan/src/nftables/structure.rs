@@ -40,6 +40,10 @@ const SRCNAT: i32 = 100;
 /// The hash seed for Maglev. It is the same on every node, so a client reaches the same endpoint through any of them.
 const MAGLEV_SEED: &str = "0xf41e4d";
 
+/// How often a chain picks a slot if its pools may have fewer slots than their class. A pick misses less than once in
+/// nine times, so at most two connections in a million are left for the rule that picks among the guaranteed slots.
+const PICK_ATTEMPTS: usize = 6;
+
 /// The features in use that require additional sets, chains or rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequiredFeatures {
@@ -308,11 +312,14 @@ impl StructureBuilder<'_> {
             let [addresses, ports] = affinity_map_names(seconds);
             rules.push(format!("{protocol} dnat to {key} map @{addresses}:{key} map @{ports}"));
         }
-        rules.push(if class.maglev {
-            dnat_to_slot(&format!("jhash {ip} saddr mod {} seed {MAGLEV_SEED}", class.slots))
+        if class.maglev {
+            rules.push(dnat_to_slot(&format!("jhash {ip} saddr mod {} seed {MAGLEV_SEED}", class.slots)));
         } else {
-            dnat_to_random_slot(class.slots)
-        });
+            // A rule that finds no element does not match, so the next one picks again.
+            let attempts = if class.guaranteed_slots() < class.slots { PICK_ATTEMPTS } else { 0 };
+            rules.extend(std::iter::repeat_n(dnat_to_random_slot(class.slots), attempts));
+            rules.push(dnat_to_random_slot(class.guaranteed_slots()));
+        }
         rules.push(dnat_to_random_slot(1));
         rules
     }

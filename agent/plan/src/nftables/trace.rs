@@ -24,6 +24,8 @@ const HOOKS: [&str; 5] = ["prerouting", "input", "forward", "output", "postrouti
 /// The maximum number of rules evaluated from one base chain. It ends chain loops, which a real kernel would have
 /// rejected.
 const MAX_RULE_EVALUATIONS: usize = 100_000;
+/// The maximum number of endpoints that the description of a pick names.
+const MAX_NAMED_ENDPOINTS: usize = 128;
 
 /// Traces each of `packets` through the `observed` tables.
 #[must_use]
@@ -127,7 +129,7 @@ impl<'a> Tracer<'a> {
             for state in states {
                 self.run_base_chain(state, base_chain, &mut passed);
             }
-            states = passed;
+            states = merge_equal_states(passed);
         }
         states
     }
@@ -189,12 +191,15 @@ impl<'a> Tracer<'a> {
         match result {
             RuleResult::Next => branches.push((state, stack)),
             RuleResult::Dnat(shares) => {
-                let missing = 1.0 - shares.values().sum::<f64>();
+                // A large pool's chain repeats its pick. Each repetition gets what the previous one missed.
+                let (hit, attempts) = (shares.values().sum::<f64>(), 1 + self.skip_repetitions(line, &mut stack));
+                let passes: f64 = (0..attempts).map(|earlier| (1.0 - hit).powi(earlier)).sum();
+                let missing = 1.0 - hit * passes;
                 if missing > 1e-9 {
                     branches.push((PacketState { probability: state.probability * missing, ..state.clone() }, stack));
                 }
                 for (destination, share) in shares {
-                    let probability = state.probability * share;
+                    let probability = state.probability * share * passes;
                     passed.push(PacketState { destination, translated: true, probability, ..state.clone() });
                 }
             }
@@ -220,6 +225,15 @@ impl<'a> Tracer<'a> {
                 self.recorder.record_outcome(TraceOutcome::Rejected, state.probability)
             }
         }
+    }
+
+    /// Moves past the rules that directly follow `rule` and equal it, and returns their number.
+    fn skip_repetitions(&self, rule: &ParsedRule<'_>, stack: &mut [(&str, usize)]) -> i32 {
+        let Some((chain, position)) = stack.last_mut() else { return 0 };
+        let following = self.table.chains.get(*chain).and_then(|rules| rules.get(*position..)).unwrap_or_default();
+        let count = following.iter().take_while(|next| next.text == rule.text).count();
+        *position += count;
+        i32::try_from(count).unwrap_or_default()
     }
 
     /// Returns the chain's name with the table's lifetime, or `None` if the chain does not exist.
@@ -345,7 +359,9 @@ impl<'a> Tracer<'a> {
                 None => missing += 1,
             }
         }
-        let endpoints = counts.iter().map(|(endpoint, count)| format!("{count} for {endpoint}"));
+        let named = counts.iter().take(MAX_NAMED_ENDPOINTS).map(|(endpoint, count)| format!("{count} for {endpoint}"));
+        let unnamed = counts.len().saturating_sub(MAX_NAMED_ENDPOINTS);
+        let endpoints = named.chain((unnamed > 0).then(|| format!("others for {unnamed} more endpoints")));
         for entry in endpoints.chain((missing > 0).then(|| format!("{missing} empty"))) {
             text.push_str(", ");
             text.push_str(&entry);
@@ -417,6 +433,22 @@ impl<'a> Tracer<'a> {
         }
         Bytes::from_kernel(&bytes)
     }
+}
+
+/// Merges the states that differ only in probability, as those of the two picks in a large pool's chain do.
+fn merge_equal_states(states: Vec<PacketState>) -> Vec<PacketState> {
+    let (mut merged, mut positions) = (Vec::<PacketState>::new(), BTreeMap::<_, usize>::new());
+    for state in states {
+        let key = (state.destination, state.translated, state.masqueraded, state.is_service_flow, state.pool_tag);
+        match positions.get(&key).copied() {
+            Some(position) => merged[position].probability += state.probability,
+            None => {
+                positions.insert(key, merged.len());
+                merged.push(state);
+            }
+        }
+    }
+    merged
 }
 
 fn describe_verdict(verdict: &Verdict) -> String {

@@ -42,7 +42,7 @@ pub struct Probe {
 /// The endpoints at an address of this host that no container engine accounts for.
 #[must_use]
 pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> {
-    let targets = usage.local.values().flat_map(|local| &local.targets).copied();
+    let targets = usage.local.values().flat_map(|local| local.targets.keys()).copied();
     targets
         .filter(|(protocol, address)| context.published.container(*protocol, *address, &context.node_ips).is_none())
         .collect()
@@ -68,7 +68,7 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
         let mut add = |description, hook, packet| {
             all.push(Probe { service: service.clone(), description, hook, packet, native_only: false })
         };
-        for target @ (protocol, address) in local.targets.iter().copied() {
+        for target @ (protocol, address) in local.targets.keys().copied() {
             let container = |ports: &PublishedPorts| ports.container(protocol, address, &context.node_ips);
             if let Some(container) = container(&context.published).or_else(|| container(discovered)) {
                 if local.is_exposed && !context.is_ipvs {

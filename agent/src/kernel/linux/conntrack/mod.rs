@@ -205,25 +205,28 @@ impl State {
     }
 }
 
-/// The requests of a scan, indexed by frontend.
-struct RequestIndex<'a>(BTreeMap<Frontend, Vec<&'a DeleteRequest>>);
+/// The requests of a scan, indexed by frontend and by the endpoint that they name, if any.
+struct RequestIndex<'a>(BTreeMap<RequestKey, Vec<&'a DeleteRequest>>);
+
+type RequestKey = (Frontend, Option<SocketAddr>);
 
 impl<'a> RequestIndex<'a> {
     fn new(requests: impl Iterator<Item = &'a DeleteRequest>) -> Self {
-        let mut index: BTreeMap<Frontend, Vec<&DeleteRequest>> = BTreeMap::new();
+        let mut index: BTreeMap<RequestKey, Vec<&DeleteRequest>> = BTreeMap::new();
         for request in requests {
-            index.entry(request.flows.frontend).or_default().push(request);
+            let endpoint = if let ReplySource::By(endpoint) = request.flows.answered { Some(endpoint) } else { None };
+            index.entry((request.flows.frontend, endpoint)).or_default().push(request);
         }
         Self(index)
     }
 
     fn matching(&self, flow: &Flow) -> impl Iterator<Item = &'a DeleteRequest> {
-        let (protocol, port) = (flow.protocol, flow.destination.port());
-        let requests_for = |address| self.0.get(&Frontend { protocol, address, port }).into_iter().flatten().copied();
-        let flow = *flow;
-        requests_for(Some(flow.destination.ip()))
-            .chain(requests_for(None))
-            .filter(move |request| request.flows.answered.matches(&flow))
+        let (flow, protocol, port) = (*flow, flow.protocol, flow.destination.port());
+        let frontends = [Some(flow.destination.ip()), None].map(|address| Frontend { protocol, address, port });
+        let keys =
+            frontends.into_iter().flat_map(move |frontend| [(frontend, Some(flow.answered_from)), (frontend, None)]);
+        let requests = keys.filter_map(|key| self.0.get(&key)).flatten().copied();
+        requests.filter(move |request| request.flows.answered.matches(&flow))
     }
 }
 

@@ -22,7 +22,7 @@ use nix::errno::Errno;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -51,6 +51,9 @@ pub struct Nftables {
     known_chains: Mutex<BTreeMap<(Family, String), KnownChain>>,
     conntrack: ConntrackCleaner,
 }
+
+/// The ports of the endpoints that left their pools, by pool ID and address.
+type RemovedEndpoints = BTreeMap<(u32, IpAddr), Vec<u16>>;
 
 struct KnownChain {
     encoded: listing::Rules,
@@ -216,10 +219,11 @@ impl Nftables {
     /// Deletes the session affinity entries that point to removed endpoints, repeating until none is found or
     /// [`MAX_PURGE_PASSES`] is reached.
     fn purge_affinity(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let mut removed_endpoints: BTreeMap<(Family, u32), Vec<(u32, SocketAddr)>> = BTreeMap::new();
+        let mut removed_endpoints: BTreeMap<(Family, u32), RemovedEndpoints> = BTreeMap::new();
         for op in ops {
             if let Op::Purge { family, seconds, pool, endpoint } = op {
-                removed_endpoints.entry((*family, *seconds)).or_default().push((*pool, *endpoint));
+                let endpoints = removed_endpoints.entry((*family, *seconds)).or_default();
+                endpoints.entry((*pool, endpoint.ip())).or_default().push(endpoint.port());
             }
         }
         for ((family, seconds), removed_endpoints) in removed_endpoints {
@@ -246,7 +250,7 @@ impl Nftables {
         &self,
         family: Family,
         seconds: u32,
-        removed_endpoints: &[(u32, SocketAddr)],
+        removed_endpoints: &RemovedEndpoints,
     ) -> Result<usize, KernelError> {
         let [addresses, ports] = affinity_map_names(seconds);
         let dumped = self.with_writer(|socket| Ok((socket.dump(family, &addresses)?, socket.dump(family, &ports)?)));
@@ -255,13 +259,10 @@ impl Nftables {
         let port_by_client: BTreeMap<&[u8], &[u8]> =
             client_ports.iter().map(|element| (element.key.as_slice(), element.data.as_slice())).collect();
         let stale = clients.iter().filter(|client| {
-            removed_endpoints.iter().any(|(pool, endpoint)| {
-                client.key.get(..4) == Some(pool.to_ne_bytes().as_slice())
-                    && Bytes::from_kernel(&client.data) == Bytes::address(endpoint.ip())
-                    && port_by_client
-                        .get(client.key.as_slice())
-                        .is_none_or(|port| port.get(..2) == Some(endpoint.port().to_be_bytes().as_slice()))
-            })
+            let (key, data) = (Bytes::from_kernel(&client.key), Bytes::from_kernel(&client.data));
+            let ports = key.number_at(0).zip(data.to_address(family, 0)).and_then(|key| removed_endpoints.get(&key));
+            let recorded = port_by_client.get(client.key.as_slice());
+            ports.into_iter().flatten().any(|port| recorded.is_none_or(|bytes| bytes.starts_with(&port.to_be_bytes())))
         });
         let mut count = 0;
         for client in stale {

@@ -1,0 +1,86 @@
+//! Which traffic an endpoint is eligible for, and the order in which a traffic policy tries groups of endpoints.
+//!
+//! Selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and KEP-4444 for
+//! traffic distribution).
+
+use crate::protocol::Protocol;
+use fairlead_proto::v1::Endpoint;
+
+/// Whether an endpoint may get new connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Rank {
+    Unusable,
+    /// Terminating but still serving. Such endpoints are used only if none is ready.
+    Fallback,
+    Ready,
+}
+
+/// What selection needs to know about an endpoint. Of the host-network pods that share an address and port, the
+/// greatest counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Eligibility {
+    pub rank: Rank,
+    is_on_node: bool,
+    is_in_zone: bool,
+    /// Whether it keeps its connections while it is not selected.
+    pub keeps_connections: bool,
+    pub weight: u32,
+}
+
+impl Eligibility {
+    /// Classifies `endpoint` for a port of `protocol`, as seen from `node` in `zone`.
+    pub fn new(endpoint: &Endpoint, protocol: Protocol, node: &str, zone: &str) -> Self {
+        let weight = endpoint.weight.unwrap_or(1);
+        let rank = match weight {
+            1.. if endpoint.ready => Rank::Ready,
+            1.. if endpoint.serving && endpoint.terminating => Rank::Fallback,
+            _ => Rank::Unusable,
+        };
+        Self {
+            rank,
+            is_on_node: endpoint.node_name == node,
+            is_in_zone: !zone.is_empty() && endpoint.zone == zone,
+            keeps_connections: !endpoint.lost && (endpoint.serving || protocol == Protocol::Tcp),
+            weight,
+        }
+    }
+}
+
+/// A group of endpoints. A traffic policy uses the first of its tiers that is not empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Tier {
+    ReadyOnNode,
+    ReadyInZone,
+    Ready,
+    FallbackOnNode,
+    Fallback,
+}
+
+impl Tier {
+    /// All tiers, in the order of their discriminants.
+    pub const ALL: [Self; 5] =
+        [Self::ReadyOnNode, Self::ReadyInZone, Self::Ready, Self::FallbackOnNode, Self::Fallback];
+    /// The tiers of the `Cluster` policy without a traffic distribution.
+    pub const CLUSTER: &[Self] = &[Self::Ready, Self::Fallback];
+    /// The tiers of the `Local` policy.
+    pub const LOCAL: &[Self] = &[Self::ReadyOnNode, Self::FallbackOnNode];
+
+    /// Returns the tiers of the `Cluster` policy for a value of `spec.trafficDistribution`.
+    pub fn for_distribution(distribution: &str) -> &'static [Self] {
+        match distribution {
+            "PreferSameNode" => &[Self::ReadyOnNode, Self::ReadyInZone, Self::Ready, Self::Fallback],
+            "PreferClose" | "PreferSameZone" => &[Self::ReadyInZone, Self::Ready, Self::Fallback],
+            _ => Self::CLUSTER,
+        }
+    }
+
+    pub fn includes(self, endpoint: &Eligibility) -> bool {
+        match self {
+            Self::ReadyOnNode => endpoint.rank == Rank::Ready && endpoint.is_on_node,
+            Self::ReadyInZone => endpoint.rank == Rank::Ready && endpoint.is_in_zone,
+            Self::Ready => endpoint.rank == Rank::Ready,
+            Self::FallbackOnNode => endpoint.rank == Rank::Fallback && endpoint.is_on_node,
+            Self::Fallback => endpoint.rank == Rank::Fallback,
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Programs a Service with thousands of endpoints into a real kernel, and checks where connections go.
+//!
+//! Requires root and the nftables, iptables and iproute2 packages, and User-mode Linux for IPVS. The tests fail rather
+//! than skip without them.
+
+use crate::common::contract::node_facts;
+use crate::common::guest_kernel::run_in_guest;
+use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
+use crate::common::programmed_kernel::ProgrammedKernel;
+use crate::common::{endpoint, service};
+use fairlead_agent::kernel::Kernel;
+use fairlead_agent::kernel::linux::{Iptables, Ipvs, Nftables};
+use fairlead_agent::plan::nftables::Op;
+use fairlead_agent::plan::service::Protocol;
+use fairlead_agent::plan::trace::{Packet, TraceOutcome};
+use fairlead_agent::plan::{DiffStyle, NftablesPlane, Plane, compile};
+use fairlead_proto::v1::{Endpoint, ServiceItem};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::ops::Range;
+
+const FIRST_ADDRESS: u32 = 0x0af5_0000;
+const FRONTEND: &str = "10.96.0.90:80";
+const CONNECTIONS: u32 = 2_000;
+const GROUPS: u32 = 10;
+
+fn large_service(numbers: Range<u32>, weight: impl Fn(u32) -> u32) -> [(ServiceItem, Vec<Endpoint>); 1] {
+    let numbered = |number| Endpoint {
+        weight: Some(weight(number)),
+        ..endpoint(&Ipv4Addr::from(FIRST_ADDRESS + number).to_string(), "node1", &["9100/TCP"])
+    };
+    [(service("large", "10.96.0.90", &["80/TCP"]), numbers.map(numbered).collect())]
+}
+
+/// Makes one pod answer at the addresses of all endpoints.
+fn listen(net: &Net) -> TcpListener {
+    sh(&format!("ip -n {} route add local 10.245.0.0/16 dev lo", net.name("pod1")));
+    sh(&format!("ip -n {} route add 10.245.0.0/16 via 10.244.1.2", net.name("node")));
+    net.inside("pod1", || TcpListener::bind("0.0.0.0:9100").unwrap())
+}
+
+/// Asserts that every connection reaches one of the endpoints, and each tenth of them a share that follows its weight.
+fn assert_distribution(net: &Net, listener: &TcpListener, numbers: Range<u32>, weight: impl Fn(u32) -> u32) {
+    let group = |number: u32| ((number - numbers.start) * GROUPS / (numbers.end - numbers.start)) as usize;
+    let (mut observed, mut weights) = ([0.0; GROUPS as usize], [0.0; GROUPS as usize]);
+    numbers.clone().for_each(|number| weights[group(number)] += f64::from(weight(number)));
+    let reached: Vec<IpAddr> = net.inside("out", || {
+        let connect = |_| {
+            let _client = TcpStream::connect_timeout(&FRONTEND.parse().unwrap(), RESPONSE_TIMEOUT * 10).unwrap();
+            listener.accept().unwrap().0.local_addr().unwrap().ip()
+        };
+        (0..CONNECTIONS).map(connect).collect()
+    });
+    for address in reached {
+        let IpAddr::V4(address) = address else { panic!("{address}") };
+        let number = u32::from(address) - FIRST_ADDRESS;
+        assert!(numbers.contains(&number), "{address} is not an endpoint");
+        observed[group(number)] += 1.0;
+    }
+    let expected = weights.map(|weight| f64::from(CONNECTIONS) * weight / weights.iter().sum::<f64>());
+    let chi: f64 =
+        observed.iter().zip(expected).map(|(observed, expected)| (observed - expected).powi(2) / expected).sum();
+    // With nine degrees of freedom, a correct kernel exceeds 45 once in a million runs.
+    assert!(chi < 45.0, "χ² = {chi:.1} for {observed:?} instead of {expected:?}");
+}
+
+/// Programs `size` endpoints, replaces one, and restarts. Returns the number of operations for the replacement.
+fn assert_serves<P: Plane>(net: &Net, kernel: impl Kernel<P> + 'static, size: u32) -> usize {
+    let listener = listen(net);
+    let mut plane = ProgrammedKernel::<P>::start(kernel, node_facts(), &large_service(0..size, |_| 1));
+    let services = large_service(1..size + 1, |_| 1);
+    let ops = plane.update(&services);
+    assert_distribution(net, &listener, 1..size + 1, |_| 1);
+    let (observed, mut restarted) =
+        (plane.kernel.observe().unwrap(), compile::<P>(&crate::common::view(&services), &node_facts()));
+    P::adopt(&mut restarted, &observed);
+    assert_eq!(P::diff(&observed, &restarted, DiffStyle::Edit), [], "a restart must change nothing");
+    ops.len()
+}
+
+#[test]
+fn serves_20_000_endpoints_nftables() {
+    let net = Net::build("L");
+    let op_count = assert_serves(&net, Nftables::new(Some(net.path("node"))), 20_000);
+    assert_eq!(op_count, 4, "a slot, two hairpin elements and a conntrack deletion");
+}
+
+#[test]
+fn serves_2_000_endpoints_iptables() {
+    let net = Net::build("L");
+    assert_serves(&net, Iptables::new(node_facts().names).in_namespace(Some(net.path("node"))), 2_000);
+}
+
+#[test]
+fn serves_2_000_endpoints_ipvs() {
+    run_in_guest(300, || {
+        let net = Net::build("L");
+        let kernel = Ipvs::new(Some(net.path("node")));
+        kernel.prepare().unwrap();
+        assert_eq!(assert_serves(&net, kernel, 2_000), 5, "two real servers, two hairpins and a conntrack deletion");
+    });
+}
+
+/// 4,097 slots are the fewest of their class, so that picks miss most often.
+#[test]
+fn pool_with_missing_slots_is_even_and_weighted_nftables() {
+    let net = Net::build("L");
+    let listener = listen(&net);
+    let kernel = Nftables::new(Some(net.path("node")));
+    let mut plane = ProgrammedKernel::start(kernel, node_facts(), &large_service(0..4_097, |_| 1));
+    assert_distribution(&net, &listener, 0..4_097, |_| 1);
+
+    let destination: SocketAddr = FRONTEND.parse().unwrap();
+    let packet = Packet { source: [192, 0, 2, 2].into(), destination, protocol: Protocol::Tcp, remembered: None };
+    let trace = NftablesPlane::trace(&plane.kernel.observe().unwrap(), &node_facts(), &[packet]).remove(0);
+    let is_even = |share: f64| (share * 4_097.0 - 1.0).abs() < 1e-5;
+    assert!(trace.ends.iter().all(|(end, share)| matches!(end, TraceOutcome::Reaches { .. }) && is_even(*share)));
+    assert_eq!(trace.ends.len(), 4_097);
+
+    let ops = plane.update(&large_service(0..4_600, |_| 1));
+    assert!(ops.iter().all(|op| matches!(op, Op::Put { replaces: false, .. })), "growth within a class only adds");
+    let weight = |number| if number < 2_300 { 1 } else { 3 };
+    plane.update(&large_service(0..4_600, weight));
+    assert_distribution(&net, &listener, 0..4_600, weight);
+    plane.update(&large_service(4_000..4_100, |_| 1));
+    assert_distribution(&net, &listener, 4_000..4_100, |_| 1);
+}
