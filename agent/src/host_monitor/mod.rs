@@ -58,7 +58,7 @@ struct Monitor {
 
 impl Monitor {
     async fn run(self) {
-        let (mut ring, mut sockets, mut nodes) = (Ring::default(), EchoSockets::new(), self.shared.subscribe_local());
+        let (mut ring, mut sockets, mut nodes) = (Ring::default(), EchoSockets::new(), self.shared.subscribe_nodes());
         let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
         metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
         nodes.mark_changed();

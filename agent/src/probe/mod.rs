@@ -21,7 +21,7 @@ use exec::ExecRunner;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::{NamespacedName, NodeView};
 use pod::{PodProber, ProbeConfig, ProbeContext};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -111,8 +111,7 @@ impl ProbeController {
             let locals = self.locals_receiver.borrow_and_update().clone().unwrap_or_default();
             let address_changed =
                 self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.with_view(registered_addresses));
-            let inputs_changed = address_changed || locals != self.locals;
-            self.locals = locals;
+            let old_locals = std::mem::replace(&mut self.locals, locals);
             if let Some((changes, is_full_sync)) = self.shared.take_for_probes() {
                 if is_full_sync {
                     let removed: Vec<_> =
@@ -128,14 +127,9 @@ impl ProbeController {
                     );
                 }
             }
-            if inputs_changed {
-                // Commands and addresses may have changed.
-                let pods = self.shared.with_view(|view| view.pods.clone());
-                let names: Vec<_> = self.probers.keys().cloned().collect();
-                names.iter().for_each(|name| self.sync_pod(name, pods.get(name), Duration::ZERO));
-            }
-            for (name, prober) in &self.probers {
-                prober.update_not_ready_reason(self.locals.get(name));
+            for name in self.outdated_probers(address_changed, &old_locals) {
+                let pod = self.shared.with_view(|view| view.pods.get(&name).cloned());
+                self.sync_pod(&name, pod.as_ref(), Duration::ZERO);
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -147,6 +141,19 @@ impl ProbeController {
         }
     }
 
+    /// Returns the probed pods whose commands, addresses or local state may have changed.
+    fn outdated_probers(&self, address_changed: bool, old_locals: &Arc<LocalWorkloads>) -> BTreeSet<NamespacedName> {
+        if address_changed {
+            return self.probers.keys().cloned().collect();
+        }
+        if Arc::ptr_eq(old_locals, &self.locals) {
+            return BTreeSet::new();
+        }
+        let has_changed = |name: &&NamespacedName| old_locals.get(*name) != self.locals.get(*name);
+        let changed = old_locals.keys().chain(self.locals.keys()).filter(has_changed);
+        changed.filter(|name| self.probers.contains_key(*name)).cloned().collect()
+    }
+
     fn sync_pod(&mut self, name: &NamespacedName, pod: Option<&Pod>, delay: Duration) {
         let Some(pod) = pod.filter(|pod| !is_finished(pod)) else {
             return self.remove_pod(name);
@@ -154,7 +161,10 @@ impl ProbeController {
         let local = self.locals.get(name);
         let config = ProbeConfig::new(pod, &self.addresses, local);
         match self.probers.get_mut(name).filter(|prober| prober.config == config) {
-            Some(prober) => prober.observe_deletion(pod),
+            Some(prober) => {
+                prober.observe_deletion(pod);
+                prober.update_not_ready_reason(local);
+            }
             None => {
                 // If only the configuration changed and the UID is the same, carry the readiness over.
                 let last_ready =
@@ -175,7 +185,7 @@ impl ProbeController {
 
 /// Returns the addresses that the cluster has for this node, primary first. Without pods they are not needed.
 fn registered_addresses(view: &NodeView) -> Vec<IpAddr> {
-    let node = view.pods.values().find_map(|pod| view.nodes.get(&pod.spec.as_ref()?.node_name));
+    let node = view.pods.values().find_map(|pod| pod.spec.as_ref()).and_then(|spec| view.nodes.get(&spec.node_name));
     node.iter().flat_map(|node| &node.addresses).filter_map(|address| address.parse().ok()).collect()
 }
 

@@ -6,10 +6,14 @@ use crate::plan::NodeFacts;
 use fairlead_proto::v1::{NodeDelta, Pod};
 use fairlead_proto::view::{FoldError, NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
+
+/// A consumer's pending changes may name this many more Services or pods than the view has. Beyond that they become
+/// "everything", so that a consumer that is not running holds no memory.
+const MAX_EXTRA_NAMES: usize = 4_096;
 
 /// A [`NodeView`] behind a lock, with change tracking for each of its consumers.
 pub struct SharedView {
@@ -17,6 +21,8 @@ pub struct SharedView {
     version: watch::Sender<u64>,
     /// Wakes subscribers that only need changes to nodes or to this node's pods.
     local_changes: watch::Sender<()>,
+    /// Wakes subscribers that only need changes to nodes.
+    node_changes: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -35,10 +41,14 @@ struct Inner {
     for_checks: ViewChanges,
     /// Changes that the announcer has not consumed.
     for_announcer: ViewChanges,
+    /// Changes that the workload controller has not consumed.
+    for_workloads: ViewChanges,
     /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
     unpublished: bool,
     /// Whether the unpublished update affects nodes or this node's pods.
     local_changed: bool,
+    /// Whether the unpublished update affects nodes.
+    nodes_changed: bool,
 }
 
 /// Cluster-wide settings, received from the servers, that the rules depend on.
@@ -72,11 +82,14 @@ impl SharedView {
             for_rules: all.clone(),
             for_probes: all.clone(),
             for_announcer: all.clone(),
+            for_workloads: all.clone(),
             for_checks: all,
             unpublished: false,
             local_changed: false,
+            nodes_changed: false,
         };
-        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), local_changes: watch::Sender::new(()) }
+        let (local_changes, node_changes) = (watch::Sender::new(()), watch::Sender::new(()));
+        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), local_changes, node_changes }
     }
 
     /// Returns the revision and digest of the view. The digest is empty if there is no view.
@@ -95,13 +108,7 @@ impl SharedView {
         inner.unpublished = true;
         for part in parts {
             match inner.view.fold(part) {
-                Ok(touched) => {
-                    inner.local_changed |= touched.all || touched.nodes || !touched.pods.is_empty();
-                    merge(&mut inner.for_rules, &touched);
-                    merge(&mut inner.for_probes, &touched);
-                    merge(&mut inner.for_checks, &touched);
-                    merge(&mut inner.for_announcer, &touched);
-                }
+                Ok(touched) => inner.record(touched),
                 Err(error) => {
                     inner.view = NodeView::default();
                     return Err(error);
@@ -155,7 +162,11 @@ impl SharedView {
         let mut inner = self.lock();
         inner.unpublished = false;
         let local_changed = std::mem::take(&mut inner.local_changed);
+        let nodes_changed = std::mem::take(&mut inner.nodes_changed);
         drop(inner);
+        if nodes_changed {
+            self.node_changes.send_replace(());
+        }
         if local_changed {
             self.local_changes.send_replace(());
         }
@@ -173,6 +184,12 @@ impl SharedView {
     #[must_use]
     pub fn subscribe_local(&self) -> watch::Receiver<()> {
         self.local_changes.subscribe()
+    }
+
+    /// Returns a receiver that wakes only for changes to nodes.
+    #[must_use]
+    pub fn subscribe_nodes(&self) -> watch::Receiver<()> {
+        self.node_changes.subscribe()
     }
 
     /// Calls `read` with the view, holding the lock.
@@ -208,6 +225,13 @@ impl SharedView {
         Some(read(&inner.view, touched))
     }
 
+    /// Like [`SharedView::take_for_checks`], but for the workload controller.
+    pub fn take_for_workloads<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
+        let mut inner = self.lock();
+        let touched = std::mem::take(&mut inner.for_workloads);
+        read(&inner.view, touched)
+    }
+
     /// Returns the pods that changed since the last call, and whether that is the complete set of pods. Returns `None`
     /// if there is no view.
     pub fn take_for_probes(&self) -> Option<(PodChanges, bool)> {
@@ -230,8 +254,30 @@ impl SharedView {
     }
 }
 
-fn merge(into: &mut ViewChanges, from: &ViewChanges) {
-    into.all |= from.all;
+impl Inner {
+    /// Adds to each consumer's pending changes those that it reads.
+    fn record(&mut self, mut touched: ViewChanges) {
+        self.nodes_changed |= touched.all || touched.nodes;
+        self.local_changed |= touched.all || touched.nodes || !touched.pods.is_empty();
+        self.for_rules.released.append(&mut touched.released);
+        let services = ViewChanges { pods: BTreeSet::new(), ..touched.clone() };
+        let pods = ViewChanges { services: BTreeSet::new(), ..touched.clone() };
+        for (pending, changes) in [
+            (&mut self.for_rules, &touched),
+            (&mut self.for_checks, &touched),
+            (&mut self.for_announcer, &services),
+            (&mut self.for_probes, &pods),
+            (&mut self.for_workloads, &pods),
+        ] {
+            merge(pending, changes, &self.view);
+        }
+    }
+}
+
+fn merge(into: &mut ViewChanges, from: &ViewChanges, view: &NodeView) {
+    into.all |= from.all
+        || into.services.len() > view.services.len() + MAX_EXTRA_NAMES
+        || into.pods.len() > view.pods.len() + MAX_EXTRA_NAMES;
     into.nodes |= from.nodes;
     if into.all {
         // `all` already covers every name.
@@ -241,7 +287,6 @@ fn merge(into: &mut ViewChanges, from: &ViewChanges) {
         into.services.extend(from.services.iter().cloned());
         into.pods.extend(from.pods.iter().cloned());
     }
-    into.released.extend(from.released.iter().cloned());
 }
 
 #[cfg(test)]
@@ -255,6 +300,18 @@ mod tests {
         assert_eq!(shared.take_for_rules(|view, _| view.revision), None);
         shared.publish();
         assert_eq!(shared.take_for_rules(|view, _| view.revision), Some(1));
+    }
+
+    #[test]
+    fn changes_that_nobody_takes_are_bounded() {
+        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
+        shared.take_for_workloads(|_, _| ());
+        for number in 0..2 * MAX_EXTRA_NAMES as u64 {
+            let remove_pods = vec![format!("default/p{number}")];
+            let delta = NodeDelta { from: Some(number), to: number + 1, remove_pods, ..NodeDelta::default() };
+            shared.apply_update(&[delta]).unwrap();
+        }
+        assert_eq!(shared.take_for_workloads(|_, changes| (changes.all, changes.pods.len())), (true, 0));
     }
 
     #[test]

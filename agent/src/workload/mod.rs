@@ -13,6 +13,7 @@ pub mod desired;
 mod files;
 pub mod hold;
 pub mod local;
+mod pod_tracker;
 pub mod reconcile;
 pub mod replicas;
 pub mod report;
@@ -30,6 +31,7 @@ use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use local::LocalWorkloads;
+use pod_tracker::{PodTracker, copy_pods};
 use reconcile::plan_writes;
 use replicas::Owners;
 use report::WorkloadReporter;
@@ -122,6 +124,7 @@ pub struct WorkloadController {
     stale: bool,
     /// When the next unreadable source expires, at which point `desired` must be recomputed.
     next_expiry_ms: Option<u64>,
+    pods: PodTracker,
     writer: PodWriter,
     /// UIDs of the pods that this agent marked for deletion.
     marked_uids: BTreeSet<String>,
@@ -151,6 +154,7 @@ impl WorkloadController {
             owners: None,
             stale: true,
             next_expiry_ms: None,
+            pods: PodTracker::default(),
             writer: PodWriter::default(),
             marked_uids: BTreeSet::new(),
             started_at: Instant::now(),
@@ -185,7 +189,7 @@ impl WorkloadController {
                     // All source tasks have exited, which does not normally happen.
                     None => return,
                 },
-                changed = view.changed() => if changed.is_err() { return },
+                changed = self.relevant_pod_changed(&mut view) => if changed.is_err() { return },
                 changed = channel.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(wait) => {}
             }
@@ -197,6 +201,17 @@ impl WorkloadController {
                 () = cancel.cancelled() => return,
                 wait = self.reconcile_once() => wait,
             };
+        }
+    }
+
+    /// Waits for a change to a pod that may need a write. Cancel safe.
+    async fn relevant_pod_changed(&mut self, view: &mut watch::Receiver<()>) -> Result<(), watch::error::RecvError> {
+        let Self { context, pods, desired, .. } = self;
+        loop {
+            view.changed().await?;
+            if context.shared.take_for_workloads(|view, changes| pods.update(view, &changes, &context.node, desired)) {
+                return Ok(());
+            }
         }
     }
 
@@ -220,7 +235,7 @@ impl WorkloadController {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Recomputes `desired` if its inputs changed. `current_pods` is this node's pods, if there is a view.
+    /// Recomputes `desired` if its inputs changed. `current_pods` is this node's workload pods, if there is a view.
     fn update_desired(&mut self, current_pods: Option<&BTreeMap<NamespacedName, Pod>>) {
         let now = self.now_ms();
         // Names that were chosen without a view are not binding.
@@ -250,8 +265,15 @@ impl WorkloadController {
     /// Writes the differences between the desired and current pods, and reports problems. Returns how long to wait
     /// before the next pass.
     async fn reconcile_once(&mut self) -> Duration {
-        let (revision, current_pods) = self.context.shared.with_view(|view| (view.revision, view.pods.clone()));
+        let (revision, mut current_pods) = self.context.shared.take_for_workloads(|view, changes| {
+            self.pods.update(view, &changes, &self.context.node, &self.desired);
+            (view.revision, copy_pods(view, self.pods.names()))
+        });
         self.update_desired((revision > 0).then_some(&current_pods));
+        // Other pods matter only if they have the name of a workload.
+        let missing = self.desired.pods.keys().filter(|name| !current_pods.contains_key(*name));
+        let mut conflicting = self.context.shared.with_view(|view| copy_pods(view, missing));
+        current_pods.append(&mut conflicting);
         self.prune_marked_uids(&current_pods);
         let plan = plan_writes(&self.desired, &current_pods, &self.context.node, &self.marked_uids);
         // Without a view the current pods are unknown, so write nothing.
