@@ -15,7 +15,7 @@ pub use crate::compat::controller::events::*;
 
 /// How long an Event is kept after its last occurrence, in seconds.
 const EVENT_TTL_SECONDS: i64 = 3_600;
-/// How far in the future a time in an Event may be and still count, in seconds.
+/// How far in the future an Event's creation may be and still count, in seconds.
 const MAX_CLOCK_SKEW_SECONDS: i64 = 2 * EVENT_TTL_SECONDS;
 /// How often to check for expired Events.
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(30);
@@ -40,7 +40,8 @@ pub fn expired_events(state: &State, now: i64, limit: usize) -> Vec<Delete> {
 
 /// Returns the time of an Event's last occurrence as reported by its client, but no earlier than its creation.
 ///
-/// Times far beyond `now` come from a wrong clock and are ignored, because they would keep the Event until then.
+/// If the Event was created far beyond `now`, a server's clock was wrong. Such times are then ignored, because they
+/// would keep the Event until they have come.
 fn last_seen(event: &Event, now: i64) -> i64 {
     let seconds = |text: &str| text.parse().map(jiff::Timestamp::as_second).unwrap_or_default();
     let created = event.metadata.as_ref().map(|metadata| seconds(&metadata.creation_timestamp)).unwrap_or_default();
@@ -48,7 +49,8 @@ fn last_seen(event: &Event, now: i64) -> i64 {
     let last_observed =
         series.pointer("/series/lastObservedTime").and_then(serde_json::Value::as_str).unwrap_or_default();
     let times = [created, seconds(&event.last_timestamp), seconds(last_observed)];
-    times.into_iter().filter(|time| time.saturating_sub(now) <= MAX_CLOCK_SKEW_SECONDS).max().unwrap_or_default()
+    let is_future = |time: i64| time.saturating_sub(now) > MAX_CLOCK_SKEW_SECONDS;
+    times.into_iter().filter(|time| !is_future(created) || !is_future(*time)).max().unwrap_or_default()
 }
 
 /// Deletes expired Events while this member is the leader.
