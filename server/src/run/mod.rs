@@ -136,23 +136,9 @@ async fn serve(
     let objects = objects.with_external_ips(config.external_ip_cidrs.clone()).with_audit_log(tls_context.audit.clone());
     let objects = objects.with_quota(spawn_maintenance(&mut tasks, &config, &consensus, &nodes, &serving));
     let objects = objects.with_startup_gate(spawn_overlaps(&mut tasks, &options, &consensus, &serving));
-    let access = AccessService {
-        consensus: consensus.clone(),
-        writer: proposer.clone(),
-        keeper: tls_context.certificates.clone(),
-        audit: tls_context.audit.clone(),
-        nodes: nodes.clone(),
-    };
-    let members = MembersService { consensus: consensus.clone(), audit: tls_context.audit.clone() };
-    let maintenance = MaintenanceService {
-        consensus: consensus.clone(),
-        audit: tls_context.audit.clone(),
-        settings: config.to_redacted_json().to_string().into(),
-        render: metrics_renderer(&config, &tls_context, &consensus, &nodes),
-        turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
-    };
+    let admin = admin_services(&config, &tls_context, &consensus, &proposer, &nodes);
     let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
-    let routes = grpc_routes(objects, access, members, maintenance, zone, &nodes, &sessions).await?;
+    let routes = grpc_routes(objects, admin, zone, &nodes, &sessions).await?;
     let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
     let routes = TraceLayer { begins: true }.layer(guard.layer(routes));
     let revocations = tls_context.certificates.as_ref().map(|certificates| certificates.load_revocations(&consensus));
@@ -174,6 +160,31 @@ async fn serve(
     tasks.drain(if result.is_ok() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT_AFTER_FAILURE }).await;
     consensus.shutdown().await;
     Ok(result?)
+}
+
+fn admin_services(
+    config: &Config,
+    tls_context: &TlsContext,
+    consensus: &Consensus,
+    proposer: &Proposer,
+    nodes: &Arc<Nodes>,
+) -> (AccessService, MembersService, MaintenanceService) {
+    let access = AccessService {
+        consensus: consensus.clone(),
+        writer: proposer.clone(),
+        keeper: tls_context.certificates.clone(),
+        audit: tls_context.audit.clone(),
+        nodes: nodes.clone(),
+    };
+    let members = MembersService { consensus: consensus.clone(), audit: tls_context.audit.clone() };
+    let maintenance = MaintenanceService {
+        consensus: consensus.clone(),
+        audit: tls_context.audit.clone(),
+        settings: config.to_redacted_json().to_string().into(),
+        render: metrics_renderer(config, tls_context, consensus, nodes),
+        turns: Arc::new(Semaphore::new(maintenance::MAX_CONCURRENT_SNAPSHOTS)),
+    };
+    (access, members, maintenance)
 }
 
 /// Creates the agent [`Sessions`] and spawns the tasks that they depend on.
@@ -330,9 +341,7 @@ async fn watch_for_failure(consensus: Consensus, cancel: CancellationToken) -> R
 
 async fn grpc_routes(
     objects: ObjectsService,
-    access: AccessService,
-    members: MembersService,
-    maintenance: MaintenanceService,
+    (access, members, maintenance): (AccessService, MembersService, MaintenanceService),
     zone: Arc<ReplicatedZone>,
     nodes: &Arc<Nodes>,
     sessions: &Arc<Sessions>,
