@@ -15,7 +15,7 @@ const MAX_ELECTION_TIMEOUT_S: u64 = 30;
 pub fn format_micros(micros: u64) -> String {
     match micros {
         0 => "-".to_owned(),
-        ..10_000 => format!("{}.{}ms", micros.div_ceil(100) / 10, micros.div_ceil(100) % 10),
+        1..10_000 => format!("{}.{}ms", micros.div_ceil(100) / 10, micros.div_ceil(100) % 10),
         _ => format!("{}ms", micros / 1_000),
     }
 }
