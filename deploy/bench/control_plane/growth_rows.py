@@ -107,20 +107,23 @@ def add_comparison(
 
 
 def services_and_pods(bench: Bench, figures: Figures, services: int) -> None:
-    """Creates Services and pods alternately, and measures a window of writes around two sizes."""
+    """Creates Services and pods alternately in two clusters of different sizes, which take turns."""
     small = services // 10
+    stacks = {size: start_stack(bench, f"services-{size}") for size in (small, services)}
+    for size, stack in stacks.items():
+        stack.write(alternately(one_pod_each(0, size - small // 2)))
     for number in range(bench.rounds):
         bench.announce(f"Services and pods alternately, round {number + 1} of {bench.rounds}")
-        stack, created, values = start_stack(bench, "growing"), 0, {}
-        for size in (small, services):
-            start, end = size - small // 2, size + small // 2
-            stack.write(alternately(one_pod_each(created, start)))
-            writes = stack.write(alternately(one_pod_each(start, end)), profile=f"services-{size}")
+        values = {}
+        for size, stack in sorted(stacks.items(), reverse=number % 2 == 1):
+            added = one_pod_each(size - small // 2, size + small // 2)
+            writes = stack.write(alternately(added), profile=f"services-{size}")
             latencies = stack.readiness_to_connection(one_pod_each(0, 1)[0], READINESS_CHANGES, f"connection-{size}")
-            values[size], created = {CREATE_CPU: writes.server_micros, LATENCY: statistics.median(latencies)}, end
-        bench.lab.clear()
+            values[size] = {CREATE_CPU: writes.server_micros, LATENCY: statistics.median(latencies)}
+            stack.write([pod.delete_with_service() for pod in added])
         event = f"{services:,} Services, all pods on one node"
         add_comparison(figures, event, values[services], f"at {small:,}", values[small])
+    bench.lab.clear()
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ pub mod workload;
 pub use object::ObjectRef;
 
 use crate::v1::{FieldProblem, Kind, ObjectKey};
+use std::cmp::Ordering;
 use std::fmt;
 
 #[doc(hidden)]
@@ -24,7 +25,7 @@ pub use crate::compat::model::*;
 pub const DEFAULT_NAMESPACE: &str = "default";
 
 /// The identity of an object. Keys are ordered by kind, namespace and name, which is also the order of list results.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Key {
     /// Kind of the object.
     pub kind: Kind,
@@ -32,6 +33,20 @@ pub struct Key {
     pub namespace: String,
     /// Name within the namespace.
     pub name: String,
+}
+
+impl Ord for Key {
+    fn cmp(&self, other: &Self) -> Ordering {
+        // Namespaces are short or empty, and glibc's `memcmp` is very slow for empty strings on some processors.
+        let namespaces = || self.namespace.bytes().cmp(other.namespace.bytes());
+        self.kind.cmp(&other.kind).then_with(namespaces).then_with(|| self.name.cmp(&other.name))
+    }
+}
+
+impl PartialOrd for Key {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
 }
 
 impl Key {

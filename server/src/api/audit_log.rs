@@ -6,7 +6,7 @@
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::{now_ms, rfc3339};
-use serde_json::json;
+use serde::Serialize;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
@@ -53,6 +53,20 @@ pub struct Record<'a> {
     pub message: &'a str,
 }
 
+/// A [`Record`] as it is written.
+#[derive(Serialize)]
+struct Line<'a> {
+    time: &'a str,
+    identity: String,
+    groups: &'a [String],
+    authentication: String,
+    rpc: &'a str,
+    object: &'a str,
+    outcome: &'a str,
+    revision: u64,
+    message: &'a str,
+}
+
 impl Audit {
     /// Opens the audit log at `path`, creating it if necessary.
     ///
@@ -71,18 +85,19 @@ impl Audit {
 
     /// Appends `record` to the log.
     pub fn write(&self, record: &Record<'_>) {
-        let line = json!({
-            "time": record.time,
-            "identity": record.identity.to_string(),
-            "groups": record.identity.groups(),
-            "authentication": record.identity.authentication(),
-            "rpc": record.rpc,
-            "object": record.object,
-            "outcome": record.outcome,
-            "revision": record.revision,
-            "message": record.message,
-        });
-        let text = format!("{line}\n");
+        let line = Line {
+            time: &record.time,
+            identity: record.identity.to_string(),
+            groups: record.identity.groups(),
+            authentication: record.identity.authentication(),
+            rpc: record.rpc,
+            object: record.object,
+            outcome: record.outcome,
+            revision: record.revision,
+            message: record.message,
+        };
+        // Serializing cannot fail, because all keys are strings.
+        let text = serde_json::to_string(&line).unwrap_or_default() + "\n";
         let mut log_file = self.log_file.lock().unwrap_or_else(PoisonError::into_inner);
         let written = self
             .rotate_if_needed(&mut log_file, text.len() as u64)

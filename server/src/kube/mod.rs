@@ -107,12 +107,10 @@ async fn serve(
     let (mut parts, body) = request.into_parts();
     let mut body = RequestBody::new(body);
     let identity = api.bearer_auth.authenticate(&caller.identity, &mut parts.headers).await;
-    let headers = parts.headers.clone();
+    let headers = &parts.headers;
     let result = match identity {
         Ok(identity) => match api.inflight_limit.try_acquire(&identity, parts.method == Method::GET) {
-            Some(permit) => {
-                api.dispatch(&identity, &parts, &mut body).await.map(|(verb, reply)| (verb, reply, permit))
-            }
+            Some(permit) => api.dispatch(&identity, &parts, &mut body).await.map(|(verb, reply)| (verb, reply, permit)),
             None => Err(too_many_requests()),
         },
         Err(status) if status.code() == Code::Unauthenticated => Err(Failure::unauthorized()),
@@ -120,12 +118,12 @@ async fn serve(
     };
     let result = match result {
         Ok((verb, Reply::Buffered(api_response), permit)) => {
-            buffered_response(api_response, &headers, permit).await.map(|response| (verb, response))
+            buffered_response(api_response, headers, permit).await.map(|response| (verb, response))
         }
         Ok((verb, Reply::Stream(response), _)) => Ok((verb, response)),
         Err(failure) => Err(failure),
     };
-    let (verb, mut response) = result.unwrap_or_else(|failure| ("other", error_response(failure, &headers)));
+    let (verb, mut response) = result.unwrap_or_else(|failure| ("other", error_response(failure, headers)));
     if is_deprecated(parts.uri.path()) {
         response.headers_mut().append(header::WARNING, HeaderValue::from_static(ENDPOINTS_DEPRECATED));
     }

@@ -143,7 +143,9 @@ pub(super) async fn query_peers(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)
 impl Consensus {
     /// Waits until this member holds everything that was committed when it returned, then lets it vote again.
     pub(super) async fn finish_rejoin(self, marker: RejoinMarker) {
-        tracing::warn!("this member lost some or all of its data; it will not vote until it has caught up with its peers");
+        tracing::warn!(
+            "this member lost some or all of its data; it will not vote until it has caught up with its peers"
+        );
         let cancel = self.inner.cancel.clone();
         loop {
             let read = tokio::select! {

@@ -482,6 +482,19 @@ mod tests {
     }
 
     #[test]
+    fn delta_can_skip_revisions_that_did_not_affect_the_node() {
+        let mut world = World::new();
+        world.create(world::service("web"));
+        let mut view = full_view(world.state(), "n1");
+        world.create(world::pod("other-1", "other", "10.0.0.1"));
+        let (have, unaffected_until) = (view.revision, world.state().revision());
+        world.create(world::pod("web-1", "web", "10.0.0.2"));
+        let cache = DeltaCache::new(Arc::new(world.snapshot.clone()));
+        fold(&mut view, &delta(&cache, "n1", Some(unaffected_until)).unwrap().starting_at(have));
+        assert_eq!(view, full_view(world.state(), "n1"));
+    }
+
+    #[test]
     fn large_delta_splits_into_equivalent_parts() {
         let mut world = World::new();
         world.create(world::service("web"));

@@ -34,6 +34,13 @@ impl EncodedDelta {
         self
     }
 
+    /// Makes the delta apply to a view at `revision`, which must have the same content as at the delta's own start.
+    #[must_use]
+    pub fn starting_at(mut self, revision: u64) -> Self {
+        self.0.iter_mut().for_each(|part| part.own.from = Some(revision));
+        self
+    }
+
     /// Modifies the node's own fields in the last message.
     #[must_use]
     pub fn modify_last(mut self, modify: impl FnOnce(&mut NodeDelta)) -> Self {

@@ -60,6 +60,9 @@ pub(super) struct Session {
     lease_live_revision: u64,
     /// The revision of the last delta sent, or `None` before the first.
     sent: Option<u64>,
+    /// A revision up to which no change since `sent` affects the node. Deltas are computed from there, so that such
+    /// changes are examined only once.
+    unaffected_until: u64,
     /// The highest revision that the agent has acknowledged.
     acknowledged: u64,
     waiting_ack: bool,
@@ -137,6 +140,7 @@ impl Session {
             up_revision,
             lease_live_revision: 0,
             sent: None,
+            unaffected_until: 0,
             acknowledged: 0,
             waiting_ack: false,
             last_sent: Instant::now(),
@@ -262,12 +266,13 @@ impl Session {
             self.record_progress(current_revision);
             return Some(());
         }
-        let encoded = if cache.has_delta_from(have) {
-            delta::delta(cache, &self.node, have)
+        let examined = have.map(|have| have.max(self.unaffected_until));
+        let encoded = if let Some(have) = have.filter(|_| cache.has_delta_from(examined)) {
+            delta::delta(cache, &self.node, examined).map(|encoded| encoded.starting_at(have))
         } else {
             let (task_cache, node) = (cache.clone(), self.node.clone());
             // A full view scans all Services, so build it off the async worker threads.
-            spawn_blocking(move || delta::delta(&task_cache, &node, have)).await.ok()?
+            spawn_blocking(move || delta::delta(&task_cache, &node, None)).await.ok()?
         };
         let mut encoded = match encoded {
             Some(encoded) => encoded,
@@ -276,6 +281,7 @@ impl Session {
                 delta::empty_delta(cache, &self.node, have.unwrap_or(0))
             }
             None => {
+                self.unaffected_until = current_revision;
                 self.record_progress(current_revision);
                 return Some(());
             }

@@ -70,7 +70,8 @@ impl Comparison {
     /// Records the change of the field at `element` and the changes to its children.
     fn record_child(&mut self, element: &PathElement, (change, child): (Option<ChangeKind>, Self)) {
         self.record(element, change);
-        let sets = [(&mut self.removed, child.removed), (&mut self.modified, child.modified), (&mut self.added, child.added)];
+        let sets =
+            [(&mut self.removed, child.removed), (&mut self.modified, child.modified), (&mut self.added, child.added)];
         for (set, child) in sets.into_iter().filter(|(_, child)| !child.is_empty()) {
             set.insert_child(element.clone(), child);
         }

@@ -88,7 +88,8 @@ impl<'a> ChangedObjects<'a> {
             None => [None, None],
             Some(ChangedEndpoints { addresses: None, .. }) => self.complete_endpoints(service),
             Some(ChangedEndpoints { first, addresses: Some(addresses) }) => {
-                let partial = |version: Option<&Packed>| Some(Arc::new(version?.as_large()?.at_addresses(addresses).into()));
+                let partial =
+                    |version: Option<&Packed>| Some(Arc::new(version?.as_large()?.at_addresses(addresses).into()));
                 [first.old.as_ref(), self.state.packed(&key)].map(partial)
             }
         }

@@ -207,7 +207,8 @@ impl State {
     #[must_use]
     pub fn stored_entry(&self, key: &Key) -> Option<(&Key, StoredObject<'_>)> {
         let decoded = self.decoded_objects.get_key_value(key).map(|(key, object)| (key, StoredObject::Whole(object)));
-        decoded.or_else(|| self.packed_objects.get_key_value(key).map(|(key, packed)| (key, StoredObject::Packed(packed))))
+        decoded
+            .or_else(|| self.packed_objects.get_key_value(key).map(|(key, packed)| (key, StoredObject::Packed(packed))))
     }
 
     /// Decodes `encoded`. Uses the decode cache if it is the current version of the object `key`, as it usually is.

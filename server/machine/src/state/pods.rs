@@ -63,7 +63,8 @@ impl State {
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
         let last = (!namespace.is_empty()).then(|| Key::new(Kind::Pod, format!("{namespace}\0"), ""));
-        let keys = self.pods_by_label.with_labels(label_hashes(labels.iter().copied()), start_key(namespace, after), last);
+        let keys =
+            self.pods_by_label.with_labels(label_hashes(labels.iter().copied()), start_key(namespace, after), last);
         self.stored_in_namespace(keys, namespace)
     }
 
@@ -94,7 +95,8 @@ impl State {
 
     /// Returns a superset of the names of the Services that select `pod`.
     pub(crate) fn services_selecting(&self, pod: &Pod) -> BTreeSet<String> {
-        let names = pod.metadata.iter().flat_map(|pod| self.services_by_selector.selecting(&pod.namespace, &pod.labels));
+        let names =
+            pod.metadata.iter().flat_map(|pod| self.services_by_selector.selecting(&pod.namespace, &pod.labels));
         names.map(str::to_owned).collect()
     }
 

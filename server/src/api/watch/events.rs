@@ -32,7 +32,8 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
         (Some(_), None) => ("Normal", "Deleted", format!("{title} deleted")),
         (Some(old), Some(new)) => match change.key.kind {
             Kind::Endpoints => {
-                let (before, after) = (ready_endpoints(old, &change.encoded.old), ready_endpoints(new, &change.encoded.new));
+                let (before, after) =
+                    (ready_endpoints(old, &change.encoded.old), ready_endpoints(new, &change.encoded.new));
                 let event_type = if after == 0 && before > 0 { "Warning" } else { "Normal" };
                 let message = if before == after {
                     format!("endpoints changed, {after} of them are ready")
