@@ -365,7 +365,8 @@ pub async fn heal(cluster: &Arc<Cluster>, action: HealAction) -> anyhow::Result<
             tokio::time::sleep(Duration::from_millis(300)).await;
             cluster.start(host)
         }
-        HealAction::Clock(host) => disk::set_clock(cluster, host, "+0"),
+        // Without a rate, libfaketime would keep the previous one.
+        HealAction::Clock(host) => disk::set_clock(cluster, host, "+0 x1"),
         HealAction::Wipe(host) => disk::wipe(cluster, host),
         HealAction::Disks(hosts) => power::heal(cluster, hosts).await,
         HealAction::Undrain(host) => process::run_cli(cluster, &["member", "drain", &host.name(), "--undo"]).await,
