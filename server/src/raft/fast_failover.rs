@@ -8,6 +8,7 @@
 //! healthy leader. A voter ignores an unexpired lease only for the exact vote that it agreed to replace, or when that
 //! leader is the candidate. Reads never rely on leases.
 
+use crate::raft::core_state;
 use crate::raft::{Consensus, Inner};
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, TypeConfig};
@@ -234,7 +235,7 @@ impl Consensus {
     }
 
     async fn last_log_id(&self) -> Option<LogId> {
-        self.inner.raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()?
+        core_state::read(&self.inner.raft, |state| state.log_ids.last().copied()).await?
     }
 
     /// Returns whether the peer port of member `id` refuses connections, which means that its process has exited.

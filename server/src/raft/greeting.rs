@@ -11,6 +11,7 @@ mod service;
 use crate::pki::authority::peer_name;
 use crate::raft::Consensus;
 use crate::raft::addresses::AddressBook;
+use crate::raft::core_state;
 use crate::raft::peers::Peers;
 use crate::runtime::alarms::Alarms;
 use crate::storage::data_versions::DataVersions;
@@ -225,6 +226,6 @@ impl Consensus {
     }
 
     pub(super) async fn newest_log_id(&self) -> Option<LogId> {
-        self.inner.raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()?
+        core_state::read(&self.inner.raft, |state| state.log_ids.last().copied()).await?
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! Invariant: a heartbeat succeeds only if this member held the sender's vote after the heartbeat had arrived.
 
+use crate::raft::core_state;
 use crate::raft::service::{PeerService, split_request};
 use crate::storage::codec;
 use fairlead_proto::internal::v1::append_response::Result as Wire;
@@ -37,12 +38,12 @@ impl peer_health_server::PeerHealth for PeerService {
         };
         let holds_vote = async {
             tokio::time::sleep(DISK_WAIT).await;
-            raft.with_raft_state(move |state| *state.vote_ref() == vote).await
+            core_state::read(raft, move |state| *state.vote_ref() == vote).await
         };
         let response = tokio::select! {
             biased;
             response = raft.append_entries(heartbeat) => response,
-            Ok(true) = holds_vote => Ok(AppendEntriesResponse::Success),
+            Some(true) = holds_vote => Ok(AppendEntriesResponse::Success),
         };
         let (result, conflict_log_id) = match response.map_err(|error| Status::unavailable(error.to_string()))? {
             AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => (Wire::Success(true), None),

@@ -1,6 +1,7 @@
 //! Liveness check for the watchdog: Raft's core loop responds and committed entries are being applied.
 
 use crate::raft::Consensus;
+use crate::raft::core_state;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -33,8 +34,9 @@ impl Consensus {
     ///
     /// Waits indefinitely for the core loop, so the caller must apply a timeout.
     pub async fn is_responsive(&self) -> bool {
-        let committed = self.inner.raft.with_raft_state(|state| state.local_committed().map_or(0, |id| id.index)).await;
-        let Ok(committed) = committed else { return false };
+        let committed =
+            core_state::read(&self.inner.raft, |state| state.local_committed().map_or(0, |id| id.index)).await;
+        let Some(committed) = committed else { return false };
         let applied = self.inner.published.borrow().index;
         let mut progress = self.inner.apply_progress.lock().unwrap_or_else(PoisonError::into_inner);
         progress.check_progress(committed, applied, Instant::now())

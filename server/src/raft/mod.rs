@@ -6,6 +6,7 @@
 
 mod addresses;
 mod config;
+mod core_state;
 mod drained;
 mod election_timer;
 mod fast_failover;

@@ -10,6 +10,7 @@
 
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
+use crate::raft::core_state;
 use crate::raft::read_stream::ReadIndexClient;
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, Vote};
@@ -130,7 +131,7 @@ impl Consensus {
     pub(crate) async fn confirmed_index(&self, follower: u64, follower_vote: Option<Vote>) -> Result<u64, ReadError> {
         if let Some(follower_vote) = follower_vote {
             let id = self.inner.id;
-            let index = self.inner.raft.with_raft_state(move |state| {
+            let index = core_state::read(&self.inner.raft, move |state| {
                 let leader = LeaderState {
                     id,
                     vote: *state.vote_ref(),
@@ -139,7 +140,7 @@ impl Consensus {
                 };
                 leader.index_confirmed_by(follower, follower_vote).filter(|_| state.server_state == ServerState::Leader)
             });
-            if let Ok(Some(index)) = index.await {
+            if let Some(Some(index)) = index.await {
                 return Ok(index);
             }
         }
@@ -210,7 +211,7 @@ impl Consensus {
         // A rejoining member may have forgotten a later vote. The metrics would not do: they trail the votes granted.
         let vote = match self.is_rejoining() {
             true => None,
-            false => self.inner.raft.with_raft_state(|state| codec::encode_vote(state.vote_ref())).await.ok(),
+            false => core_state::read(&self.inner.raft, |state| codec::encode_vote(state.vote_ref())).await,
         };
         let request = ReadIndexRequest { header: Some(self.peer_header(leader)), vote };
         client.request(&self.inner.peers, leader, request).await.map_err(|status| status.message().to_owned())

@@ -5,6 +5,7 @@
 //! timers remain only as a slow fallback. [`ElectionTimer`] makes the decisions.
 
 use crate::raft::Consensus;
+use crate::raft::core_state;
 use crate::raft::election_timer::{ElectionTimer, Role, Tick};
 use crate::raft::network::PeerConnection;
 use crate::runtime::latency::FSYNC;
@@ -165,13 +166,13 @@ impl Consensus {
     }
 
     async fn vote_state(&self) -> Option<VoteState> {
-        let state = self.inner.raft.with_raft_state(|state| VoteState {
+        let state = core_state::read(&self.inner.raft, |state| VoteState {
             vote: *state.vote_ref(),
             renewed_at: state.vote_last_modified(),
             is_leader: state.server_state == ServerState::Leader,
             last_log_id: state.log_ids.last().copied(),
             voter_sets: state.membership_state.effective().membership().get_joint_config().to_vec(),
         });
-        state.await.ok()
+        state.await
     }
 }
