@@ -109,7 +109,7 @@ def add_comparison(
 def services_and_pods(bench: Bench, figures: Figures, services: int) -> None:
     """Creates Services and pods alternately in two clusters of different sizes, which take turns."""
     small = services // 10
-    stacks = {size: start_stack(bench, f"services-{size}") for size in (small, services)}
+    stacks = {size: start_stack(bench, f"svc-{size}") for size in (small, services)}
     for size, stack in stacks.items():
         stack.write(alternately(one_pod_each(0, size - small // 2)))
     for number in range(bench.rounds):
