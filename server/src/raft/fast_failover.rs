@@ -132,7 +132,7 @@ impl Consensus {
         let mut first_term = None;
         for _ in 0..RESTART_CAMPAIGN_ATTEMPTS {
             let metrics = self.inner.raft.metrics().borrow_watched().clone();
-            // A newer term means that an election is under way, which another campaign would cut short.
+            // A newer term means that an election is in progress. Starting another would interrupt it.
             let term = metrics.vote.leader_id.term;
             let was_leader =
                 metrics.vote.leader_id.node_id == self.inner.id && term > 0 && term == *first_term.get_or_insert(term);

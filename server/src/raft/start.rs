@@ -184,7 +184,8 @@ impl Consensus {
         };
         tokio::spawn(serve(connections(listener, config.security.clone()), service, cancel.clone()));
         let mut opened = config.opened.clone();
-        // With other members, waiting for the cluster would block whoever starts them one after another.
+        // Only a new single server delays its startup notification until the cluster is initialized. With several members,
+        // that delay would deadlock a script that starts them sequentially.
         let is_new_and_alone = storage.pristine && peers.other_ids().is_empty();
         if let Some(opened) = opened.take_if(|_| !is_new_and_alone) {
             opened.notify_one();
