@@ -5,6 +5,7 @@
 //! pass.
 
 mod checks;
+mod programmed;
 
 use crate::cluster::{Cluster, lock};
 use crate::distance::Relay;
@@ -100,6 +101,10 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
 
 async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path) -> anyhow::Result<Report> {
     let vip = set_up(plan, context).await.context("setup failed")?;
+    let programmed = match plan.scenario.name {
+        "agents" => Some(programmed::check_with_paused_agent(&context.cluster).await.context("setup failed")?),
+        _ => None,
+    };
     let mut random = Random::new(plan.seed);
     let operator = start_node_workloads(context, &plan.scenario, &mut random, vip).await.context("setup failed")?;
     start_api_workloads(context, &mut random);
@@ -125,6 +130,7 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     let (converged, dataplanes) = finish(context, &mut random).await;
     let mut checks = run_checks(context, &plan.scenario);
     checks.extend(recovery);
+    checks.extend(programmed.map(|verdict| ("programmed", verdict)));
     if context.cluster.is_distant() {
         let history = lock(&context.history);
         checks.push(("progress", validate::progress::check_progress(&history, plan.scenario.servers, &fault_phase)));

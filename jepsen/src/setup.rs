@@ -141,7 +141,7 @@ pub(crate) fn initial_manifests() -> Vec<String> {
 }
 
 /// Returns the manifest of a Service that selects the pods labelled `app=<name>`.
-fn service_manifest(name: &str) -> String {
+pub(crate) fn service_manifest(name: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"Service","metadata":{{"name":"{name}"}},"spec":{{"selector":{{"app":"{name}"}},"ports":[{{"port":80,"targetPort":{POD_PORT}}}]}}}}"#
     )
