@@ -48,6 +48,10 @@ const MANIFEST_MESSAGES: &[&str] = &[
     "AddressPoolStatus",
 ];
 
+/// The messages of the record kinds, which consist of metadata and `extra_json`.
+const RECORD_MESSAGES: &[&str] =
+    &["Deployment", "StatefulSet", "DaemonSet", "ConfigMap", "Secret", "Lease", "Ingress", "IngressClass"];
+
 /// Fields whose JSON name is not the camel case of their proto name.
 const SPECIAL_NAMES: &[(&str, &str)] = &[
     ("ServiceSpec.cluster_ip", "clusterIP"),
@@ -102,6 +106,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_client(rpc)
         .build_server(rpc)
         .btree_map(".")
+        // These can hold a Secret's values, so `model::object` implements `Debug` for them.
+        .skip_debug([".fairlead.v1.Secret", ".fairlead.v1.Input"])
         .bytes(".fairlead.internal.v1.SnapshotChunk")
         .bytes(".fairlead.internal.v1.LogEntry.normal")
         .bytes(".fairlead.internal.v1.Proposal")
@@ -109,7 +115,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Boxed because a write passes the command through many futures, each of which would otherwise be large enough
         // for several copies of the object.
         .boxed(".fairlead.internal.v1.Put.object");
-    for message in MANIFEST_MESSAGES {
+    for message in MANIFEST_MESSAGES.iter().chain(RECORD_MESSAGES) {
         let path = format!(".fairlead.v1.{message}");
         build = build
             .type_attribute(&path, "#[derive(serde::Serialize, serde::Deserialize)]")
@@ -119,7 +125,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for (field, name) in SPECIAL_NAMES {
         build = build.field_attribute(format!(".fairlead.v1.{field}"), format!("#[serde(rename = \"{name}\")]"));
     }
-    for field in SKIPPED_FIELDS {
+    let record_fields = RECORD_MESSAGES.iter().map(|message| format!("{message}.extra_json"));
+    for field in SKIPPED_FIELDS.iter().map(ToString::to_string).chain(record_fields) {
         build = build.field_attribute(format!(".fairlead.v1.{field}"), "#[serde(skip)]");
     }
     build = build.field_attribute(

@@ -13,6 +13,7 @@ pub mod needs;
 mod node;
 mod pod;
 pub mod probe;
+pub mod record;
 mod service;
 mod service_update;
 mod slice;
@@ -38,6 +39,7 @@ pub fn default_object(object: &mut Object) {
         Some(object::Kind::Service(inner)) => service::default(inner),
         Some(object::Kind::EndpointSlice(inner)) => slice::default(inner),
         Some(object::Kind::AddressPool(inner)) => address_pool::default(inner),
+        Some(_) => record::default(object),
     }
 }
 
@@ -67,6 +69,7 @@ pub fn validate_create(object: &Object) -> Vec<Invalid> {
         Some(object::Kind::Event(inner)) => event::validate(inner, &mut problems),
         Some(object::Kind::EndpointSlice(inner)) => slice::validate(inner, &mut problems),
         Some(object::Kind::AddressPool(inner)) => address_pool::validate(inner, &mut problems),
+        Some(_) => record::validate(object, &mut problems),
     }
     problems
 }
@@ -86,7 +89,7 @@ pub fn validate_update(new: &Object, old: &Object) -> Vec<Invalid> {
         (Some(object::Kind::EndpointSlice(new)), Some(object::Kind::EndpointSlice(old))) => {
             slice::validate_update(new, old, &mut problems)
         }
-        _ => {}
+        _ => record::validate_update(new, old, &mut problems),
     }
     problems
 }
@@ -111,6 +114,9 @@ pub fn validate_new_pod_ips(new: &Object, old: Option<&Object>) -> Vec<Invalid> 
 /// Returns the warnings that Kubernetes would send for `object` in `Warning:` headers.
 #[must_use]
 pub fn warnings(object: &Object) -> Vec<String> {
+    if let Some(inner) = object.as_endpoints() {
+        return endpoints::warnings(inner);
+    }
     let slice_warnings = object.as_slice().map(slice::warnings).unwrap_or_default();
     object.as_service().map(service::warnings).unwrap_or(slice_warnings)
 }

@@ -30,6 +30,10 @@ pub struct KindInfo {
     pub has_status: bool,
     /// Whether the REST API serves `deletecollection`.
     pub deletes_collections: bool,
+    /// Whether the kind is only stored for other tools. All its fields except the metadata are then in `extra_json`.
+    pub is_record: bool,
+    /// Whether objects hold credentials. Reading them requires write access, and their changes generate no Events.
+    pub is_confidential: bool,
     /// The fields that a field selector may name, as in Kubernetes.
     pub selectable_fields: &'static [&'static str],
 }
@@ -49,6 +53,8 @@ impl KindInfo {
         has_generation: false,
         has_status: false,
         deletes_collections: true,
+        is_record: false,
+        is_confidential: false,
         selectable_fields: &["metadata.name", "metadata.namespace"],
     };
 
@@ -154,6 +160,80 @@ macro_rules! stored_kinds {
                 has_generation: true,
                 selectable_fields: &["metadata.name"],
             }
+            Deployment, as_deployment, apps::v1::Deployment {
+                plural: "deployments",
+                singular: "deployment",
+                short_names: &["deploy"],
+                group: "apps",
+                api_version: "apps/v1",
+                in_all: true,
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            StatefulSet, as_stateful_set, apps::v1::StatefulSet {
+                plural: "statefulsets",
+                singular: "statefulset",
+                short_names: &["sts"],
+                name_is_label: true,
+                group: "apps",
+                api_version: "apps/v1",
+                in_all: true,
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            DaemonSet, as_daemon_set, apps::v1::DaemonSet {
+                plural: "daemonsets",
+                singular: "daemonset",
+                short_names: &["ds"],
+                group: "apps",
+                api_version: "apps/v1",
+                in_all: true,
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            ConfigMap, as_config_map, core::v1::ConfigMap {
+                plural: "configmaps",
+                singular: "configmap",
+                short_names: &["cm"],
+                is_record: true,
+            }
+            Secret, as_secret, core::v1::Secret {
+                plural: "secrets",
+                singular: "secret",
+                selectable_fields: &["metadata.name", "metadata.namespace", "type"],
+                is_record: true,
+                is_confidential: true,
+            }
+            Lease, as_lease, coordination::v1::Lease {
+                plural: "leases",
+                singular: "lease",
+                group: "coordination.k8s.io",
+                api_version: "coordination.k8s.io/v1",
+                is_record: true,
+            }
+            Ingress, as_ingress, networking::v1::Ingress {
+                plural: "ingresses",
+                singular: "ingress",
+                short_names: &["ing"],
+                group: "networking.k8s.io",
+                api_version: "networking.k8s.io/v1",
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            IngressClass, as_ingress_class, networking::v1::IngressClass {
+                plural: "ingressclasses",
+                singular: "ingressclass",
+                group: "networking.k8s.io",
+                api_version: "networking.k8s.io/v1",
+                namespaced: false,
+                has_generation: true,
+                selectable_fields: &["metadata.name"],
+                is_record: true,
+            }
         }
     };
 }
@@ -207,6 +287,12 @@ impl Kind {
     #[must_use]
     pub fn qualified(self, name: &str) -> String {
         if self.group().is_empty() { name.to_owned() } else { format!("{name}.{}", self.group()) }
+    }
+
+    /// Returns true for a kind that is only stored for other tools, such as `ConfigMap` or `Deployment`.
+    #[must_use]
+    pub fn is_record(self) -> bool {
+        self.info().is_record
     }
 
     /// Returns true if objects of this kind belong to a namespace.

@@ -2,7 +2,8 @@
 
 use crate::model::Key;
 use crate::model::kinds::stored_kinds;
-use crate::v1::{self, Kind, Object, ObjectMeta, object};
+use crate::v1::{self, Kind, Object, ObjectMeta, input, object};
+use std::fmt;
 use std::sync::Arc;
 
 /// A shared, immutable object.
@@ -99,5 +100,33 @@ impl Object {
     pub fn key(&self) -> Key {
         let metadata = self.metadata();
         Key::new(self.object_kind(), metadata.namespace.clone(), metadata.name.clone())
+    }
+}
+
+/// Prints only the identity. The annotations and `last_applied` can repeat the values.
+impl fmt::Debug for v1::Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let metadata = self.metadata.as_ref().unwrap_or(&NO_METADATA);
+        f.debug_struct("Secret")
+            .field("namespace", &metadata.namespace)
+            .field("name", &metadata.name)
+            .field("revision", &metadata.revision)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for v1::Input {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Input").field("form", &self.form).finish()
+    }
+}
+
+/// Omits the text of a manifest, which may be a Secret.
+impl fmt::Debug for input::Form {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Object(object) => f.debug_tuple("Object").field(object).finish(),
+            Self::ManifestJson(text) => write!(f, "ManifestJson({} bytes)", text.len()),
+        }
     }
 }

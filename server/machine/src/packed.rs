@@ -9,6 +9,7 @@ use fairlead_proto::v1::{Kind, Object};
 use memchr::memmem;
 use prost::Message as _;
 use std::borrow::Cow;
+use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// Maximum number of objects in a [`DecodeCache`].
@@ -23,10 +24,10 @@ pub const fn is_stored_decoded(kind: Kind) -> bool {
 }
 
 /// A protobuf-encoded [`Object`]. Cloning is cheap.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Packed(Form);
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 enum Form {
     Contiguous(Arc<[u8]>),
     /// A large Endpoints object, and its contiguous encoding if [`Packed::bytes`] was called.
@@ -44,6 +45,13 @@ impl PartialEq for Packed {
 }
 
 impl Eq for Packed {}
+
+/// Omits the bytes, which may encode a Secret.
+impl fmt::Debug for Packed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Packed({} bytes)", self.size_bytes())
+    }
+}
 
 impl From<LargeEndpoints> for Packed {
     fn from(large: LargeEndpoints) -> Self {

@@ -10,6 +10,7 @@ use crate::delete::{self, Removable};
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
 use crate::{outcome, service, slices};
+use fairlead_proto::convert::record;
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
@@ -90,6 +91,7 @@ fn create(txn: &mut Transaction<'_>, key: &Key, mut object: Object) -> Result<Co
         Some(object::Kind::EndpointSlice(new)) => check_slice_limits(txn, key, new, true)?,
         Some(object::Kind::Node(new)) => new.host_report.clear(),
         Some(object::Kind::Pod(_)) | None => {}
+        Some(_) => record::reset_status(&mut object),
     }
     if let Some(metadata) = object.metadata_mut() {
         metadata.namespace.clone_from(&key.namespace);
@@ -118,7 +120,7 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => new.status.clone_from(&old.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
             new.status.clone_from(&old.status);
-            service::carry_over(new, old, txn.state.stack());
+            service::keep_allocations(txn.state, new, old);
             status::prepare_update(txn.state, new, old);
         }
         (Some(object::Kind::Endpoints(new)), Some(object::Kind::Endpoints(old))) => {
@@ -167,12 +169,15 @@ fn update_status(txn: &mut Transaction<'_>, object: &Object, current: &ObjectRef
         }
         // A namespace's phase reflects whether it is being deleted, so only the servers set it.
         (Some(object::Kind::Namespace(_)), Some(object::Kind::Namespace(_))) => {}
+        // A record's status is part of `extra_json`, which is copied below.
+        _ if key.kind.is_record() && key.kind.info().has_status => {}
         _ => {
             return Err(outcome::invalid(&key, &[Invalid::forbidden("status", "objects of this kind have no status")]));
         }
     }
     if txn.state.machine_version() >= STATUS_EXTRAS_VERSION {
         new.set_extra_json(manifest::with_field_from(current.extra_json(), object.extra_json(), "status"));
+        record::complete_status(&mut new);
         let managed_fields = &object.metadata().managed_fields;
         if !managed_fields.is_empty()
             && let Some(metadata) = new.metadata_mut()
@@ -308,6 +313,6 @@ fn spec_changed(new: &Object, old: &Object) -> bool {
                 != old_slice.metadata.as_ref().map(|metadata| &metadata.labels);
             extras_differ || labels_differ || new.endpoints != old_slice.endpoints || new.ports != old_slice.ports
         }
-        _ => false,
+        _ => new.object_kind().is_record() && record::is_new_generation(new, old),
     }
 }

@@ -6,8 +6,8 @@
 //! Invariant: a member that runs an older binary never encounters an unknown command or record field. It would have to
 //! stop if it did, because skipping the command or dropping the field would make its state diverge.
 
-use crate::access;
 use crate::ranges::Cidrs;
+use crate::{access, slices};
 use fairlead_proto::internal::v1::{InitCluster, command};
 use fairlead_proto::model::annotations::{ADDRESS_POOL, ALLOW_SHARED_IP, LOAD_BALANCER_IPS, OUTLIER_EJECTION};
 use fairlead_proto::v1::{Endpoints, Kind, Object, Service};
@@ -17,7 +17,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 11;
+pub const MACHINE_VERSION: u32 = 12;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -32,11 +32,25 @@ pub const FAILOVER_VERSION: u32 = 10;
 /// from a timestamp in the future, and certificates can be revoked.
 pub const OPERATIONS_VERSION: u32 = 11;
 
+/// The machine version from which the record kinds are stored, and validation and endpoints follow Kubernetes 1.34.
+pub const RECORDS_VERSION: u32 = 12;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
     match command {
+        command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.object_kind().is_record()) => {
+            RECORDS_VERSION
+        }
+        command::Kind::Delete(delete) if delete.key.as_ref().is_some_and(|key| key.kind().is_record()) => {
+            RECORDS_VERSION
+        }
+        command::Kind::Put(put)
+            if put.object.as_deref().and_then(Object::as_slice).is_some_and(slices::has_newer_ports) =>
+        {
+            RECORDS_VERSION
+        }
         command::Kind::PutAccess(put) if access::is_revocation(put) => OPERATIONS_VERSION,
         command if uses_failover(command) => FAILOVER_VERSION,
         command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS_VERSION,

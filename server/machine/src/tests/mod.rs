@@ -2,6 +2,7 @@
 
 mod access;
 mod clock;
+mod derivation_upgrade;
 mod dual_stack;
 mod endpoints;
 mod hosts;
@@ -11,6 +12,7 @@ mod nodes;
 mod outages;
 mod owners;
 mod pools;
+mod record_kinds;
 mod requests;
 mod services;
 mod slices;
