@@ -21,6 +21,7 @@ pub mod mutant;
 pub mod simulation;
 #[cfg(feature = "rpc")]
 pub mod tasks;
+pub mod text;
 #[cfg(feature = "rpc")]
 pub mod tls;
 pub mod token;

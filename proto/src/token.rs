@@ -73,7 +73,7 @@ impl FromStr for JoinToken {
     type Err = ParseJoinTokenError;
 
     fn from_str(text: &str) -> Result<Self, ParseJoinTokenError> {
-        let parts: Vec<&str> = text.trim().split('.').collect();
+        let parts: Vec<&str> = trim(text).split('.').collect();
         let [PREFIX, hash, id, secret] = parts.as_slice() else {
             return Err(ParseJoinTokenError);
         };
@@ -136,7 +136,7 @@ impl FromStr for UserToken {
     type Err = ParseUserTokenError;
 
     fn from_str(text: &str) -> Result<Self, ParseUserTokenError> {
-        let parts: Vec<&str> = text.trim().splitn(4, '.').collect();
+        let parts: Vec<&str> = trim(text).splitn(4, '.').collect();
         let [USER_PREFIX, id, secret] = parts.as_slice() else {
             return Err(ParseUserTokenError);
         };
@@ -145,6 +145,11 @@ impl FromStr for UserToken {
         }
         Ok(Self { id: (*id).to_owned(), secret: (*secret).to_owned() })
     }
+}
+
+/// Removes surrounding whitespace, and the byte order mark that `--token "$(cat FILE)"` passes on.
+fn trim(text: &str) -> &str {
+    text.trim_start_matches(crate::text::BOM).trim()
 }
 
 /// Returns whether `text` consists of exactly `digits` lowercase hex digits.
@@ -172,7 +177,7 @@ mod tests {
         let token = JoinToken { ca_sha256: [0xab; 32], id: "0123456789".into(), secret: "0f".repeat(16) };
         let text = token.to_string();
         assert_eq!(text.parse::<JoinToken>(), Ok(token.clone()));
-        assert_eq!(format!(" {text}\n").parse::<JoinToken>(), Ok(token.clone()));
+        assert_eq!(format!("\u{feff} {text}\n").parse::<JoinToken>(), Ok(token.clone()));
         assert!(!format!("{token:?}").contains("0f0f"));
         let hash = JoinToken::hash(&token.id, &token.secret);
         assert!(JoinToken::matches(&token.id, &token.secret, &hash));

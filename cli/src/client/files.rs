@@ -8,7 +8,7 @@ use crate::client::failure::Failure;
 use crate::client::kinds::Resource;
 use crate::client::output::str_at;
 use clap::Args;
-use fairlead_proto::manifest::{self, MAX_MANIFEST_BYTES};
+use fairlead_proto::manifest::{self, MAX_FILE_BYTES};
 use fairlead_proto::model::Key;
 use serde_json::Value;
 use std::io::Read;
@@ -111,18 +111,8 @@ fn read_file(path: &Path, documents: &mut Vec<Document>) -> Result<(), Failure> 
 }
 
 fn read_limited(reader: impl Read, source: &str) -> Result<String, Failure> {
-    let mut bytes = Vec::new();
-    let limit = MAX_MANIFEST_BYTES as u64 + 1;
-    reader
-        .take(limit)
-        .read_to_end(&mut bytes)
-        .map_err(|error| Failure::local(format!("error reading {source}: {error}")))?;
-    if bytes.len() > MAX_MANIFEST_BYTES {
-        return Err(Failure::local(format!(
-            "error reading {source}: the input is larger than {MAX_MANIFEST_BYTES} bytes; split it into several files"
-        )));
-    }
-    String::from_utf8(bytes).map_err(|_| Failure::local(format!("error parsing {source}: the input is not UTF-8 text")))
+    fairlead_proto::text::read(reader, MAX_FILE_BYTES as u64)
+        .map_err(|error| Failure::local(format!("error reading {source}: {error}")))
 }
 
 fn parse_documents(text: &str, source: &str, documents: &mut Vec<Document>) -> Result<(), Failure> {
@@ -147,10 +137,7 @@ impl Document {
         }
         let resource = manifest::kind_by_name(kind).map(Resource::from_kind);
         let Some(resource) = resource.filter(|resource| resource.api_version() == version) else {
-            return Err(Failure::Plain(format!(
-                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {kind:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, EndpointSlice in discovery.k8s.io/v1, and AddressPool in fairlead.io/v1",
-                self.source
-            )));
+            return Err(crate::client::unserved::no_match(&self.value, &self.source));
         };
         if resource.is_namespaced()
             && session.namespace_given
@@ -216,8 +203,8 @@ mod tests {
             (dir.path().join("none"), "recognized file extensions are [.json .yaml .yml]"),
             (write("empty.yaml", b""), "no objects passed to apply"),
             (write("bad.yaml", b"a: [b\n"), "error parsing"),
-            (write("bytes.yaml", b"\xff\xfe\x00"), "not UTF-8"),
-            (write("big.yaml", &vec![b'#'; MAX_MANIFEST_BYTES + 1]), "larger than"),
+            (write("bytes.yaml", b"kind: \xff"), "line 1 is not UTF-8"),
+            (write("big.yaml", format!("{{\"a\": \"{}\"}}", "x".repeat(3 << 20)).as_bytes()), "is too large"),
         ] {
             let failure = files(&[&path]).documents("apply").unwrap_err().text();
             assert!(failure.contains(expected), "{}: {failure}", path.display());
@@ -243,8 +230,8 @@ mod tests {
         assert_eq!(node.path(), "n");
         for (value, expected) in [
             (
-                serde_json::json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "w"}}),
-                "no matches for kind \"Deployment\" in version \"apps/v1\"",
+                serde_json::json!({"apiVersion": "apps/v1", "kind": "Deploymnt", "metadata": {"name": "w"}}),
+                "no matches for kind \"Deploymnt\" in version \"apps/v1\"",
             ),
             (
                 serde_json::json!({"apiVersion": "v2", "kind": "Service"}),

@@ -1,7 +1,7 @@
 //! Decodes a manifest into a message, validating its fields against the Kubernetes schema.
 
 use crate::manifest::codec::Codec;
-use crate::manifest::{kind_by_name, overlay, render, schema, slices};
+use crate::manifest::{kind_by_name, overlay, render, schema, slices, typed};
 use crate::model::Invalid;
 use crate::model::kinds::stored_kinds;
 use crate::v1::{Kind, Object, object};
@@ -33,6 +33,9 @@ pub fn decode_in_place(value: &mut Value) -> Result<Decoded, Vec<Invalid>> {
     let kind = parse_kind(value)?;
     check_revision(value)?;
     drop_ignored_fields(value);
+    if matches!(kind, Kind::Secret | Kind::ConfigMap) {
+        unwrap_base64(value);
+    }
     let unknown = schema::unknown_fields(kind, value).map_err(|problem| vec![problem])?;
     for path in &unknown {
         remove_field(value, path);
@@ -57,6 +60,18 @@ fn drop_ignored_fields(value: &mut Value) {
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
         metadata.remove("managedFields");
         metadata.remove("selfLink");
+    }
+}
+
+/// Removes the line breaks that the `base64` command inserts, which Kubernetes ignores.
+fn unwrap_base64(value: &mut Value) {
+    let Some(Value::Object(entries)) = schema::base64_field(value).and_then(|field| value.get_mut(field)) else {
+        return;
+    };
+    for entry in entries.values_mut() {
+        if let Value::String(text) = entry {
+            text.retain(|character| !matches!(character, '\r' | '\n'));
+        }
     }
 }
 
@@ -125,7 +140,7 @@ fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
 }
 
 pub(super) fn deserialize_as<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
-    T::deserialize(value).map_err(|error| vec![Invalid::wrong_type("<document>", &error.to_string())])
+    T::deserialize(value).map_err(|error| vec![Invalid::wrong_type("<document>", &typed::explain(&error.to_string()))])
 }
 
 /// Stores the fields of `manifest` that the message cannot represent in the object's `extra_json`.
@@ -146,7 +161,7 @@ fn with_overlay(mut object: Object, manifest: &mut Value) -> Object {
 }
 
 /// Recursively removes null fields, which are equivalent to absent ones.
-fn drop_nulls(value: &mut Value) {
+pub fn drop_nulls(value: &mut Value) {
     if let Value::Object(map) = value {
         map.retain(|_, inner| {
             drop_nulls(inner);

@@ -1,22 +1,24 @@
 //! Splits YAML or JSON text into manifest documents.
 
 use crate::manifest::ParsedDocument;
+use crate::manifest::yaml::{self, YamlProblem};
 use serde::de::DeserializeOwned;
-use serde_json::Value;
-use serde_saphyr::budget::BudgetBreach;
-use serde_saphyr::granit_parser::ErrorKind;
-use serde_saphyr::{Budget, DuplicateKeyPolicy, Error as YamlError, ExternalMessageSource};
+use serde_json::{Map, Value};
 
-/// Maximum size of a manifest file in bytes, for all its documents together. Equals Kubernetes' request size limit.
+/// Maximum size in bytes of one object as JSON, and of a request body. Equals Kubernetes' request size limit.
 pub const MAX_MANIFEST_BYTES: usize = 3 * 1024 * 1024;
+/// Maximum size of a manifest file in bytes, for all its objects together.
+pub const MAX_FILE_BYTES: usize = 256 * 1024 * 1024;
+/// The largest number up to which `f64` represents every integer.
+const MAX_EXACT_FLOAT: f64 = 9_007_199_254_740_992.0;
 
 /// An error from parsing manifest text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// The text is not valid YAML or JSON, or exceeds one of the parser's limits.
+    /// The text is not valid YAML or JSON, or exceeds a limit on files, objects or YAML structure.
     #[error("{0}")]
     Syntax(String),
-    /// The text, whose size in bytes is given, exceeds the size limit.
+    /// The request body, whose size in bytes is given, exceeds the size limit.
     #[error("manifest is too large: {0} bytes (the limit is {MAX_MANIFEST_BYTES})")]
     TooLarge(usize),
     /// The document with this number, counted from 1, is not a mapping.
@@ -24,152 +26,143 @@ pub enum ManifestError {
     NotAnObject(usize),
 }
 
-/// Parses every document in `text`. Lists (`kind: List`) are replaced by their items, and empty documents are skipped.
+/// Parses every document in the text of a file (see [`crate::text`]). Lists, such as `List` and `ServiceList`, are
+/// replaced by their items, and empty documents are skipped. As in kubectl, `80.0` is the integer 80.
 ///
 /// # Errors
-/// Returns [`ManifestError`] if the text is malformed or too large, or if it is YAML with duplicate keys. Syntax errors
-/// include the line number.
+/// Returns [`ManifestError`] if the text is malformed, if it or one of its objects is too large, or if it is YAML with
+/// duplicate keys. Syntax errors include the line number.
 pub fn documents(text: &str) -> Result<Vec<Value>, ManifestError> {
-    let mut expanded = Vec::new();
-    for (number, document) in parse_numbered::<Value>(text, DuplicateKeyPolicy::Error)? {
-        expand_lists(document, number, &mut expanded)?;
+    if text.len() > MAX_FILE_BYTES {
+        return Err(ManifestError::Syntax(format!("the input is larger than {MAX_FILE_BYTES} bytes")));
     }
-    Ok(expanded)
+    let mut objects = Vec::new();
+    for (number, mut document) in (1..).zip(parse(text, yaml::parse_file)?) {
+        convert_whole_floats(&mut document);
+        expand_lists(document, number, &mut objects)?;
+    }
+    (1..).zip(&objects).try_for_each(|(number, object)| check_size(number, object))?;
+    Ok(objects)
 }
 
-/// Parses every non-empty document in `text` without expanding Lists, and records duplicate fields instead of rejecting
-/// them.
+/// Parses every non-empty document in a request body without expanding Lists, and records duplicate fields instead of
+/// rejecting them.
 ///
 /// # Errors
-/// As for [`documents`], except that duplicate keys are allowed.
+/// Returns [`ManifestError`] if the text is malformed or larger than [`MAX_MANIFEST_BYTES`].
 pub fn raw_documents(text: &str) -> Result<Vec<ParsedDocument>, ManifestError> {
-    let documents = parse_numbered::<ParsedDocument>(text, DuplicateKeyPolicy::PassThrough)?;
-    let documents = documents.into_iter().filter(|(_, document)| !document.value.is_null());
-    documents
-        .map(
-            |(number, document)| {
-                if document.value.is_object() { Ok(document) } else { Err(ManifestError::NotAnObject(number)) }
-            },
-        )
-        .collect()
-}
-
-/// Parses every document in `text` and numbers them from 1.
-fn parse_numbered<T: DeserializeOwned>(
-    text: &str,
-    duplicates: DuplicateKeyPolicy,
-) -> Result<Vec<(usize, T)>, ManifestError> {
     if text.len() > MAX_MANIFEST_BYTES {
         return Err(ManifestError::TooLarge(text.len()));
     }
-    let start = text.trim_start();
-    let documents: Vec<T> = if start.starts_with('{') || start.starts_with('[') {
+    let mut documents = Vec::new();
+    for (number, mut document) in (1..).zip(parse(text, yaml::parse_body::<ParsedDocument>)?) {
+        convert_whole_floats(&mut document.value);
+        match document.value {
+            Value::Null => {}
+            Value::Object(_) => documents.push(document),
+            _ => return Err(ManifestError::NotAnObject(number)),
+        }
+    }
+    Ok(documents)
+}
+
+/// Parses `text` as a sequence of JSON values if it is one, and otherwise with `parse_yaml`.
+fn parse<T: DeserializeOwned>(
+    text: &str,
+    parse_yaml: fn(&str) -> Result<Vec<T>, YamlProblem>,
+) -> Result<Vec<T>, ManifestError> {
+    let mut json_error = None;
+    if text.trim_start().starts_with(['{', '[']) {
         match serde_json::Deserializer::from_str(text).into_iter().collect::<Result<Vec<T>, _>>() {
-            Ok(documents) => documents,
+            Ok(documents) => return Ok(documents),
             // YAML's flow style looks like JSON.
-            Err(json_error) => parse_yaml(text, duplicates).map_err(|error| {
-                ManifestError::Syntax(describe_limit(&error).unwrap_or_else(|| json_error.to_string()))
-            })?,
+            Err(error) => json_error = Some(error.to_string()),
         }
-    } else {
-        parse_yaml(text, duplicates)
-            .map_err(|error| ManifestError::Syntax(describe_limit(&error).unwrap_or_else(|| error.to_string())))?
-    };
-    Ok((1..).zip(documents).collect())
+    }
+    parse_yaml(text).map_err(|problem| match problem {
+        YamlProblem::Syntax(message) => {
+            ManifestError::Syntax(json_error.unwrap_or(message) + &pasting_hint(text).unwrap_or_default())
+        }
+        YamlProblem::Content(message) => ManifestError::Syntax(message),
+    })
 }
 
-fn parse_yaml<T: DeserializeOwned>(text: &str, duplicates: DuplicateKeyPolicy) -> Result<Vec<T>, Box<YamlError>> {
-    let budget = Some(yaml_budget());
-    // Kubernetes follows YAML 1.1 here, so `defaultMode: 0644` is octal.
-    let options = serde_saphyr::options! { legacy_octal_numbers: true, duplicate_keys: duplicates, budget: budget };
-    serde_saphyr::from_multiple_with_options::<T>(text, options).map_err(Box::new)
+/// Finds the first trace of copying from a web page, which the parsers report only as an error further on.
+fn pasting_hint(text: &str) -> Option<String> {
+    (1..).zip(text.lines()).find_map(|(number, line): (usize, &str)| {
+        let content = line.trim_start_matches([' ', '\t']);
+        let cause = if line.starts_with("```") {
+            "a Markdown code fence"
+        } else if content.starts_with("//") {
+            "a // comment, which neither JSON nor YAML allows"
+        } else if content.starts_with('\u{a0}') || content.contains(":\u{a0}") || content.starts_with("-\u{a0}") {
+            "a no-break space (U+00A0) in place of a space"
+        } else {
+            return None;
+        };
+        Some(format!(" (line {number} has {cause})"))
+    })
 }
 
-/// Returns the YAML parser's limits, raised so that one file can hold all of a cluster's objects. Untrusted input is
-/// still limited by its size in bytes.
-fn yaml_budget() -> Budget {
-    let mut budget = Budget::default();
-    budget.max_documents = 100_000;
-    budget.max_nodes = 10_000_000;
-    budget.max_events = 40_000_000;
-    budget
-}
-
-/// Describes the parser limit that caused `error`. Returns `None` for other errors.
-fn describe_limit(error: &YamlError) -> Option<String> {
-    match error {
-        YamlError::WithSnippet { error, .. } | YamlError::AliasError { error, .. } => describe_limit(error),
-        YamlError::Budget { breach, .. } => Some(describe_breach(breach)),
-        YamlError::AliasReplayLimitExceeded { max_total_replayed_events, .. } => {
-            Some(format!("YAML aliases expand to more than {max_total_replayed_events} elements"))
-        }
-        YamlError::AliasReplayStackDepthExceeded { max_depth, .. } => {
-            Some(format!("YAML aliases are nested deeper than {max_depth} levels"))
-        }
-        YamlError::ExternalMessage { source, location, .. } => {
-            let ExternalMessageSource::Parser(scan_error) = &**source else { return None };
-            match scan_error.kind() {
-                // The scanner reads ahead, so it can reach its own, higher nesting limit before the depth is checked.
-                ErrorKind::RecursionLimitExceeded => Some(describe_depth_limit()),
-                ErrorKind::TooManyComments => Some(format!(
-                    "YAML has more than {} consecutive comments near line {}",
-                    yaml_budget().max_buffered_comment_events,
-                    location.line()
-                )),
-                _ => None,
+/// Turns numbers such as `80.0`, `8e1` and `080`, which the parsers read as floating point, into integers.
+fn convert_whole_floats(value: &mut Value) {
+    match value {
+        Value::Number(number) if number.is_f64() => {
+            if let Some(float) = number.as_f64().filter(|float| float.fract() == 0.0 && float.abs() < MAX_EXACT_FLOAT) {
+                *number = (float as i64).into();
             }
         }
-        _ => None,
+        Value::Array(list) => list.iter_mut().for_each(convert_whole_floats),
+        Value::Object(map) => map.values_mut().for_each(convert_whole_floats),
+        _ => {}
     }
 }
 
-fn describe_depth_limit() -> String {
-    format!("YAML is nested deeper than {} levels", yaml_budget().max_depth)
+fn check_size(number: usize, object: &Value) -> Result<(), ManifestError> {
+    let bytes = serde_json::to_vec(object).map_or(0, |json| json.len());
+    if bytes <= MAX_MANIFEST_BYTES {
+        return Ok(());
+    }
+    let text = |pointer| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let (kind, name) = (text("/kind"), text("/metadata/name"));
+    Err(ManifestError::Syntax(format!(
+        "object {number} ({kind:.63} \"{name:.253}\") is too large: {bytes} bytes (the limit is {MAX_MANIFEST_BYTES})"
+    )))
 }
 
-fn describe_breach(breach: &BudgetBreach) -> String {
-    let budget = yaml_budget();
-    let (limit, unit) = match breach {
-        BudgetBreach::Depth { .. } => return describe_depth_limit(),
-        BudgetBreach::SequenceUnbalanced => return "YAML closes a list or mapping that was not opened".to_owned(),
-        BudgetBreach::Documents { .. } => (budget.max_documents, "documents"),
-        BudgetBreach::Nodes { .. } => (budget.max_nodes, "keys and values"),
-        BudgetBreach::Events { .. } => (budget.max_events, "elements"),
-        BudgetBreach::ScalarBytes { .. } => (budget.max_total_scalar_bytes, "bytes of keys and values"),
-        BudgetBreach::Aliases { .. } => (budget.max_aliases, "aliases"),
-        BudgetBreach::Anchors { .. } => (budget.max_anchors, "anchors"),
-        BudgetBreach::AliasAnchorRatio { .. } => (budget.alias_anchor_ratio_multiplier, "aliases per anchor"),
-        BudgetBreach::MergeKeys { .. } => (budget.max_merge_keys, "merge keys (<<)"),
-        BudgetBreach::RecordedAnchorEvents { .. } => (budget.max_recorded_anchor_events, "elements in anchors"),
-        BudgetBreach::RecordedAnchorBytes { .. } => (budget.max_recorded_anchor_bytes, "bytes in anchors"),
-        // The other limits exceed the manifest size limit or concern unused features (includes and properties).
-        _ => return "YAML is too large or too complex".to_owned(),
+fn expand_lists(document: Value, number: usize, objects: &mut Vec<Value>) -> Result<(), ManifestError> {
+    let mut map = match document {
+        Value::Null => return Ok(()),
+        Value::Object(map) => map,
+        _ => return Err(ManifestError::NotAnObject(number)),
     };
-    format!("YAML has more than {limit} {unit}")
+    let item_kind = map.get("kind").and_then(Value::as_str).and_then(|kind| kind.strip_suffix("List"));
+    let Some(item_kind) = item_kind.filter(|_| map.contains_key("items")).map(str::to_owned) else {
+        objects.push(Value::Object(map));
+        return Ok(());
+    };
+    let items = match map.remove("items") {
+        Some(Value::Array(items)) => items,
+        Some(Value::Null) | None => Vec::new(),
+        Some(_) => return Err(ManifestError::NotAnObject(number)),
+    };
+    let api_version = map.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
+    for mut item in items {
+        // The API omits the type of the items in a typed list, such as a ServiceList.
+        if let Some(fields) = item.as_object_mut().filter(|_| !item_kind.is_empty()) {
+            inherit(fields, "apiVersion", api_version);
+            inherit(fields, "kind", &item_kind);
+        }
+        expand_lists(item, number, objects)?;
+    }
+    Ok(())
 }
 
-fn expand_lists(document: Value, number: usize, expanded: &mut Vec<Value>) -> Result<(), ManifestError> {
-    match document {
-        Value::Null => Ok(()),
-        Value::Object(mut map)
-            if map.get("kind").and_then(Value::as_str).is_some_and(|kind| kind.ends_with("List"))
-                && map.contains_key("items") =>
-        {
-            let items = match map.remove("items") {
-                Some(Value::Array(items)) => items,
-                Some(Value::Null) | None => Vec::new(),
-                Some(_) => return Err(ManifestError::NotAnObject(number)),
-            };
-            for item in items {
-                expand_lists(item, number, expanded)?;
-            }
-            Ok(())
-        }
-        Value::Object(map) => {
-            expanded.push(Value::Object(map));
-            Ok(())
-        }
-        _ => Err(ManifestError::NotAnObject(number)),
+/// Sets a field that is missing or empty. No real type name is long, so the copies cannot multiply the input's size.
+fn inherit(fields: &mut Map<String, Value>, field: &str, value: &str) {
+    const MAX_TYPE_NAME_BYTES: usize = 317;
+    if value.len() <= MAX_TYPE_NAME_BYTES && fields.get(field).is_none_or(|own| own.is_null() || own == "") {
+        fields.insert(field.to_owned(), value.into());
     }
 }
 
@@ -177,6 +170,7 @@ fn expand_lists(document: Value, number: usize, expanded: &mut Vec<Value>) -> Re
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use serde_json::json;
 
     #[test]
     fn splits_documents_expands_lists_and_skips_empty() {
@@ -220,7 +214,72 @@ mod tests {
         assert!(error.contains("line"), "{error}");
         assert!(documents("a: 1\na: 2\n").is_err(), "a duplicate key");
         assert_eq!(documents("- 1\n"), Err(ManifestError::NotAnObject(1)));
-        assert!(matches!(documents(&"x".repeat(MAX_MANIFEST_BYTES + 1)), Err(ManifestError::TooLarge(_))));
+        assert!(matches!(raw_documents(&"x".repeat(MAX_MANIFEST_BYTES + 1)), Err(ManifestError::TooLarge(_))));
+    }
+
+    #[test]
+    fn size_limit_applies_to_each_object() {
+        let object = |bytes| json!({"kind": "ConfigMap", "metadata": {"name": "big"}, "data": "x".repeat(bytes)});
+        let list = |items: &[Value]| json!({"kind": "List", "items": items}).to_string();
+        let half = object(MAX_MANIFEST_BYTES / 2);
+        assert_eq!(documents(&list(&[half.clone(), half.clone(), half.clone()])).unwrap().len(), 3);
+        assert_eq!(documents(&format!("---\n{half}\n").repeat(3)).unwrap().len(), 3);
+        let error = documents(&list(&[half, object(MAX_MANIFEST_BYTES)])).unwrap_err().to_string();
+        assert!(error.starts_with("object 2 (ConfigMap \"big\") is too large"), "{error}");
+    }
+
+    #[test]
+    fn items_of_typed_lists_inherit_the_type() {
+        let text = "apiVersion: apps/v1\nkind: DeploymentList\nitems: [{}, {apiVersion: v1, kind: Pod}]\n\
+                    ---\napiVersion: v1\nkind: List\nitems: [{}]\n";
+        let (deployment, pod) =
+            (json!({"apiVersion": "apps/v1", "kind": "Deployment"}), json!({"apiVersion": "v1", "kind": "Pod"}));
+        assert_eq!(documents(text).unwrap(), [deployment, pod, json!({})]);
+    }
+
+    #[test]
+    fn whole_numbers_are_integers() {
+        let expected = json!({"a": [443, 1000, 0.5, 1e30, "1.0"]});
+        assert_eq!(documents(r#"{"a": [443.0, 1e3, 0.5, 1e30, "1.0"]}"#).unwrap()[0], expected);
+        assert_eq!(documents("a: [09090, 53.]").unwrap()[0], json!({"a": [9090, 53]}));
+        assert_eq!(raw_documents("a: 53.0").unwrap()[0].value, json!({"a": 53}));
+    }
+
+    #[test]
+    fn comments_are_unlimited_and_need_no_space() {
+        let comments = "# note\n".repeat(500);
+        let text = format!("{comments}a:\n{comments}- 1\n{comments}- [\n{comments}  2]\n{comments}");
+        assert_eq!(documents(&text).unwrap()[0], json!({"a": [1, [2]]}));
+        assert_eq!(raw_documents(&text).unwrap()[0].value, json!({"a": [1, [2]]}));
+        let text = "é: \"é\"#1\nb: 'x'#2\nc: [1]#3\nd: |#4\n  \"y\"#text\ne: z#text\n";
+        let expected = json!({"é": "é", "b": "x", "c": [1], "d": "\"y\"#text\n", "e": "z#text"});
+        assert_eq!(documents(text).unwrap()[0], expected);
+    }
+
+    #[test]
+    fn aliases_may_be_many_but_not_explosive() {
+        let shared = format!("a: &a {{app: web}}\nb: [{}]\n", "*a, ".repeat(1_000));
+        assert_eq!(documents(&shared).unwrap()[0]["b"][999], json!({"app": "web"}));
+        let level = |level: usize| format!("a{}: &a{} [{}]\n", level + 1, level + 1, format!("*a{level}, ").repeat(10));
+        let explosive = format!("a0: &a0 x\n{}", (0..12).map(level).collect::<String>());
+        assert!(documents(&explosive).unwrap_err().to_string().contains("more than"));
+    }
+
+    #[test]
+    fn syntax_errors_give_the_position_but_no_values() {
+        for (text, expected) in [
+            ("kind: A\ndata: 7e7777x\nkind: B\n", "duplicate key \"kind\" (missing ---?) at line 3, column 1"),
+            ("data:\n  a: 7e7777x\n  a: b\n", "duplicate key \"a\" at line 3, column 3"),
+            ("data:\n  a: 7e7777\n", "line 2, column 6 is not a finite number"),
+            ("data:\n  a: \"7e7777\n", "line 2"),
+            ("data:\n  a: 7e7777x: b\n", "line 2"),
+            ("```yaml\na: 1\n```\n", "line 1 has a Markdown code fence"),
+            ("// note\n{\n\"a\": 1\n}\n", "line 1 has a // comment"),
+            ("a:\u{a0}1\nb: 2\n", "line 1 has a no-break space"),
+        ] {
+            let error = documents(text).unwrap_err().to_string();
+            assert!(error.contains(expected) && !error.contains("7777"), "{error}");
+        }
     }
 
     #[test]
@@ -235,33 +294,23 @@ mod tests {
     }
 
     #[test]
-    fn reports_other_budget_breaches_plainly() {
+    fn reports_too_many_documents_plainly() {
         let too_many = "---\na: 1\n".repeat(100_001);
         assert_eq!(documents(&too_many).unwrap_err().to_string(), "YAML has more than 100000 documents");
-        for (breach, expected) in [
-            (BudgetBreach::Nodes { nodes: 0 }, "has more than 10000000 keys and values"),
-            (BudgetBreach::Events { events: 0 }, "has more than 40000000 elements"),
-            (BudgetBreach::ScalarBytes { total_scalar_bytes: 0 }, "has more than 67108864 bytes of keys and values"),
-            (BudgetBreach::Aliases { aliases: 0 }, "has more than 50000 aliases"),
-            (BudgetBreach::Anchors { anchors: 0 }, "has more than 50000 anchors"),
-            (BudgetBreach::AliasAnchorRatio { aliases: 0, anchors: 0 }, "has more than 10 aliases per anchor"),
-            (BudgetBreach::MergeKeys { merge_keys: 0 }, "has more than 10000 merge keys (<<)"),
-            (
-                BudgetBreach::RecordedAnchorEvents { recorded_anchor_events: 0 },
-                "has more than 1000000 elements in anchors",
-            ),
-            (BudgetBreach::RecordedAnchorBytes { recorded_anchor_bytes: 0 }, "has more than 67108864 bytes in anchors"),
-            (BudgetBreach::SequenceUnbalanced, "closes a list or mapping that was not opened"),
-            (BudgetBreach::InputBytes { input_bytes: 0 }, "is too large or too complex"),
-        ] {
-            assert_eq!(describe_breach(&breach), format!("YAML {expected}"));
-        }
     }
 
     proptest! {
         #[test]
         fn parsing_never_panics(text in "\\PC{0,200}") {
             let _ = documents(&text);
+        }
+
+        #[test]
+        fn space_before_a_comment_changes_nothing(values in prop::collection::vec("[a-zé😀 #']{0,8}", 1..6)) {
+            let text = |space: &str| -> String {
+                values.iter().enumerate().map(|(index, value)| format!("k{index}: \"{value}\"{space}#{value}\n")).collect()
+            };
+            prop_assert_eq!(documents(&text("")).unwrap(), documents(&text(" ")).unwrap());
         }
     }
 }

@@ -17,9 +17,11 @@ mod parsed_document;
 mod render;
 mod schema;
 mod slices;
+mod typed;
+mod yaml;
 
-pub use decode::{Decoded, decode, decode_in_place, decode_merged};
-pub use documents::{MAX_MANIFEST_BYTES, ManifestError, documents, raw_documents};
+pub use decode::{Decoded, decode, decode_in_place, decode_merged, drop_nulls};
+pub use documents::{MAX_FILE_BYTES, MAX_MANIFEST_BYTES, ManifestError, documents, raw_documents};
 pub use merge::three_way;
 pub use overlay::{canonical, with_field_from};
 pub use parsed_document::ParsedDocument;
@@ -27,6 +29,7 @@ pub use render::render;
 pub use slices::{
     has_slice_ranges, record_of_slice, records_of_slice, render_slice_ranges, render_slices, starts_slice_range,
 };
+pub use typed::{FieldError, deserialize};
 
 use crate::v1::Kind;
 

@@ -1,5 +1,6 @@
 //! Checks manifests against the Kubernetes schema. A field is unknown if the kind's schema type ignores it.
 
+use crate::manifest::typed::{self, FieldError};
 use crate::model::Invalid;
 use crate::model::kinds::stored_kinds;
 use crate::v1::Kind;
@@ -10,12 +11,8 @@ use serde_json::Value;
 /// The schema types that the table of kinds names.
 mod api {
     pub(super) use crate::manifest::fairlead_kinds as fairlead;
-    pub(super) use k8s_openapi::api::{core, discovery};
+    pub(super) use k8s_openapi::api::{apps, coordination, core, discovery, networking};
 }
-
-/// Maximum number of fields in a document for which a type error is located. The search decodes the document once per
-/// candidate field.
-const MAX_SEARCHED_FIELDS: usize = 1_000;
 
 /// Returns the paths of the fields that are not in the schema of `kind`.
 ///
@@ -40,7 +37,8 @@ fn ignored_fields<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, 
         write_path(&path, &mut text);
         ignored.push(text);
     });
-    result.map(|_| ignored).map_err(|error| type_error::<T>(manifest, &error.to_string()))
+    // Tracking the path costs time, so only a failed manifest is decoded again to locate its error.
+    result.map(|_| ignored).map_err(|_| type_error(manifest, typed::deserialize::<T>(manifest).err()))
 }
 
 /// Appends `path` in Kubernetes notation, such as `spec.ports[0].portz`.
@@ -64,49 +62,20 @@ fn write_path(path: &Path<'_>, text: &mut String) {
     }
 }
 
-fn type_error<T: DeserializeOwned>(manifest: &Value, message: &str) -> Invalid {
-    let path =
-        if count_fields(manifest) > MAX_SEARCHED_FIELDS { String::new() } else { locate_type_error::<T>(manifest) };
-    let field = if path.is_empty() { "<document>".to_owned() } else { path };
-    Invalid::wrong_type(field, message)
+fn type_error(manifest: &Value, error: Option<FieldError>) -> Invalid {
+    let Some(FieldError { path, message }) = error else { return Invalid::wrong_type("<document>", "") };
+    // The base64 decoder's own messages quote a byte of the value.
+    let is_base64 =
+        base64_field(manifest).is_some_and(|field| path.split_once('.').is_some_and(|(top, _)| top == field));
+    let message = if is_base64 { "must be a base64-encoded string" } else { message.as_str() };
+    Invalid::wrong_type(if path.is_empty() { "<document>" } else { path.as_str() }, message)
 }
 
-/// Returns the path of the field that has the wrong type, which serde_json does not report. It is the field whose
-/// removal lets the document decode. If several fields are wrong, returns their common ancestor, which is empty for the
-/// root.
-fn locate_type_error<T: DeserializeOwned>(manifest: &Value) -> String {
-    let decodes = |value: Value| T::deserialize(value).is_ok();
-    let (mut path, mut pointer) = (String::new(), String::new());
-    while let Some(inner) = manifest.pointer(&pointer) {
-        let names: Vec<String> = match inner {
-            Value::Object(map) => map.keys().cloned().collect(),
-            Value::Array(list) => (0..list.len()).map(|index| index.to_string()).collect(),
-            _ => Vec::new(),
-        };
-        let culprit = names.into_iter().find(|name| {
-            let mut candidate = manifest.clone();
-            match candidate.pointer_mut(&pointer) {
-                Some(Value::Object(map)) => drop(map.remove(name)),
-                Some(Value::Array(list)) => drop(name.parse::<usize>().map(|index| list.remove(index))),
-                _ => {}
-            }
-            decodes(candidate)
-        });
-        let Some(name) = culprit else { break };
-        match inner {
-            Value::Array(_) => path.push_str(&format!("[{name}]")),
-            _ if path.is_empty() => path.push_str(&name),
-            _ => path.push_str(&format!(".{name}")),
-        }
-        pointer.push_str(&format!("/{}", name.replace('~', "~0").replace('/', "~1")));
-    }
-    path
-}
-
-fn count_fields(value: &Value) -> usize {
-    match value {
-        Value::Object(map) => map.values().map(count_fields).sum::<usize>() + map.len(),
-        Value::Array(list) => list.iter().map(count_fields).sum::<usize>() + list.len(),
-        _ => 0,
+/// Returns the name of the manifest's top-level mapping whose values are base64-encoded, if it has one.
+pub fn base64_field(manifest: &Value) -> Option<&'static str> {
+    match manifest.get("kind")?.as_str()? {
+        "Secret" => Some("data"),
+        "ConfigMap" => Some("binaryData"),
+        _ => None,
     }
 }

@@ -51,9 +51,9 @@ fn reports_and_drops_unknown_fields() {
 #[test]
 fn rejects_wrong_types_and_kinds() {
     for (value, expected) in [
-        (service(&json!({"ports": "x"})), "invalid type"),
-        (service(&json!({"ports": [{"port": "x"}]})), "invalid type"),
-        (json!({"apiVersion": "apps/v1", "kind": "Deployment"}), "apps/v1/Deployment"),
+        (service(&json!({"ports": "x"})), "must be a list"),
+        (service(&json!({"ports": [{"port": "x"}]})), "must be an integer"),
+        (json!({"apiVersion": "batch/v1", "kind": "CronJob"}), "batch/v1/CronJob"),
         (json!({"kind": "Service"}), "apiVersion: Required value"),
         (json!({"apiVersion": "v1", "kind": "EndpointSlice"}), "v1/EndpointSlice"),
         (json!({"apiVersion": "discovery.k8s.io/v1", "kind": "Service"}), "discovery.k8s.io/v1/Service"),
@@ -76,14 +76,14 @@ fn type_error_reports_field_path() {
         (service(&json!({"ports": [{"port": 99_999_999_999_u64}]})), "spec.ports[0].port"),
         (service(&json!({"selector": {"app": 1}})), "spec.selector.app"),
         (service(&json!({"selector": {"a.b/c~d": true}})), "spec.selector.a.b/c~d"),
-        (service(&json!({"selector": {"a": 1}, "type": 2})), "spec"),
+        (service(&json!({"selector": {"a": 1}, "type": 2})), "spec.selector.a"),
         (service(&json!([])), "spec"),
     ] {
         let errors = manifest::decode(&value).unwrap_err();
         assert_eq!((errors.len(), errors[0].field.as_str()), (1, path), "{value}");
     }
     let many: serde_json::Map<String, Value> = (0..2_000).map(|index| (format!("k{index}"), json!(1))).collect();
-    assert_eq!(manifest::decode(&service(&json!({"selector": many}))).unwrap_err()[0].field, "<document>");
+    assert_eq!(manifest::decode(&service(&json!({"selector": many}))).unwrap_err()[0].field, "spec.selector.k0");
 }
 
 #[test]
