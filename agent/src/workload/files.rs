@@ -226,9 +226,9 @@ fn check_file(path: &Path, previous: Option<FileStamp>, complete: bool) -> FileC
     }
     match read_file(path) {
         Ok(bytes) if fs::metadata(path).is_ok_and(|current| FileStamp::from_metadata(&current) == stamp) => {
-            match String::from_utf8(bytes) {
+            match fairlead_proto::text::decode(&bytes) {
                 Ok(text) => FileCheck::Changed(stamp, text),
-                Err(_) => FileCheck::Unreadable(Some(stamp), "the file is not valid UTF-8".to_owned()),
+                Err(error) => FileCheck::Unreadable(Some(stamp), error.to_string()),
             }
         }
         Ok(_) => FileCheck::Unsettled,
@@ -395,7 +395,7 @@ mod tests {
                 "{problems:?}"
             );
         }
-        fs::write(path("web.yaml"), [0xff, 0xfe]).unwrap();
+        fs::write(path("web.yaml"), b"name: \xff").unwrap();
         assert!(summarize(&scan(&mut files).unwrap()).1.iter().any(|problem| problem.contains("UTF-8")));
         fs::write(path("web.yaml"), vec![b'#'; 300_000]).unwrap();
         assert!(summarize(&scan(&mut files).unwrap()).1.iter().any(|problem| problem.contains("300000 bytes")));

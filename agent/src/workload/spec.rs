@@ -7,7 +7,7 @@ use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Invalid};
 use fairlead_proto::v1::{Object, Pod, PodIp, PodStatus, object};
-use serde::de::{Deserialize, Deserializer, Error as _};
+use serde::de::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use std::net::IpAddr;
@@ -97,16 +97,27 @@ pub struct Port {
 
 /// Deserializes a list of ports, each a number or an object.
 fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Error> {
-    let values = Vec::<Value>::deserialize(deserializer)?;
-    let port = |(index, value): (usize, Value)| match value {
-        Value::Number(number) => number
-            .as_u64()
-            .and_then(|number| u16::try_from(number).ok())
-            .map(|port| Port { port, ..Port::default() })
-            .ok_or_else(|| D::Error::custom(format!("ports[{index}]: {number} is not a port number"))),
-        object => serde_json::from_value(object).map_err(|error| D::Error::custom(format!("ports[{index}]: {error}"))),
-    };
-    values.into_iter().enumerate().map(port).collect()
+    Ok(Vec::<PortEntry>::deserialize(deserializer)?.into_iter().map(|entry| entry.0).collect())
+}
+
+#[derive(serde::Deserialize)]
+#[serde(try_from = "Value")]
+struct PortEntry(Port);
+
+impl TryFrom<Value> for PortEntry {
+    type Error = String;
+
+    fn try_from(mut value: Value) -> Result<Self, String> {
+        manifest::drop_nulls(&mut value);
+        let port = match &value {
+            Value::Object(_) => manifest::deserialize(&value),
+            Value::Number(number) if number.as_u64().is_none_or(|number| number > u64::from(u16::MAX)) => {
+                return Err(format!("{number} is not a port number"));
+            }
+            _ => manifest::deserialize(&value).map(|port| Port { port, ..Port::default() }),
+        };
+        port.map(Self).map_err(|error| error.to_string())
+    }
 }
 
 impl ShortForm {
@@ -300,8 +311,12 @@ fn parse_document(document: Value) -> Result<WorkloadSpec, String> {
     }
 }
 
-fn parse_short_form(document: Value) -> Result<WorkloadSpec, String> {
-    serde_json::from_value::<ShortForm>(document).map_err(|error| one_line(&error.to_string()))?.into_spec()
+fn parse_short_form(mut document: Value) -> Result<WorkloadSpec, String> {
+    // A key with nothing after it, such as `annotations:`, counts as absent.
+    if let Some(fields) = document.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    manifest::deserialize::<ShortForm>(&document).map_err(|error| one_line(&error.to_string()))?.into_spec()
 }
 
 /// Decodes a Pod manifest. Rejects unknown fields and keeps only the addresses from the status. A pod with neither an

@@ -258,9 +258,10 @@ async fn fetch_details(systemd: &Systemd, unit: &mut CachedUnit) -> Result<(), S
 }
 
 fn read_unit_file(path: &str) -> Option<String> {
-    let mut text = String::new();
-    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_string(&mut text).ok()?;
-    Some(text)
+    let mut bytes = Vec::new();
+    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+    // systemd runs a unit whose other sections are not UTF-8, so its workload must not disappear.
+    Some(fairlead_proto::text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Scans units and sends the results until the receiver is dropped. Reconnects after errors. `referenced` has the units

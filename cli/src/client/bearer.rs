@@ -3,26 +3,22 @@
 //! Invariant: a token is sent only over TLS, to servers with a certificate from the cluster's CA.
 
 use crate::client::failure::Failure;
+use crate::options::read_small_file;
 use fairlead_proto::tls::Transport;
 use fairlead_proto::token::UserToken;
 use fairlead_proto::trace;
-use std::io::Read as _;
 use std::path::Path;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
-
-/// Maximum number of bytes read from a token file. A token is 48 bytes long.
-const MAX_TOKEN_FILE_BYTES: u64 = 4 * 1024;
 
 /// Reads a bearer token from a file.
 ///
 /// # Errors
 /// Fails if the file cannot be read or does not contain a token. The error names the path but never the contents.
 pub fn read(path: &Path) -> Result<UserToken, Failure> {
-    let mut text = String::new();
-    let result = std::fs::File::open(path).and_then(|file| file.take(MAX_TOKEN_FILE_BYTES).read_to_string(&mut text));
-    result.map_err(|error| Failure::local(format!("failed to read token file {}: {error}", path.display())))?;
+    let text = read_small_file(path)
+        .map_err(|error| Failure::local(format!("failed to read token file {}: {error}", path.display())))?;
     text.parse().map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 

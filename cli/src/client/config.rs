@@ -8,19 +8,18 @@
 use crate::client::bearer;
 use crate::client::failure::Failure;
 use crate::client::output::to_yaml_string;
+use crate::options::read_small_file;
 use data_encoding::BASE64;
+use fairlead_proto::manifest::{self, ManifestError};
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::token::UserToken;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use serde_saphyr::Error as YamlError;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::path::Path;
 
 /// Server address used when none is configured.
 const DEFAULT_SERVER: &str = "127.0.0.1:7400";
-/// Maximum size of a client configuration file, in bytes.
-const MAX_CONFIG_BYTES: u64 = 1024 * 1024;
 
 /// The client configuration: the subset of kubeconfig that the CLI reads.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -303,8 +302,11 @@ fn parse_address(text: &str) -> Result<String, Failure> {
 /// # Errors
 /// Fails if the file cannot be read or is not a client configuration. The error names the path.
 pub fn read(path: &Path) -> Result<ClientConfig, Failure> {
+    let mut value = read_value(path)?;
+    // kubectl writes an empty list as `users: null`.
+    manifest::drop_nulls(&mut value);
     let mut config: ClientConfig =
-        serde_json::from_value(read_value(path)?).map_err(|error| invalid_config_error(path, &error.to_string()))?;
+        manifest::deserialize(&value).map_err(|error| invalid_config_error(path, &error.to_string()))?;
     let directory = path.parent().unwrap_or(Path::new("."));
     let resolve_path = |name: &mut String| {
         if !name.is_empty() {
@@ -332,7 +334,7 @@ fn load_pem(data: &str, file: &str) -> Result<String, Failure> {
     if file.is_empty() {
         return Ok(String::new());
     }
-    std::fs::read_to_string(file).map_err(|error| Failure::local(format!("failed to read {file}: {error}")))
+    read_small_file(Path::new(file)).map_err(|error| Failure::local(format!("failed to read {file}: {error}")))
 }
 
 /// Reads a client configuration as untyped JSON, preserving the fields that other tools store in it.
@@ -340,41 +342,17 @@ fn load_pem(data: &str, file: &str) -> Result<String, Failure> {
 /// # Errors
 /// Fails if the file cannot be read, is too large or is not a YAML mapping. The error names the path.
 pub fn read_value(path: &Path) -> Result<Value, Failure> {
-    let read_error = |error: std::io::Error| {
+    let text = read_small_file(path).map_err(|error| {
         Failure::local(format!("failed to read the client configuration {}: {error}", path.display()))
-    };
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .map_err(read_error)?
-        .take(MAX_CONFIG_BYTES + 1)
-        .read_to_string(&mut text)
-        .map_err(read_error)?;
-    if text.len() as u64 > MAX_CONFIG_BYTES {
-        return Err(invalid_config_error(path, "the file is larger than 1 MiB"));
-    }
-    let value: Value = serde_saphyr::from_str(&text).map_err(|error| {
-        if exceeds_parser_limit(&error) {
-            invalid_config_error(path, "the YAML is too large or too deeply nested, or uses too many aliases")
-        } else {
-            invalid_config_error(path, &error.to_string())
-        }
     })?;
-    match value {
-        Value::Null => Ok(json!({})),
-        Value::Object(_) => Ok(value),
-        _ => Err(invalid_config_error(path, "the top level is not a mapping")),
+    let mut documents = manifest::documents(&text).map_err(|error| match error {
+        ManifestError::NotAnObject(_) => invalid_config_error(path, "the top level is not a mapping"),
+        other => invalid_config_error(path, &other.to_string()),
+    })?;
+    if documents.len() > 1 {
+        return Err(invalid_config_error(path, "the file has more than one YAML document"));
     }
-}
-
-/// Returns true if the YAML parser stopped at one of its limits, which it would describe in internal terms.
-fn exceeds_parser_limit(error: &YamlError) -> bool {
-    match error {
-        YamlError::WithSnippet { error, .. } | YamlError::AliasError { error, .. } => exceeds_parser_limit(error),
-        YamlError::Budget { .. }
-        | YamlError::AliasReplayLimitExceeded { .. }
-        | YamlError::AliasReplayStackDepthExceeded { .. } => true,
-        _ => false,
-    }
+    Ok(documents.pop().unwrap_or_else(|| json!({})))
 }
 
 fn invalid_config_error(path: &Path, problem: &str) -> Failure {
@@ -580,13 +558,17 @@ mod tests {
         write_value(&path, &dev_config(&["127.0.0.1:7400".to_owned(), "127.0.0.1:7500".to_owned()])).unwrap();
         let target = resolve(&Overrides::default(), Some(&read(&path).unwrap())).unwrap();
         assert_eq!(target.servers, ["127.0.0.1:7400", "127.0.0.1:7500"]);
+        std::fs::write(&path, "clusters: null\ncontexts: null\nusers:\n- name: a\n  user:\n").unwrap();
+        assert_eq!(read(&path).unwrap().users[0].name, "a");
+        std::fs::write(&path, "users:\n- user: flu1.secret\n").unwrap();
+        assert!(read(&path).unwrap_err().text().contains("configuration: users[0].user: must be a mapping"));
         std::fs::write(&path, "- 1\n").unwrap();
         assert!(read(&path).unwrap_err().text().contains("not a mapping"));
         std::fs::write(&path, "a: [\n").unwrap();
         assert!(read(&path).is_err());
         std::fs::write(&path, format!("a: {}{}\n", "[".repeat(70), "]".repeat(70))).unwrap();
         let message = read(&path).unwrap_err().text();
-        assert!(message.contains("too deeply nested") && !message.contains("budget"), "{message}");
+        assert!(message.contains("nested deeper than 64 levels") && !message.contains("budget"), "{message}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
     }
 }

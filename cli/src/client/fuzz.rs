@@ -100,6 +100,9 @@ fn client_configurations() {
         "{}",
         "[]",
         ":",
+        "\u{feff}",
+        "\r\n",
+        "\"a\"#",
     ];
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("config");
@@ -133,7 +136,8 @@ fn check_config(mut value: Value) -> String {
             }
         }
     }
-    let config: ClientConfig = match serde_json::from_value(value) {
+    fairlead_proto::manifest::drop_nulls(&mut value);
+    let config: ClientConfig = match fairlead_proto::manifest::deserialize(&value) {
         Err(error) => return error.to_string(),
         Ok(config) => config,
     };

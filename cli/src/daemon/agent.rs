@@ -131,6 +131,7 @@ pub struct AgentArgs {
     /// Address (IP:PORT) for the agent's /metrics and /livez, over plain HTTP. The servers list it at /sd/prometheus
     /// [default: disabled]
     #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_METRICS")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_metrics: Option<SocketAddr>,
     /// Join token from `fairlead token create`; needed only while this node has no certificate that the servers
     /// accept
@@ -297,7 +298,7 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
         None | Some("auto") => DnsListen::NodeLocal,
         Some("off") => DnsListen::Off,
         Some(text) => DnsListen::Address(
-            text.parse()
+            settings::parse_listen_address(text)
                 .ok()
                 .with_context(|| format!("invalid --listen-dns {text:?}: must be auto, off or IP:PORT"))?,
         ),

@@ -44,18 +44,23 @@ pub struct ServerArgs {
     data_dir: Option<PathBuf>,
     /// Listen address of the gRPC API, for clients and agents [default: 0.0.0.0:7400]
     #[arg(long, env = "FAIRLEAD_LISTEN_GRPC")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_grpc: Option<SocketAddr>,
     /// Listen address for traffic between servers [default: 0.0.0.0:7401]
     #[arg(long, env = "FAIRLEAD_LISTEN_PEER")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_peer: Option<SocketAddr>,
     /// Listen address of the Kubernetes API, /livez and /readyz [default: 0.0.0.0:7443]
     #[arg(long, env = "FAIRLEAD_LISTEN_HTTPS")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_https: Option<SocketAddr>,
     /// Listen address for DNS, over UDP and TCP [default: 0.0.0.0:53]
     #[arg(long, env = "FAIRLEAD_LISTEN_DNS")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_dns: Option<SocketAddr>,
     /// Listen address for /metrics, /sd/prometheus, /livez and /readyz [default: 0.0.0.0:7490]
     #[arg(long, env = "FAIRLEAD_LISTEN_METRICS")]
+    #[arg(value_parser = settings::parse_listen_address)]
     listen_metrics: Option<SocketAddr>,
     /// gRPC address (HOST:PORT) that this server advertises to the cluster [default: derived from --listen-grpc]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_GRPC")]

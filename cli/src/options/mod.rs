@@ -3,12 +3,13 @@
 pub mod duration;
 pub mod service_cidr;
 pub mod settings;
+pub mod settings_file;
 
 use anyhow::Context as _;
 use clap::builder::{FalseyValueParser, OsStringValueParser, TypedValueParser as _};
 use clap::{Args, ValueEnum};
 use serde::Deserialize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Options that every command accepts.
@@ -49,6 +50,14 @@ pub struct GlobalOptions {
     /// Log format for server, agent and dev [default: text]
     #[arg(long, global = true, env = "FAIRLEAD_LOG_FORMAT", value_enum, value_name = "text|json")]
     pub log_format: Option<LogFormat>,
+}
+
+/// Maximum size in bytes of a configuration, token or PEM file.
+const MAX_SMALL_FILE_BYTES: u64 = 1024 * 1024;
+
+/// Reads a configuration, token or PEM file, in any encoding that [`fairlead_proto::text`] supports.
+pub fn read_small_file(path: &Path) -> std::io::Result<String> {
+    fairlead_proto::text::read(std::fs::File::open(path)?, MAX_SMALL_FILE_BYTES)
 }
 
 /// Returns the hostname in lower case, which is the default name of members and nodes.

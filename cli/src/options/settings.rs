@@ -3,11 +3,12 @@
 //! Precedence, from highest to lowest: the flag, its `FAIRLEAD_*` environment variable, the TOML file named by
 //! `--config` (whose keys are the flag names), and the default.
 
+use crate::options::{read_small_file, settings_file};
 use anyhow::Context as _;
 use fairlead_proto::token::JoinToken;
 use serde::de::DeserializeOwned;
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ use std::time::Duration;
 /// # Errors
 /// Fails if the file cannot be read or parsed. The error names any key that is unknown or has the wrong type.
 pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text = std::fs::read_to_string(path)
-        .with_context(|| format!("failed to read the configuration file {}", path.display()))?;
-    toml::from_str(&text).with_context(|| {
+    let text =
+        read_small_file(path).with_context(|| format!("failed to read the configuration file {}", path.display()))?;
+    settings_file::parse(&text).with_context(|| {
         let hint = if is_from_env(path) { " (set by FAIRLEAD_CONFIG; override it with --config FILE)" } else { "" };
         format!("the configuration file {} is not valid{hint}", path.display())
     })
@@ -82,7 +83,7 @@ pub fn parse_initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>
 pub fn load_token(text: Option<&str>, file: Option<&Path>) -> anyhow::Result<Option<JoinToken>> {
     let text = match (text, file) {
         (Some(text), _) => text.to_owned(),
-        (None, Some(file)) => match std::fs::read_to_string(file) {
+        (None, Some(file)) => match read_small_file(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 tracing::info!(file = %file.display(), "token file not found; it is needed only to join the cluster");
                 return Ok(None);
@@ -92,6 +93,14 @@ pub fn load_token(text: Option<&str>, file: Option<&Path>) -> anyhow::Result<Opt
         (None, None) => return Ok(None),
     };
     Ok(Some(text.parse::<JoinToken>()?))
+}
+
+/// Parses a listen address: `IP:PORT`, or `:PORT` for all addresses.
+///
+/// # Errors
+/// Fails if `text` has neither form.
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, &'static str> {
+    settings_file::expand_listen_address(text).parse().map_err(|_| "must be IP:PORT, or :PORT for all addresses")
 }
 
 /// Parses a duration such as `90s` or `720h`.

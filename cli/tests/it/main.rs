@@ -9,6 +9,7 @@
 
 mod address_pools;
 mod agent_failover;
+mod applications;
 mod certificates;
 mod check;
 mod cleanup;
@@ -18,8 +19,10 @@ mod common;
 mod compatibility;
 mod conformance;
 mod connectivity;
+mod deployments;
 mod dev;
 mod diagnose;
+mod differential;
 mod distance;
 mod drain;
 mod host_reports;
@@ -41,6 +44,9 @@ mod otlp_tracing;
 mod overload;
 mod python;
 mod quick_start;
+mod saved_files;
+mod records;
+mod secrets;
 mod secure;
 mod servers;
 mod slices;

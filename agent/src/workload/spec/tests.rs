@@ -75,6 +75,13 @@ fn pod_manifest_is_preserved_and_bound_to_node() {
 }
 
 #[test]
+fn empty_keys_are_absent_and_whole_floats_are_integers() {
+    let loose = "name: web\nnamespace:\nlabels:\nannotations:\nports:\n- 80.0\n- port: 81\n  name:\n";
+    assert_eq!(parse_file(loose).unwrap(), parse_file("name: web\nports: [80, 81]\n").unwrap());
+    assert_eq!(parse_file("name: web\nports:\n").unwrap(), parse_file("name: web\n").unwrap());
+}
+
+#[test]
 fn errors_name_the_field_in_one_line() {
     for (text, expected) in [
         ("", "the file is empty"),
@@ -84,6 +91,9 @@ fn errors_name_the_field_in_one_line() {
         ("name: web\nports: [0]\n", "ports[0].port"),
         ("name: web\nports: [70000]\n", "ports[0]: 70000 is not a port number"),
         ("name: web\nports: [{port: 80, nmae: x}]\n", "ports[0]: unknown field `nmae`"),
+        ("name: web\nports: ['80']\n", "ports[0]: must be an integer; remove the quotes"),
+        ("name: web\nports: [{port: '80'}]\n", "ports[0]: port: must be an integer; remove the quotes"),
+        ("name: web\nlabels: [a]\n", "labels: must be a mapping"),
         ("name: Web_1\n", "name"),
         ("name: web\nnamespace: Team\n", "namespace"),
         ("name: web\nlabels: {a: 1}\n", "labels"),

@@ -11,6 +11,7 @@ mod netns;
 use crate::daemon::{cancel_on_signal, dns_flags};
 use crate::dev_discovery;
 use crate::options::GlobalOptions;
+use crate::options::settings::parse_listen_address;
 use crate::options::service_cidr::service_cidr;
 use crate::telemetry::Settings;
 use crate::{client, telemetry};
@@ -66,21 +67,26 @@ pub struct DevArgs {
     netns: Netns,
     /// Listen address of the gRPC API
     #[arg(long, default_value = "127.0.0.1:7400", env = "FAIRLEAD_LISTEN_GRPC")]
+    #[arg(value_parser = parse_listen_address)]
     listen_grpc: SocketAddr,
     /// Listen address for Raft; keep it the same for one data directory [default: 127.0.0.1, on the gRPC port plus 1]
     #[arg(long)]
+    #[arg(value_parser = parse_listen_address)]
     listen_peer: Option<SocketAddr>,
     /// Listen address of the Kubernetes API, /livez and /readyz, over plain HTTP
     #[arg(long, default_value = "127.0.0.1:7443", env = "FAIRLEAD_LISTEN_HTTPS")]
+    #[arg(value_parser = parse_listen_address)]
     listen_https: SocketAddr,
     /// Listen address for DNS, over UDP and TCP
     #[arg(long, default_value = "127.0.0.1:7453", env = "FAIRLEAD_LISTEN_DNS")]
+    #[arg(value_parser = parse_listen_address)]
     listen_dns: SocketAddr,
     /// Comma-separated resolvers for names outside the cluster, or none [default: the host's resolvers]
     #[arg(long, env = "FAIRLEAD_DNS_UPSTREAM", value_delimiter = ',', value_name = "[ZONE=]IP[:PORT]")]
     dns_upstream: Option<Vec<String>>,
     /// Listen address for /metrics, /livez and /readyz
     #[arg(long, default_value = "127.0.0.1:7490", env = "FAIRLEAD_LISTEN_METRICS")]
+    #[arg(value_parser = parse_listen_address)]
     listen_metrics: SocketAddr,
     /// Range of ClusterIPs, or one per IP family for dual-stack
     #[arg(long, default_value = "10.96.0.0/12", env = "FAIRLEAD_SERVICE_CIDR", value_name = "CIDR[,CIDR]")]
