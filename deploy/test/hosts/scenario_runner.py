@@ -1,0 +1,56 @@
+"""The command line of the suites that run named scenarios in sandboxes: ../dns and ../tools."""
+
+import argparse
+import os
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import report
+from run import run_cases
+
+
+def parse_arguments(description, scenarios):
+    listing = "\n".join(f"  {name:26}{profile.summary}" for name, (profile, _) in scenarios.items())
+    parser = argparse.ArgumentParser(
+        description=description, epilog=f"scenarios:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("binary", type=lambda path: Path(path).resolve(), help="the fairlead binary")
+    parser.add_argument("--only", type=lambda text: text.split(","), metavar="SCENARIO,...", help="default: all")
+    parser.add_argument("--jobs", type=int, default=min(2 * os.cpu_count(), 8), help="scenarios that run at once")
+    parser.add_argument("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
+    parser.set_defaults(short=False, in_vm=None)
+    arguments = parser.parse_args()
+    if unknown := [name for name in arguments.only or [] if name not in scenarios]:
+        parser.error(f"unknown scenario: {', '.join(unknown)}")
+    if not os.access(arguments.binary, os.X_OK):
+        parser.error(f"{arguments.binary} is not an executable file")
+    if arguments.jobs < 1:
+        parser.error("--jobs must be at least 1")
+    if os.geteuid() != 0:
+        parser.error("run this as root: it creates namespaces")
+    return arguments
+
+
+def main(description, scenarios, prepare_tools):
+    """`scenarios` is {name: (profile, data planes)}. `prepare_tools` fills a directory whose bin/ is in their PATH."""
+    arguments = parse_arguments(description, scenarios)
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    started = time.monotonic()
+    selected = [scenarios[name] for name in dict.fromkeys(arguments.only or scenarios)]
+    cases = [(profile.name, mode) for profile, modes in selected for mode in modes]
+    with tempfile.TemporaryDirectory(prefix="fairlead-scenarios-") as directory:
+        prepare_tools(Path(directory))
+        # Tools are keyed by the Debian release of a profile's nft, which no scenario sets.
+        results = list(run_cases(cases, {None: Path(directory)}, arguments))
+    failed = [result for result in results if result["failures"]]
+    for result in failed:
+        report.failure(result)
+    print(
+        f"{len(results) - len(failed)} of {len(results)} cases passed, with {sum(r['checks'] for r in results)} checks,"
+        f" in {time.monotonic() - started:.0f} s"
+    )
+    return 1 if failed else 0
