@@ -15,9 +15,9 @@ PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-dns test-failover test-hosts fuzz build deb tarball test-package bench bench-programs \
-	bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns bench-failover jepsen jepsen-smoke lint \
-	lint-rust lint-other rocksdb clean
+.PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools record-differential fuzz build deb tarball \
+	test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+	bench-failover jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-20s %s\n", $$1, $$2}' Makefile
@@ -54,10 +54,19 @@ test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker
 	@$(BUILD) $(PROFILE)
 	@deploy/test/dns/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
 
+test-tools: ## test the Kubernetes API with Helm, Traefik, leader election, kube-proxy and CoreDNS (needs root; PROFILE=dev, ONLY=traefik)
+	@$(PREPARE) build run tools
+	@$(BUILD) $(PROFILE)
+	@deploy/test/tools/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
+
 test-failover: ## test dead hosts, dead backends and LoadBalancer addresses on three hosts (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs)
 	@$(PREPARE) build run vm hosts failover
 	@$(BUILD) $(PROFILE)
 	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
+
+record-differential: ## record kube-apiserver's answers for the differential test (ONLY selects modules of cli/tests/differential/cases)
+	@$(PREPARE) differential
+	@prefix=$$(deploy/build/conda.sh kubernetes) && python3 -B cli/tests/differential/run.py record "$$prefix/bin" $(ONLY)
 
 fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build

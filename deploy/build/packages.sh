@@ -5,7 +5,8 @@
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
 # Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
-# host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns`
+# host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns` ·
+# tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -30,6 +31,8 @@ for purpose in "$@"; do
     dns-clients)
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
+    tools) packages+=(bind9-dnsutils curl nginx openssl) ;;
+    differential) packages+=(ca-certificates etcd-server openssl python3-venv) ;;
     ci) packages+=(rsync) ;;
     bench) packages+=(etcd-server curl openssl procps util-linux) ;;
     bench-dns) packages+=(dnsperf knot bind9-dnsutils util-linux) ;;

@@ -1,0 +1,4 @@
+greeting: hello
+port: 80
+replicas: 1
+ingress: true

@@ -1,0 +1,128 @@
+"""The hosts of one scenario, and the checks that scenarios share.
+
+lan   10.0.0.1    the server, with TLS and default flags, and the administrator
+n1    10.0.0.11   a node with an agent and the backends
+n2    10.0.0.12   a host without an agent, for the program under test
+"""
+
+import json
+import os
+import re
+
+from catalog import PROFILES, profile
+from cluster import workloads_directory
+from daemons import BOOTSTRAP, Daemon, Servers
+from outside import start_nginx
+from sandbox import WORK
+from system import wait_for
+
+TOOLS_ROOT = WORK / "tools-root"
+# Where commands run, and so where they keep their files.
+HOME = WORK / "home"
+# An error or a failed request in the log formats of client-go, CoreDNS and Traefik.
+ERROR_LINE = re.compile(r"^[EF]\d{4} |\[(ERROR|FATAL)\]|\b(ERR|FTL)\b|(?i:failed to (list|watch))")
+_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+
+# {name: (profile, data planes)}
+SCENARIOS = {}
+
+
+def scenario(name, summary, **arguments):
+    """Registers a function that takes a Lab and `arguments`. A function may be registered several times."""
+
+    def register(function):
+        # The host profiles are in the same catalog.
+        key = f"tools/{name}"
+        profile(key, summary)(lambda case: function(Lab(case), **arguments))
+        SCENARIOS[name] = (PROFILES[key], ("nftables",))
+        return function
+
+    return register
+
+
+def differs(actual, expected):
+    return [] if actual == expected else [f"expected {expected!r}", f"got {actual!r}"]
+
+
+def log_lines(daemon):
+    return _COLOUR.sub("", (WORK / f"{daemon.name}.log").read_text(errors="replace")).splitlines()
+
+
+class Lab:
+    def __init__(self, case):
+        self.expect, self.eventually, self.mode = case.expect, case.eventually, case.mode
+        case.build()
+        self.lan, self.n1, self.n2 = case.lan, case.n1, case.n2
+        os.chdir(HOME)
+        os.environ["FAIRLEAD_DNS_UPSTREAM"] = "none"
+        self.cluster = Servers(self.lan, [self.lan], [])
+        self.cluster.wait_until_ready()
+        self.cluster.cli("kubeconfig", "-o", HOME / "admin.kubeconfig")
+        os.environ["KUBECONFIG"] = str(HOME / "admin.kubeconfig")
+        # A new cluster stores record kinds only once it has raised its machine version.
+        trial = ("create", "configmap", "trial", "--dry-run=server")
+        wait_for("record kinds", lambda: self.kubectl(*trial, check=False).returncode == 0)
+
+    def start_agent(self):
+        agent, _ = self.cluster.agent(self.n1, self.mode, [])
+        agent.start()
+        wait_for("the node", lambda: agent.require_running() or self.cluster.api("/api/v1/nodes")["items"])
+
+    def add_backend(self, name, port, namespace="default", app="web"):
+        """Starts a web server on n1 that answers with `name`, and registers it as a pod."""
+        start_nginx(self.n1, port, f"location / {{ return 200 {name}; }}")
+        workload = {
+            "apiVersion": "fairlead.io/v1",
+            "kind": "Workload",
+            "name": name,
+            "namespace": namespace,
+            "labels": {"app": app},
+            "ports": [{"name": "http", "port": port}],
+        }
+        temporary = WORK / "workload.new"
+        temporary.write_text(json.dumps(workload))
+        temporary.rename(workloads_directory(self.n1) / f"{name}.json")
+
+    def remove_backend(self, name):
+        """Removes the pod. Its web server keeps running, so only a client that follows the API stops using it."""
+        (workloads_directory(self.n1) / f"{name}.json").unlink()
+
+    def create_user(self, name, *bindings):
+        """Returns the path of a kubeconfig. A binding is a role, or ROLE:NAMESPACE."""
+        config, kubeconfig = HOME / f"{name}.yaml", HOME / f"{name}.kubeconfig"
+        config.write_text(self.cluster.cli("user", "create", name).stdout)
+        for role, _, namespace in (binding.partition(":") for binding in bindings):
+            self.cluster.cli("auth", "bind", f"user:{name}", "--role", role, *(["-n", namespace] if namespace else []))
+        self.lan.run("fairlead", "--config", config, "kubeconfig", "-o", kubeconfig)
+        return kubeconfig
+
+    def administrator_shell(self, script):
+        return self.lan.shell(f"export FAIRLEAD_CONFIG={BOOTSTRAP / 'admin.yaml'}\n{script}")
+
+    def kubectl(self, *arguments, **options):
+        return self.lan.run("kubectl", *arguments, **options)
+
+    def names(self, kinds, *flags):
+        """Returns KIND/NAME, without the API group, for each object of the comma-separated kinds."""
+        lines = self.kubectl("get", kinds, "-o", "name", *flags).stdout.split()
+        return {re.sub(r"\.[^/]*/", "/", line) for line in lines}
+
+    def start(self, name, *command, host=None):
+        """Starts a program, by default on n2."""
+        daemon = Daemon(name, *command)
+        with (host or self.n2).entered():
+            daemon.start()
+        return daemon
+
+    def expect_response(self, name, client, text, *curl_arguments):
+        """Waits until ten requests in a row, each on a new connection, are answered with `text`."""
+
+        def problems():
+            command = ["curl", "-sS", "--max-time", 5, *curl_arguments]
+            return next(filter(None, (differs(client.run(*command, check=False).output, text) for _ in range(10))), [])
+
+        return self.eventually(name, problems)
+
+    def expect_no_errors(self, daemon, harmless=()):
+        errors = [line for line in log_lines(daemon) if ERROR_LINE.search(line)]
+        self.expect(f"{daemon.name} logs no errors", [line for line in errors if not any(h in line for h in harmless)])

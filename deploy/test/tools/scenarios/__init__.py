@@ -1,0 +1,3 @@
+"""Importing this package registers every scenario."""
+
+from . import election, helm, prune, service_proxies, traefik  # noqa: F401
