@@ -1,18 +1,46 @@
-//! Computes the field-level differences between two manifests. Pure.
+//! Computes the field-level differences between two manifests, and masks the values of Secrets. Pure.
 
 use serde_json::{Map, Value};
 
 /// Server-managed fields that are left out of the comparison.
 const IGNORED_PATHS: [&str; 4] =
     ["metadata.resourceVersion", "metadata.generation", "metadata.managedFields", "metadata.uid"];
+/// The mappings of a Secret whose values are masked. Tools such as kubectl copy the whole manifest into an annotation.
+const SECRET_MAPPINGS: [&str; 3] = ["/data", "/stringData", "/metadata/annotations"];
 /// Maximum length of a printed value, in characters.
 const MAX_VALUE_CHARS: usize = 80;
 
-/// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path.
+/// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path. A Secret's values are
+/// masked.
 pub fn diff_manifests(old: &Value, new: &Value) -> Vec<String> {
+    let (mut old, mut new) = (old.clone(), new.clone());
+    mask_secret_pair(&mut old, &mut new);
     let mut differences = Vec::new();
-    diff_values(String::new(), Some(old), Some(new), &mut differences);
+    diff_values(String::new(), Some(&old), Some(&new), &mut differences);
     differences
+}
+
+/// Masks the values in a Secret's manifest. Does nothing for other kinds.
+pub fn mask_secret(manifest: &mut Value) {
+    mask_secret_pair(manifest, &mut Value::Null);
+}
+
+/// Masks the values in two versions of a Secret, so that a comparison still shows which of them changed. Does nothing
+/// for other kinds.
+pub fn mask_secret_pair(old: &mut Value, new: &mut Value) {
+    if old["kind"] != "Secret" && new["kind"] != "Secret" {
+        return;
+    }
+    for pointer in SECRET_MAPPINGS {
+        let originals = [&*old, &*new].map(|manifest| manifest.pointer(pointer).cloned().unwrap_or_default());
+        for (manifest, other, changed) in
+            [(&mut *old, &originals[1], "*** (before)"), (&mut *new, &originals[0], "*** (after)")]
+        {
+            for (key, value) in manifest.pointer_mut(pointer).and_then(Value::as_object_mut).into_iter().flatten() {
+                *value = if other.get(key).is_some_and(|other| *other != *value) { changed } else { "***" }.into();
+            }
+        }
+    }
 }
 
 fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differences: &mut Vec<String>) {
@@ -64,6 +92,20 @@ fn abbreviate(value: Option<&Value>) -> String {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn shows_which_secret_values_changed_but_not_the_values() {
+        let old = json!({"kind": "Secret", "data": {"same": "s1", "changed": "s2", "removed": "s3"}});
+        let new = json!({"kind": "Secret", "data": {"same": "s1", "changed": "s4"}, "metadata": {"annotations": {"a": "s4"}}});
+        assert_eq!(
+            diff_manifests(&old, &new),
+            [
+                "data.changed: \"*** (before)\" → \"*** (after)\"",
+                "data.removed: \"***\" → none",
+                "metadata.annotations.a: none → \"***\"",
+            ]
+        );
+    }
 
     #[test]
     fn reports_differences_by_path() {

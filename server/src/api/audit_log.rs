@@ -124,7 +124,13 @@ impl Audit {
     }
 
     /// Records the outcome of a change: its revision, or the reason it was rejected.
+    ///
+    /// Successful updates of Leases are left out. Each holder renews every few seconds, which would rotate the other
+    /// records away.
     pub fn record_outcome(&self, identity: &Identity, rpc: &str, object: &str, outcome: Result<u64, &Status>) {
+        if outcome.is_ok() && rpc == "Update" && object.starts_with("leases/") {
+            return;
+        }
         let code = outcome.err().map(|status| format!("{:?}", status.code()));
         self.write(&Record {
             time: rfc3339(now_ms()),

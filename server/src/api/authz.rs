@@ -20,7 +20,7 @@ pub use crate::compat::api::authz::*;
 /// The kind of access that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
-    /// Read objects and their history.
+    /// Read objects and their history. Reading Secrets requires [`Verb::Write`].
     Read,
     /// Create, update and delete objects.
     Write,
@@ -222,6 +222,9 @@ pub fn authorize_object(state: &State, identity: &Identity, verb: Verb, key: &Ke
     // Read access within a namespace includes reading the Namespace object itself.
     let reads_namespace = key.kind == Kind::Namespace && verb == Verb::Read;
     let namespace = if reads_namespace { &key.name } else { &key.namespace };
+    if key.kind.info().is_confidential && verb == Verb::Read {
+        return authorize(state, identity, Verb::Write, namespace);
+    }
     // A pool makes nodes claim addresses on their networks, which could take traffic from other hosts.
     let verb = if key.kind == Kind::AddressPool && verb == Verb::Write { Verb::Admin } else { verb };
     authorize(state, identity, verb, namespace)
@@ -325,6 +328,22 @@ mod tests {
         for (name, expected) in [("editor", [true, false]), ("admin", [true, true]), ("team-admin", [false, false])] {
             let is_allowed = |verb| authorize_object(&world.snapshot.state, &user(name, &[]), verb, &pool).is_ok();
             assert_eq!([Verb::Read, Verb::Write].map(is_allowed), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn reading_secrets_requires_the_editor_role() {
+        let mut world = World::new();
+        bind(&mut world, "user:bob", Role::Viewer, "");
+        bind(&mut world, "user:bob", Role::Editor, "team");
+        let state = &world.snapshot.state;
+        for kind in Kind::ALL.into_iter().filter(|kind| kind.is_record()) {
+            for namespace in ["team", "other", ""] {
+                let key = Key::new(kind, namespace, "");
+                let can_read = |identity| authorize_object(state, &identity, Verb::Read, &key).is_ok();
+                assert_eq!(can_read(user("bob", &[])), kind != Kind::Secret || namespace == "team", "{key:?}");
+                assert!(!can_read(Identity::Node("bob".into())), "{key:?}");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reads past versions of objects from the history. Performs no IO.
 
-use crate::api::authz;
+use crate::api::authz::{self, Role};
 use crate::api::watch::events;
 use crate::machine::Snapshot;
 use crate::machine::history::Compacted;
@@ -20,13 +20,17 @@ const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// Returns the revision up to which the history of `namespace` is hidden from `identity`, or 0 if nothing is hidden.
 ///
-/// A caller with access to one namespace must not see objects from an earlier, deleted namespace of the same name.
+/// A caller with access to one namespace must not see objects from an earlier, deleted namespace of the same name. That
+/// includes a cluster-wide viewer who is an editor in the new namespace, and could otherwise read the old Secrets.
 #[must_use]
 pub fn hidden_through(snapshot: &Snapshot, identity: &Identity, namespace: &str) -> u64 {
     let deleted_at = snapshot.history.namespace_deleted_at(namespace);
-    let has_cluster_wide_role =
-        || *identity == Identity::Unsecured || authz::highest_role(&snapshot.state, identity, "").is_some();
-    if deleted_at == 0 || has_cluster_wide_role() { 0 } else { deleted_at }
+    if deleted_at == 0 || *identity == Identity::Unsecured {
+        return 0;
+    }
+    // An administrator reads the same objects as an editor.
+    let read_access = |scope| authz::highest_role(&snapshot.state, identity, scope).map(|role| role.min(Role::Editor));
+    if read_access("").is_some() && read_access("") == read_access(namespace) { 0 } else { deleted_at }
 }
 
 /// Returns the object as of cluster revision `revision`, or `None` if it did not exist then.

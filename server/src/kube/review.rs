@@ -8,10 +8,14 @@ use crate::pki::Identity;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The `extra` key under which Kubernetes reports the caller's credential (apiserver's pkg/authentication/user).
 const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+const EVENTS_GROUP: &str = "events.k8s.io";
 const READ_VERBS: &[&str] = &["get", "list", "watch"];
+/// The kinds for which a role in the request's namespace does not decide access in the usual way.
+const SPECIAL_KINDS: [Kind; 3] = [Kind::AddressPool, Kind::IngressClass, Kind::Secret];
 
 /// Evaluates a review of the caller's own access or identity. Returns `None` if `plural` is not a review resource.
 #[must_use]
@@ -46,11 +50,13 @@ fn access_review(state: &State, identity: &Identity, mut review: Value) -> Resul
         (true, false) => {
             let namespace = string_at("/spec/resourceAttributes/namespace");
             let verb = required_verb(&string_at("/spec/resourceAttributes/verb"));
-            // kubectl sends its default namespace even for a cluster-scoped resource.
-            if string_at("/spec/resourceAttributes/resource") == Kind::AddressPool.plural() {
-                authz::authorize_object(state, identity, verb, &Key::new(Kind::AddressPool, "", ""))
-            } else {
-                authz::authorize(state, identity, verb, &namespace)
+            let resource = string_at("/spec/resourceAttributes/resource");
+            // The key drops the default namespace that kubectl sends even for a cluster-scoped resource.
+            let authorize_kind = |kind| authz::authorize_object(state, identity, verb, &Key::new(kind, &namespace, ""));
+            match SPECIAL_KINDS.into_iter().find(|kind| kind.plural() == resource) {
+                Some(kind) => authorize_kind(kind),
+                None if resource == "*" => authorize_kind(Kind::Secret),
+                None => authz::authorize(state, identity, verb, &namespace),
             }
         }
         (false, true) => {
@@ -93,9 +99,12 @@ fn rules_review(state: &State, identity: &Identity, mut review: Value) -> Result
     let may_write_pools = authz::authorize(state, identity, Verb::Admin, "").is_ok();
     let resources: Vec<Value> = match role {
         None => Vec::new(),
-        // A rule cannot exclude a resource, so name the other groups that have writable resources.
+        // A rule cannot exclude a resource, so these two cases name all others.
+        Some(Role::Viewer) => viewer_rules(),
         Some(Role::Editor | Role::Admin) if !may_write_pools => {
-            vec![rule(verbs, &[Kind::Service.group(), Kind::EndpointSlice.group()]), rule(READ_VERBS, &["*"])]
+            let groups = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced()).map(Kind::group);
+            let groups: BTreeSet<&str> = groups.chain([EVENTS_GROUP]).collect();
+            vec![rule(verbs, &Vec::from_iter(groups)), rule(READ_VERBS, &["*"])]
         }
         Some(_) => vec![rule(verbs, &["*"])],
     };
@@ -106,6 +115,20 @@ fn rules_review(state: &State, identity: &Identity, mut review: Value) -> Result
     };
     review["status"] = json!({"resourceRules": resources, "nonResourceRules": paths, "incomplete": false});
     Ok(review)
+}
+
+/// Returns one rule per API group, which together allow reading every stored kind except Secrets.
+fn viewer_rules() -> Vec<Value> {
+    let mut groups = BTreeMap::from([(EVENTS_GROUP, vec![Kind::Event.plural()])]);
+    for kind in Kind::ALL.into_iter().filter(|kind| !kind.info().is_confidential) {
+        groups.entry(kind.group()).or_default().push(kind.plural());
+    }
+    let rule = |(group, resources): (&str, Vec<&str>)| {
+        // Secrets are in the core group. The other groups also have resources that are not stored.
+        let resources = if group == Kind::Secret.group() { resources } else { vec!["*"] };
+        json!({"verbs": READ_VERBS, "apiGroups": [group], "resources": resources})
+    };
+    groups.into_iter().map(rule).collect()
 }
 
 /// Returns the rules for the non-resource paths that every user can read.

@@ -20,7 +20,7 @@ openraft::declare_raft_types!(
 ///
 /// Clones share both. The log and every replication stream reuse the bytes without encoding again, and the state
 /// machine takes the decoded entry.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct EncodedEntry {
     encoded: Bytes,
     has_known_command: bool,
@@ -84,6 +84,13 @@ impl From<LoggedEntry> for EncodedEntry {
     fn from(entry: LoggedEntry) -> Self {
         let encoded = entry.encode_to_vec().into();
         Self::new(entry, encoded)
+    }
+}
+
+/// Omits the content, which may be a Secret or a CA key. openraft logs entries at the debug level.
+impl fmt::Debug for EncodedEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The `history`, `diff` and `rollback` commands, which work on the past revisions of an object that servers retain.
 
 use crate::client::Session;
-use crate::client::changes::diff_manifests;
+use crate::client::changes::{diff_manifests, mask_secret};
 use crate::client::failure::Failure;
 use crate::client::output::{DisplayObject, Format, print};
 use crate::client::table::Aligner;
@@ -97,8 +97,9 @@ pub async fn run(global: &GlobalOptions, args: &HistoryArgs) -> Result<(), Failu
         if response.more || revisions.len() > args.limit as usize { Some(revisions.remove(0)) } else { None };
     if !matches!(format, Format::Table { .. }) {
         let objects = revisions.iter().filter_map(|entry| entry.object.as_ref());
-        let rendered: Vec<DisplayObject> =
+        let mut rendered: Vec<DisplayObject> =
             objects.map(|object| DisplayObject { resource, value: manifest::render(object) }).collect();
+        rendered.iter_mut().for_each(|object| mask_secret(&mut object.value));
         return print(&format.render(&rendered, false)?);
     }
     let mut rows = Vec::new();

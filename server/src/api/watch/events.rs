@@ -23,6 +23,9 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
     if change.key.kind == Kind::Event {
         return describe_client_event(change);
     }
+    if is_unreported(change) {
+        return None;
+    }
     let title = change.key.kind.title();
     let (event_type, reason, message) = match (&change.old, &change.new) {
         (None, Some(new)) => match new.as_service().and_then(|new| address_events::describe(None, new)) {
@@ -58,6 +61,22 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
         key: Some(change.key.to_wire()),
         message,
     })
+}
+
+/// Returns true for a change that has no Event. Viewers read Events but must not learn about Secrets, and Lease
+/// renewals and the status updates of records would crowd out everything else.
+fn is_unreported(change: &Change) -> bool {
+    let kind = change.key.kind;
+    if !kind.is_record() {
+        return false;
+    }
+    let is_status_update = |(old, new): (&ObjectRef, &ObjectRef)| {
+        let (old, new) = (old.metadata(), new.metadata());
+        (old.generation, &old.labels, &old.annotations) == (new.generation, &new.labels, &new.annotations)
+    };
+    kind.info().is_confidential
+        || kind == Kind::Lease
+        || kind.info().has_status && change.old.as_ref().zip(change.new.as_ref()).is_some_and(is_status_update)
 }
 
 /// Describes a write of a client's Event, using its own reason and message and the time of the write.
@@ -108,7 +127,7 @@ fn ready_condition(object: &Object) -> Condition {
     conditions.and_then(|list| list.iter().find(|condition| condition.r#type == "Ready").cloned()).unwrap_or_default()
 }
 
-/// Returns the Event generated for a change, or `None` if the changed object is itself an Event.
+/// Returns the Event generated for a change, or `None` if it has none or the changed object is itself an Event.
 #[must_use]
 pub fn event_for_change(change: &Change) -> Option<ObjectRef> {
     if change.key.kind == Kind::Event {

@@ -1,0 +1,66 @@
+//! End-to-end tests of what all record kinds share: storage, backups, the quota, and harmless Lease renewals.
+
+use crate::common::{Cluster, eventually, text};
+use serde_json::{Value, json};
+
+const KINDS: &str = "deployments,statefulsets,daemonsets,configmaps,secrets,leases,ingresses,ingressclasses";
+
+fn manifest(api_version: &str, kind: &str, name: &str, (field, value): (&str, &Value)) -> Value {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}, field: value})
+}
+
+fn one_of_each_kind() -> String {
+    let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "a", "image": "a"}]}});
+    let workload = json!({"selector": {"matchLabels": {"app": "a"}}, "template": template});
+    let ingress = json!({"defaultBackend": {"service": {"name": "a", "port": {"number": 80}}}});
+    let items = [
+        manifest("apps/v1", "Deployment", "a", ("spec", &workload)),
+        manifest("apps/v1", "StatefulSet", "a", ("spec", &workload)),
+        manifest("apps/v1", "DaemonSet", "a", ("spec", &workload)),
+        manifest("v1", "ConfigMap", "a", ("data", &json!({"key": "value"}))),
+        manifest("v1", "Secret", "a", ("stringData", &json!({"key": "value"}))),
+        manifest("coordination.k8s.io/v1", "Lease", "a", ("spec", &json!({"holderIdentity": "first"}))),
+        manifest("networking.k8s.io/v1", "Ingress", "a", ("spec", &ingress)),
+        manifest("networking.k8s.io/v1", "IngressClass", "a", ("spec", &json!({"controller": "example.com/a"}))),
+    ];
+    json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string()
+}
+
+fn contents(cluster: &Cluster) -> Vec<[Value; 3]> {
+    let list: Value = serde_json::from_str(&cluster.ok(&["get", KINDS, "-o", "json"], "")).unwrap();
+    let content = |item: &Value| [&item["metadata"]["uid"], &item["spec"], &item["data"]].map(Value::clone);
+    list["items"].as_array().unwrap().iter().map(content).collect()
+}
+
+#[test]
+fn records_survive_restart_and_restore_and_count_towards_the_quota() {
+    let mut cluster = Cluster::start_secure(1, &["--quota-mib", "1"]);
+    let applied = cluster.run(&["apply", "-f", "-"], &one_of_each_kind());
+    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    assert!(text(&applied.stderr).contains("starts no containers"), "{}", text(&applied.stderr));
+    assert_eq!(cluster.ok(&["apply", "-f", "-"], &one_of_each_kind()).matches("unchanged").count(), 8);
+    let stored = contents(&cluster);
+    assert_eq!(stored.len(), 8);
+    cluster.servers[0].as_mut().unwrap().kill_9();
+    cluster.start_all();
+    assert_eq!(contents(&cluster), stored);
+    let backup = cluster.backup();
+    cluster.restore(&backup);
+    assert_eq!(contents(&cluster), stored);
+
+    let renewal = manifest("coordination.k8s.io/v1", "Lease", "a", ("spec", &json!({"holderIdentity": "second"})));
+    cluster.ok(&["apply", "-f", "-"], &renewal.to_string());
+    cluster.ok(&["label", "configmap", "a", "changed=yes"], "");
+    let events = cluster.ok(&["get", "events"], "");
+    assert!(events.contains("ConfigMap updated") && !events.contains("Lease"), "{events}");
+
+    let large = json!({"key": "x".repeat(600_000)});
+    let mut names = (0..).map(|index| format!("large-{index}"));
+    let rejection = eventually("the quota is enforced", || {
+        let config_map = manifest("v1", "ConfigMap", &names.next()?, ("data", &large));
+        let output = cluster.run(&["apply", "-f", "-"], &config_map.to_string());
+        (!output.status.success()).then(|| text(&output.stderr))
+    });
+    assert!(rejection.contains("--quota-mib"), "{rejection}");
+    cluster.ok(&["delete", "configmap", "large-0"], "");
+}
