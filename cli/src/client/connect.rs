@@ -135,6 +135,7 @@ impl ServerPool {
     pub async fn create(&self, mut request: CreateRequest) -> Result<ObjectResponse, Failure> {
         let id = self.assign_request_id(&mut request.options);
         self.observe_write(
+            id.is_none(),
             self.send(request, RequestKind::for_write(id), async |channel, request| {
                 objects_client(channel).create(request).await
             })
@@ -149,6 +150,7 @@ impl ServerPool {
     pub async fn apply(&self, mut request: ApplyRequest) -> Result<ObjectResponse, Failure> {
         let id = self.assign_request_id(&mut request.options);
         self.observe_write(
+            id.is_none(),
             self.send(request, RequestKind::for_write(id), async |channel, request| {
                 objects_client(channel).apply(request).await
             })
@@ -163,6 +165,7 @@ impl ServerPool {
     pub async fn update(&self, mut request: UpdateRequest) -> Result<ObjectResponse, Failure> {
         let id = self.assign_request_id(&mut request.options);
         self.observe_write(
+            id.is_none(),
             self.send(request, RequestKind::for_write(id), async |channel, request| {
                 objects_client(channel).update(request).await
             })
@@ -177,6 +180,7 @@ impl ServerPool {
     pub async fn delete(&self, mut request: DeleteRequest) -> Result<ObjectResponse, Failure> {
         let id = self.assign_request_id(&mut request.options);
         self.observe_write(
+            id.is_none(),
             self.send(request, RequestKind::for_write(id), async |channel, request| {
                 objects_client(channel).delete(request).await
             })
@@ -330,9 +334,14 @@ impl ServerPool {
         self.latest_revision.fetch_max(revision, Ordering::Relaxed);
     }
 
-    /// Records the revision of a successful write and passes the result through.
-    fn observe_write(&self, response: Result<ObjectResponse, Failure>) -> Result<ObjectResponse, Failure> {
-        if let Ok(response) = &response {
+    /// Records the revision of a successful write and passes the result through. The revision of a dry run does not
+    /// exist, so later reads must not wait for it.
+    fn observe_write(
+        &self,
+        is_dry_run: bool,
+        response: Result<ObjectResponse, Failure>,
+    ) -> Result<ObjectResponse, Failure> {
+        if !is_dry_run && let Ok(response) = &response {
             self.observe_revision(response.revision);
         }
         response
