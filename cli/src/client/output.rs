@@ -6,9 +6,9 @@ use crate::client::columns::Columns;
 use crate::client::failure::Failure;
 use crate::client::jsonpath::Template;
 use crate::client::kinds::Resource;
+use crate::console;
 use serde::Serialize as _;
 use serde_json::{Map, Value, json};
-use std::io::Write as _;
 
 /// An object's manifest and the resource type that it is displayed as.
 #[derive(Clone, Debug)]
@@ -47,6 +47,11 @@ pub enum Format {
 }
 
 const ALLOWED_FORMATS: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-file,name,wide,yaml";
+/// Maximum size of a JSONPath or custom-columns file.
+const MAX_TEMPLATE_BYTES: u64 = 1 << 20;
+/// The formats that only kubectl has.
+const KUBECTL_FORMATS: [&str; 6] =
+    ["go-template", "go-template-file", "jsonpath-as-json", "kyaml", "template", "templatefile"];
 
 impl Format {
     /// Parses the value of `-o`. The default is a table.
@@ -65,7 +70,8 @@ impl Format {
             _ => Err(Failure::local("custom-columns format specified but no custom columns given")),
         };
         let read_file = |path: String| {
-            std::fs::read_to_string(&path)
+            std::fs::File::open(&path)
+                .and_then(|file| fairlead_proto::text::read(file, MAX_TEMPLATE_BYTES))
                 .map_err(|error| Failure::local(format!("error reading --template {path}, {error}")))
         };
         match name {
@@ -80,9 +86,15 @@ impl Format {
             "custom-columns-file" => {
                 Columns::parse_file(&read_file(columns()?)?).map(Self::Columns).map_err(Failure::Local)
             }
-            _ => Err(Failure::local(format!(
-                "unable to match a printer suitable for the output format {option:?}, allowed formats are: {ALLOWED_FORMATS}"
-            ))),
+            _ => {
+                let advice = match KUBECTL_FORMATS.contains(&name) {
+                    true => "\nkubectl has this format; `fairlead kubeconfig -o FILE` writes a kubeconfig for it",
+                    false => "",
+                };
+                Err(Failure::local(format!(
+                    "unable to match a printer suitable for the output format {option:?}, allowed formats are: {ALLOWED_FORMATS}{advice}"
+                )))
+            }
         }
     }
 
@@ -198,8 +210,7 @@ pub fn sorted_pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
 /// Fails if the write fails. A closed pipe (`| head`) gives [`Failure::Silent`], so the process exits quietly like
 /// kubectl.
 pub fn print(text: &str) -> Result<(), Failure> {
-    let mut out = std::io::stdout().lock();
-    match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
+    match console::write(std::io::stdout().lock(), text) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::Silent),
         Err(error) => Err(Failure::local(format!("failed to write to standard output: {error}"))),

@@ -4,8 +4,15 @@
 
 use crate::client::Session;
 use crate::client::failure::Failure;
+use crate::client::progress::Progress;
 use fairlead_proto::v1::{NodeProgress, WaitProgrammedResponse};
 use std::time::Duration;
+use tokio::time::Instant;
+
+/// How often the progress line learns which nodes are behind.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of nodes that the progress line names.
+const MAX_PROGRESS_NODES: usize = 3;
 
 /// Waits until all live nodes have programmed `revision`, and returns their number. Prints a warning for each lagging
 /// node whose lease has expired.
@@ -13,7 +20,7 @@ use std::time::Duration;
 /// # Errors
 /// Fails if the request fails or the wait times out. A timeout names the lagging nodes.
 pub async fn wait(session: &Session, revision: u64, timeout: Duration) -> Result<u32, Failure> {
-    let response = session.servers.wait_programmed(revision, timeout).await?;
+    let response = wait_with_progress(session, revision, timeout).await?;
     check_live_nodes(&response).map_err(Failure::Local)?;
     for node in &response.laggards {
         eprintln!("Warning: {}", describe_laggard(node));
@@ -29,9 +36,33 @@ pub async fn wait(session: &Session, revision: u64, timeout: Duration) -> Result
 /// # Errors
 /// Fails if the request fails or any node, live or not, has not programmed `revision`. The error names those nodes.
 pub async fn wait_strict(session: &Session, revision: u64, timeout: Duration) -> Result<u32, Failure> {
-    let response = session.servers.wait_programmed(revision, timeout).await?;
+    let response = wait_with_progress(session, revision, timeout).await?;
     check_all_nodes(&response).map_err(Failure::Local)?;
     Ok(response.nodes)
+}
+
+async fn wait_with_progress(
+    session: &Session,
+    revision: u64,
+    timeout: Duration,
+) -> Result<WaitProgrammedResponse, Failure> {
+    let progress = Progress::start(&format!("waiting for nodes to program revision {revision}"));
+    let deadline = Instant::now() + timeout;
+    let step = if progress.is_visible() { PROGRESS_INTERVAL } else { timeout };
+    loop {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let response = session.servers.wait_programmed(revision, remaining.min(step)).await?;
+        if response.programmed || Instant::now() >= deadline {
+            return Ok(response);
+        }
+        let behind: Vec<&str> = response.laggards.iter().filter(|node| node.live).map(|node| &*node.name).collect();
+        if !behind.is_empty() {
+            let names = behind[..behind.len().min(MAX_PROGRESS_NODES)].join(", ");
+            let more = if behind.len() > MAX_PROGRESS_NODES { ", …" } else { "" };
+            let (count, nodes) = (behind.len(), response.nodes);
+            progress.set(format!("waiting for {count} of {nodes} nodes to program revision {revision}: {names}{more}"));
+        }
+    }
 }
 
 fn check_all_nodes(response: &WaitProgrammedResponse) -> Result<(), String> {
