@@ -1,5 +1,9 @@
 //! The `fairlead` binary: the `server`, `agent` and `dev` daemons, and the client commands.
 
+// First, so that its macros are in scope in all other modules.
+#[macro_use]
+mod console;
+
 mod client;
 mod daemon;
 pub mod dev_discovery;
@@ -58,10 +62,15 @@ fn main() -> ExitCode {
     let cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
         Err(parse_error) => {
-            let _ = parse_error.print();
+            let arguments: Vec<String> =
+                std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
+            match help::kubectl::advice(&parse_error, &arguments) {
+                Some(advice) => eprintln!("{advice}"),
+                None => drop(parse_error.print()),
+            }
             // Help and version exit with 0. Usage errors exit with 1 like kubectl, not with clap's 2, except for
             // `diff`, where 1 means that differences were found.
-            let is_diff = std::env::args().any(|arg| arg == "diff");
+            let is_diff = arguments.iter().any(|argument| argument == "diff");
             return ExitCode::from(if !parse_error.use_stderr() { 0 } else { 1 + u8::from(is_diff) });
         }
     };

@@ -2,6 +2,8 @@
 //!
 //! In that file, a line such as `[member remove]` starts the examples of a command, and `[]` those of `fairlead` itself.
 
+pub mod kubectl;
+
 use clap::Command;
 
 const EXAMPLES: &str = include_str!("examples.txt");
