@@ -7,7 +7,7 @@
 pub use fairlead_proto::enroll::root_cause;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Status};
 
 /// Exit code for a write whose outcome is unknown.
@@ -15,6 +15,9 @@ pub const EXIT_UNKNOWN_OUTCOME: u8 = 3;
 
 /// Exit code for a check or comparison that could not run.
 pub const EXIT_NOT_RUN: u8 = 2;
+
+/// Maximum number of kinds that the summary of unserved kinds names.
+const MAX_SUMMARY_KINDS: usize = 30;
 
 /// The reason a command failed.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,6 +35,8 @@ pub enum Failure {
     Local(String),
     /// A message that is printed verbatim.
     Plain(String),
+    /// A manifest has this kind, which is valid but not served. Several of these are printed as one summary.
+    Unserved(String),
     /// Several failures, printed one per line.
     Multiple(Vec<Failure>),
     /// The inner failure prevented a check or comparison from running, so there is no result.
@@ -112,7 +117,6 @@ impl Failure {
     pub fn text(&self) -> String {
         match self {
             Self::Server(problem) if problem.reason == "Invalid" => format_invalid(problem),
-            Self::Multiple(failures) => failures.iter().map(Self::list_entry).collect::<Vec<_>>().join("\n"),
             other => other.list_entry(),
         }
     }
@@ -127,11 +131,37 @@ impl Failure {
             Self::UnknownOutcome(message) => format!("error: the outcome is unknown: {message}"),
             Self::Local(message) => format!("error: {message}"),
             Self::Connection(text) | Self::Plain(text) => text.clone(),
-            Self::Multiple(failures) => failures.iter().map(Self::list_entry).collect::<Vec<_>>().join("\n"),
+            Self::Unserved(_) => Self::Multiple(vec![self.clone()]).list_entry(),
+            Self::Multiple(failures) => {
+                let others = failures.iter().filter(|failure| !matches!(failure, Self::Unserved(_) | Self::Silent));
+                let summary = summarize_unserved(failures).map(|summary| format!("error: {summary}"));
+                others.map(Self::list_entry).chain(summary).collect::<Vec<_>>().join("\n")
+            }
             Self::NotRun(cause) => cause.list_entry(),
             Self::Silent => String::new(),
         }
     }
+}
+
+/// Describes all [`Failure::Unserved`] among `failures` in one line. Returns `None` if there are none.
+pub fn summarize_unserved(failures: &[Failure]) -> Option<String> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for failure in failures {
+        if let Failure::Unserved(kind) = failure {
+            *counts.entry(kind).or_default() += 1;
+        }
+    }
+    let objects = match counts.values().sum::<usize>() {
+        0 => return None,
+        1 => "1 object of a kind".to_owned(),
+        total => format!("{total} objects of kinds"),
+    };
+    let mut kinds: Vec<String> =
+        counts.iter().take(MAX_SUMMARY_KINDS).map(|(kind, count)| format!("{kind} ({count})")).collect();
+    if counts.len() > MAX_SUMMARY_KINDS {
+        kinds.push(format!("and {} more", counts.len() - MAX_SUMMARY_KINDS));
+    }
+    Some(format!("skipped {objects} that Fairlead does not serve: {}", kinds.join(", ")))
 }
 
 /// Returns the [`Problem`] in the status details, or builds one from the code and message if there is none.

@@ -20,9 +20,11 @@ mod jsonpath;
 mod kinds;
 mod output;
 mod programmed;
+mod progress;
 mod retry;
 mod table;
 mod targets;
+mod unserved;
 mod verbs;
 mod why;
 
@@ -35,14 +37,15 @@ use failure::Failure;
 use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::trace;
 use jiff::Timestamp;
+use progress::Progress;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 use tracing::{Instrument as _, Span};
 use verbs::{
-    about, access, apply, contexts, create, dataplane, debug, delete, describe, drain, events, expose, get, history,
-    kubeconfig, label, members, snapshot, status, wait,
+    about, access, apply, contexts, create, dataplane, debug, delete, describe, diff, drain, edit, events, expose, get,
+    history, kubeconfig, label, members, patch, snapshot, status, wait,
 };
 
 /// Request timeout used when `--request-timeout` is not given.
@@ -57,6 +60,10 @@ pub enum Verb {
     Create(Box<create::CreateArgs>),
     /// Replace existing objects with the contents of manifests
     Replace(Box<create::ReplaceArgs>),
+    /// Edit objects in a text editor
+    Edit(Box<edit::EditArgs>),
+    /// Change fields of objects with a strategic merge patch, a JSON merge patch or a JSON patch
+    Patch(Box<patch::PatchArgs>),
     /// List or show objects
     Get(Box<get::GetArgs>),
     /// Show details of objects
@@ -67,7 +74,7 @@ pub enum Verb {
     Wait(Box<wait::WaitArgs>),
     /// Take pods or nodes out of service without dropping connections
     Drain(drain::DrainArgs),
-    /// Create a Service from a pod's labels or another Service's selector
+    /// Create a Service for a Deployment, StatefulSet, DaemonSet, pod or another Service
     Expose(Box<expose::ExposeArgs>),
     /// Add, update or remove labels on objects
     Label(Box<label::LabelArgs>),
@@ -77,8 +84,8 @@ pub enum Verb {
     Events(events::EventsArgs),
     /// Show the changes to an object, revision by revision
     History(history::HistoryArgs),
-    /// Compare an object at two revisions; exits with 1 if they differ and 2 on error
-    Diff(history::DiffArgs),
+    /// Compare manifests with live objects, or an object at two revisions; exits with 1 if they differ and 2 on error
+    Diff(Box<diff::DiffArgs>),
     /// Restore an object to an earlier revision
     Rollback(history::RollbackArgs),
     /// List the supported resource types
@@ -225,17 +232,19 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Apply(args) => apply::run(global, &args).await,
         Verb::Create(args) => create::run(global, *args).await,
         Verb::Replace(args) => create::replace(global, &args).await,
+        Verb::Edit(args) => edit::run(global, &args).await,
+        Verb::Patch(args) => patch::run(global, &args).await,
         Verb::Get(args) => get::run(global, &args).await,
         Verb::Describe(args) => describe::run(global, &args).await,
         Verb::Delete(args) => delete::run(global, &args).await,
-        Verb::Wait(args) => wait::run(global, &args).await,
-        Verb::Drain(args) => drain::run(global, &args).await,
+        Verb::Wait(args) => Progress::during("waiting for the condition", wait::run(global, &args)).await,
+        Verb::Drain(args) => Progress::during("draining", drain::run(global, &args)).await,
         Verb::Expose(args) => expose::run(global, &args).await,
         Verb::Label(args) => label::run(global, &args, label::LABELS).await,
         Verb::Annotate(args) => label::run(global, &args, label::ANNOTATIONS).await,
         Verb::Events(args) => events::run(global, &args).await,
         Verb::History(args) => history::run(global, &args).await,
-        Verb::Diff(args) => history::diff(global, &args).await,
+        Verb::Diff(args) => diff::run(global, &args).await,
         Verb::Rollback(args) => history::rollback(global, &args).await,
         Verb::ApiResources(args) => about::api_resources(&args),
         Verb::Version(args) => about::version(global, &args).await,

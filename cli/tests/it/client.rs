@@ -199,7 +199,7 @@ async fn failed_document_does_not_stop_the_rest() {
     let text = format!(
         "{}\n{}\n{}\n",
         service("a"),
-        json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}}),
+        json!({"apiVersion": "apps/v1", "kind": "Deploymnt", "metadata": {"name": "d"}}),
         service("b")
     );
     let output = fairlead(&[&mock], &["create", "-f", "-"], &text).await;
@@ -207,7 +207,7 @@ async fn failed_document_does_not_stop_the_rest() {
     let lines: Vec<&str> = output.stderr.lines().collect();
     assert_eq!(lines[0], "Warning: mind this");
     assert_eq!(lines[1], "Error from server (NotFound): error when creating \"STDIN\": namespaces \"gone\" not found");
-    assert!(lines[2].contains("no matches for kind \"Deployment\" in version \"apps/v1\""), "{lines:?}");
+    assert!(lines[2].contains("no matches for kind \"Deploymnt\" in version \"apps/v1\""), "{lines:?}");
 }
 
 #[tokio::test]
@@ -466,7 +466,11 @@ async fn simple_commands_print_expected_output() {
     ok(&["expose", "pod", "p", "--port=80", "--name=front"], "service/front exposed\n").await;
     ok(&["annotate", "svc", "web", "a=b"], "service/web annotated\n").await;
     ok(&["label", "svc", "web", "app-"], "service/web unlabeled\n").await;
-    ok(&["api-resources", "-o", "name", "--namespaced=false"], "namespaces\nnodes\naddresspools.fairlead.io\n").await;
+    ok(
+        &["api-resources", "-o", "name", "--namespaced=false"],
+        "namespaces\nnodes\naddresspools.fairlead.io\ningressclasses.networking.k8s.io\n",
+    )
+    .await;
     let output = fairlead(&[&mock], &["completion", "bash"], "").await;
     assert!(output.code == 0 && output.stdout.contains("complete"), "{}", output.stderr);
     let output = fairlead(&[&mock], &["replace", "-f", "-"], &service("web").to_string()).await;

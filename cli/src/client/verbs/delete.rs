@@ -7,7 +7,9 @@ use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
 use crate::client::output::{DisplayObject, print, str_at};
+use crate::client::progress::Progress;
 use crate::client::targets::{self, Targets};
+use crate::client::unserved::SkipArgs;
 use crate::options::{GlobalOptions, duration};
 use clap::{ArgAction, Args};
 use fairlead_proto::manifest;
@@ -24,6 +26,8 @@ pub struct DeleteArgs {
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
+    #[command(flatten)]
+    skip: SkipArgs,
     /// Delete all objects of the given kinds in the namespace
     #[arg(long)]
     all: bool,
@@ -88,7 +92,9 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
     }
     let mut failures = selected.failures;
     let mut terminating = Vec::new();
-    for object in &selected.objects {
+    let progress = Progress::start("deleting");
+    for (index, object) in selected.objects.iter().enumerate() {
+        progress.set(format!("deleting object {} of {}", index + 1, selected.objects.len()));
         match delete_object(&session, args, object, grace).await {
             Ok(uid) => terminating.extend(uid.map(|uid| (object, uid))),
             Err(failure) if failure.is_not_found() && (has_selector || args.ignore_not_found) => {}
@@ -99,12 +105,13 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
         let deadline =
             Instant::now() + if args.timeout.is_zero() { Duration::from_secs(7 * 86_400) } else { args.timeout };
         for (object, uid) in terminating {
+            progress.set(format!("waiting for {} to terminate", object.path()));
             if let Err(failure) = wait_for_deletion(&session, object, &uid, deadline).await {
                 failures.push(failure);
             }
         }
     }
-    Failure::combine(failures)
+    args.skip.combine(failures)
 }
 
 /// Deletes one object and prints the result. Returns the object's UID if it is still terminating.

@@ -6,6 +6,8 @@ use crate::client::failure::Failure;
 use crate::client::files::Document;
 use crate::client::kinds::Resource;
 use crate::client::output::{DisplayObject, Format, str_at};
+use crate::client::progress::Progress;
+use crate::client::unserved::SkipArgs;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
@@ -52,41 +54,83 @@ pub struct ManifestWriter<'a> {
     pub subresource: Option<Subresource>,
 }
 
-impl ManifestWriter<'_> {
-    /// Writes all documents and returns the highest resulting revision. A rejected document does not stop the others.
-    ///
-    /// # Errors
-    /// Returns the failures of all documents that could not be written.
-    pub async fn write_all(&self, documents: Vec<Document>) -> Result<u64, Failure> {
-        let format = Format::parse(self.args.output.as_deref())?;
-        let (mut revision, mut failures) = (0, Vec::new());
-        for document in documents {
-            match self.write_document(&document, &format).await {
-                Ok(write_revision) => revision = revision.max(write_revision),
-                Err(failure @ (Failure::Connection(_) | Failure::Silent)) => {
-                    // The remaining documents would fail in the same way.
-                    failures.push(failure);
-                    break;
-                }
-                Err(failure) => failures.push(failure),
-            }
-        }
-        Failure::combine(failures).map(|()| revision)
+/// The outcome of writing several manifests.
+#[derive(Default)]
+#[must_use]
+pub struct WriteReport {
+    /// The highest resulting revision, if anything was written.
+    pub revision: Option<u64>,
+    /// The objects that were written.
+    pub keys: Vec<Key>,
+    /// One failure for each manifest that was not written.
+    pub failures: Vec<Failure>,
+    /// The first failure to print a result. It does not stop the writes, so `| head` cannot leave half of them undone.
+    output_failure: Option<Failure>,
+}
+
+impl WriteReport {
+    /// Records the outcome of printing a result.
+    pub fn record_output(&mut self, result: Result<(), Failure>) {
+        self.output_failure = self.output_failure.take().or(result.err());
     }
 
-    async fn write_document(&self, document: &Document, format: &Format) -> Result<u64, Failure> {
-        let (resource, key) = document.identify(self.session)?;
-        if self.args.dry_run == DryRun::Client {
-            let (object, action) = self.client_dry_run(document, resource, &key).await?;
-            return print_result(object, &format!("{action}{}", DryRun::Client.suffix()), format).map(|()| 0);
+    /// Returns the command's result.
+    ///
+    /// # Errors
+    /// Returns all failures that `skip` does not excuse.
+    pub fn finish(mut self, skip: SkipArgs) -> Result<(), Failure> {
+        self.failures.extend(self.output_failure);
+        skip.combine(self.failures)
+    }
+}
+
+impl ManifestWriter<'_> {
+    /// Writes all documents. A rejected document does not stop the others.
+    ///
+    /// # Errors
+    /// Fails if the output format is invalid. The failures of documents are in the report.
+    pub async fn write_all(&self, documents: Vec<Document>) -> Result<WriteReport, Failure> {
+        let format = Format::parse(self.args.output.as_deref())?;
+        let progress = Progress::start(self.verb());
+        let mut report = WriteReport::default();
+        for (index, document) in documents.iter().enumerate() {
+            progress.set(format!("{} object {} of {}", self.verb(), index + 1, documents.len()));
+            match self.write_document(document, &mut report).await {
+                Ok((object, action)) => {
+                    let action = format!("{action}{}", self.args.dry_run.suffix());
+                    report.record_output(print_result(object, &action, &format));
+                }
+                Err(failure @ Failure::Connection(_)) => {
+                    // The remaining documents would fail in the same way.
+                    report.failures.push(failure);
+                    break;
+                }
+                Err(failure) => report.failures.push(failure),
+            }
         }
-        let verb = match self.mode {
+        Ok(report)
+    }
+
+    fn verb(&self) -> &'static str {
+        match self.mode {
             WriteMode::Apply => "applying",
             WriteMode::Create => "creating",
             WriteMode::Replace => "replacing",
-        };
+        }
+    }
+
+    /// Writes one document, and returns the object and the action to print.
+    async fn write_document(
+        &self,
+        document: &Document,
+        report: &mut WriteReport,
+    ) -> Result<(DisplayObject, &'static str), Failure> {
+        let (resource, key) = document.identify(self.session)?;
+        if self.args.dry_run == DryRun::Client {
+            return self.client_dry_run(document, resource, &key).await;
+        }
         let response =
-            self.send(&document.value).await.map_err(|failure| failure.with_source(verb, &document.source))?;
+            self.send(&document.value).await.map_err(|failure| failure.with_source(self.verb(), &document.source))?;
         print_warnings(&response.warnings);
         let action = match (self.mode, response.effect()) {
             (WriteMode::Create, _) | (WriteMode::Apply, WriteEffect::Created) => "created",
@@ -94,9 +138,10 @@ impl ManifestWriter<'_> {
             (WriteMode::Apply, WriteEffect::Unchanged) => "unchanged",
             (WriteMode::Apply, _) => "configured",
         };
-        let value = manifest::render(&response.object.unwrap_or_default());
-        print_result(DisplayObject { resource, value }, &format!("{action}{}", self.args.dry_run.suffix()), format)?;
-        Ok(response.revision)
+        let object = response.object.unwrap_or_default();
+        report.revision = report.revision.max(Some(response.revision));
+        report.keys.push(object.key());
+        Ok((DisplayObject { resource, value: manifest::render(&object) }, action))
     }
 
     /// Sends one manifest to the servers, without printing anything.

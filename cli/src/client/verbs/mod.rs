@@ -11,7 +11,9 @@ pub mod dataplane;
 pub mod debug;
 pub mod delete;
 pub mod describe;
+pub mod diff;
 pub mod drain;
+pub mod edit;
 pub mod events;
 pub mod expose;
 pub mod get;
@@ -20,6 +22,9 @@ pub mod kubeconfig;
 pub mod label;
 pub mod manifests;
 pub mod members;
+pub mod modify;
+pub mod patch;
+pub mod prune;
 pub mod repair;
 pub mod snapshot;
 pub mod sort;
@@ -33,6 +38,11 @@ use crate::client::failure::Failure;
 use crate::client::output::{DisplayObject, Format, print};
 use clap::ValueEnum;
 use fairlead_proto::v1::FieldValidation;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
+
+/// Part of the warning that servers send for every new Deployment, StatefulSet and DaemonSet.
+const NO_CONTAINERS_WARNING: &str = "starts no containers";
 
 /// Values of `--dry-run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -102,9 +112,13 @@ pub fn print_result(object: DisplayObject, action: &str, format: &Format) -> Res
     }
 }
 
-/// Prints each warning to standard error.
+/// Prints each warning to standard error. The one that Fairlead starts no containers appears once per kind.
 pub fn print_warnings(warnings: &[String]) {
+    static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     for warning in warnings {
-        eprintln!("Warning: {warning}");
+        if !warning.contains(NO_CONTAINERS_WARNING) || printed.insert(warning.clone()) {
+            eprintln!("Warning: {warning}");
+        }
     }
 }
