@@ -43,7 +43,11 @@ pub fn default(service: &mut Service) {
     if is_externally_accessible(spec) && spec.external_traffic_policy.is_empty() {
         spec.external_traffic_policy = "Cluster".into();
     }
-    if spec.r#type != "ExternalName" {
+    if spec.r#type == "ExternalName" {
+        spec.internal_traffic_policy = None;
+        // Kubernetes accepts these and does not reserve them. Stored here, they would be allocated.
+        spec.ports.iter_mut().for_each(|port| port.node_port = 0);
+    } else {
         spec.internal_traffic_policy.get_or_insert_with(|| "Cluster".into());
     }
     if spec.r#type == "LoadBalancer" {

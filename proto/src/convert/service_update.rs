@@ -1,6 +1,7 @@
 //! Normalization and validation of Service updates (Kubernetes' ValidateServiceUpdate).
 
 use crate::convert::needs::{drop_unneeded, needs_health_port};
+use crate::convert::service::is_externally_accessible;
 use crate::model::{DisplayValue, Invalid};
 use crate::v1::{Service, ServiceSpec};
 
@@ -24,12 +25,27 @@ pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
 /// Normalizes an update before validation.
 pub fn normalize(new: &mut Service, old: &Service) {
     let (Some(new), Some(old)) = (&mut new.spec, &old.spec) else { return };
+    if new.r#type.is_empty() {
+        new.r#type = "ClusterIP".into();
+    }
     normalize_cluster_ips(new, old);
     drop_unneeded(new, old);
+    // These rules are not in `drop_unneeded`, because the state machine runs that too, on members of mixed versions.
+    let stops_external_traffic = is_externally_accessible(old) && !is_externally_accessible(new);
+    if stops_external_traffic && new.external_traffic_policy == old.external_traffic_policy {
+        new.external_traffic_policy.clear();
+    }
+    // Kubernetes accepts this, because it validates only `clusterIPs`.
+    if new.r#type == "ExternalName" && new.cluster_ip == "None" && new.cluster_ips.is_empty() {
+        new.cluster_ip.clear();
+    }
 }
 
-/// Updates `clusterIPs` if only `clusterIP` changed (Kubernetes' NormalizeClusterIPs).
+/// Updates `clusterIPs` if it is omitted or only `clusterIP` changed (Kubernetes' NormalizeClusterIPs).
 fn normalize_cluster_ips(new: &mut ServiceSpec, old: &ServiceSpec) {
+    if new.cluster_ips.is_empty() && !new.cluster_ip.is_empty() && new.cluster_ip == old.cluster_ip {
+        new.cluster_ips.clone_from(&old.cluster_ips);
+    }
     if new.cluster_ips != old.cluster_ips || new.cluster_ip == old.cluster_ip {
         return;
     }

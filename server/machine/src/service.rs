@@ -13,6 +13,7 @@ use crate::families::is_headless;
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
 use crate::state::{cluster_addresses, node_ports};
+use crate::version::RECORDS_VERSION;
 use crate::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
@@ -44,17 +45,20 @@ impl ServiceError {
 /// Copies allocated values that an update omits and that the Service's type still needs. Drops those that the type no
 /// longer needs, unless the update also changes them. Corresponds to Kubernetes' `patchAllocatedValues` and
 /// `dropTypeDependentFields`.
-pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
+pub(super) fn keep_allocations(state: &State, new: &mut Service, old: &Service) {
     let (Some(old), Some(spec)) = (&old.spec, &mut new.spec) else {
         return;
     };
     if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         carry_addresses(spec, old);
-        if stack == Stack::Dual {
+        if state.stack() == Stack::Dual {
             families::downgrade(spec, old);
         }
     }
-    if needs_node_ports(old) && needs_node_ports(spec) {
+    // With `allocateLoadBalancerNodePorts: false`, omitting a NodePort is the only way to release it.
+    let keeps_node_ports =
+        if state.machine_version() >= RECORDS_VERSION { allocates_node_ports } else { needs_node_ports };
+    if keeps_node_ports(old) && keeps_node_ports(spec) {
         carry_node_ports(spec, old);
     }
     if needs_health_port(old) && needs_health_port(spec) && spec.health_check_node_port == 0 {
@@ -86,6 +90,9 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
     }
     let identity = [uid, name.as_str()];
     let mut problems = Vec::new();
+    if state.machine_version() >= RECORDS_VERSION {
+        problems.extend(check_health_port(spec, old.and_then(|old| old.spec.as_ref())));
+    }
     let mut exhausted = None;
     let owned = old.map(cluster_addresses).unwrap_or_default();
     match allocate_addresses(state, spec, &owned, identity) {
@@ -102,6 +109,18 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
         return Err(ServiceError::Invalid(problems));
     }
     exhausted.map_or(Ok(()), Err)
+}
+
+/// Reports a NodePort that is also the health check port. A stored Service that already has this conflict may keep it.
+fn check_health_port(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Option<Invalid> {
+    let health_port = Some(spec.health_check_node_port).filter(|port| *port != 0)?;
+    let conflict = |spec: &ServiceSpec| spec.ports.iter().position(|port| port.node_port == health_port);
+    let index = conflict(spec)?;
+    if old.is_some_and(|old| old.health_check_node_port == health_port && conflict(old).is_some()) {
+        return None;
+    }
+    let detail = format!("{PORT_ALLOCATED_MESSAGE} as this Service's healthCheckNodePort");
+    Some(Invalid::invalid(format!("spec.ports[{index}].nodePort"), health_port, &detail))
 }
 
 /// Returns true if missing NodePorts are allocated automatically. A LoadBalancer Service can opt out, but still gets

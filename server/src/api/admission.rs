@@ -10,8 +10,10 @@ use fairlead_proto::manifest;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Invalid, Key};
 use fairlead_proto::v1::{Endpoint, FieldValidation, Input, Object, WriteEffect, WriteOptions, input, object};
 use ipnet::IpNet;
+use prost::Message as _;
 use serde_json::Value;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// Why admission rejected a request.
@@ -214,8 +216,10 @@ pub fn create(admitted: &Admitted, random: RandomValues) -> Result<Put, Admissio
         }
     }
     pool_status::clear_copied_status(&mut object);
+    drop_duplicate_owners(&mut object);
     convert::default_object(&mut object);
     let mut problems = convert::validate_create(&object);
+    problems.extend(check_secondary_cluster_ip(&object));
     problems.extend(convert::validate_new_pod_ips(&object, None));
     if !problems.is_empty() {
         return Err(AdmissionError::Invalid(object.key(), problems));
@@ -232,6 +236,7 @@ pub fn update(admitted: &Admitted, live: &Object, status_only: bool) -> Result<P
     let mut object = admitted.object.clone();
     let requested_revision = object.metadata().revision;
     keep_server_fields(&mut object, live);
+    drop_duplicate_owners(&mut object);
     convert::normalize_update(&mut object, live);
     convert::default_object(&mut object);
     let mut problems = validate_replacement(&object, live);
@@ -281,6 +286,7 @@ pub fn apply(
     if let Some(metadata) = object.metadata_mut() {
         metadata.last_applied = applied;
     }
+    drop_duplicate_owners(&mut object);
     convert::normalize_update(&mut object, live);
     convert::default_object(&mut object);
     let problems = validate_replacement(&object, live);
@@ -302,7 +308,23 @@ fn validate_replacement(object: &Object, live: &Object) -> Vec<Invalid> {
         .filter(|extra_field_error| !problems.contains(extra_field_error));
     problems.extend(extra_field_error);
     problems.extend(convert::validate_new_pod_ips(object, Some(live)));
+    problems.extend(check_secondary_cluster_ip(object).filter(|_| check_secondary_cluster_ip(live).is_none()));
     problems
+}
+
+/// Rejects an empty second ClusterIP, which would be stored alongside the allocated one. The state machine does not
+/// check this, because members on older versions would decide differently.
+fn check_secondary_cluster_ip(object: &Object) -> Option<Invalid> {
+    let addresses = &object.as_service()?.spec.as_ref()?.cluster_ips;
+    let is_blank = matches!(&addresses[..], [first, second, ..] if !first.is_empty() && second.is_empty());
+    is_blank.then(|| Invalid::invalid("spec.clusterIPs[1]", "", "must be an IP address; omit it to have one allocated"))
+}
+
+/// Keeps the first of identical owner references, as Kubernetes does.
+fn drop_duplicate_owners(object: &mut Object) {
+    let Some(metadata) = object.metadata_mut().filter(|metadata| metadata.owner_references.len() > 1) else { return };
+    let mut seen = BTreeSet::new();
+    metadata.owner_references.retain(|owner| seen.insert(owner.encode_to_vec()));
 }
 
 /// The external addresses that a caller may assign to Services.
@@ -373,7 +395,9 @@ fn keep_server_fields(object: &mut Object, live: &Object) {
         metadata.creation_timestamp.clone_from(&live_metadata.creation_timestamp);
         metadata.deletion_timestamp.clone_from(&live_metadata.deletion_timestamp);
         metadata.deletion_grace_period_seconds = live_metadata.deletion_grace_period_seconds;
-        metadata.generate_name.clone_from(&live_metadata.generate_name);
+        if metadata.generate_name.is_empty() {
+            metadata.generate_name.clone_from(&live_metadata.generate_name);
+        }
         // Manifests do not carry `last_applied`. A client that restores an object sends it, so that the next apply
         // merges against the restored value.
         if metadata.last_applied.is_empty() {

@@ -245,6 +245,18 @@ fn with_object_details(group: &str, plural: &str, name: &str, mut failure: Failu
     failure
 }
 
+/// Creates a 409 failure for an update that is meant for another object of the same name. `actual` is empty if there is
+/// none.
+pub(super) fn uid_conflict(resource: &kinds::Kind, name: &str, expected: &str, actual: &str) -> Failure {
+    let (group, plural) = (resource.group, resource.plural);
+    let message = format!(
+        "Operation cannot be fulfilled on {} {name:?}: Precondition failed: UID in precondition: {expected}, \
+         UID in object meta: {actual}",
+        qualified_name(group, plural)
+    );
+    with_object_details(group, plural, name, Failure::new(409, "Conflict", message))
+}
+
 /// Creates a 409 failure for a name that is already in use.
 #[must_use]
 pub fn already_exists(resource: &kinds::Kind, name: &str) -> Failure {

@@ -140,16 +140,26 @@ impl RestApi {
         }
         let conditional = admitted.object.metadata().revision != 0;
         let key = Key::new(kind, &context.target.namespace, &context.target.name);
+        let uid = admitted.object.metadata().uid.as_str();
+        // Kubernetes lets a PUT create these kinds (AllowCreateOnUpdate).
+        let may_create =
+            matches!(kind, Kind::Service | Kind::Endpoints | Kind::Lease) && context.target.subresource.is_empty();
         for attempt in 0..MAX_ATTEMPTS {
             let live = match self.live_object(&key, attempt, context).await {
-                // Kubernetes lets a PUT create these kinds (AllowCreateOnUpdate).
-                Err(failure)
-                    if failure.code == 404 && matches!(kind, Kind::Service | Kind::Endpoints) && !conditional =>
-                {
-                    return self.create(context, body).await;
+                Err(failure) if failure.code == 404 && may_create => {
+                    return self.create_by_update(context, body, uid).await;
                 }
                 live => live?,
             };
+            let live_uid = &live.object.metadata().uid;
+            if !uid.is_empty() && uid != live_uid {
+                // The first attempt reads local state, which may still have the object's predecessor.
+                if attempt == 0 {
+                    continue;
+                }
+                self.objects.authorize(context.identity, Verb::Write, &key)?;
+                return Err(failure::uid_conflict(context.target.resource, &key.name, uid, live_uid));
+            }
             let mut body = body.clone();
             live.restore_read_only_fields(&mut body, &context.target.subresource);
             let (mut admitted, submitted) = admit_body(context, body)?;
@@ -163,6 +173,22 @@ impl RestApi {
             }
         }
         Err(Failure::new(409, "Conflict", "the object is being modified concurrently; please try again"))
+    }
+
+    /// Creates the object that a PUT did not find. A `uid` means that the client read an object that is now deleted.
+    async fn create_by_update(
+        &self,
+        context: &WriteRequest<'_>,
+        mut body: Value,
+        uid: &str,
+    ) -> Result<ApiResponse, Failure> {
+        if !uid.is_empty() {
+            return Err(failure::uid_conflict(context.target.resource, &context.target.name, uid, ""));
+        }
+        if let Some(metadata) = body.get_mut("metadata").and_then(Value::as_object_mut) {
+            metadata.remove("resourceVersion");
+        }
+        self.create(context, body).await
     }
 
     /// Patches an object, or applies a configuration with server-side apply (PATCH).

@@ -298,3 +298,41 @@ fn finalizer_retains_address_until_removal() {
     );
     world.create(with_address("b", "10.96.0.10"));
 }
+
+/// Returns a LoadBalancer Service with the external policy Local. A port of 0 is omitted.
+fn local_balancer(name: &str, node_port: i32, health_port: i32, allocates: bool) -> Service {
+    service_with(name, |spec| {
+        spec.r#type = "LoadBalancer".into();
+        spec.external_traffic_policy = "Local".into();
+        spec.allocate_load_balancer_node_ports = Some(allocates);
+        spec.ports[0].node_port = node_port;
+        spec.health_check_node_port = health_port;
+    })
+}
+
+#[test]
+fn a_node_port_that_is_the_health_port_stays_only_in_services_from_before_the_upgrade() {
+    let mut world = World::new();
+    world.create(local_balancer("old", 30_001, 30_001, true));
+    world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: crate::version::RECORDS_VERSION }));
+    world
+        .update(change_metadata(&world.get(Kind::Service, "old").unwrap(), |meta| meta.labels = labels(&[("a", "b")])));
+    world.create(local_balancer("new", 30_002, 30_003, true));
+    let conflicts = [
+        create_command(local_balancer("other", 30_004, 30_004, true)),
+        update_command(local_balancer("new", 30_003, 0, true)),
+    ];
+    for conflict in conflicts {
+        let (_, message) = world.expect_rejection(conflict);
+        assert!(message.contains("healthCheckNodePort"), "{message}");
+    }
+}
+
+#[test]
+fn an_omitted_node_port_is_released_without_automatic_allocation_only_after_the_upgrade() {
+    for (mut world, expected) in [(World::new(), 30_001), (World::newest(), 0)] {
+        world.create(local_balancer("web", 30_001, 0, true));
+        world.update(local_balancer("web", 0, 0, false));
+        assert_eq!(spec(&world, "web").ports[0].node_port, expected);
+    }
+}

@@ -1,9 +1,10 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
+mod input_warnings;
 mod service;
 mod version_gate;
+mod write_response;
 
-use crate::api::address_warnings;
 use crate::api::admission::{self, Admitted, ExternalAddressPolicy, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Verb};
@@ -20,7 +21,6 @@ use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::metrics::cached_metric;
 use crate::runtime::time::{now_ms, stamp};
-use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put};
 use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
@@ -290,7 +290,7 @@ impl ObjectsService {
         let operation = pin!(async {
             let put = admission::create(admitted, random_values()).map_err(admission_failed)?;
             let outcome = self.put(identity, options, put, None).await?;
-            self.write_response(outcome, admitted, identity, options)
+            self.write_response(outcome, admitted, None, identity, options)
         });
         self.authorize_and_audit(identity, "Create", &admitted.object.key(), operation).await
     }
@@ -306,14 +306,14 @@ impl ObjectsService {
         options: &WriteOptions,
     ) -> Result<EncodedObjectResponse, Status> {
         let operation = pin!(async {
-            if let Some(outcome) = self.try_update_from_local_state(admitted, identity, options).await? {
-                return self.write_response(outcome, admitted, identity, options);
+            if let Some((outcome, live)) = self.try_update_from_local_state(admitted, identity, options).await? {
+                return self.write_response(outcome, admitted, Some(&live), identity, options);
             }
             let snapshot = self.read().await?;
             let live = Self::live_object(&snapshot, &admitted.object.key(), 0)?;
             let put = admission::update(admitted, &live, options.status).map_err(admission_failed)?;
             let outcome = self.put(identity, options, put, Some(&live)).await?;
-            self.write_response(outcome, admitted, identity, options)
+            self.write_response(outcome, admitted, Some(&live), identity, options)
         });
         self.authorize_and_audit(identity, "Update", &admitted.object.key(), operation).await
     }
@@ -363,7 +363,7 @@ impl ObjectsService {
         admitted: &Admitted,
         identity: &Identity,
         options: &WriteOptions,
-    ) -> Result<Option<Outcome>, Status> {
+    ) -> Result<Option<(Outcome, Arc<Object>)>, Status> {
         let Some(live) = self.consensus.local_snapshot().state.get(&admitted.object.key()) else {
             return Ok(None);
         };
@@ -383,28 +383,7 @@ impl ObjectsService {
             use fairlead_proto::internal::v1::rejection::Code;
             matches!(rejection.code(), Code::Conflict | Code::NotFound)
         });
-        Ok(Some(outcome).filter(|_| !was_stale))
-    }
-
-    /// Builds the response to a write, adding warnings about the stored object.
-    fn write_response(
-        &self,
-        outcome: Outcome,
-        admitted: &Admitted,
-        identity: &Identity,
-        options: &WriteOptions,
-    ) -> Result<EncodedObjectResponse, Status> {
-        let mut warnings = admitted.warnings.clone();
-        if !outcome.object.is_empty() {
-            let state = &self.consensus.local_snapshot().state;
-            let object = state.decode_cached(outcome.key.as_ref(), &outcome.object);
-            warnings.extend(convert::warnings(&object));
-            warnings.extend(address_warnings::warnings(state, &object, |namespace| {
-                authz::authorize(state, identity, Verb::Read, namespace).is_ok()
-            }));
-            warnings.extend(address_warnings::status_warning(&admitted.object, &object, options.status));
-        }
-        EncodedObjectResponse::from_outcome(outcome, warnings)
+        Ok((!was_stale).then_some((outcome, live)))
     }
 
     /// Performs an apply: merges and proposes, and retries if a concurrent write changed the object.
@@ -444,7 +423,7 @@ impl ObjectsService {
                 }
             });
             if !raced || attempt + 1 == MERGE_ATTEMPTS {
-                return self.write_response(outcome, admitted, identity, options);
+                return self.write_response(outcome, admitted, live.as_deref(), identity, options);
             }
             snapshot = self.read().await?;
         }

@@ -1,0 +1,49 @@
+//! Builds the response to a write, with the warnings about the request and the stored object.
+
+use super::{ObjectsService, input_warnings};
+use crate::api::address_warnings;
+use crate::api::admission::Admitted;
+use crate::api::authz::{self, Verb};
+use crate::api::encoded_response::EncodedObjectResponse;
+use crate::controller::apps;
+use crate::pki::Identity;
+use fairlead_proto::convert;
+use fairlead_proto::internal::v1::Outcome;
+use fairlead_proto::v1::{LoadBalancerStatus, Object, WriteEffect, WriteOptions};
+use tonic::Status;
+
+impl ObjectsService {
+    /// Builds the response to a write. `live` is the object that it replaced, if any.
+    pub(super) fn write_response(
+        &self,
+        outcome: Outcome,
+        admitted: &Admitted,
+        live: Option<&Object>,
+        identity: &Identity,
+        options: &WriteOptions,
+    ) -> Result<EncodedObjectResponse, Status> {
+        let mut warnings = admitted.warnings.clone();
+        if outcome.effect() == WriteEffect::Created {
+            warnings.extend(apps::creation_warning(admitted.object.object_kind()));
+        }
+        if !outcome.object.is_empty() {
+            let state = &self.consensus.local_snapshot().state;
+            let object = state.decode_cached(outcome.key.as_ref(), &outcome.object);
+            warnings.extend(convert::warnings(&object));
+            warnings.extend(input_warnings::warnings(&admitted.object, live, &object));
+            warnings.extend(address_warnings::warnings(state, &object, |namespace| {
+                authz::authorize(state, identity, Verb::Read, namespace).is_ok()
+            }));
+            // A client that sends back the status that it read has not asked for a change.
+            let requested = load_balancer(&admitted.object);
+            if requested.is_none() || requested != live.and_then(load_balancer) {
+                warnings.extend(address_warnings::status_warning(&admitted.object, &object, options.status));
+            }
+        }
+        EncodedObjectResponse::from_outcome(outcome, warnings)
+    }
+}
+
+fn load_balancer(object: &Object) -> Option<&LoadBalancerStatus> {
+    object.as_service()?.status.as_ref()?.load_balancer.as_ref()
+}
