@@ -25,7 +25,7 @@ use crate::cluster::{Nodes, PeerApiHandler};
 use crate::config::{Config, NodeFailureDetection, RunOptions};
 use crate::controller::failure_detector::{Checker, DEFAULT_KEEP_ENDPOINTS, FailureDetection};
 use crate::controller::overlaps::{self, StartupGate};
-use crate::controller::{apiservers, consistency_check, events, version};
+use crate::controller::{apiservers, apps, consistency_check, events, version};
 use crate::dns::{ConsensusSource, NodeDnsService, ReplicatedZone};
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
@@ -245,6 +245,7 @@ fn spawn_controllers(
     );
     tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_infallible("events", events::run(consensus.clone(), proposer.clone(), serving.clone()));
+    tasks.spawn_infallible("apps", apps::run(consensus.clone(), proposer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
     let local_status = move || own_status(&status_consensus, &status_nodes);
     tasks.spawn_infallible(
