@@ -1,11 +1,12 @@
 //! The `create` and `replace` commands. Both take manifests; `create` can also build a Namespace, Service or
 //! AddressPool from flags.
 
+use super::Subresource;
 use super::expose::{Ports, parse_pairs, parse_tcp};
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
-use super::{Subresource, Validate};
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
+use crate::client::unserved::SkipArgs;
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
 use fairlead_proto::model::pool;
@@ -18,6 +19,8 @@ use serde_json::{Value, json};
 pub struct CreateArgs {
     #[command(flatten)]
     files: Files,
+    #[command(flatten)]
+    skip: SkipArgs,
     #[command(flatten)]
     write: WriteArgs,
     #[command(subcommand)]
@@ -122,6 +125,8 @@ pub struct ReplaceArgs {
     #[command(flatten)]
     files: Files,
     #[command(flatten)]
+    skip: SkipArgs,
+    #[command(flatten)]
     write: WriteArgs,
     /// Write only this subresource of each object
     #[arg(long, value_enum)]
@@ -147,7 +152,7 @@ pub async fn run(global: &GlobalOptions, args: CreateArgs) -> Result<(), Failure
     };
     let session = global.session()?;
     let writer = ManifestWriter { session: &session, mode: WriteMode::Create, args: &write, subresource: None };
-    writer.write_all(documents).await.map(drop)
+    writer.write_all(documents).await?.finish(args.skip)
 }
 
 /// Runs `replace`.
@@ -163,7 +168,7 @@ pub async fn replace(global: &GlobalOptions, args: &ReplaceArgs) -> Result<(), F
         args: &args.write,
         subresource: args.subresource,
     };
-    writer.write_all(documents).await.map(drop)
+    writer.write_all(documents).await?.finish(args.skip)
 }
 
 fn generated_document(value: Value) -> Document {
@@ -221,8 +226,7 @@ fn build_service(kind: ServiceType) -> Result<(Value, WriteArgs), Failure> {
         spec["ports"] = Value::Array(ports);
     }
     let metadata = json!({"name": common.name, "labels": {"app": common.name}});
-    let write = WriteArgs { validate: Validate::Strict, ..common.write };
-    Ok((json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}), write))
+    Ok((json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}), common.write))
 }
 
 #[cfg(test)]
@@ -235,6 +239,14 @@ mod tests {
             tcp: tcp.iter().map(|&port| port.to_owned()).collect(),
             write: WriteArgs::default(),
         }
+    }
+
+    #[test]
+    fn service_keeps_the_validate_flag() {
+        let mut common = common_args(&["80"]);
+        common.write.validate = crate::client::verbs::Validate::Ignore;
+        let (_, write) = build_service(ServiceType::Loadbalancer { common }).unwrap();
+        assert_eq!(write.validate, crate::client::verbs::Validate::Ignore);
     }
 
     #[test]
