@@ -135,6 +135,8 @@ mod tests {
             ("endpointslices.v1.discovery.k8s.io", "endpointslices"),
             ("pools", "addresspools"),
             ("addresspool.fairlead.io", "addresspools"),
+            ("Deploy", "deployments"),
+            ("statefulsets.v1.apps", "statefulsets"),
             ("ep", "endpoints"),
             ("ev", "events"),
             ("no", "nodes"),
@@ -143,8 +145,8 @@ mod tests {
             assert_eq!(Resource::parse(name).unwrap().plural, expect, "{name}");
         }
         assert_eq!(
-            Resource::parse("Deploy").unwrap_err().text(),
-            "error: the server doesn't have a resource type \"Deploy\""
+            Resource::parse("Job").unwrap_err().text(),
+            "error: the server doesn't have a resource type \"Job\""
         );
         for kind in Kind::ALL {
             assert_eq!(Resource::from_kind(kind).kind, kind);

@@ -112,7 +112,7 @@ mod tests {
             parse(arguments).unwrap().types.iter().map(|resource| resource.short_name()).collect::<Vec<_>>()
         };
         assert_eq!(types(&["svc,ep,svc"]), ["svc", "ep"]);
-        assert_eq!(types(&["all"]), ["po", "svc"]);
+        assert_eq!(types(&["all"]), ["po", "svc", "ds", "deploy", "sts"]);
         assert!(parse(&[]).unwrap().is_empty());
         assert_eq!(parse(&["svc/a", "svc/b"]).unwrap().single_resource().unwrap().short_name(), "svc");
         assert!(parse(&["svc,po"]).unwrap().single_resource().is_none());

@@ -1,7 +1,7 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
 //! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
-//! pods, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes and DNS, in that order.
+//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes and DNS, in that order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 
@@ -12,6 +12,7 @@ mod hosts;
 mod missing;
 mod outages;
 mod pods;
+mod replicas;
 
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{
@@ -38,6 +39,8 @@ pub struct ServiceFacts {
     pub other_services: Vec<String>,
     /// All pods in the namespace.
     pub pods: Vec<Pod>,
+    /// The manifests of the Deployments, StatefulSets and DaemonSets in the namespace.
+    pub apps: Vec<serde_json::Value>,
     /// The Service's endpoints.
     pub endpoints: Option<Endpoints>,
     /// The progress of every node.
@@ -78,6 +81,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         )));
     } else {
         checks.check_pods(&mut findings);
+        findings.extend(replicas::check_replicas(facts, &checks.spec.selector));
         checks.check_target_ports(&mut findings);
         checks.check_manual_endpoint_ports(&mut findings);
         checks.check_ip_families(&mut findings);

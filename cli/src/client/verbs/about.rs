@@ -157,16 +157,12 @@ mod tests {
             })
         };
         let text = list(None).unwrap();
-        assert!(text.starts_with("NAME             SHORTNAMES   APIVERSION            NAMESPACED   KIND\nendpoints        ep           v1                    true         Endpoints\n"), "{text}");
+        assert!(text.starts_with("NAME             SHORTNAMES   APIVERSION               NAMESPACED   KIND\nconfigmaps       cm           v1                       true         ConfigMap\n"), "{text}");
         assert!(
-            text.ends_with("addresspools     pool         fairlead.io/v1        false        AddressPool\n"),
+            text.contains("addresspools     pool         fairlead.io/v1           false        AddressPool\n"),
             "{text}"
         );
-        assert!(
-            list(Some("name"))
-                .unwrap()
-                .ends_with("services\nendpointslices.discovery.k8s.io\naddresspools.fairlead.io\n")
-        );
+        assert!(list(Some("name")).unwrap().contains("\nservices\ndaemonsets.apps\ndeployments.apps\n"));
         assert!(list(Some("wide")).unwrap().lines().next().unwrap().ends_with("CATEGORIES"));
         assert!(list(Some("json")).is_err());
     }

@@ -1,4 +1,4 @@
-//! The `expose` command: creates a Service from a pod's labels or another Service's selector.
+//! The `expose` command: creates a Service from a pod's labels or another object's selector.
 
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::failure::Failure;
@@ -17,7 +17,7 @@ pub type Ports = Vec<Value>;
 /// Flags of `expose`.
 #[derive(Args, Debug)]
 pub struct ExposeArgs {
-    /// Pod or Service to expose: pod NAME, service NAME or KIND/NAME
+    /// Deployment, StatefulSet, DaemonSet, pod or Service to expose, as KIND NAME or KIND/NAME
     #[arg(value_name = "KIND NAME")]
     target: Vec<String>,
     #[command(flatten)]
@@ -37,7 +37,7 @@ pub struct ExposeArgs {
     /// Service type: ClusterIP, NodePort, LoadBalancer or ExternalName [default: ClusterIP]
     #[arg(long = "type")]
     kind: Option<String>,
-    /// Pod selector, as KEY=VALUE,… [default: the pod's labels or the Service's selector]
+    /// Pod selector, as KEY=VALUE,… [default: the pod's labels or the exposed object's selector]
     #[arg(long)]
     selector: Option<String>,
     /// Labels for the new Service, as KEY=VALUE,… [default: the exposed object's labels]
@@ -117,6 +117,15 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
     let (selector, missing_selector_reason) = match object.resource.kind {
         Kind::Pod => (value.pointer("/metadata/labels"), "the pod has no labels and cannot be exposed"),
         Kind::Service => (value.pointer("/spec/selector"), "the service has no pod selector set"),
+        Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet => {
+            if args.selector.is_none() && !array_at(value, "/spec/selector/matchExpressions").is_empty() {
+                return Err(Failure::local(format!(
+                    "the {}'s selector has matchExpressions, which a Service does not support; pass --selector",
+                    object.resource.singular
+                )));
+            }
+            (value.pointer("/spec/selector/matchLabels"), "the object has no pod selector set")
+        }
         _ => return Err(Failure::local(format!("cannot expose a {}", object.resource.title))),
     };
     let selector = match &args.selector {
@@ -164,8 +173,9 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
 /// Builds the Service's ports from `--port` if it is set, or else from the object's ports.
 fn build_ports(object: &DisplayObject, args: &ExposeArgs) -> Ports {
     let object_ports: Vec<(i64, String)> = match object.resource.kind {
-        Kind::Pod => {
-            let containers = array_at(&object.value, "/spec/containers").iter();
+        Kind::Pod | Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet => {
+            let pod = object.value.pointer("/spec/template").unwrap_or(&object.value);
+            let containers = array_at(pod, "/spec/containers").iter();
             containers
                 .flat_map(|container| array_at(container, "/ports"))
                 .map(|port| (i64_at(port, "/containerPort"), protocol_or_default(port)))
@@ -283,6 +293,16 @@ mod tests {
             value["spec"]["ports"][1],
             json!({"name": "port-2", "port": 53, "protocol": "UDP", "targetPort": 53})
         );
+    }
+
+    #[test]
+    fn selector_with_expressions_needs_the_flag() {
+        let value = json!({"metadata": {"name": "web"}, "spec": {"selector": {"matchLabels": {"app": "web"},
+            "matchExpressions": [{"key": "canary", "operator": "DoesNotExist"}]}}});
+        let object = DisplayObject { resource: crate::client::kinds::Resource::from_kind(Kind::Deployment), value };
+        assert!(expose_with_flags(&object, &["--port=80"]).unwrap_err().text().contains("pass --selector"));
+        let service = expose_with_flags(&object, &["--port=80", "--selector=a=b"]).unwrap();
+        assert_eq!(service["spec"]["selector"], json!({"a": "b"}));
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::client::output::print;
 use crate::client::why::{Diagnosis, ServiceFacts, diagnose_service};
 use crate::options::GlobalOptions;
 use clap::Args;
+use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery};
 use serde_json::{Value, json};
@@ -51,6 +52,11 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     }
     let pods = session.list_stored(Resource::from_kind(Kind::Pod), &unfiltered(namespace)).await?;
     facts.pods = pods.iter().filter_map(Object::as_pod).cloned().collect();
+    for kind in [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet] {
+        // Older servers do not know these kinds.
+        let objects = session.list_stored(Resource::from_kind(kind), &unfiltered(namespace)).await.unwrap_or_default();
+        facts.apps.extend(objects.iter().map(manifest::render));
+    }
     let get_endpoints = async || -> Result<_, Failure> {
         let object = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
         Ok(object.as_ref().and_then(Object::as_endpoints).cloned())

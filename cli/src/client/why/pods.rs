@@ -21,7 +21,9 @@ pub(super) fn not_ready_reason(pod: &Pod) -> Option<String> {
     if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
         return Some("being deleted".to_owned());
     }
-    if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_empty()) {
+    // A pod whose status a client writes can be ready without a node.
+    let is_ready = status.conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True");
+    if !is_ready && pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_empty()) {
         return Some("not assigned to a node".to_owned());
     }
     if status.pod_ip.is_empty() && status.pod_ips.is_empty() {

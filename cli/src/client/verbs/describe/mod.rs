@@ -5,6 +5,7 @@ mod addresses;
 mod ejections;
 mod endpoints;
 mod hosts;
+mod records;
 
 use super::events;
 use crate::client::Session;
@@ -122,7 +123,7 @@ async fn describe(
         Kind::Event => {
             return Err(Failure::local("events cannot be described; use `fairlead events`"));
         }
-        _ => add_metadata(value, &mut description),
+        kind => records::describe_record(kind, value, &mut description),
     }
     if with_events && object.resource.kind != Kind::Namespace && object.resource.is_stored() {
         let key = Key::new(object.resource.kind, str_at(value, "/metadata/namespace"), str_at(value, "/metadata/name"));
