@@ -3,12 +3,15 @@
 //! The REST API's OpenAPI module embeds the result. It is generated here because compiling the library's schemas into
 //! the server would triple the build time.
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
+use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Endpoints, Event, Namespace, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
+use k8s_openapi::api::events;
+use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ListMeta, Patch, Status};
 use schemars::generate::SchemaSettings;
 use std::path::PathBuf;
@@ -22,6 +25,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ($($kind:ty),*) => { $( generator.subschema_for::<$kind>(); )* };
     }
     add_schemas!(Endpoints, Event, Namespace, Node, Pod, Service, EndpointSlice, Lease, IPAddress, ServiceCIDR);
+    add_schemas!(Deployment, StatefulSet, DaemonSet, ReplicaSet, Scale);
+    add_schemas!(ConfigMap, Secret, Ingress, IngressClass, events::v1::Event);
     add_schemas!(
         SelfSubjectAccessReview,
         SelfSubjectRulesReview,

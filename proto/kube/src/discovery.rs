@@ -133,13 +133,19 @@ fn legacy_kind(kind: &Kind) -> Value {
 }
 
 fn legacy_subresource(kind: &Kind, subresource: &Subresource) -> Value {
-    json!({
+    let content = kind.at_subresource(subresource.name);
+    let mut row = json!({
         "name": format!("{}/{}", kind.plural, subresource.name),
         "singularName": "",
         "namespaced": kind.namespaced,
-        "kind": kind.kind,
+        "kind": content.kind,
         "verbs": subresource.verbs,
-    })
+    });
+    if let (Some(row), false) = (row.as_object_mut(), content == kind) {
+        row.insert("group".to_owned(), json!(content.group));
+        row.insert("version".to_owned(), json!(content.version));
+    }
+    row
 }
 
 /// Adds `shortNames` and `categories` to `row`, omitting empty lists.
@@ -173,16 +179,19 @@ fn aggregated_group(group: &str, versions: &[&str]) -> Value {
 }
 
 fn aggregated_kind(kind: &Kind) -> Value {
-    let response_kind = json!({ "group": kind.group, "version": kind.version, "kind": kind.kind });
+    let response_kind = |kind: &Kind| json!({ "group": kind.group, "version": kind.version, "kind": kind.kind });
     let mut row = json!({
         "resource": kind.plural,
-        "responseKind": response_kind,
+        "responseKind": response_kind(kind),
         "scope": if kind.namespaced { "Namespaced" } else { "Cluster" },
         "singularResource": kind.singular,
         "verbs": kind.verbs,
     });
     add_short_names_and_categories(&mut row, kind);
-    let subresource = |subresource: &Subresource| json!({ "subresource": subresource.name, "responseKind": response_kind, "verbs": subresource.verbs });
+    let subresource = |subresource: &Subresource| {
+        let content = response_kind(kind.at_subresource(subresource.name));
+        json!({ "subresource": subresource.name, "responseKind": content, "verbs": subresource.verbs })
+    };
     let subresources: Vec<_> = kind.subresources.iter().map(subresource).collect();
     if let (Some(row), false) = (row.as_object_mut(), subresources.is_empty()) {
         row.insert("subresources".to_owned(), json!(subresources));
@@ -242,7 +251,7 @@ mod tests {
                         join_strings(&resource["shortNames"]),
                         join_strings(&resource["categories"]),
                     );
-                    let names = (plural.to_owned(), kind.clone());
+                    let names = (plural.to_owned(), kind);
                     resources.insert((api_version.clone(), names.0, namespaced, names.1, lists.0, lists.1, lists.2));
                     for subresource in resource["subresources"].as_array().into_iter().flatten() {
                         let name = format!("{plural}/{}", subresource["subresource"].as_str().unwrap());
@@ -252,7 +261,7 @@ mod tests {
                             api_version.clone(),
                             name,
                             namespaced,
-                            kind.clone(),
+                            subresource["responseKind"]["kind"].as_str().unwrap().to_owned(),
                             verbs,
                             empty.0,
                             empty.1,
@@ -287,7 +296,7 @@ mod tests {
 
     #[test]
     fn unknown_groups_and_versions_have_no_document() {
-        assert_eq!(api_group("apps"), None);
+        assert_eq!(api_group("policy"), None);
         assert_eq!(api_group(""), None);
         assert_eq!(api_resources("discovery.k8s.io", "v1beta1"), None);
         assert_eq!(api_resources("discovery.k8s.io", ""), None);

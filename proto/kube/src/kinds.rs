@@ -1,8 +1,8 @@
 //! The kinds that the REST API serves: the stored kinds of [`fairlead_proto::model::kinds`], and those that are computed.
 //!
-//! Invariants: a (group, version, plural) triple identifies one kind, and so does a kind name. Verbs are sorted, as
-//! Kubernetes lists them. Paths are `/api/v1/…` for the core group, whose name is empty, and `/apis/GROUP/VERSION/…`
-//! for the others.
+//! Invariants: a (group, version, plural) triple identifies one kind, and so does a kind name, except that Events
+//! are served in two groups. Verbs are sorted, as Kubernetes lists them. Paths are `/api/v1/…` for the core group, whose
+//! name is empty, and `/apis/GROUP/VERSION/…` for the others.
 
 use fairlead_proto::v1::Kind as StoredKind;
 use std::sync::LazyLock;
@@ -50,8 +50,9 @@ const READ: &[&str] = &["get", "list", "watch"];
 const READ_WITHOUT_WATCH: &[&str] = &["get", "list"];
 const CREATE: &[&str] = &["create"];
 const STATUS: Subresource = Subresource { name: "status", verbs: &["get", "patch", "update"] };
+const SCALE: Subresource = Subresource { name: "scale", ..STATUS };
 
-/// The defaults for the rows of [`COMPUTED`].
+/// The defaults for the rows of [`COMPUTED`] and [`PLACEHOLDERS`].
 const DEFAULTS: Kind = Kind {
     group: "",
     version: "v1",
@@ -68,6 +69,17 @@ const DEFAULTS: Kind = Kind {
 
 /// The kinds that are served but not stored.
 const COMPUTED: &[Kind] = &[
+    Kind {
+        group: "apps",
+        plural: "replicasets",
+        singular: "replicaset",
+        kind: "ReplicaSet",
+        short_names: &["rs"],
+        namespaced: true,
+        verbs: READ_WITHOUT_WATCH,
+        definition: "io.k8s.api.apps.v1.ReplicaSet",
+        ..DEFAULTS
+    },
     Kind {
         group: "authentication.k8s.io",
         plural: "selfsubjectreviews",
@@ -96,13 +108,13 @@ const COMPUTED: &[Kind] = &[
         ..DEFAULTS
     },
     Kind {
-        group: "coordination.k8s.io",
-        plural: "leases",
-        singular: "lease",
-        kind: "Lease",
+        group: "events.k8s.io",
+        plural: "events",
+        singular: "event",
+        kind: "Event",
         namespaced: true,
-        verbs: READ_WITHOUT_WATCH,
-        definition: "io.k8s.api.coordination.v1.Lease",
+        verbs: ALL_VERBS,
+        definition: "io.k8s.api.events.v1.Event",
         ..DEFAULTS
     },
     Kind {
@@ -126,8 +138,67 @@ const COMPUTED: &[Kind] = &[
     },
 ];
 
+/// The kinds that are always empty. `kubectl apply --prune` fails unless it can list each of them.
+const PLACEHOLDERS: &[Kind] = &[
+    Kind {
+        plural: "persistentvolumeclaims",
+        singular: "persistentvolumeclaim",
+        kind: "PersistentVolumeClaim",
+        short_names: &["pvc"],
+        namespaced: true,
+        verbs: READ,
+        definition: "io.k8s.api.core.v1.PersistentVolumeClaim",
+        ..DEFAULTS
+    },
+    Kind {
+        plural: "persistentvolumes",
+        singular: "persistentvolume",
+        kind: "PersistentVolume",
+        short_names: &["pv"],
+        verbs: READ,
+        definition: "io.k8s.api.core.v1.PersistentVolume",
+        ..DEFAULTS
+    },
+    Kind {
+        plural: "replicationcontrollers",
+        singular: "replicationcontroller",
+        kind: "ReplicationController",
+        short_names: &["rc"],
+        namespaced: true,
+        verbs: READ,
+        definition: "io.k8s.api.core.v1.ReplicationController",
+        ..DEFAULTS
+    },
+    Kind {
+        group: "batch",
+        plural: "cronjobs",
+        singular: "cronjob",
+        kind: "CronJob",
+        short_names: &["cj"],
+        namespaced: true,
+        verbs: READ,
+        definition: "io.k8s.api.batch.v1.CronJob",
+        ..DEFAULTS
+    },
+    Kind {
+        group: "batch",
+        plural: "jobs",
+        singular: "job",
+        kind: "Job",
+        namespaced: true,
+        verbs: READ,
+        definition: "io.k8s.api.batch.v1.Job",
+        ..DEFAULTS
+    },
+];
+
+/// The kind that a `scale` subresource reads and writes. It has no path of its own.
+pub const SCALE_KIND: Kind =
+    Kind { group: "autoscaling", kind: "Scale", definition: "io.k8s.api.autoscaling.v1.Scale", ..DEFAULTS };
+
 static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
-    let mut kinds: Vec<Kind> = StoredKind::ALL.into_iter().map(from_stored).chain(COMPUTED.iter().copied()).collect();
+    let unstored = COMPUTED.iter().chain(PLACEHOLDERS).copied();
+    let mut kinds: Vec<Kind> = StoredKind::ALL.into_iter().map(from_stored).chain(unstored).collect();
     kinds.sort_by_key(|kind| (kind.group, kind.plural));
     kinds
 });
@@ -136,7 +207,8 @@ fn from_stored(kind: StoredKind) -> Kind {
     let info = kind.info();
     let version = info.api_version.rsplit('/').next().unwrap_or_default();
     let package = match info.group.split_once('.') {
-        None => "io.k8s.api.core".to_owned(),
+        None if info.group.is_empty() => "io.k8s.api.core".to_owned(),
+        None => format!("io.k8s.api.{}", info.group),
         Some((package, "k8s.io")) => format!("io.k8s.api.{package}"),
         // The reversed group, as for custom resources.
         Some(_) => info.group.rsplit('.').collect::<Vec<_>>().join("."),
@@ -151,7 +223,11 @@ fn from_stored(kind: StoredKind) -> Kind {
         namespaced: info.namespaced,
         verbs: if info.deletes_collections { ALL_VERBS } else { WITHOUT_DELETE_COLLECTION },
         categories: if info.in_all { &["all"] } else { &[] },
-        subresources: if info.has_status { &[STATUS] } else { &[] },
+        subresources: match kind {
+            StoredKind::Deployment | StoredKind::StatefulSet => &[SCALE, STATUS],
+            _ if info.has_status => &[STATUS],
+            _ => &[],
+        },
         // Leaked once per kind, for a static table.
         definition: format!("{package}.{version}.{}", info.title).leak(),
     }
@@ -174,6 +250,18 @@ impl Kind {
     #[must_use]
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
         self.subresources.iter().find(|subresource| subresource.name == name)
+    }
+
+    /// Returns the kind of the objects that are read and written at a subresource's path.
+    #[must_use]
+    pub fn at_subresource(&self, name: &str) -> &Self {
+        if name == SCALE.name { &SCALE_KIND } else { self }
+    }
+
+    /// Returns true for a kind that is served only as an empty list.
+    #[must_use]
+    pub fn is_placeholder(&self) -> bool {
+        PLACEHOLDERS.iter().any(|row| row.definition == self.definition)
     }
 
     /// Returns the stored kind that this is, or `None` for a computed kind.
@@ -228,13 +316,13 @@ mod tests {
         assert!(paths.is_sorted_by(|a, b| a < b), "{paths:?}");
         let names: BTreeSet<_> = kinds().iter().map(|row| row.kind).collect();
         let definitions: BTreeSet<_> = kinds().iter().map(|row| row.definition).collect();
-        assert_eq!((names.len(), definitions.len()), (kinds().len(), kinds().len()));
+        assert_eq!((names.len(), definitions.len()), (kinds().len() - 1, kinds().len()), "only Event appears twice");
     }
 
     #[test]
     fn resource_names_are_unambiguous() {
         let mut seen_names = BTreeSet::new();
-        for row in kinds() {
+        for row in kinds().iter().filter(|row| row.group != "events.k8s.io") {
             let names: BTreeSet<_> = [row.plural, row.singular].iter().chain(row.short_names).copied().collect();
             for name in names {
                 assert!(seen_names.insert(name), "{name} is ambiguous");
@@ -274,8 +362,9 @@ mod tests {
             ("services", "deletecollection", true),
             ("namespaces", "deletecollection", false),
             ("endpointslices", "patch", true),
-            ("leases", "watch", false),
-            ("leases", "create", false),
+            ("leases", "watch", true),
+            ("replicasets", "create", false),
+            ("jobs", "create", false),
             ("servicecidrs", "create", false),
             ("servicecidrs", "watch", true),
             ("ipaddresses", "delete", false),
@@ -291,10 +380,13 @@ mod tests {
     fn groups_are_unique_with_core_first() {
         let groups: Vec<_> = group_versions().into_iter().map(|(group, _)| group).collect();
         let others = [
+            "apps",
             "authentication.k8s.io",
             "authorization.k8s.io",
+            "batch",
             "coordination.k8s.io",
             "discovery.k8s.io",
+            "events.k8s.io",
             "fairlead.io",
             "networking.k8s.io",
         ];

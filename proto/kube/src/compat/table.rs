@@ -39,7 +39,6 @@ impl From<TableKind> for Of {
     /// A newer kind gets the table that the release used for an unknown kind.
     fn from(kind: TableKind) -> Self {
         match kind {
-            TableKind::Namespace | TableKind::AddressPool => Self::Namespace,
             TableKind::Node => Self::Node,
             TableKind::Pod => Self::Pod,
             TableKind::Service => Self::Service,
@@ -49,6 +48,7 @@ impl From<TableKind> for Of {
             TableKind::Lease => Self::Lease,
             TableKind::ServiceCidr => Self::ServiceCidr,
             TableKind::IpAddress => Self::IpAddress,
+            _ => Self::Namespace,
         }
     }
 }

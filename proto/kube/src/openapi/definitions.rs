@@ -5,9 +5,9 @@
 
 use serde_json::{Map, Value, json};
 
-use super::address_pool;
-use super::merges::{DEFAULTS, add_extensions};
-use crate::kinds::{Kind, group_versions, kinds};
+use super::merges::{DEFAULTS, UNIONS, add_extensions};
+use super::{address_pool, placeholder};
+use crate::kinds::{Kind, SCALE_KIND, group_versions, kinds};
 use crate::schema_cursor::Definitions;
 use fairlead_proto::manifest::merge_keys::STRATEGIES;
 
@@ -38,6 +38,10 @@ pub(super) fn build_all() -> Definitions {
     let mut definitions: Definitions = serde_json::from_str(GENERATED_JSON).unwrap_or_default();
     definitions.values_mut().for_each(rewrite_references);
     definitions.extend(address_pool::definitions());
+    for (name, schema) in placeholder::definitions() {
+        // PersistentVolumeClaim has its full definition, as a part of StatefulSet.
+        definitions.entry(name).or_insert(schema);
+    }
     definitions.values_mut().for_each(|schema| make_optional(schema, "metadata"));
     for (definition, field) in OPTIONAL_FIELDS {
         if let Some(schema) = definitions.get_mut(&format!("io.k8s.{definition}")) {
@@ -53,7 +57,7 @@ pub(super) fn build_all() -> Definitions {
     if let Some(schema) = definitions.get_mut(INT_OR_STRING).and_then(Value::as_object_mut) {
         schema.insert("format".to_owned(), json!("int-or-string"));
     }
-    for kind in kinds() {
+    for kind in kinds().iter().chain([&SCALE_KIND]) {
         set_group_version_kinds(&mut definitions, kind.definition, &[(kind.group, kind.version, kind.kind)]);
         if kind.can("list") {
             definitions.insert(list_definition_name(kind), list_schema(kind));
@@ -157,6 +161,11 @@ fn add_merge_extensions(definitions: &mut Definitions) {
     for (definition, field, merge) in STRATEGIES {
         if let Some(schema) = schema_mut(definitions, definition, field) {
             add_extensions(*merge, schema);
+        }
+    }
+    for (definition, field) in UNIONS {
+        if let Some(schema) = schema_mut(definitions, definition, field) {
+            schema.insert("x-kubernetes-patch-strategy".to_owned(), json!("retainKeys"));
         }
     }
     for (definition, field, value) in DEFAULTS {

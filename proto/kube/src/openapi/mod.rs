@@ -14,6 +14,7 @@ mod definitions;
 mod gnostic;
 mod merges;
 mod paths;
+mod placeholder;
 mod v2;
 mod v3;
 

@@ -52,6 +52,8 @@ pub(super) struct Path {
     pub(super) template: String,
     /// The kind served at this path.
     pub(super) kind: &'static Kind,
+    /// The kind of the objects that the operations read and write. It differs from `kind` for `scale`.
+    pub(super) content: &'static Kind,
     /// One operation per HTTP method; never empty.
     pub(super) operations: Vec<Operation>,
 }
@@ -115,6 +117,7 @@ fn paths_for_kind(kind: &'static Kind) -> Vec<Path> {
     let new_path = |template: String, operations: Vec<Option<Operation>>| Path {
         template,
         kind,
+        content: kind,
         operations: operations.into_iter().flatten().collect(),
     };
     let mut paths = Vec::new();
@@ -129,8 +132,8 @@ fn paths_for_kind(kind: &'static Kind) -> Vec<Path> {
     ));
     for subresource in kind.subresources {
         let target = Target { kind, subresource: subresource.name, verbs: subresource.verbs };
-        paths
-            .push(new_path(format!("{object}/{}", subresource.name), vec![target.get(), target.put(), target.patch()]));
+        let path = new_path(format!("{object}/{}", subresource.name), vec![target.get(), target.put(), target.patch()]);
+        paths.push(Path { content: kind.at_subresource(subresource.name), ..path });
     }
     paths
 }
@@ -227,6 +230,10 @@ impl Target {
         self.verbs.contains(&verb)
     }
 
+    fn definition(&self) -> String {
+        self.kind.at_subresource(self.subresource).definition.to_owned()
+    }
+
     /// Describes the target, as in "one service" or "the status of one service".
     fn describe(&self) -> String {
         let object = format!("one {}", self.kind.singular);
@@ -242,7 +249,7 @@ impl Target {
             query: Vec::new(),
             body: Body::None,
             success_codes: &["200"],
-            response_definition: self.kind.definition.to_owned(),
+            response_definition: self.definition(),
         })
     }
 
@@ -253,9 +260,9 @@ impl Target {
             id: operation_id("replace", self.kind, self.subresource),
             summary: format!("Replaces {}.", self.describe()),
             query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION],
-            body: Body::Object(self.kind.definition.to_owned()),
+            body: Body::Object(self.definition()),
             success_codes: &["200", "201"],
-            response_definition: self.kind.definition.to_owned(),
+            response_definition: self.definition(),
         })
     }
 
@@ -268,7 +275,7 @@ impl Target {
             query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE],
             body: Body::Patch,
             success_codes: &["200", "201"],
-            response_definition: self.kind.definition.to_owned(),
+            response_definition: self.definition(),
         })
     }
 

@@ -202,7 +202,7 @@ fn index_urls_contain_content_hashes() {
         assert_eq!(text, v3(key).unwrap().to_string());
     }
     assert!(names.contains("api/v1") && names.contains("apis/discovery.k8s.io/v1"));
-    for absent in ["", "v1", "api/v2", "apis/apps/v1", "/api/v1"] {
+    for absent in ["", "v1", "api/v2", "apis/policy/v1", "/api/v1"] {
         assert_eq!((v3(absent), v3_text(absent)), (None, None), "{absent}");
     }
 }
@@ -268,6 +268,7 @@ fn operations_match_verbs_of_each_kind() {
                 let operation =
                     documented.get(&(path.clone(), method.clone())).unwrap_or_else(|| panic!("{method} {path}"));
                 assert_eq!(operation["x-kubernetes-action"], action);
+                let kind = kind.at_subresource(path.rsplit('/').next().unwrap());
                 let expected_gvk = json!({ "group": kind.group, "kind": kind.kind, "version": kind.version });
                 assert_eq!(operation["x-kubernetes-group-version-kind"], expected_gvk);
                 seen.insert((path, method));
@@ -323,7 +324,7 @@ fn patch_operations_advertise_features_for_kubectl() {
         assert_eq!(v2_operations[route]["consumes"], json!(types));
         patches += 1;
     }
-    assert_eq!(patches, 8 + 4, "expected one PATCH per patchable kind and per status subresource");
+    assert_eq!(patches, 17 + 8 + 2, "expected one PATCH per patchable kind and per subresource");
 }
 
 #[test]

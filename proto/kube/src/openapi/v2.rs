@@ -62,7 +62,7 @@ fn path_item(path: &Path) -> Value {
 }
 
 fn render_operation(path: &Path, operation: &Operation) -> Value {
-    let kind = path.kind;
+    let kind = path.content;
     let consumes: &[&str] = if operation.body == Body::Patch { PATCH_CONTENT_TYPES } else { &["*/*"] };
     let produces: &[&str] = if operation.action == "list" {
         &["application/json", "application/json;stream=watch"]
@@ -78,7 +78,7 @@ fn render_operation(path: &Path, operation: &Operation) -> Value {
     let mut responses: Map<_, _> = operation.success_codes.iter().map(success).collect();
     responses.insert("401".to_owned(), json!({ "description": reason_phrase("401") }));
     json!({
-        "tags": [tag(kind)],
+        "tags": [tag(path.kind)],
         "description": operation.summary,
         "operationId": operation.id,
         "consumes": consumes,

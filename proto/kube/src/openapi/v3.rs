@@ -81,9 +81,9 @@ pub(super) fn path_parameters(template: &str, render: &dyn Fn(&str, &str) -> Val
 }
 
 fn render_operation(path: &Path, operation: &Operation) -> Value {
-    let kind = path.kind;
+    let kind = path.content;
     let mut rendered = json!({
-        "tags": [tag(kind)],
+        "tags": [tag(path.kind)],
         "description": operation.summary,
         "operationId": operation.id,
         "parameters": operation.query.iter().map(query_parameter).collect::<Vec<_>>(),

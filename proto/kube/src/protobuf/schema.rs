@@ -60,7 +60,7 @@ impl Message {
     /// Returns `true` for a top-level kind. Every kind has metadata, except `DeleteOptions`.
     fn is_kind(&self) -> bool {
         let has_metadata = self.fields.iter().any(|field| field.name == "metadata");
-        (has_metadata && !self.group_version.starts_with("meta") && !self.name.ends_with("Template"))
+        (has_metadata && !self.group_version.starts_with("meta") && !self.name.contains("Template"))
             || self.name == DELETE_OPTIONS
     }
 }

@@ -302,10 +302,13 @@ fn skips_unknown_fields() {
 #[test]
 fn lists_supported_kinds() {
     let kinds: Vec<_> = kinds().collect();
-    let core = ["Binding", "ConfigMap", "Endpoints", "Event", "Namespace", "Node", "Pod", "Secret", "Service"];
+    let core = ["Binding", "ConfigMap", "Endpoints", "Event", "Namespace", "Node"];
     assert!(kinds.starts_with(&core.map(|kind| ("v1", kind))), "{kinds:?}");
     for kind in [
-        ("v1", "ServiceAccount"),
+        ("v1", "Secret"),
+        ("apps/v1", "Deployment"),
+        ("autoscaling/v1", "Scale"),
+        ("networking.k8s.io/v1", "Ingress"),
         ("discovery.k8s.io/v1", "EndpointSlice"),
         ("coordination.k8s.io/v1", "Lease"),
         ("events.k8s.io/v1", "Event"),
@@ -316,7 +319,7 @@ fn lists_supported_kinds() {
     ] {
         assert!(kinds.contains(&kind), "{kind:?}");
     }
-    assert_eq!(kinds.len(), 24);
+    assert_eq!(kinds.len(), 31);
 }
 
 #[test]
@@ -371,7 +374,7 @@ fn rejects_too_many_values() {
 
 proptest! {
     #[test]
-    fn arbitrary_bytes_never_panic(kind in 0usize..24, raw in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_panic(kind in 0..kinds().count(), raw in proptest::collection::vec(any::<u8>(), 0..300)) {
         let (group_version, kind) = kinds().nth(kind).unwrap();
         if let Ok(value) = decode(&body(group_version, kind, std::slice::from_ref(&raw))) {
             prop_assert_eq!(&value["kind"], kind);

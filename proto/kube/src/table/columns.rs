@@ -2,7 +2,7 @@
 //!
 //! Names, types and priorities match Kubernetes. Clients show priority 1 columns only with `-o wide`.
 
-use crate::table::{event, network, node, pod};
+use crate::table::{age_cell, event, name_cell, network, node, pod, record};
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 
@@ -31,6 +31,24 @@ pub enum TableKind {
     IpAddress,
     /// AddressPools.
     AddressPool,
+    /// Deployments.
+    Deployment,
+    /// StatefulSets.
+    StatefulSet,
+    /// DaemonSets.
+    DaemonSet,
+    /// ReplicaSets.
+    ReplicaSet,
+    /// ConfigMaps.
+    ConfigMap,
+    /// Secrets.
+    Secret,
+    /// Ingresses.
+    Ingress,
+    /// IngressClasses.
+    IngressClass,
+    /// Any other kind: only the name and the age.
+    Generic,
 }
 
 impl TableKind {
@@ -46,6 +64,14 @@ impl TableKind {
             Kind::Event => Self::Event,
             Kind::EndpointSlice => Self::EndpointSlice,
             Kind::AddressPool => Self::AddressPool,
+            Kind::Lease => Self::Lease,
+            Kind::Deployment => Self::Deployment,
+            Kind::StatefulSet => Self::StatefulSet,
+            Kind::DaemonSet => Self::DaemonSet,
+            Kind::ConfigMap => Self::ConfigMap,
+            Kind::Secret => Self::Secret,
+            Kind::Ingress => Self::Ingress,
+            Kind::IngressClass => Self::IngressClass,
         }
     }
 }
@@ -65,6 +91,15 @@ pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
         TableKind::ServiceCidr => network::service_cidr_cells(object, now),
         TableKind::IpAddress => network::ip_address_cells(object, now),
         TableKind::AddressPool => network::address_pool_cells(object, now),
+        TableKind::Deployment => record::deployment_cells(object, now),
+        TableKind::StatefulSet => record::stateful_set_cells(object, now),
+        TableKind::DaemonSet => record::daemon_set_cells(object, now),
+        TableKind::ReplicaSet => record::replica_set_cells(object, now),
+        TableKind::ConfigMap => record::config_map_cells(object, now),
+        TableKind::Secret => record::secret_cells(object, now),
+        TableKind::Ingress => record::ingress_cells(object, now),
+        TableKind::IngressClass => record::ingress_class_cells(object, now),
+        TableKind::Generic => vec![name_cell(object), age_cell(object, now)],
     }
 }
 
@@ -137,6 +172,15 @@ pub fn column_list(kind: TableKind) -> &'static [Column] {
         // has one.
         TableKind::IpAddress => const { &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE] },
         TableKind::AddressPool => ADDRESS_POOL,
+        TableKind::Deployment => DEPLOYMENT,
+        TableKind::StatefulSet => &[NAME, READY_REPLICAS, AGE, CONTAINERS, IMAGES],
+        TableKind::DaemonSet => DAEMON_SET,
+        TableKind::ReplicaSet => &[NAME, DESIRED, CURRENT, READY, AGE, CONTAINERS, IMAGES, SELECTOR],
+        TableKind::ConfigMap => &[NAME, DATA, AGE],
+        TableKind::Secret => const { &[NAME, narrow("Type", "Type of the Secret."), DATA, AGE] },
+        TableKind::Ingress => INGRESS,
+        TableKind::IngressClass => INGRESS_CLASS,
+        TableKind::Generic => &[NAME, AGE],
     }
 }
 
@@ -207,4 +251,47 @@ const ADDRESS_POOL: &[Column] = &[
     wide("Class", "The loadBalancerClass of the Services that the pool serves."),
     wide("Interfaces", "Network interfaces to announce on."),
     wide("Node-Selector", "Labels that a node must have to announce the addresses."),
+];
+
+const READY_REPLICAS: Column = narrow("Ready", "Number of ready pods out of the desired number.");
+const DESIRED: Column = narrow("Desired", "Number of pods that should exist.");
+const CURRENT: Column = narrow("Current", "Number of registered pods.");
+const READY: Column = narrow("Ready", "Number of ready pods.");
+const UP_TO_DATE: Column = narrow("Up-to-date", "Number of pods that count as having the current template.");
+const AVAILABLE: Column = narrow("Available", "Number of available pods.");
+const CONTAINERS: Column = wide("Containers", "Names of the containers in the pod template.");
+const IMAGES: Column = wide("Images", "Images of the containers in the pod template.");
+const SELECTOR: Column = wide("Selector", "Label selector for the pods that count as replicas.");
+const DATA: Column = narrow("Data", "Number of keys.");
+
+const DEPLOYMENT: &[Column] = &[NAME, READY_REPLICAS, UP_TO_DATE, AVAILABLE, AGE, CONTAINERS, IMAGES, SELECTOR];
+
+const DAEMON_SET: &[Column] = &[
+    NAME,
+    DESIRED,
+    CURRENT,
+    READY,
+    UP_TO_DATE,
+    AVAILABLE,
+    narrow("Node Selector", "Labels that a node must have to run a pod."),
+    AGE,
+    CONTAINERS,
+    IMAGES,
+    SELECTOR,
+];
+
+const INGRESS: &[Column] = &[
+    NAME,
+    narrow("Class", "The IngressClass that implements the Ingress."),
+    narrow("Hosts", "Host names that the rules match."),
+    narrow("Address", "Addresses that the ingress controller reported."),
+    narrow("Ports", "Ports on which requests are accepted."),
+    AGE,
+];
+
+const INGRESS_CLASS: &[Column] = &[
+    NAME,
+    narrow("Controller", "Name of the controller that implements the class."),
+    narrow("Parameters", "Object that configures the controller."),
+    AGE,
 ];

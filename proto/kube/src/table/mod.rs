@@ -11,6 +11,7 @@ mod event;
 mod network;
 mod node;
 mod pod;
+mod record;
 
 use crate::accept::MetaVersion;
 use serde_json::{Map, Value, json};
@@ -18,6 +19,7 @@ use serde_json::{Map, Value, json};
 pub use age::{format_age, human_duration};
 pub use columns::{Column, TableKind, column_definitions, column_list, row_cells};
 pub use node::format_roles;
+pub use record::format_label_selector;
 
 /// How much of its object each row includes in addition to the cells (the `includeObject` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]

@@ -33,7 +33,7 @@ fn external_addresses(object: &Value) -> String {
 }
 
 /// Returns the IP address, or else the hostname, of each load balancer ingress, sorted and deduplicated.
-fn load_balancer_addresses(object: &Value) -> BTreeSet<&str> {
+pub(super) fn load_balancer_addresses(object: &Value) -> BTreeSet<&str> {
     let ingress = array_at(object, &["status", "loadBalancer", "ingress"]).iter();
     let ip_or_hostname =
         |entry| [str_at(entry, &["ip"]), str_at(entry, &["hostname"])].into_iter().find(|name| !name.is_empty());
@@ -54,7 +54,7 @@ fn format_ports(object: &Value) -> String {
     if ports.is_empty() { NONE.to_owned() } else { ports }
 }
 
-fn format_selector(selector: &Value) -> String {
+pub(super) fn format_selector(selector: &Value) -> String {
     let labels = selector.as_object().into_iter().flatten();
     let mut pairs: Vec<_> = labels.map(|(key, value)| (key, value.as_str().unwrap_or_default())).collect();
     pairs.sort_unstable();

@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 
 const NOW: i64 = 1_700_000_000;
-const ALL_KINDS: [TableKind; 11] = [
+const ALL_KINDS: [TableKind; 20] = [
     TableKind::Namespace,
     TableKind::Node,
     TableKind::Pod,
@@ -16,6 +16,15 @@ const ALL_KINDS: [TableKind; 11] = [
     TableKind::ServiceCidr,
     TableKind::IpAddress,
     TableKind::AddressPool,
+    TableKind::Deployment,
+    TableKind::StatefulSet,
+    TableKind::DaemonSet,
+    TableKind::ReplicaSet,
+    TableKind::ConfigMap,
+    TableKind::Secret,
+    TableKind::Ingress,
+    TableKind::IngressClass,
+    TableKind::Generic,
 ];
 
 /// Returns an object that is five days and three hours old, with the fields of `overrides` merged in.
@@ -61,6 +70,18 @@ fn columns_match_kubernetes_names_and_priorities() {
         (TableKind::Lease, "Name Holder Age", ""),
         (TableKind::ServiceCidr, "Name CIDRs Age", ""),
         (TableKind::IpAddress, "Name ParentRef Age", ""),
+        (TableKind::Deployment, "Name Ready Up-to-date Available Age", "Containers Images Selector"),
+        (TableKind::StatefulSet, "Name Ready Age", "Containers Images"),
+        (
+            TableKind::DaemonSet,
+            "Name Desired Current Ready Up-to-date Available Node_Selector Age",
+            "Containers Images Selector",
+        ),
+        (TableKind::ReplicaSet, "Name Desired Current Ready Age", "Containers Images Selector"),
+        (TableKind::ConfigMap, "Name Data Age", ""),
+        (TableKind::Secret, "Name Type Data Age", ""),
+        (TableKind::Ingress, "Name Class Hosts Address Ports Age", ""),
+        (TableKind::IngressClass, "Name Controller Parameters Age", ""),
     ] {
         let columns = column_definitions(kind);
         let names_with_priority = |priority: i64| {
@@ -86,6 +107,34 @@ fn address_pool_row_shows_use_and_selection() {
         ["Routed", "192.0.2.200,2001:db8::/120", "2", "255", "false", "edge", "eth1,eth2", "rack=a"]
     );
     assert_eq!(cells(TableKind::AddressPool, json!({}))[2..], ["0", "0", "true", "<none>", "<none>", "<none>"]);
+}
+
+#[test]
+fn deployment_row_shows_ready_replicas_and_selector() {
+    let expressions = json!([
+        {"key": "tier", "operator": "NotIn", "values": ["b", "a"]}, {"key": "canary", "operator": "DoesNotExist"},
+    ]);
+    let spec = json!({
+        "replicas": 3, "selector": {"matchLabels": {"run": "web"}, "matchExpressions": expressions},
+        "template": {"spec": {"containers": [{"name": "a", "image": "x:1"}, {"name": "b", "image": "y"}]}},
+    });
+    let status = json!({"readyReplicas": 2, "updatedReplicas": 3, "availableReplicas": 1});
+    assert_eq!(
+        cells(TableKind::Deployment, json!({"spec": spec, "status": status})),
+        ["2/3", "3", "1", "a,b", "x:1,y", "!canary,run=web,tier notin (a,b)"]
+    );
+}
+
+#[test]
+fn ingress_row_abbreviates_hosts() {
+    assert_eq!(cells(TableKind::Ingress, json!({"spec": {"rules": [{}]}})), ["<none>", "*", "", "80"]);
+    let rules = ["a", "b", "c", "d"].map(|host| json!({"host": host}));
+    let spec = json!({"ingressClassName": "edge", "rules": rules, "tls": [{}]});
+    let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}});
+    assert_eq!(
+        cells(TableKind::Ingress, json!({"spec": spec, "status": status})),
+        ["edge", "a,b,c + 1 more...", "192.0.2.1", "80, 443"]
+    );
 }
 
 #[test]

@@ -8,12 +8,15 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
+use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{Endpoints, Event, Namespace, Node, Pod, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::api::networking::v1::{IPAddress, ServiceCIDR};
+use k8s_openapi::api::events;
+use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ListMeta, Status};
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
@@ -83,6 +86,11 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
         visitor.visit_map(RecorderMap { recorder: self, remaining: vec!["key"] })
     }
 
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let is_base64 = std::any::type_name::<V::Value>().ends_with("ByteString");
+        if is_base64 { visitor.visit_str("") } else { self.deserialize_any(visitor) }
+    }
+
     fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_newtype_struct(self)
     }
@@ -104,7 +112,7 @@ impl<'de> Deserializer<'de> for Recorder<'_> {
     }
 
     forward_to_deserialize_any! {
-        i8 i16 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf unit unit_struct tuple tuple_struct enum
+        i8 i16 i128 u8 u16 u32 u64 u128 f32 f64 char string bytes byte_buf unit unit_struct tuple tuple_struct enum
         identifier ignored_any
     }
 }
@@ -116,7 +124,7 @@ fn record<T: DeserializeOwned>(recorded: &RecordedFields) {
 #[test]
 fn definitions_match_k8s_openapi_fields() {
     let recorded = RecordedFields::default();
-    let recorders: [fn(&RecordedFields); 16] = [
+    let recorders: [fn(&RecordedFields); 26] = [
         record::<Endpoints>,
         record::<Event>,
         record::<Namespace>,
@@ -125,6 +133,16 @@ fn definitions_match_k8s_openapi_fields() {
         record::<Service>,
         record::<EndpointSlice>,
         record::<Lease>,
+        record::<Deployment>,
+        record::<StatefulSet>,
+        record::<DaemonSet>,
+        record::<ReplicaSet>,
+        record::<Scale>,
+        record::<ConfigMap>,
+        record::<Secret>,
+        record::<Ingress>,
+        record::<IngressClass>,
+        record::<events::v1::Event>,
         record::<IPAddress>,
         record::<ServiceCIDR>,
         record::<SelfSubjectReview>,
@@ -136,9 +154,8 @@ fn definitions_match_k8s_openapi_fields() {
     ];
     recorders.iter().for_each(|record_kind| record_kind(&recorded));
     let mut defined = BTreeMap::<String, BTreeSet<BTreeSet<String>>>::new();
-    for (name, schema) in
-        definitions().iter().filter(|(name, _)| name.starts_with("io.k8s.") && !name.ends_with("List"))
-    {
+    let generated: crate::schema_cursor::Definitions = serde_json::from_str(definitions::GENERATED_JSON).unwrap();
+    for (name, schema) in definitions().iter().filter(|(name, _)| generated.contains_key(*name)) {
         if let Some(fields) = schema.get("properties").and_then(|fields| fields.as_object()) {
             let short = name.rsplit('.').next().unwrap().to_owned();
             defined.entry(short).or_default().insert(fields.keys().cloned().collect());
