@@ -6,6 +6,22 @@ use bytes::Bytes;
 use fairlead_kube::accept::{self, ResponseFormat, RouteKind};
 use fairlead_kube::{discovery, kinds, openapi};
 use serde_json::{Value, json};
+use std::env::consts::{ARCH, OS};
+use std::sync::LazyLock;
+
+/// The operating system and architecture of this build, under Go's names.
+static PLATFORM: LazyLock<String> = LazyLock::new(|| {
+    let architecture = match ARCH {
+        "x86_64" => "amd64",
+        "x86" => "386",
+        "aarch64" => "arm64",
+        "loongarch64" => "loong64",
+        "powerpc64" if cfg!(target_endian = "little") => "ppc64le",
+        "powerpc64" => "ppc64",
+        other => other,
+    };
+    format!("{OS}/{architecture}")
+});
 
 /// Returns the document at the path `segments`.
 ///
@@ -58,7 +74,7 @@ fn build_info() -> discovery::BuildInfo<'static> {
         git_version: concat!("v1.37.0+fairlead-", env!("CARGO_PKG_VERSION")),
         git_commit: "",
         build_date: "",
-        platform: "linux/amd64",
+        platform: PLATFORM.as_str(),
     }
 }
 

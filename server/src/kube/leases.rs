@@ -4,15 +4,16 @@
 use crate::kube::read::SyntheticList;
 use crate::machine::Snapshot;
 use fairlead_kube::table::TableKind;
-use fairlead_proto::v1::NodeProgress;
+use fairlead_proto::model::Key;
+use fairlead_proto::v1::{Kind, NodeProgress};
 use serde_json::json;
 
 /// The namespace in which Kubernetes stores node leases.
-const NAMESPACE: &str = "kube-node-lease";
+pub(super) const NAMESPACE: &str = "kube-node-lease";
 /// Kubernetes' default node lease duration.
 const DURATION_SECONDS: u32 = 40;
 
-/// Returns one `Lease` for each node.
+/// Returns one `Lease` for each node, unless a client has stored one under the same name.
 #[must_use]
 pub fn synthesize(snapshot: &Snapshot, nodes: &[NodeProgress], now_ms: u64) -> SyntheticList {
     let revision = snapshot.state.revision();
@@ -26,7 +27,8 @@ pub fn synthesize(snapshot: &Snapshot, nodes: &[NodeProgress], now_ms: u64) -> S
             "spec": {"holderIdentity": node.name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": renewed},
         })
     };
-    SyntheticList { items: nodes.iter().map(lease).collect(), revision, table: TableKind::Lease }
+    let nodes = nodes.iter().filter(|node| !snapshot.state.has(&Key::new(Kind::Lease, NAMESPACE, &node.name)));
+    SyntheticList { items: nodes.map(lease).collect(), revision, table: TableKind::Lease }
 }
 
 #[cfg(test)]

@@ -4,9 +4,9 @@
 //!
 //! A request is parsed (`request`), its effective identity is resolved (`impersonate`), and it is dispatched to `read`,
 //! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`] or a [`Failure`]. `request_body`
-//! receives request bodies and `body` decodes them, `view` maps resources to stored objects, `leases` and
-//! `service_cidrs` synthesize the resources that are not stored, `derived` handles writes to derived objects, and
-//! `render_cache` shares serialized objects.
+//! receives request bodies and `body` decodes them, `view` maps resources to stored objects, `synthetic` builds the
+//! objects that are not stored, `events_api` and `scale` translate to and from stored kinds, `derived` handles writes to
+//! derived objects, and `render_cache` shares serialized objects.
 //!
 //! Content negotiation, tables, patches, server-side apply, OpenAPI, discovery and protobuf decoding are implemented in
 //! the [`fairlead_kube`] crate.
@@ -21,18 +21,23 @@ pub mod view;
 mod delete;
 mod derived;
 mod document;
+mod events_api;
 mod impersonate;
 mod leases;
 mod live_object;
 mod read;
 mod render;
+mod replica_sets;
 mod request_body;
 mod review;
+mod scale;
 mod service_cidrs;
+mod synthetic;
 mod watch;
 mod write;
 
 use crate::api::admission;
+use crate::api::authz::Verb;
 use crate::api::bearer::{BearerAuthenticator, InterruptibleBody};
 use crate::api::inflight_limit::{InflightLimiter, InflightPermit, PermitBody};
 use crate::api::objects::ObjectsService;
@@ -55,6 +60,7 @@ use fairlead_kube::accept::{LIST_AS_PARTIAL, OBJECT_AS_PARTIAL_LIST, ResponseFor
 use fairlead_kube::fields::resolve_manager_name;
 use fairlead_kube::patch::PatchType;
 use fairlead_proto::manifest::ParsedDocument;
+use fairlead_proto::model::Key;
 use http_body::Frame;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -189,7 +195,7 @@ impl RestApi {
         body: &mut RequestBody,
     ) -> Result<(&'static str, Reply), Failure> {
         let path = request::parse_path(parts.uri.path())?;
-        let query = request::parse_query(&parts.method, parts.uri.query().unwrap_or_default())?;
+        let mut query = request::parse_query(&parts.method, parts.uri.query().unwrap_or_default())?;
         if *identity == Identity::Anonymous && parts.uri.path() != "/version" {
             return Err(Failure::unauthorized());
         }
@@ -203,41 +209,44 @@ impl RestApi {
             }
             ApiPath::Objects(target) => target,
         };
+        let core_events = events_api::core_target(&target);
+        if core_events.is_some() {
+            query.fields = events_api::core_field_selector(&query.fields);
+        }
         let route = if query.watch { RouteKind::Watch } else { RouteKind::Objects };
         let format = negotiate(accept_header, route)?;
         let verb = resolve_verb(&parts.method, &target, &query)?;
         let effective_identity =
             impersonate::effective_identity(&self.consensus.local_snapshot().state, identity, &parts.headers)?;
-        match (verb, format) {
-            ("list", ResponseFormat::PartialObjectMetadata { .. }) => {
-                return Err(Failure::not_acceptable(LIST_AS_PARTIAL));
-            }
-            ("get", ResponseFormat::PartialObjectMetadataList { .. }) => {
-                return Err(Failure::not_acceptable(OBJECT_AS_PARTIAL_LIST));
-            }
-            _ => {}
-        }
+        check_format(verb, format)?;
         let result = match verb {
             "watch" => {
                 let stream = self.watch(&effective_identity, &target, &query, format).await;
                 stream.map(|stream| Reply::Stream(self.end_when_token_invalid(identity, stream)))
             }
-            "list" => self.list(&effective_identity, &target, &query, format).await.map(Reply::Buffered),
-            "get" => self.get(&effective_identity, &target, &query, format).await.map(Reply::Buffered),
+            "list" => {
+                self.list_with_node_leases(&effective_identity, &target, &query, format).await.map(Reply::Buffered)
+            }
+            "get" if target.subresource == scale::SUBRESOURCE => {
+                let scale = self.get_scale(&effective_identity, &target).await;
+                scale.map(|scale| Reply::Buffered(ApiResponse::json(&scale)))
+            }
+            "get" => self.get_with_node_leases(&effective_identity, &target, &query, format).await.map(Reply::Buffered),
             _ => {
                 let manager = resolve_manager_name(&query.manager, header_str(&parts.headers, header::USER_AGENT));
                 let context = WriteRequest {
                     verb,
                     identity: &effective_identity,
-                    target: &target,
+                    target: core_events.as_ref().unwrap_or(&target),
                     query: &query,
                     format,
                     manager,
                 };
-                self.write(&context, parts, body).await.map(Reply::Buffered)
+                self.write(&context, parts, body, core_events.is_some()).await.map(Reply::Buffered)
             }
         };
         let reply = result.map_err(|failure| format_forbidden(failure, &effective_identity, verb, &target))?;
+        let reply = if core_events.is_some() { translate_events(reply).await? } else { reply };
         Ok((verb, apply_output_format(reply, &query, format)))
     }
 
@@ -262,11 +271,12 @@ impl RestApi {
         context: &WriteRequest<'_>,
         parts: &axum::http::request::Parts,
         body: &mut RequestBody,
+        is_events_api: bool,
     ) -> Result<ApiResponse, Failure> {
         let media_type =
             body::media_type(parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()));
         let verb = context.verb;
-        let decoded_body = decode_write_body(verb, &media_type, &body.read().await?)?;
+        let mut decoded_body = decode_write_body(verb, &media_type, &body.read().await?)?;
         if matches!(verb, "delete" | "deletecollection") {
             let options = decoded_body.value;
             return if verb == "delete" {
@@ -274,6 +284,9 @@ impl RestApi {
             } else {
                 self.delete_collection(context, &options).await
             };
+        }
+        if is_events_api {
+            events_api::body_to_core(&mut decoded_body.value);
         }
         let resource = context.target.resource;
         let duplicate_fields = decoded_body.duplicates.iter().map(|path| format!("duplicate field {path:?}")).collect();
@@ -288,11 +301,45 @@ impl RestApi {
                     None => self.create(context, decoded_body).await?,
                 }
             }
-            "update" => self.update(context, decoded_body.value).await?,
-            _ => self.patch(context, &media_type, decoded_body.value).await?,
+            _ => self.modify(context, &media_type, decoded_body.value).await?,
         };
         Ok(api_response.with_warnings(warnings))
     }
+
+    /// Updates or patches an object.
+    async fn modify(&self, context: &WriteRequest<'_>, media_type: &str, body: Value) -> Result<ApiResponse, Failure> {
+        let target = context.target;
+        let key = Key::new(context.writable_kind()?, &target.namespace, &target.name);
+        let authorized = self.objects.authorize(context.identity, Verb::Write, &key);
+        let result = match context.verb {
+            _ if target.subresource == scale::SUBRESOURCE => self.write_scale(context, media_type, &body).await,
+            "update" => self.update(context, body).await,
+            _ => self.patch(context, media_type, body).await,
+        };
+        // A patch is applied to the live object before the write is authorized and audited. Its errors, such as a failed
+        // `test` operation, would reveal the object's content to a caller who has no access.
+        result.map_err(|failure| authorized.err().map_or(failure, Failure::from))
+    }
+}
+
+/// Fails with 406 if the metadata format is the one for a list and the request is for an object, or the reverse.
+fn check_format(verb: &str, format: ResponseFormat) -> Result<(), Failure> {
+    match (verb, format) {
+        ("list", ResponseFormat::PartialObjectMetadata { .. }) => Err(Failure::not_acceptable(LIST_AS_PARTIAL)),
+        ("get", ResponseFormat::PartialObjectMetadataList { .. }) => {
+            Err(Failure::not_acceptable(OBJECT_AS_PARTIAL_LIST))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Translates a buffered response to `events.k8s.io`. A watch translates its own events.
+async fn translate_events(reply: Reply) -> Result<Reply, Failure> {
+    let Reply::Buffered(response) = reply else { return Ok(reply) };
+    // A list can hold the whole history, so keep it off the async worker threads.
+    let translate = move || ApiResponse { body: events_api::response_from_core(&response.body), ..response };
+    let translated = tokio::task::spawn_blocking(translate).await;
+    translated.map(Reply::Buffered).map_err(|error| Failure::new(500, "InternalError", error.to_string()))
 }
 
 /// Decodes the body of a write request according to its verb and media type.
@@ -340,7 +387,15 @@ fn resolve_verb(method: &Method, target: &Target, query: &QueryOptions) -> Resul
         Some(subresource) => subresource.verbs.contains(&verb),
         None => target.resource.can(verb),
     };
-    if allowed { Ok(verb) } else { Err(Failure::method_not_allowed()) }
+    match verb {
+        _ if allowed => Ok(verb),
+        "delete" if target.resource.is_placeholder() => Err(failure::not_found(target.resource, &target.name)),
+        _ if target.resource.is_placeholder() => {
+            let message = format!("Fairlead does not store {}; remove them from the manifest", target.resource.plural);
+            Err(Failure { message, ..Failure::method_not_allowed() })
+        }
+        _ => Err(Failure::method_not_allowed()),
+    }
 }
 
 /// Converts a buffered response to YAML or indented JSON if the client requested that.
@@ -380,7 +435,8 @@ mod tests {
             (Method::DELETE, "/api/v1/services"),
             (Method::DELETE, "/api/v1/namespaces"),
             (Method::DELETE, "/api/v1/namespaces/a/services/web/status"),
-            (Method::PUT, "/apis/coordination.k8s.io/v1/namespaces/a/leases/x"),
+            (Method::PUT, "/apis/apps/v1/namespaces/a/replicasets/x"),
+            (Method::POST, "/apis/batch/v1/namespaces/a/jobs"),
             (Method::GET, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"),
             (Method::OPTIONS, collection),
         ] {

@@ -141,7 +141,8 @@ pub struct QueryOptions {
 pub fn parse_query(method: &Method, raw: &str) -> Result<QueryOptions, Failure> {
     let options_kind = options_kind_for(method);
     let mut parsed = QueryOptions { validation: FieldValidation::Warn, ..QueryOptions::default() };
-    for (name, value) in form_urlencoded::parse(raw.as_bytes()) {
+    // As in Kubernetes, the first value of a repeated parameter counts.
+    for (name, value) in form_urlencoded::parse(raw.as_bytes()).collect::<Vec<_>>().into_iter().rev() {
         let value = value.into_owned();
         match name.as_ref() {
             "labelSelector" => parsed.labels = value,
@@ -150,9 +151,9 @@ pub fn parse_query(method: &Method, raw: &str) -> Result<QueryOptions, Failure> 
             "continue" => parsed.token = value,
             "resourceVersion" => parsed.revision = parse_revision(&value)?,
             "resourceVersionMatch" if !value.is_empty() => parsed.exact = Some(parse_revision_match(&value)?),
-            "watch" => parsed.watch = parse_bool(&name, &value)?,
-            "allowWatchBookmarks" => parsed.bookmarks = parse_bool(&name, &value)?,
-            "sendInitialEvents" => parsed.initial_events = Some(parse_bool(&name, &value)?),
+            "watch" => parsed.watch = parse_bool(&name, &value).unwrap_or(true),
+            "allowWatchBookmarks" => parsed.bookmarks = parse_bool(&name, &value).unwrap_or(true),
+            "sendInitialEvents" => parsed.initial_events = Some(parse_bool(&name, &value).unwrap_or(true)),
             "timeoutSeconds" => {
                 parsed.timeout_seconds =
                     u64::try_from(parse_integer(&name, &value)?).ok().filter(|seconds| *seconds > 0)
@@ -192,7 +193,7 @@ fn validate_list_options(parsed: &QueryOptions) -> Result<(), Failure> {
     if parsed.watch {
         if parsed.initial_events.is_some() && parsed.exact.is_none() {
             let message = "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan";
-            return Err(forbidden("sendInitialEvents", message));
+            return Err(forbidden("resourceVersionMatch", message));
         }
         if parsed.exact.is_some() && parsed.initial_events.is_none() {
             return Err(forbidden(
@@ -221,6 +222,10 @@ fn validate_list_options(parsed: &QueryOptions) -> Result<(), Failure> {
         ));
     }
     if !parsed.token.is_empty() && matches!(parsed.revision, ReadRevision::At(_)) {
+        if parsed.exact.is_some() {
+            let message = "resourceVersionMatch is forbidden when continue is provided";
+            return Err(forbidden("resourceVersionMatch", message));
+        }
         return Err(Failure::bad_request("specifying resource version is not allowed when using continue"));
     }
     Ok(())
@@ -248,10 +253,7 @@ fn parse_revision(value: &str) -> Result<ReadRevision, Failure> {
         digits => digits
             .parse()
             .map(|revision| if revision == 0 { ReadRevision::Any } else { ReadRevision::At(revision) })
-            .map_err(|_| {
-                let problem = Invalid::invalid("resourceVersion", value, "must be a non-negative integer");
-                Failure::invalid_options(LIST_OPTIONS, &problem)
-            }),
+            .map_err(|_| Failure::bad_request(format!("resourceVersion: {value:?} is not a non-negative integer"))),
     }
 }
 
@@ -337,9 +339,9 @@ mod tests {
     #[test]
     fn rejects_unknown_and_unsafe_paths() {
         for raw in [
-            "/api/v1/secrets",
+            "/api/v1/serviceaccounts",
             "/api/v2/services",
-            "/apis/apps/v1/deployments",
+            "/apis/apps/v1beta1/deployments",
             "/api/v1/services/web",
             "/api/v1/namespaces/a/nodes",
             "/api/v1/namespaces/a/services/web/log",
@@ -374,8 +376,8 @@ mod tests {
         assert!(parse_get("watch=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan").is_ok());
         for (raw, code) in [
             ("limit=x", 400),
-            ("watch=maybe", 400),
-            ("resourceVersion=abc", 422),
+            ("force=maybe", 400),
+            ("resourceVersion=abc", 400),
             ("dryRun=Some", 422),
             ("fieldValidation=Loose", 422),
             ("resourceVersionMatch=Exact", 422),
@@ -397,7 +399,6 @@ mod tests {
         for (method, raw, (options_kind, field, reason)) in [
             (Method::GET, "resourceVersionMatch=Some", list("resourceVersionMatch", "FieldValueNotSupported")),
             (Method::GET, "resourceVersionMatch=Exact", list("resourceVersionMatch", "FieldValueForbidden")),
-            (Method::DELETE, "resourceVersion=x", list("resourceVersion", "FieldValueInvalid")),
             (Method::POST, "dryRun=Some", ("CreateOptions", "dryRun", "FieldValueNotSupported")),
             (Method::PUT, "fieldValidation=Loose", ("UpdateOptions", "fieldValidation", "FieldValueNotSupported")),
             (Method::PATCH, "fieldManager=%00", ("PatchOptions", "fieldManager", "FieldValueInvalid")),

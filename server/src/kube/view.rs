@@ -8,6 +8,7 @@
 
 use crate::api::list::{Selection, check_selector_lengths};
 use crate::api::watch::stream::watch_event;
+use crate::kube::events_api;
 use crate::machine::{Change, State};
 use fairlead_kube::kinds;
 use fairlead_kube::table::TableKind;
@@ -44,6 +45,7 @@ impl View {
         match resource.stored() {
             Some(Kind::EndpointSlice) => Some(Self::Slices),
             Some(kind) => Some(Self::Own(kind)),
+            None if events_api::serves(resource) => Some(Self::Own(Kind::Event)),
             None => (resource.plural == "ipaddresses").then_some(Self::Addresses),
         }
     }

@@ -4,7 +4,6 @@
 use crate::api::history;
 use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
 use crate::api::watch::wait_for_access_loss;
-use crate::kube::RestApi;
 use crate::kube::failure::Failure;
 use crate::kube::read::{
     authorization_key, item_format_for, list_failure, now_seconds, parse_selector, table_kind_for,
@@ -12,6 +11,7 @@ use crate::kube::read::{
 use crate::kube::render_cache::{self, ItemFormat, RenderCache};
 use crate::kube::request::{QueryOptions, ReadRevision, Target};
 use crate::kube::view::{EventObject, View, ViewSelector};
+use crate::kube::{RestApi, events_api, synthetic};
 use crate::machine::{Change, Snapshot};
 use crate::pki::Identity;
 use axum::body::Body;
@@ -19,8 +19,8 @@ use axum::http::{HeaderValue, Response, header};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fairlead_kube::accept::ResponseFormat;
 use fairlead_kube::table::{self, IncludeObject};
-use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{EventType, Kind};
+use fairlead_proto::model::ObjectRef;
+use fairlead_proto::v1::EventType;
 use futures::StreamExt as _;
 use rand::Rng as _;
 use serde_json::{Value, json};
@@ -44,6 +44,8 @@ struct EventEncoder {
     include: IncludeObject,
     /// The `apiVersion` and `kind` of the watched resource, for bookmarks.
     type_meta: (String, &'static str),
+    /// Whether Events are sent in the form of `events.k8s.io`.
+    is_events_api: bool,
     bookmarks: bool,
     /// Whether to send a bookmark at the end of the initial events.
     mark_initial_end: bool,
@@ -61,15 +63,14 @@ impl RestApi {
         query: &QueryOptions,
         format: ResponseFormat,
     ) -> Result<Response<Body>, Failure> {
+        let local_query = QueryOptions { revision: ReadRevision::Any, ..query.clone() };
         let (mut selector, synthetic) = match View::for_resource(target.resource) {
             Some(view) => {
                 self.authorize_read(identity, view, target)?;
-                (parse_selector(view, target, query)?, Vec::new())
+                (parse_selector(view, target, query)?, self.node_leases(identity, target, &local_query).await?)
             }
             None => {
-                let synthetic = self
-                    .list_synthetic(identity, target, &QueryOptions { revision: ReadRevision::Any, ..query.clone() })
-                    .await?;
+                let synthetic = self.list_synthetic(identity, target, &local_query).await?;
                 (ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?, synthetic.items)
             }
         };
@@ -82,6 +83,7 @@ impl RestApi {
             format,
             include: query.include,
             type_meta: (target.resource.api_version(), target.resource.kind),
+            is_events_api: events_api::serves(target.resource),
             bookmarks: query.bookmarks,
             mark_initial_end: query.initial_events == Some(true) && query.bookmarks,
             table_kind: table_kind_for(target),
@@ -89,7 +91,7 @@ impl RestApi {
         };
         let (sender, lines) = mpsc::channel(STREAM_BUFFER);
         let key = View::for_resource(target.resource)
-            .map_or_else(|| Key::new(Kind::Node, "", ""), |view| authorization_key(view, target));
+            .map_or_else(|| synthetic::authorization_key(target), |view| authorization_key(view, target));
         let access_lost = wait_for_access_loss(self.consensus.clone(), identity.clone(), key);
         tokio::spawn(Watcher { lens: encoder, from: start, to: sender }.run(
             self.consensus.subscribe(),
@@ -155,6 +157,8 @@ impl EventEncoder {
             EventType::Deleted => "DELETED",
             _ => "MODIFIED",
         };
+        let translated = self.is_events_api.then(|| events_api::response_from_core(item));
+        let item = translated.as_deref().unwrap_or(item);
         let mut line = BytesMut::with_capacity(item.len() + 160);
         line.put_slice(format!("{{\"type\":\"{kind}\",\"object\":").as_bytes());
         if let ResponseFormat::Table { version } = self.format {
