@@ -17,7 +17,7 @@ pub const CLIENTS: [(&str, &str); 4] = [
 ];
 
 /// Each row's key in the result files and its title in the table.
-pub const ROWS: [(&str, &str); 34] = [
+pub const ROWS: [(&str, &str); 36] = [
     ("version", "`version`, `cluster-info`, `get --raw /readyz`"),
     ("discovery", "`api-resources`, `api-versions`; discovery, dynamic clients"),
     ("get", "`get` for one, several or all objects"),
@@ -30,10 +30,11 @@ pub const ROWS: [(&str, &str); 34] = [
     ("relist", "Relisting after compaction"),
     ("slices", "`get endpointslices`; watching slices as kube-proxy does"),
     ("events", "`get events`, `events`; events written by clients"),
-    ("leases", "`get leases`"),
+    ("leases", "`get leases`; Leases held by clients"),
     ("describe", "`describe`"),
     ("create", "`create`, including generated names and validation errors"),
     ("apply", "`apply`"),
+    ("apply --prune", "`apply --prune`"),
     ("apply --server-side", "`apply --server-side`, conflicts, `--force-conflicts`"),
     ("--dry-run=server", "`--dry-run=server`"),
     ("diff", "`diff`"),
@@ -45,11 +46,12 @@ pub const ROWS: [(&str, &str); 34] = [
     ("patch --subresource=status", "`patch --subresource=status`"),
     ("label", "`label`, `annotate`"),
     ("expose", "`expose`"),
-    ("set", "`set selector`"),
+    ("set", "`set selector`, `set image`"),
     ("wait", "`wait` for conditions, creation and deletion"),
     ("explain", "`explain`"),
     ("auth", "`auth can-i`; self-subject reviews"),
     ("scale", "`scale`"),
+    ("rollout", "`rollout status`, `rollout restart`"),
     ("cordon", "`cordon`, `uncordon`"),
     ("delete", "`delete`, including by selector; preconditions and finalizers"),
 ];

@@ -120,6 +120,7 @@ fn table_row(arguments: &str) -> &str {
         "get" if has_flag("--chunk-size") => "get --chunk-size",
         "get" if has_flag("-l") || has_flag("--field-selector") => "get -l",
         "get" if ["-o", "-L", "--show-labels", "--no-headers", "--sort-by"].into_iter().any(has_flag) => "get -o",
+        "apply" if has_flag("--prune") => "apply --prune",
         "apply" if has_flag("--server-side") => "apply --server-side",
         "patch" if has_flag("--subresource") => "patch --subresource=status",
         "patch" if arguments.contains("--type=merge") => "patch --type=merge",
@@ -392,6 +393,18 @@ fn kubectl_is_subject_to_certificates_and_roles() {
     assert_eq!(run_kubectl(&bob_kubeconfig, "auth can-i list services -n team").1.trim(), "yes");
     let (succeeded, message) = run_kubectl(&bob_kubeconfig, "auth can-i create services -n team");
     assert!(!succeeded && message.trim().starts_with("no"), "{message}");
+    // The outcome of a patch does not tell a viewer whether a guess at a Secret's value is right.
+    assert!(run_kubectl(&admin, "create secret generic db -n team --from-literal=key=abc").0);
+    let guess = |value: &str| {
+        let patch = format!(r#"[{{"op":"test","path":"/data/key","value":"{value}"}}]"#);
+        let mut curl = Command::new("curl");
+        let token = cluster.ok(&["user", "token", "create", "bob"], "");
+        curl.args(["-sk", "-X", "PATCH", "-H", "Content-Type: application/json-patch+json", "-d", &patch]);
+        curl.args(["-H", &format!("Authorization: Bearer {}", token.trim())]);
+        text(&run(curl.arg(format!("{url}/api/v1/namespaces/team/secrets/db")), "").stdout)
+    };
+    let (right, wrong) = (guess("YWJj"), guess("eHl6"));
+    assert!(right == wrong && right.contains("Forbidden"), "{right}\n{wrong}");
     // The audit log records every write, including denied ones.
     let log = std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
     assert!(log.contains("namespaces//team") && log.contains("services/team/web"), "{log}");

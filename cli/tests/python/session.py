@@ -82,7 +82,7 @@ def told_versions(api):
     services = next(one for one in resources if one.name == "services")
     same((services.kind, services.namespaced, services.short_names), ("Service", True, ["svc"]))
     groups = {group.name for group in client.ApisApi(api).get_api_versions().groups}
-    assert "discovery.k8s.io" in groups and "apps" not in groups, groups
+    assert "discovery.k8s.io" in groups and "policy" not in groups, groups
     found = dynamic.DynamicClient(api).resources.get(api_version="v1", kind="Namespace")
     assert "default" in {item.metadata.name for item in found.get().items}
     works("discovery")
@@ -228,8 +228,13 @@ def happened(api, core):
     works("events")
     same(reasons["Created"].source.component, "fairlead-server")
     differs("events", "The servers report a `Created` Event for each new object.")
-    refused(404, client.EventsV1Api(api).list_namespaced_event, TEAM)
-    differs("events", "Only `v1` Events are served. The `events.k8s.io` API, which the kube-rs `Recorder` uses, is not.")
+    events = client.EventsV1Api(api)
+    events.create_namespaced_event(TEAM, {
+        "metadata": {"name": "a.18"}, "eventTime": "2027-01-15T08:00:00.000000Z", "type": "Normal", "reason": "Noted",
+        "action": "Test", "note": "noted once", "reportingController": "tester", "reportingInstance": "one",
+        "regarding": {"kind": "Service", "namespace": TEAM, "name": "a"}})
+    same([each.note for each in events.list_namespaced_event(TEAM, field_selector="reason=Noted").items], ["noted once"])
+    same(core.read_namespaced_event("a.18", TEAM).message, "noted once")
 
 
 def leased(api):
@@ -247,8 +252,9 @@ def leased(api):
     lock = LeaseLock("leader", TEAM, "tester")
     lock.api_instance = leases
     record = LeaderElectionRecord("tester", "15", "2027-01-15 08:00:00", "2027-01-15 08:00:00")
-    assert not lock.create("leader", TEAM, record), "an elected leader"
-    differs("leases", "Only node Leases exist, and they are generated on request. Clients cannot hold or watch Leases.")
+    assert lock.create("leader", TEAM, record), "no leader was elected"
+    same(leases.read_namespaced_lease("leader", TEAM).spec.holder_identity, "tester")
+    differs("leases", "Node Leases are generated on request, so a watch does not report their renewals.")
 
 
 def reviewed(admin, bob):

@@ -228,8 +228,8 @@ fn manifests() {
 /// Property: decoded and admitted objects survive rendering and decoding, including the REST API's rendering. Three-way
 /// merge is idempotent.
 fn check_manifest(input: &[u8]) -> String {
-    let Ok(text) = std::str::from_utf8(input) else { return "no text".to_owned() };
-    let documents = match manifest::documents(text) {
+    let Ok(text) = fairlead_proto::text::decode(input) else { return "no text".to_owned() };
+    let documents = match manifest::documents(&text) {
         Ok(documents) => documents,
         Err(error) => return error.to_string(),
     };

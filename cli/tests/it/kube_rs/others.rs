@@ -2,13 +2,16 @@
 
 use super::{TEAM, expect_api_error, object, pod, poll_until, service};
 use crate::conformance::ConformanceResults;
+use futures::{StreamExt as _, TryStreamExt as _};
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, Node, Pod, Service};
+use k8s_openapi::api::events::v1 as events_v1;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{
     Api, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams, PostParams, ResourceExt as _,
+    WatchEvent, WatchParams,
 };
 use kube::discovery::{Scope, pinned_kind, verbs};
 use kube::runtime::events::{EventType, Recorder, Reporter};
@@ -38,7 +41,7 @@ pub async fn check_discovery(client: &Client, results: &mut ConformanceResults) 
         assert!(core.recommended_kind("Node").unwrap().1.scope == Scope::Cluster);
         let slices = groups.get("discovery.k8s.io").unwrap().recommended_kind("EndpointSlice").unwrap().1;
         assert!(slices.supports_operation(verbs::LIST) && slices.supports_operation(verbs::WATCH));
-        assert!(!groups.has_group("apps"), "groups that are not served must not be advertised");
+        assert!(!groups.has_group("policy"), "groups that are not served must not be advertised");
     }
     // A dynamic client, without static types.
     let (resource, _) = pinned_kind(client, &GroupVersionKind::gvk("", "v1", "Namespace")).await.unwrap();
@@ -46,7 +49,7 @@ pub async fn check_discovery(client: &Client, results: &mut ConformanceResults) 
     let names: Vec<_> =
         namespaces.list(&ListParams::default()).await.unwrap().iter().map(|item| item.name_any()).collect();
     assert!(names.contains(&"default".to_owned()) && names.contains(&TEAM.to_owned()), "{names:?}");
-    assert!(pinned_kind(client, &GroupVersionKind::gvk("apps", "v1", "Deployment")).await.is_err());
+    assert!(pinned_kind(client, &GroupVersionKind::gvk("policy", "v1", "PodDisruptionBudget")).await.is_err());
     results.record_works("discovery");
 }
 
@@ -79,20 +82,32 @@ pub async fn check_events(client: &Client, results: &mut ConformanceResults) {
     let source = server_event.source.as_ref().and_then(|source| source.component.as_deref());
     assert_eq!(source, Some("fairlead-server"));
     results.record_difference("events", "The servers report a `Created` Event for each new object.");
+    check_events_api(client, &web).await;
+}
+
+/// Records a repeated event through `events.k8s.io`, and reads it through both APIs.
+async fn check_events_api(client: &Client, web: &Service) {
+    let events: Api<events_v1::Event> = Api::namespaced(client.clone(), TEAM);
+    let selector = "regarding.name=a,reportingController=tester";
+    let mut watch = events.watch(&WatchParams::default().fields(selector), "0").await.unwrap().boxed();
     let recorder = Recorder::new(client.clone(), Reporter::from("tester"));
     let note = kube::runtime::events::Event {
         type_: EventType::Normal,
         reason: "Recorded".into(),
-        note: None,
+        note: Some("recorded twice".into()),
         action: "Testing".into(),
         secondary: None,
     };
-    let status = expect_api_error(recorder.publish(&note, &web.object_ref(&())).await);
-    assert_eq!(status.code, 404);
-    results.record_difference(
-        "events",
-        "Only `v1` Events are served. The `events.k8s.io` API, which the kube-rs `Recorder` uses, is not.",
-    );
+    recorder.publish(&note, &web.object_ref(&())).await.unwrap();
+    let Some(WatchEvent::Added(added)) = watch.try_next().await.unwrap() else { panic!("expected a new event") };
+    assert_eq!(added.note, note.note);
+    recorder.publish(&note, &web.object_ref(&())).await.unwrap();
+    let Some(WatchEvent::Modified(repeated)) = watch.try_next().await.unwrap() else { panic!("expected a series") };
+    assert_eq!(repeated.series.as_ref().map(|series| series.count), Some(2));
+    assert_eq!(events.list(&ListParams::default().fields(selector)).await.unwrap().items, [repeated]);
+    let core = Api::<Event>::namespaced(client.clone(), TEAM).get(&added.name_any()).await.unwrap();
+    assert_eq!((core.message, core.involved_object.name.as_deref()), (note.note, Some("a")));
+    events.delete(&added.name_any(), &DeleteParams::default()).await.unwrap();
 }
 
 pub async fn check_leases(client: &Client, results: &mut ConformanceResults) {
@@ -109,12 +124,21 @@ pub async fn check_leases(client: &Client, results: &mut ConformanceResults) {
     let listed = leases.list(&ListParams::default()).await.unwrap();
     assert_eq!(listed.iter().map(|item| item.name_any()).collect::<Vec<_>>(), ["a1"]);
     results.record_works("leases");
-    let client_lease: Lease = object(json!({"metadata": {"name": "leader"}, "spec": {"holderIdentity": "tester"}}));
-    assert_eq!(expect_api_error(leases.create(&PostParams::default(), &client_lease).await).code, 405);
     results.record_difference(
         "leases",
-        "Only node Leases exist, and they are generated on request. Clients cannot hold or watch Leases.",
+        "Node Leases are generated on request, so a watch does not report their renewals.",
     );
+    let leases: Api<Lease> = Api::namespaced(client.clone(), TEAM);
+    let lease: Lease = object(json!({"metadata": {"name": "leader"}, "spec": {"holderIdentity": "first"}}));
+    let held = leases.create(&PostParams::default(), &lease).await.unwrap();
+    let mut watch = leases.watch(&WatchParams::default(), &held.resource_version().unwrap()).await.unwrap().boxed();
+    let mut taken = held.clone();
+    taken.spec.as_mut().unwrap().holder_identity = Some("second".into());
+    let taken = leases.replace("leader", &PostParams::default(), &taken).await.unwrap();
+    assert_eq!(expect_api_error(leases.replace("leader", &PostParams::default(), &held).await).code, 409);
+    assert!(matches!(watch.try_next().await.unwrap(), Some(WatchEvent::Modified(seen)) if seen == taken));
+    let everywhere = Api::<Lease>::all(client.clone()).list(&ListParams::default()).await.unwrap();
+    assert_eq!(everywhere.iter().map(|item| item.name_any()).collect::<Vec<_>>(), ["leader", "a1"]);
 }
 
 pub async fn check_access_reviews(admin: &Client, bob: &Client, results: &mut ConformanceResults) {
