@@ -1,6 +1,5 @@
 //! Defaulting and validation of client-written EndpointSlices (pkg/apis/discovery/v1/defaults.go,
-//! pkg/apis/discovery/validation). The number of ports is limited to the documented maximum. Port numbers are also
-//! validated, which Kubernetes leaves to consumers.
+//! pkg/apis/discovery/validation).
 
 use crate::manifest;
 use crate::model::Invalid;
@@ -12,7 +11,7 @@ use std::net::IpAddr;
 /// Maximum number of endpoints in one slice.
 const MAX_ENDPOINTS: usize = 1_000;
 /// Maximum number of ports in one slice.
-const MAX_PORTS: usize = 100;
+const MAX_PORTS: usize = 20_000;
 /// Maximum number of addresses of one endpoint.
 const MAX_ADDRESSES: usize = 100;
 /// Maximum number of zone hints, and of node hints, for one endpoint.
@@ -67,10 +66,29 @@ pub fn validate_update(new: &EndpointSlice, old: &EndpointSlice, problems: &mut 
     }
 }
 
-/// Returns Kubernetes' warnings for a slice.
+/// Returns Kubernetes' warnings for a slice, and warnings about ports that get no traffic and about addresses that only
+/// Fairlead accepts. Each is given for the first field that it applies to.
 pub fn warnings(slice: &EndpointSlice) -> Vec<String> {
     let deprecated = (slice.address_type == FQDN).then(|| "addressType: FQDN endpoints are deprecated".to_owned());
-    deprecated.into_iter().collect()
+    let address = slice.endpoints.iter().enumerate().find_map(|(index, endpoint)| {
+        endpoint.addresses.iter().enumerate().find_map(|(position, address)| {
+            let problem = tolerated_problem(address, &slice.address_type)?;
+            Some(format!("endpoints[{index}].addresses[{position}]: {problem}; Kubernetes rejects this"))
+        })
+    });
+    let port = slice.ports.iter().enumerate().find_map(|(index, port)| {
+        let number = port.port.filter(|number| !(1..=65_535).contains(number))?;
+        Some(format!("ports[{index}].port: {number} is not between 1 and 65535, so this port gets no traffic"))
+    });
+    deprecated.into_iter().chain(address).chain(port).collect()
+}
+
+fn tolerated_problem(address: &str, address_type: &str) -> Option<String> {
+    if address_type == FQDN {
+        return address.split('.').any(|label| label.len() > 63).then(|| "a label is longer than 63 bytes".to_owned());
+    }
+    let canonical = ip::parse_ip(address)?.to_string();
+    (canonical != address).then(|| format!("should be in canonical form ({canonical:?})"))
 }
 
 fn check_endpoint(field: &str, endpoint: &SliceEndpoint, address_type: &str, problems: &mut Vec<Invalid>) {
@@ -164,10 +182,6 @@ fn check_ports(ports: &[SlicePort], problems: &mut Vec<Invalid>) {
         }
         if !seen.insert(name.clone()) {
             problems.push(Invalid::duplicate(format!("{field}.name"), &name));
-        }
-        if let Some(number) = port.port.filter(|number| !(1..=65_535).contains(number)) {
-            let detail = "must be between 1 and 65535, inclusive";
-            problems.push(Invalid::invalid(format!("{field}.port"), number, detail));
         }
         let protocol = port.protocol.clone().unwrap_or_default();
         if !PROTOCOLS.contains(&protocol.as_str()) {

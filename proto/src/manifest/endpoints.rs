@@ -7,6 +7,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// An endpoint with more ports is not merged with another, which keeps decoding linear in the number of subsets.
+const MAX_MERGED_PORTS: usize = 100;
+
 #[derive(Clone, Debug, Default, Serialize, Deserialize, PartialEq)]
 #[serde(rename_all = "camelCase", default)]
 struct Subset {
@@ -84,23 +87,39 @@ pub fn from_json(value: &Value) -> Result<Endpoints, Vec<Invalid>> {
             endpoints.extend(addresses.into_iter().map(|address| from_address(address, ready, &ports)));
         }
     }
-    // An address that appears in several subsets with the same readiness becomes one endpoint with all their ports.
-    let mut merged: BTreeMap<(String, String, bool), Endpoint> = BTreeMap::new();
+    let mut merged: BTreeMap<(String, String, bool), Vec<Endpoint>> = BTreeMap::new();
     for endpoint in endpoints {
-        let key = (endpoint.address.clone(), endpoint.pod_name.clone(), endpoint.ready);
-        match merged.get_mut(&key) {
-            Some(existing) => {
-                let new = endpoint.ports.into_iter().filter(|port| !existing.ports.contains(port));
-                existing.ports.extend(new.collect::<Vec<_>>());
-            }
-            None => {
-                merged.insert(key, endpoint);
-            }
+        let same = merged.entry((endpoint.address.clone(), endpoint.pod_name.clone(), endpoint.ready)).or_default();
+        if !same.last_mut().is_some_and(|existing| merge_ports(existing, &endpoint)) {
+            same.push(endpoint);
         }
     }
-    let mut endpoints: Vec<Endpoint> = merged.into_values().collect();
+    let mut endpoints: Vec<Endpoint> = merged.into_values().flatten().collect();
     endpoints.sort_by(|a, b| (&a.address, &a.pod_name).cmp(&(&b.address, &b.pod_name)));
     Ok(Endpoints { metadata: Some(manifest.metadata), endpoints, ..Endpoints::default() })
+}
+
+/// Adds the ports of `other`, which is the same address in another subset, to `existing`. Returns false and changes
+/// nothing if one endpoint cannot stand for both, because it has one port per name and an unnamed port only alone.
+fn merge_ports(existing: &mut Endpoint, other: &Endpoint) -> bool {
+    if existing == other {
+        return true;
+    }
+    if existing.ports.len() > MAX_MERGED_PORTS {
+        return false;
+    }
+    let is_named =
+        |endpoint: &Endpoint| !endpoint.ports.is_empty() && endpoint.ports.iter().all(|port| !port.name.is_empty());
+    let by_name: BTreeMap<&str, &EndpointPort> = existing.ports.iter().map(|port| (&*port.name, port)).collect();
+    let fits = is_named(existing)
+        && is_named(other)
+        && (&existing.hostname, &existing.node_name) == (&other.hostname, &other.node_name)
+        && other.ports.iter().all(|port| by_name.get(&*port.name).is_none_or(|known| *known == port));
+    if fits {
+        let new: Vec<_> = other.ports.iter().filter(|port| !by_name.contains_key(&*port.name)).cloned().collect();
+        existing.ports.extend(new);
+    }
+    fits
 }
 
 fn from_port(port: &Port) -> EndpointPort {
@@ -133,13 +152,15 @@ pub(super) fn to_port(port: &EndpointPort) -> Port {
 }
 
 /// Renders a record as v1 Endpoints, with sorted subsets grouped by port set like Kubernetes' RepackSubsets. Omits
-/// terminating endpoints that are not ready, and the endpoints of a dual-stack Service's secondary family.
+/// terminating endpoints that are not ready, the endpoints of a dual-stack Service's secondary family, and pods that
+/// have none of the Service's named target ports.
 pub fn to_json(record: &Endpoints) -> Value {
     let metadata = record.metadata.clone().unwrap_or_default();
     let mut groups: BTreeMap<Vec<Port>, BTreeMap<&str, Vec<&Endpoint>>> = BTreeMap::new();
     let primary_family = record.ip_families.first();
     let is_visible = |endpoint: &&Endpoint| {
         (endpoint.ready || !endpoint.terminating)
+            && !(record.named_ports_only && endpoint.ports.is_empty() && endpoint.slice.is_empty())
             && primary_family.is_none_or(|primary_family| primary_family == ip_family(endpoint))
     };
     for endpoint in record.endpoints.iter().filter(is_visible) {

@@ -124,7 +124,7 @@ fn render_slice(record: &Endpoints, name: &str, family: &str, ports: &[Port], en
         if record.derived { "endpointslice-controller.k8s.io" } else { "endpointslicemirroring-controller.k8s.io" };
     labels.insert("endpointslice.kubernetes.io/managed-by".into(), manager.into());
     let rendered: Vec<Value> =
-        endpoints.iter().map(|endpoint| render_endpoint(endpoint, &metadata.namespace)).collect();
+        endpoints.iter().map(|endpoint| render_endpoint(record, endpoint, &metadata.namespace)).collect();
     json!({
         "apiVersion": "discovery.k8s.io/v1",
         "kind": "EndpointSlice",
@@ -151,7 +151,7 @@ fn render_port(port: &Port) -> Value {
     value
 }
 
-fn render_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
+fn render_endpoint(record: &Endpoints, endpoint: &Endpoint, namespace: &str) -> Value {
     let mut value = json!({
         "addresses": [endpoint.address],
         "conditions": {"ready": endpoint.ready, "serving": endpoint.serving, "terminating": endpoint.terminating},
@@ -165,6 +165,15 @@ fn render_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
     if !endpoint.pod_name.is_empty() {
         value["targetRef"] =
             json!({"kind": "Pod", "namespace": namespace, "name": endpoint.pod_name, "uid": endpoint.pod_uid});
+    }
+    // Like Kubernetes, give hints only to ready endpoints. kube-proxy implements `trafficDistribution` through them.
+    if endpoint.ready && !record.traffic_distribution.is_empty() {
+        if !endpoint.zone.is_empty() {
+            value["hints"]["forZones"] = json!([{"name": endpoint.zone}]);
+        }
+        if record.traffic_distribution == "PreferSameNode" && !endpoint.node_name.is_empty() {
+            value["hints"]["forNodes"] = json!([{"name": endpoint.node_name}]);
+        }
     }
     value
 }

@@ -257,7 +257,7 @@ impl FieldSelector {
     /// Returns Kubernetes' error message for a syntax error or an unsupported field.
     pub fn parse(kind: Kind, text: &str) -> Result<Self, String> {
         let mut terms = Vec::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        for part in split_terms(text).map(str::trim).filter(|part| !matches!(*part, "" | "=")) {
             let (field, equal, value) = if let Some((field, value)) = part.split_once("!=") {
                 (field, false, value)
             } else if let Some((field, value)) = part.split_once("==").or_else(|| part.split_once('=')) {
@@ -265,11 +265,14 @@ impl FieldSelector {
             } else {
                 return Err(format!("invalid selector: '{part}'; can't understand '{part}'"));
             };
-            let field = field.trim();
+            let field = match field.trim() {
+                "spec.host" if kind == Kind::Pod => "spec.nodeName",
+                field => field,
+            };
             if !kind.info().selectable_fields.contains(&field) {
                 return Err(format!("field label not supported: {field}"));
             }
-            terms.push((field.to_owned(), equal, value.trim().to_owned()));
+            terms.push((field.to_owned(), equal, unescape(value.trim())));
         }
         Ok(Self(terms))
     }
@@ -284,10 +287,31 @@ impl FieldSelector {
 impl fmt::Display for FieldSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, (field, equal, value)) in self.0.iter().enumerate() {
+            let value = value.replace('\\', r"\\").replace(',', r"\,").replace('=', r"\=");
             write!(f, "{}{field}{}{value}", if index > 0 { "," } else { "" }, if *equal { "==" } else { "!=" })?;
         }
         Ok(())
     }
+}
+
+/// Splits a field selector at the commas that no backslash escapes.
+fn split_terms(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_escaped = false;
+    text.split(move |letter| {
+        let is_separator = letter == ',' && !is_escaped;
+        is_escaped = letter == '\\' && !is_escaped;
+        is_separator
+    })
+}
+
+/// Removes the backslashes that escape a backslash, a comma or an equals sign.
+fn unescape(value: &str) -> String {
+    let mut letters = value.chars().peekable();
+    let mut unescaped = String::new();
+    while let Some(letter) = letters.next() {
+        unescaped.push(letters.next_if(|next| letter == '\\' && matches!(next, '\\' | ',' | '=')).unwrap_or(letter));
+    }
+    unescaped
 }
 
 fn field_value(object: &Object, field: &str) -> String {
@@ -422,6 +446,14 @@ mod tests {
             "field label not supported: spec.foo"
         );
         assert!(FieldSelector::parse(Kind::Pod, "spec.nodeName").is_err());
+    }
+
+    #[test]
+    fn field_selector_values_can_be_escaped() {
+        let selector = FieldSelector::parse(Kind::Pod, r"metadata.name=a\,b\=\\,spec.host=n1").unwrap();
+        assert_eq!(selector.required_value("metadata.name"), Some(r"a,b=\"));
+        assert_eq!(selector.required_value("spec.nodeName"), Some("n1"));
+        assert_eq!(FieldSelector::parse(Kind::Pod, &selector.to_string()), Ok(selector));
     }
 
     #[test]

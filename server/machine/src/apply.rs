@@ -34,12 +34,7 @@ pub fn apply_partial(state: &mut State, entry: Entry) -> Applied {
     let mut txn = Transaction::new(state);
     let mut applied = match execute(&mut txn, command) {
         Ok(result) => {
-            if txn.state.rules().host_ips != old_rules.host_ips {
-                txn.mark_pods_at_host_ips();
-            }
-            if txn.state.rules().outages != old_rules.outages {
-                txn.mark_nodes_no_longer_lost(old_rules);
-            }
+            txn.upgrade_from(old_rules);
             txn.reconcile();
             let object = result.object.clone().map(|object| txn.with_addresses(object));
             let applied = txn.finish(&by.into());

@@ -23,7 +23,7 @@ use std::net::IpAddr;
 /// Sets or removes the conflict conditions of a pod that is about to be written.
 pub(super) fn update_pod_conditions(state: &State, pod: &mut Pod, now: &str) {
     let stack = state.stack();
-    let claimed = claimed_addresses(pod, stack);
+    let claimed = claimed_addresses(pod, state.rules());
     let condition_types = [Some(ADDRESS_CONFLICT), (stack == Stack::Dual).then_some(IPV6_CONFLICT)];
     for condition_type in condition_types.into_iter().flatten() {
         let address = claimed.iter().find(|address| address_conflict_type(**address, stack) == condition_type);

@@ -31,12 +31,15 @@ pub struct Rules {
     pub host_ips: bool,
     /// Whether the reason of a node's Ready condition decides if it is lost. True from machine version 10 on.
     pub outages: bool,
+    /// The cluster's default IP family, from machine version 12 on. A single-stack cluster then serves only addresses
+    /// of that family, and Endpoints objects have the fields `traffic_distribution` and `named_ports_only`.
+    pub family: Option<&'static str>,
 }
 
 impl From<Stack> for Rules {
     /// The rules before machine version 9.
     fn from(stack: Stack) -> Self {
-        Self { stack, host_ips: false, outages: false }
+        Self { stack, host_ips: false, outages: false, family: None }
     }
 }
 
@@ -49,19 +52,45 @@ pub fn derive<'a>(
 ) -> Endpoints {
     let rules = rules.into();
     let pod_endpoints = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
-    build_endpoints_object(service, pods.flat_map(pod_endpoints).collect(), rules.stack)
+    build_endpoints_object(service, pods.flat_map(pod_endpoints).collect(), rules)
 }
 
 /// Builds a Service's Endpoints object from the endpoints of its pods, sorted by address and pod name.
-pub(super) fn build_endpoints_object(service: &Service, mut endpoints: Vec<Endpoint>, stack: Stack) -> Endpoints {
+pub(super) fn build_endpoints_object(service: &Service, mut endpoints: Vec<Endpoint>, rules: Rules) -> Endpoints {
     endpoints.shrink_to_fit();
     endpoints.sort_by(|left, right| (&left.address, &left.pod_name).cmp(&(&right.address, &right.pod_name)));
-    let families = service.spec.as_ref().filter(|_| stack == Stack::Dual).map(|spec| spec.ip_families.clone());
+    Endpoints { metadata: Some(metadata(service)), endpoints, derived: true, ..copied_fields(service, rules) }
+}
+
+/// Returns an Endpoints object with only those fields of the Service that are needed to render it as v1 Endpoints and
+/// EndpointSlices. They are all empty for most Services.
+pub(super) fn copied_fields(service: &Service, rules: Rules) -> Endpoints {
+    let mut record = Endpoints::default();
+    let Some(spec) = &service.spec else { return record };
+    if rules.stack == Stack::Dual {
+        record.ip_families.clone_from(&spec.ip_families);
+    } else if rules.family == Some("IPv6") {
+        record.ip_families = vec!["IPv6".to_owned()];
+    }
+    if rules.family.is_some() {
+        let is_named = |port: &ServicePort| {
+            let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
+            matches!(target, Some(int_or_string::Value::Str(name)) if !name.is_empty())
+        };
+        record.traffic_distribution = spec.traffic_distribution.clone().unwrap_or_default();
+        record.named_ports_only = !spec.ports.is_empty() && spec.ports.iter().all(is_named);
+    }
+    record
+}
+
+/// Returns what remains of an Endpoints object when its Service has no selector, for the user to manage.
+pub(super) fn without_selector(record: &Endpoints) -> Endpoints {
+    let is_listed =
+        |endpoint: &&Endpoint| !record.named_ports_only || !endpoint.ports.is_empty() || !endpoint.slice.is_empty();
     Endpoints {
-        metadata: Some(metadata(service)),
-        endpoints,
-        derived: true,
-        ip_families: families.unwrap_or_default(),
+        metadata: record.metadata.clone(),
+        endpoints: record.endpoints.iter().filter(is_listed).cloned().collect(),
+        extra_json: record.extra_json.clone(),
         ..Endpoints::default()
     }
 }
@@ -95,12 +124,14 @@ pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl 
     if !selects(service, pod) || is_finished(pod) || node_is_missing {
         return Vec::new();
     }
-    let has_family = |address: IpAddr| spec.ip_families.iter().any(|family| family == family_of(address));
-    let is_served = |address: &IpAddr| {
-        (stack == Stack::Single || has_family(*address))
-            && !has_condition(pod_conditions(pod), address_conflict_type(*address, stack))
+    let has_family = |address: IpAddr| match stack {
+        Stack::Single => rules.family.is_none_or(|family| family == family_of(address)),
+        Stack::Dual => spec.ip_families.iter().any(|family| family == family_of(address)),
     };
-    let addresses = pod_addresses(pod, stack).into_iter().filter(is_served);
+    let is_served = |address: &IpAddr| {
+        has_family(*address) && !has_condition(pod_conditions(pod), address_conflict_type(*address, stack))
+    };
+    let addresses = pod_addresses(pod, rules).into_iter().filter(is_served);
     let lost = node.is_some_and(|node| is_lost(node, rules));
     addresses.filter_map(|ip| endpoint(service, pod, node, Location::new(pod, node, ip, rules), lost)).collect()
 }
@@ -196,17 +227,19 @@ pub fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref().map(|spec| spec.node_name.as_str()).filter(|node| !node.is_empty())
 }
 
-/// Returns a pod's addresses: its first one or, in a dual-stack cluster, its first one of each family. Empty if it has
-/// no address yet.
+/// Returns a pod's addresses: in a dual-stack cluster, its first one of each family. Otherwise its first one of
+/// [`Rules::family`] or, failing that, its first one. Empty if it has no address yet.
 #[must_use]
-pub fn pod_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
+pub fn pod_addresses(pod: &Pod, rules: impl Into<Rules>) -> Vec<IpAddr> {
+    let rules = rules.into();
     let Some(status) = &pod.status else {
         return Vec::new();
     };
     let address_strings = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for address in address_strings.filter_map(|text| text.parse::<IpAddr>().ok()) {
-        let is_needed = match stack {
+        let is_needed = match rules.stack {
+            Stack::Single if rules.family == Some(family_of(address)) => return vec![address],
             Stack::Single => addresses.is_empty(),
             Stack::Dual => addresses.iter().all(|chosen| chosen.is_ipv4() != address.is_ipv4()),
         };
@@ -217,9 +250,9 @@ pub fn pod_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
 
 /// Returns the addresses that a pod must not share with a pod on another node. Empty if the pod is unbound, has
 /// finished or uses the host network.
-pub(super) fn claimed_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
+pub(super) fn claimed_addresses(pod: &Pod, rules: Rules) -> Vec<IpAddr> {
     let own_network = !pod.spec.as_ref().is_some_and(|spec| spec.host_network);
-    if own_network && node_of(pod).is_some() && !is_finished(pod) { pod_addresses(pod, stack) } else { Vec::new() }
+    if own_network && node_of(pod).is_some() && !is_finished(pod) { pod_addresses(pod, rules) } else { Vec::new() }
 }
 
 /// Returns true if the pod's phase is Succeeded or Failed.

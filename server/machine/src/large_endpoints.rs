@@ -49,6 +49,7 @@ pub fn head_of(record: &Endpoints) -> Endpoints {
         metadata: record.metadata.clone(),
         endpoints: record.endpoints.iter().filter(|endpoint| !endpoint.slice.is_empty()).cloned().collect(),
         ip_families: record.ip_families.clone(),
+        traffic_distribution: record.traffic_distribution.clone(),
         extra_json: record.extra_json.clone(),
         ..*record
     }
@@ -164,10 +165,12 @@ impl LargeEndpoints {
     /// Returns `None` if the change can affect other EndpointSlices too.
     pub(crate) fn changed_slice_ranges(&self, next: &Self, changed: &BTreeSet<EndpointId>) -> Option<[Endpoints; 2]> {
         let versions = [self, next];
-        let [old_metadata, new_metadata] = versions.map(|version| {
-            version.head().metadata.map(|metadata| fairlead_proto::v1::ObjectMeta { revision: 0, ..metadata })
+        let [old_shared, new_shared] = versions.map(|version| {
+            let head = version.head();
+            let metadata = head.metadata.map(|metadata| fairlead_proto::v1::ObjectMeta { revision: 0, ..metadata });
+            (metadata, head.traffic_distribution)
         });
-        if old_metadata != new_metadata || !versions.iter().all(|version| has_slice_ranges(version.own_count())) {
+        if old_shared != new_shared || !versions.iter().all(|version| has_slice_ranges(version.own_count())) {
             return None;
         }
         let is_common_start = |id: &&EndpointId| starts_slice_range(&id.0, &id.1) && self.own.contains_key(*id);

@@ -59,12 +59,22 @@ fn endpoint(slice_endpoint: &SliceEndpoint, slice: &str, ports: &[EndpointPort])
     })
 }
 
-/// Converts a slice's port. Returns `None` if it has no port number.
+/// Returns true if members before machine version 12 reject the slice for the count or the numbers of its ports.
+#[must_use]
+pub fn has_newer_ports(slice: &EndpointSlice) -> bool {
+    slice.ports.len() > 100 || slice.ports.iter().filter_map(|port| port.port).any(|number| !is_port_number(number))
+}
+
+fn is_port_number(number: i32) -> bool {
+    (1..=65_535).contains(&number)
+}
+
+/// Converts a slice's port. Returns `None` if it has no valid port number.
 fn port(slice_port: &SlicePort) -> Option<EndpointPort> {
     let protocol = slice_port.protocol.clone().filter(|protocol| !protocol.is_empty());
     Some(EndpointPort {
         name: slice_port.name.clone().unwrap_or_default(),
-        port: slice_port.port.filter(|number| *number != 0)?,
+        port: slice_port.port.filter(|number| is_port_number(*number))?,
         protocol: protocol.unwrap_or_else(|| "TCP".to_owned()),
         app_protocol: slice_port.app_protocol.clone(),
     })
@@ -125,7 +135,7 @@ pub fn merge_manual_write(record: Endpoints, old: Option<&Endpoints>, slice_endp
         }
     }
     let merged =
-        Endpoints { endpoints, derived: false, from_slices: false, large: false, ip_families: Vec::new(), ..record };
+        Endpoints { metadata: record.metadata, endpoints, extra_json: record.extra_json, ..Endpoints::default() };
     let merged = with_slice_endpoints(merged, slice_endpoints);
     // If the client changed nothing, the object remains generated from slices.
     match old {

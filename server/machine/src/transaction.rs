@@ -7,6 +7,7 @@
 //! key order, and an unchanged object is not written.
 
 mod endpoints;
+mod upgrade;
 
 use crate::balancer::Backlog;
 use crate::balancer_index::entries::member_entries;
@@ -251,10 +252,10 @@ impl<'a> Transaction<'a> {
         for pod in [old, new].into_iter().flatten() {
             self.mark_services_of(pod);
         }
-        let stack = self.state.stack();
+        let rules = self.state.rules();
         let claims = |pod: &Pod| -> Vec<(IpAddr, String)> {
             let node = derive::node_of(pod).unwrap_or_default();
-            derive::claimed_addresses(pod, stack).into_iter().map(|address| (address, node.to_owned())).collect()
+            derive::claimed_addresses(pod, rules).into_iter().map(|address| (address, node.to_owned())).collect()
         };
         let [old, new] = [old, new].map(|pod| pod.map(claims).unwrap_or_default());
         if old != new {
@@ -262,35 +263,11 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Marks the endpoints that change when [`derive::Rules::host_ips`] takes effect. This scans all pods, but only
-    /// once in a cluster's lifetime.
-    pub(super) fn mark_pods_at_host_ips(&mut self) {
-        let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
-        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
-        let pods: Vec<ObjectRef> = pods.collect();
-        for pod in pods.iter().filter_map(|object| object.as_pod()) {
-            self.mark_services_of(pod);
-        }
-    }
-
-    /// Marks the endpoints that change when [`derive::Rules::outages`] takes effect: those on nodes whose Ready
-    /// condition a client wrote with the reason of an outage.
-    pub(super) fn mark_nodes_no_longer_lost(&mut self, old_rules: derive::Rules) {
-        let state = &*self.state;
-        let nodes =
-            state.nodes().filter(|node| derive::is_lost(node, old_rules) != derive::is_lost(node, state.rules()));
-        let names = nodes.filter_map(|node| node.metadata.as_ref()).map(|metadata| &metadata.name);
-        let pods: Vec<ObjectRef> = names.flat_map(|name| state.pods_on_node(name)).collect();
-        for pod in pods.iter().filter_map(|object| object.as_pod()) {
-            self.mark_services_of(pod);
-        }
-    }
-
     fn mark_services_of(&mut self, pod: &Pod) {
         let Some(metadata) = &pod.metadata else {
             return;
         };
-        let addresses = derive::pod_addresses(pod, self.state.stack());
+        let addresses = derive::pod_addresses(pod, self.state.rules());
         for service in self.state.services_selecting(pod) {
             if let DirtyScope::Pods(ids) = self.mark_endpoints(&metadata.namespace, &service) {
                 ids.extend(addresses.iter().map(|address| (address.to_string(), metadata.name.clone())));
@@ -336,7 +313,7 @@ impl<'a> Transaction<'a> {
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
             if old.is_some() != new.is_some() {
-                self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.stack()));
+                self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.rules()));
             }
         }
     }

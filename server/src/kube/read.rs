@@ -8,7 +8,7 @@ use crate::kube::render_cache::{self, ItemFormat, RenderCache};
 use crate::kube::request::{QueryOptions, ReadRevision, Target};
 use crate::kube::response::ApiResponse;
 use crate::kube::view::{View, ViewSelector, find_derived_slice, namespaced_name};
-use crate::kube::{RestApi, leases, service_cidrs};
+use crate::kube::{RestApi, synthetic};
 use crate::machine::Snapshot;
 use crate::pki::Identity;
 use crate::runtime::time::now_ms;
@@ -128,20 +128,14 @@ impl RestApi {
         Ok(list_response(target, format, item_format, &rendered_page))
     }
 
-    /// Lists a resource that has no stored objects: Leases, built from node heartbeats, or ServiceCIDRs, built from the
-    /// cluster settings.
+    /// Lists the synthetic objects that the request selects.
     pub(super) async fn list_synthetic(
         &self,
         identity: &Identity,
         target: &Target,
         query: &QueryOptions,
     ) -> Result<SyntheticList, Failure> {
-        self.objects.authorize(identity, Verb::Read, &Key::new(Kind::Node, "", ""))?;
-        let snapshot = self.snapshot(query).await?;
-        let mut synthetic = match target.resource.plural {
-            "leases" => leases::synthesize(&snapshot, &self.nodes.overview().await.nodes, now_ms()),
-            _ => service_cidrs::synthesize(&snapshot),
-        };
+        let mut synthetic = self.synthesize(identity, target, query).await?;
         if !query.labels.is_empty() || !query.fields.is_empty() {
             let selector = ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?;
             synthetic.items.retain(|item| selector.matches(item));
@@ -204,6 +198,8 @@ fn page_failure(error: ListError, token: &str) -> Failure {
 fn requested_page(query: &QueryOptions) -> PageRequest {
     let at = match (query.exact, query.revision) {
         (Some(true), ReadRevision::At(revision)) => Some(revision),
+        // Without `resourceVersionMatch`, Kubernetes reads a paginated list at exactly the given revision.
+        (None, ReadRevision::At(revision)) if query.limit > 0 => Some(revision),
         _ => None,
     };
     PageRequest { limit: query.limit, token: query.token.clone(), at }
@@ -277,11 +273,7 @@ pub(super) fn object_response(
 
 /// Returns the table that displays the target's resource.
 pub(super) fn table_kind_for(target: &Target) -> table::TableKind {
-    match (View::for_resource(target.resource), target.resource.plural) {
-        (Some(view), _) => view.table_kind(),
-        (None, "leases") => table::TableKind::Lease,
-        (None, _) => table::TableKind::ServiceCidr,
-    }
+    View::for_resource(target.resource).map_or_else(|| synthetic::table_kind(target.resource), View::table_kind)
 }
 
 fn serialize_table(table_kind: table::TableKind, version: MetaVersion, metadata: &Value, rows: &[Bytes]) -> Bytes {

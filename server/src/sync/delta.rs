@@ -335,7 +335,7 @@ fn is_pod_alive(state: &State, service: &NamespacedName, endpoint: &Endpoint) ->
         let is_terminating = pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
         !is_terminating
             && !is_finished(pod)
-            && pod_addresses(pod, state.stack()).iter().any(|address| address.to_string() == endpoint.address)
+            && pod_addresses(pod, state.rules()).iter().any(|address| address.to_string() == endpoint.address)
     })
 }
 
@@ -350,9 +350,17 @@ fn is_empty(delta: &NodeDelta) -> bool {
 }
 
 /// Returns the endpoints of `record` as nodes see them, by ID. Among duplicates, a ready endpoint wins.
+///
+/// Client-written Endpoints can list one address in several subsets, with other ports in each. All must get traffic, so
+/// the later ones have their ports appended to the pod name.
 fn index_by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
-    let mut endpoints = BTreeMap::new();
-    for endpoint in record.endpoints.iter().map(node_endpoint) {
+    let mut endpoints: BTreeMap<EndpointId, Endpoint> = BTreeMap::new();
+    for mut endpoint in record.endpoints.iter().map(node_endpoint) {
+        let first = (!record.derived && endpoint.ready).then(|| endpoints.get(&endpoint_id(&endpoint))).flatten();
+        if first.is_some_and(|first| first.ready && first.ports != endpoint.ports) {
+            let ports = endpoint.ports.iter().map(|port| format!("{}:{}{}", port.name, port.port, port.protocol));
+            endpoint.pod_name = format!("{}/{}", endpoint.pod_name, ports.collect::<Vec<_>>().join(","));
+        }
         match endpoints.entry(endpoint_id(&endpoint)) {
             Entry::Vacant(vacant) => {
                 vacant.insert(endpoint);
@@ -392,6 +400,23 @@ mod tests {
         for part in encoded.deltas() {
             view.fold(&part).unwrap();
         }
+    }
+
+    #[test]
+    fn address_in_several_subsets_reaches_nodes_with_each_port() {
+        let mut world = World::newest();
+        world.create(world::service_with("db", |spec| spec.selector.clear()));
+        let subset = |port: i32| serde_json::json!({"addresses": [{"ip": "10.9.0.1"}], "ports": [{"port": port}]});
+        let manifest = serde_json::json!({
+            "apiVersion": "v1", "kind": "Endpoints", "metadata": {"name": "db", "namespace": "default"},
+            "subsets": [subset(80), subset(81), subset(80)],
+        });
+        let object = fairlead_proto::manifest::decode(&manifest).unwrap().object;
+        world.create(object.clone());
+        world.update(object);
+        let name = NamespacedName::new("default", "db");
+        let endpoints = endpoints_of(world.state(), &name);
+        assert_eq!(endpoints.map(|endpoint| endpoint.ports[0].port).collect::<Vec<_>>(), [80, 81]);
     }
 
     /// Decodes a delta that must consist of exactly one message.

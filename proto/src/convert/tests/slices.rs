@@ -115,10 +115,7 @@ fn slice_validation_errors_match_kubernetes() {
     assert_problems(json!({"ports": [{"port": 1}, {"port": 2}]}), &["ports[1].name: Duplicate value: \"\""]);
     assert_problems(
         json!({"ports": [{"port": 65536, "protocol": "ICMP"}]}),
-        &[
-            "ports[0].port: Invalid value: 65536: must be between 1 and 65535, inclusive",
-            "ports[0].protocol: Unsupported value: \"ICMP\": supported values: \"SCTP\", \"TCP\", \"UDP\"",
-        ],
+        &["ports[0].protocol: Unsupported value: \"ICMP\": supported values: \"SCTP\", \"TCP\", \"UDP\""],
     );
     let many = |count: usize| -> Vec<Value> { (0..count).map(|_| json!({"addresses": ["10.0.0.1"]})).collect() };
     assert_problems(json!({"endpoints": many(1_000)}), &[]);
@@ -126,8 +123,8 @@ fn slice_validation_errors_match_kubernetes() {
     let ports = |count: usize| -> Vec<Value> {
         (0..count).map(|index| json!({"name": format!("p{index}"), "port": 1})).collect()
     };
-    assert_problems(json!({"ports": ports(100)}), &[]);
-    assert_problems(json!({"ports": ports(101)}), &["ports: Too many: 101: must have at most 100 items"]);
+    assert_problems(json!({"ports": ports(101)}), &[]);
+    assert_problems(json!({"ports": ports(20_001)}), &["ports: Too many: 20001: must have at most 20000 items"]);
     let old = object(&slice(&json!({})));
     let new = object(&slice(&json!({"addressType": "IPv6"})));
     let changed: Vec<String> = validate_update(&new, &old).iter().map(ToString::to_string).collect();

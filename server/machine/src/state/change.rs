@@ -11,7 +11,7 @@ use crate::balancer_index::entries::{entries_of, member_entries};
 use crate::label_index::{label_hashes, selector_hashes};
 use crate::large_endpoints::{as_large, both_large, head_of};
 use crate::packed::{Packed, is_stored_decoded};
-use crate::ranges::{Cidrs, Ranges, Stack};
+use crate::ranges::{Cidrs, Ranges};
 use crate::reservations::{self, Host, Networks};
 use crate::{clock, derive, slices};
 use fairlead_proto::internal::v1::{
@@ -51,9 +51,9 @@ impl State {
     /// must be the currently stored object. Between large Endpoints objects, both can be partial.
     pub(crate) fn replace(&mut self, key: &Key, old: Option<&ObjectRef>, new: Option<ObjectRef>) -> Encoded {
         if !has_same_service_spec(old, new.as_ref()) {
-            let stack = self.stack();
+            let rules = self.rules();
             let entries = |object: Option<&ObjectRef>| {
-                object.map(|object| IndexEntries::for_object(key, object, stack)).unwrap_or_default()
+                object.map(|object| IndexEntries::for_object(key, object, rules)).unwrap_or_default()
             };
             let (before, after) = (entries(old), entries(new.as_ref()));
             // Most changes do not affect the index entries.
@@ -325,11 +325,11 @@ struct IndexEntries {
 }
 
 impl IndexEntries {
-    fn for_object(key: &Key, object: &Object, stack: Stack) -> Self {
+    fn for_object(key: &Key, object: &Object, rules: derive::Rules) -> Self {
         let mut entries = Self::default();
         if let Some(pod) = object.as_pod() {
             entries.node = derive::node_of(pod).map(str::to_owned);
-            entries.claims = AddressClaim::of_pod(pod, stack);
+            entries.claims = AddressClaim::of_pod(pod, rules);
             entries.labels = label_hashes(object.metadata().labels.iter().map(|(label, value)| (&**label, &**value)));
         }
         if let Some(service) = object.as_service() {

@@ -4,7 +4,7 @@ use super::State;
 use crate::derive::Rules;
 use crate::ranges::family_of;
 use crate::reservations::Reservation;
-use crate::version::{FAILOVER_VERSION, HOST_NETWORKS_VERSION};
+use crate::version::{FAILOVER_VERSION, HOST_NETWORKS_VERSION, RECORDS_VERSION};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Node};
 use std::net::IpAddr;
@@ -20,7 +20,12 @@ impl State {
     #[must_use]
     pub fn rules(&self) -> Rules {
         let version = self.machine_version;
-        Rules { stack: self.stack(), host_ips: version >= HOST_NETWORKS_VERSION, outages: version >= FAILOVER_VERSION }
+        Rules {
+            stack: self.stack(),
+            host_ips: version >= HOST_NETWORKS_VERSION,
+            outages: version >= FAILOVER_VERSION,
+            family: (version >= RECORDS_VERSION).then(|| self.addresses.family()),
+        }
     }
 
     /// Returns the host networks that prevent `address` from being allocated, widest first.

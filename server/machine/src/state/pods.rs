@@ -2,9 +2,8 @@
 
 use super::State;
 use crate::StoredObject;
-use crate::derive;
+use crate::derive::{self, Rules};
 use crate::label_index::label_hashes;
-use crate::ranges::Stack;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Pod, Service};
 use std::collections::BTreeSet;
@@ -21,14 +20,14 @@ pub(super) struct AddressClaim {
 }
 
 impl AddressClaim {
-    pub(super) fn of_pod(pod: &Pod, stack: Stack) -> Vec<Self> {
+    pub(super) fn of_pod(pod: &Pod, rules: Rules) -> Vec<Self> {
         let claim = |address| {
-            let conflict = derive::address_conflict_type(address, stack);
+            let conflict = derive::address_conflict_type(address, rules.stack);
             let mut conditions = pod.status.iter().flat_map(|status| &status.conditions);
             let has_conflict_condition = conditions.any(|condition| condition.r#type == conflict);
             Self { address, has_conflict_condition, node: derive::node_of(pod).unwrap_or_default().into() }
         };
-        derive::claimed_addresses(pod, stack).into_iter().map(claim).collect()
+        derive::claimed_addresses(pod, rules).into_iter().map(claim).collect()
     }
 }
 
@@ -39,6 +38,17 @@ fn start_key(namespace: &str, after: Option<&Key>) -> Key {
 }
 
 impl State {
+    /// Replaces the index entries that a stored pod had under `old_rules` with those under the current rules.
+    pub(crate) fn reindex_claims(&mut self, key: &Key, pod: &Pod, old_rules: Rules) {
+        let key = Arc::new(key.clone());
+        for claim in AddressClaim::of_pod(pod, old_rules) {
+            self.pods_by_address.remove_mut(&(claim, key.clone()));
+        }
+        for claim in AddressClaim::of_pod(pod, self.rules()) {
+            self.pods_by_address.insert_mut((claim, key.clone()), ());
+        }
+    }
+
     /// Returns the pods that are bound to a node, whether or not that node exists.
     pub fn pods_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = ObjectRef> + 'a {
         self.pod_keys_on_node(node, start_key("", None)).filter_map(|key| self.get(key))

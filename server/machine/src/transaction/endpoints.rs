@@ -66,9 +66,7 @@ impl Transaction<'_> {
             (true, DirtyScope::Pods(ids), Some(old)) if old.derived => self.derive_for_pods(service, old, ids),
             (true, ..) => self.derive_all(service),
             // When a Service loses its selector, its Endpoints object remains and is managed by the user from then on.
-            (false, _, Some(old)) if !old.from_slices => {
-                Endpoints { derived: false, ip_families: Vec::new(), ..old.clone() }
-            }
+            (false, _, Some(old)) if !old.from_slices => derive::without_selector(old),
             (false, ..) if self.has_slices(key) => {
                 Endpoints { metadata: Some(derive::metadata(service)), from_slices: true, ..Endpoints::default() }
             }
@@ -99,7 +97,7 @@ impl Transaction<'_> {
         let pods: BTreeSet<&str> = ids.iter().map(|(_, pod)| pod.as_str()).collect();
         let unchanged = slices::own_endpoints(old).filter(|endpoint| !pods.contains(&*endpoint.pod_name)).cloned();
         let endpoints = unchanged.chain(pods.iter().flat_map(derive_for_pod)).collect();
-        derive::build_endpoints_object(service, endpoints, self.state.stack())
+        derive::build_endpoints_object(service, endpoints, self.state.rules())
     }
 
     /// Sets the UID and creation timestamp of a generated Endpoints object, preserving those of `old` if it exists.

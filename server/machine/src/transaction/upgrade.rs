@@ -1,0 +1,88 @@
+//! Brings existing endpoints up to date in the entry that raises the machine version, and so changes [`Rules`].
+//!
+//! Each step scans all objects of a kind, but only once in a cluster's lifetime.
+
+use super::{DirtyScope, Transaction};
+use crate::derive::{self, Rules};
+use crate::ranges::{Stack, family_of};
+use fairlead_proto::model::ObjectRef;
+use fairlead_proto::v1::{Kind, Pod};
+
+impl Transaction<'_> {
+    /// Marks what differs between `old_rules` and the current rules as dirty.
+    pub(crate) fn upgrade_from(&mut self, old_rules: Rules) {
+        let rules = self.state.rules();
+        if rules.host_ips != old_rules.host_ips {
+            self.mark_pods_at_host_ips();
+        }
+        if rules.outages != old_rules.outages {
+            self.mark_nodes_no_longer_lost(old_rules);
+        }
+        if rules.family != old_rules.family {
+            self.mark_changed_copies(old_rules);
+            if rules.stack == Stack::Single {
+                self.upgrade_pods_of_other_family(old_rules);
+            }
+        }
+    }
+
+    /// Marks the endpoints that change when [`Rules::host_ips`] takes effect.
+    fn mark_pods_at_host_ips(&mut self) {
+        let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
+        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
+        let pods: Vec<ObjectRef> = pods.collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+        }
+    }
+
+    /// Marks the endpoints that change when [`Rules::outages`] takes effect: those on nodes whose Ready
+    /// condition a client wrote with the reason of an outage.
+    fn mark_nodes_no_longer_lost(&mut self, old_rules: Rules) {
+        let state = &*self.state;
+        let nodes =
+            state.nodes().filter(|node| derive::is_lost(node, old_rules) != derive::is_lost(node, state.rules()));
+        let names = nodes.filter_map(|node| node.metadata.as_ref()).map(|metadata| &metadata.name);
+        let pods: Vec<ObjectRef> = names.flat_map(|name| state.pods_on_node(name)).collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+        }
+    }
+
+    /// Marks the Endpoints objects whose [`derive::copied_fields`] change.
+    fn mark_changed_copies(&mut self, old_rules: Rules) {
+        let rules = self.state.rules();
+        let is_changed = |object: &ObjectRef| {
+            let service = object.as_service().filter(|service| derive::is_derived(service));
+            service.is_some_and(|service| {
+                derive::copied_fields(service, old_rules) != derive::copied_fields(service, rules)
+            })
+        };
+        let keys: Vec<_> = self.state.list(Kind::Service, "").filter(is_changed).map(|object| object.key()).collect();
+        for key in keys {
+            self.mark_endpoints(&key.namespace, &key.name);
+        }
+    }
+
+    /// Updates the pods whose first address is not of the cluster's family. They are served at their other address if
+    /// they have one. That claim is new, so a pod that already holds the address keeps it.
+    fn upgrade_pods_of_other_family(&mut self, old_rules: Rules) {
+        let family = self.state.rules().family;
+        let is_affected =
+            |pod: &Pod| derive::pod_addresses(pod, old_rules).iter().any(|address| Some(family_of(*address)) != family);
+        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(is_affected));
+        let pods: Vec<ObjectRef> = pods.collect();
+        for object in pods {
+            let (key, Some(pod)) = (object.key(), object.as_pod()) else { continue };
+            for service in self.state.services_selecting(pod) {
+                self.dirty.services.insert((key.namespace.clone(), service), DirtyScope::All);
+            }
+            let old_claims = derive::claimed_addresses(pod, old_rules);
+            if old_claims != derive::claimed_addresses(pod, self.state.rules()) {
+                self.state.reindex_claims(&key, pod, old_rules);
+                self.dirty.addresses.extend(old_claims);
+                self.write((*object).clone());
+            }
+        }
+    }
+}
