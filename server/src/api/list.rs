@@ -8,6 +8,7 @@ use crate::machine::{Snapshot, State, StoredObject};
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ListRequest, ListResponse};
+use prost::Message as _;
 use std::collections::BTreeMap;
 
 #[doc(hidden)]
@@ -15,6 +16,8 @@ pub use crate::compat::api::list::*;
 
 /// Maximum length of a label or field selector, in bytes.
 const MAX_SELECTOR_BYTES: usize = 16 * 1024;
+/// The size in bytes at which a page of a paginated gRPC list ends. A gRPC message can hold 64 MiB.
+const MAX_PAGE_BYTES: usize = 32 << 20;
 
 /// The objects that a list or watch selects.
 #[derive(Clone)]
@@ -167,6 +170,20 @@ pub struct ListPage {
     pub remaining: u64,
 }
 
+impl ListPage {
+    /// Ends the page with the object that reaches `max_bytes`, and leaves the others for the next page.
+    fn truncate_to_bytes(&mut self, max_bytes: usize) {
+        let mut bytes = 0;
+        let last = self.items.iter().enumerate().find(|(_, object)| {
+            bytes += object.encoded_len();
+            bytes >= max_bytes
+        });
+        let Some((index, last)) = last.filter(|(index, _)| index + 1 < self.items.len()) else { return };
+        self.token = ContinueToken { revision: self.revision, after: last.key() }.render();
+        self.remaining += self.items.split_off(index + 1).len() as u64;
+    }
+}
+
 /// Returns one page as a gRPC response.
 ///
 /// # Errors
@@ -174,11 +191,14 @@ pub struct ListPage {
 pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, ListError> {
     let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
     let selection = Selection { since, ..Selection::parse(request.kind(), &request.namespace, selectors)? };
-    let result = page(
+    let mut result = page(
         snapshot,
         &[selection],
         &PageRequest { limit: request.limit, token: request.continue_token.clone(), at: None },
     )?;
+    if request.limit > 0 {
+        result.truncate_to_bytes(MAX_PAGE_BYTES);
+    }
     let items = result.items.iter().map(|object| (**object).clone()).collect();
     Ok(ListResponse { items, revision: result.revision, continue_token: result.token, remaining: result.remaining })
 }
@@ -357,6 +377,23 @@ impl ContinueToken {
 mod tests {
     use super::*;
     use crate::machine::fixtures::{World, put_with, service};
+
+    #[test]
+    fn page_that_is_too_large_continues_on_the_next() {
+        let mut world = World::new();
+        for name in ["a", "b", "c"] {
+            world.create(service(name));
+        }
+        let services = [Selection::parse(Kind::Service, "default", ("", "")).unwrap()];
+        let mut request = PageRequest { limit: 500, ..PageRequest::default() };
+        for (name, remaining) in [("a", 2), ("b", 1), ("c", 0)] {
+            let mut next = page(&world.snapshot, &services, &request).unwrap();
+            next.truncate_to_bytes(1);
+            assert_eq!((next.items.len(), next.items[0].metadata().name.as_str()), (1, name));
+            assert_eq!((next.remaining, next.token.is_empty()), (remaining, remaining == 0));
+            request.token = next.token;
+        }
+    }
 
     #[test]
     fn continue_token_rejects_other_lists_and_future_revisions() {
