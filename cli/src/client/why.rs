@@ -19,7 +19,7 @@ use fairlead_proto::v1::{
     DataplaneAnswer, Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string,
 };
 use missing::{diagnose_missing_service, edit_distance};
-use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names};
+use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -195,7 +195,8 @@ impl<'a> ServiceChecks<'a> {
     fn unavailable_pods(&self) -> Vec<(&'a str, String, String)> {
         let unready_entry = |pod: &&'a Pod| {
             let name = pod_name(pod);
-            Some((name, not_ready_reason(pod)?, self.describe_command("pod", name)))
+            let reason = not_ready_reason(pod).or_else(|| wrong_family_reason(pod, &self.spec.ip_families))?;
+            Some((name, reason, self.describe_command("pod", name)))
         };
         let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();
         let is_node_problem = |endpoint: &&Endpoint| {

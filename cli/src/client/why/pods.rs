@@ -41,6 +41,15 @@ pub(super) fn not_ready_reason(pod: &Pod) -> Option<String> {
     Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
 }
 
+/// Returns the reason a pod is no endpoint if it has no address of any of the Service's IP families.
+pub(super) fn wrong_family_reason(pod: &Pod, families: &[String]) -> Option<String> {
+    let status = pod.status.as_ref()?;
+    let addresses = status.pod_ips.iter().map(|entry| &entry.ip).chain([&status.pod_ip]).filter(|ip| !ip.is_empty());
+    let mut pod_families = addresses.map(|address| if address.contains(':') { "IPv6" } else { "IPv4" });
+    let is_served = families.is_empty() || pod_families.any(|own| families.iter().any(|family| family == own));
+    (!is_served).then(|| format!("has no {} address", families.join(" or ")))
+}
+
 /// Returns the ports of a pod's containers, including sidecars.
 fn container_ports(pod: &Pod) -> impl Iterator<Item = &fairlead_proto::v1::ContainerPort> {
     pod.spec.iter().flat_map(|spec| {

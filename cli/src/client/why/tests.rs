@@ -102,6 +102,13 @@ fn facts_with_spec(overrides: Value) -> ServiceFacts {
 }
 
 #[test]
+fn names_a_ready_pod_of_the_other_ip_family() {
+    let mut facts = facts_with_spec(json!({"ipFamilies": ["IPv6"], "clusterIP": "fd00::a", "clusterIPs": ["fd00::a"]}));
+    facts.endpoints = Some(Endpoints::default());
+    assert_eq!(first_failure(&facts).1, "pod a: has no IPv6 address");
+}
+
+#[test]
 fn reports_first_failure_and_next_command() {
     let named_port = || facts_with_spec(json!({"ports": [{"port": 80, "protocol": "TCP", "targetPort": "http"}]}));
     let dual_stack = || {
