@@ -225,6 +225,25 @@ fn secret_values_stay_out_of_logs_traces_bundles_and_diffs() {
         assert!(!succeeded && code >= 400, "{invalid}: {output} {response}");
         assert_no_marker("an error", &(output + &response));
     }
+    let failed_test = json!([{"op": "test", "path": "/data/password", "value": "eA=="}]);
+    let mut not_a_map = secret(4);
+    not_a_map["stringData"] = MARKER.into();
+    for (media_type, patch) in [
+        ("json-patch+json", &failed_test),
+        ("json-patch+json", &json!([{"op": "copy", "from": "/data/password", "path": "/kind"}])),
+        ("strategic-merge-patch+json", &json!({"data": {"$patch": MARKER}})),
+        ("apply-patch+yaml", &not_a_map),
+    ] {
+        let (code, response) =
+            editor.rest("PATCH", &format!("{SECRETS}/login?fieldManager=t"), Some((media_type, patch)));
+        assert!(code >= 400, "{patch}: {response}");
+        assert_no_marker("a failed patch", &response);
+    }
+    for patch in [failed_test.to_string(), format!("data:\n\tpassword:\"{MARKER}\n[")] {
+        let (succeeded, output) = editor.cli(&format!("patch secret login --type json -p {patch}"), "");
+        assert!(!succeeded, "{patch}: {output}");
+        assert_no_marker("a failed patch", &output);
+    }
     for arguments in [
         "history secret login",
         "history secret login -o yaml",

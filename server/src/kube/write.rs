@@ -71,6 +71,16 @@ impl WriteRequest<'_> {
         failure::patch_failure(self.target.resource, &self.target.name, error)
     }
 
+    /// Replaces the details of a Secret's failed patch, which can quote the patch and the stored object. A conflict of
+    /// field managers names only fields.
+    fn without_secret_values(&self, failure: Failure) -> Failure {
+        if failure.code == 409 || !self.target.resource.stored().is_some_and(|kind| kind.info().is_confidential) {
+            return failure;
+        }
+        let message = "the patch cannot be applied; the cause is not shown because it may contain the Secret's values";
+        Failure::new(failure.code, &failure.reason, message)
+    }
+
     /// Builds the failure for a body or patch result that could not be decoded. Type mismatches use Kubernetes'
     /// wording.
     fn decode_failure(&self, error: admission::AdmissionError, body: &Value) -> Failure {
@@ -236,7 +246,8 @@ impl RestApi {
         change: &PatchBody,
         live: Option<&LiveObject>,
     ) -> Result<Result<ApiResponse, Status>, Failure> {
-        let mut after = with_type_meta(change.apply_to(live, context)?, context.target)?;
+        let after = change.apply_to(live, context).and_then(|after| with_type_meta(after, context.target));
+        let mut after = after.map_err(|failure| context.without_secret_values(failure))?;
         if let Some(live) = live {
             live.restore_read_only_fields(&mut after, &context.target.subresource);
         }

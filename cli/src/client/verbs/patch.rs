@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use fairlead_kube::patch::{self, PatchType};
 use fairlead_kube::schema_cursor::SchemaCursor;
 use fairlead_kube::{kinds, openapi};
+use fairlead_proto::manifest::kind_by_name;
 use serde_json::Value;
 use std::path::PathBuf;
 
@@ -75,7 +76,7 @@ impl PatchArgs {
             None => self.patch.clone().unwrap_or_default(),
         };
         let patch: Value = serde_json::from_str(&text)
-            .or_else(|_| serde_saphyr::from_str(&text))
+            .or_else(|_| serde_saphyr::from_str_with_options(&text, serde_saphyr::options! { with_snippet: false }))
             .map_err(|error| Failure::local(format!("unable to parse the patch: {error}")))?;
         match (self.format, &patch) {
             (PatchFormat::Json, Value::Array(_)) | (PatchFormat::Strategic | PatchFormat::Merge, Value::Object(_)) => {
@@ -99,6 +100,10 @@ fn apply_patch(format: PatchFormat, live: &Value, patch: &Value) -> Result<Value
         kind.and_then(|kind| SchemaCursor::for_definition(openapi::definitions(), openapi::definition_name(kind)));
     patch::apply(patch_type, live, patch, schema).map_err(|error| {
         let name = str_at(live, "/metadata/name");
-        Failure::local(format!("unable to patch {name:?}: {}", error.cause.unwrap_or(error.message)))
+        let cause = match kind_by_name(str_at(live, "/kind")) {
+            Some(kind) if kind.info().is_confidential => "the cause may contain the Secret's values".to_owned(),
+            _ => error.cause.unwrap_or(error.message),
+        };
+        Failure::local(format!("unable to patch {name:?}: {cause}"))
     })
 }
