@@ -56,6 +56,11 @@ fn status_expose_and_why_follow_the_registered_pods() {
         assert!(succeeded && output.matches(WARNING).count() == expected, "{output}");
     }
 
+    let manifests = ["ServiceAccount", "PersistentVolumeClaim", "ConfigMap"]
+        .map(|kind| format!("apiVersion: v1\nkind: {kind}\nmetadata: {{name: mixed}}\n"));
+    let (succeeded, output) = kubectl("apply -f -", &manifests.join("---\n"));
+    assert!(!succeeded && output.contains("configmap/mixed created"), "{output}");
+
     (1..=2).for_each(|number| register_pod(&cluster, number));
     wait_for_ready_column(&cluster, " 2/3 ");
     let (_, output) = kubectl("rollout status deployment/web --watch=false", "");

@@ -54,6 +54,7 @@ pub fn parse_path(raw: &str) -> Result<ApiPath, Failure> {
     }
     let parts: Vec<&str> = segments.iter().map(String::as_str).collect();
     let (group, version, rest) = match parts.as_slice() {
+        ["apis", "apiextensions.k8s.io", "v1", "customresourcedefinitions"] => return Ok(ApiPath::Document(segments)),
         ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
         _ => return Ok(ApiPath::Document(segments)),
