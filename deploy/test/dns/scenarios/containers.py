@@ -3,6 +3,8 @@
 from engines import Docker, Podman, RootlessPodman
 from lab import TOOLS_ROOT, scenario
 
+from scenarios.outages import start_and_wait
+
 # Containers reach the node-local address through the data plane's firewall rules.
 MODES = ("nftables", "iptables")
 
@@ -61,6 +63,9 @@ def containers(lab, engine_type, firewall):
             expect_container_resolves(lab, f"{name}, {when}", inside, musl_searches)
 
     expect_all_resolve("after install")
+    if engine_type is RootlessPodman:
+        # slirp4netns can lose the server's answer after an ICMP error from the node-local address.
+        start_and_wait(lab, lab.standby)
     lab.agent.stop()
     expect_all_resolve("while the agent is stopped")
     lab.agent.start()
