@@ -44,7 +44,7 @@ impl Progress {
         operation.await
     }
 
-    /// Returns true if somebody can see the progress.
+    /// Returns true if progress is displayed.
     pub fn is_visible(&self) -> bool {
         self.0.is_some()
     }

@@ -224,7 +224,7 @@ fn edit_keeps_concurrent_changes_and_unsaved_work() {
     for (script, expected, unsaved) in [
         (retarget("70000"), "is invalid", "70000"),
         ("sed -i 's/name: web/name: moved/' \"$1\"".to_owned(), "metadata.name cannot be changed", "moved"),
-        (format!("{race}; {}", retarget("84")), "spec.ports was changed by somebody else", "targetPort: 84"),
+        (format!("{race}; {}", retarget("84")), "spec.ports was changed by another client", "targetPort: 84"),
     ] {
         let (code, _, stderr) = edit(&script);
         assert!(code == 1 && stderr.contains(expected), "{script}: {stderr}");

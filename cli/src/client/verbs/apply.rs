@@ -103,7 +103,7 @@ async fn prune(
             let request = DeleteRequest {
                 key: Some(object.key().to_wire()),
                 options: Some(WriteOptions { dry_run: args.dry_run == DryRun::Server, ..WriteOptions::default() }),
-                // Spares an object that somebody has recreated since the list.
+                // Spares an object that was recreated after the list.
                 uid: object.metadata().uid.clone(),
                 ..DeleteRequest::default()
             };

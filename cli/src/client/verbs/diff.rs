@@ -105,7 +105,7 @@ async fn preview(session: &Session, document: &Document, new_namespaces: &BTreeS
             Err(failure) if failure.is_not_found() && new_namespaces.contains(&key.namespace) => document.value.clone(),
             Err(failure) => return Err(failure.with_source("comparing", &document.source)),
         };
-        // A write by somebody else between the read and the dry run would show up as a difference.
+        // A concurrent write between the read and the dry run would show up as a difference.
         let latest = find(session, &key).await?;
         if latest == live || attempt == MAX_ATTEMPTS {
             return Ok(Change { key, live: latest.as_ref().map(manifest::render), merged: Some(merged) });

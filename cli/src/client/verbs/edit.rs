@@ -118,7 +118,7 @@ impl Edit<'_> {
         let (original, edited) = (without_version(&self.original), without_version(edited));
         let onto_live = |live: &Value| -> Result<Value, Failure> {
             let conflict = |field: String| {
-                Failure::Plain(format!("error: {field} was changed by somebody else during the edit; edit it again"))
+                Failure::Plain(format!("error: {field} was changed by another client during the edit; edit it again"))
             };
             if live.pointer("/metadata/uid") != original.pointer("/metadata/uid") {
                 return Err(conflict("metadata.uid".to_owned()));
