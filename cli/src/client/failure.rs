@@ -73,6 +73,16 @@ impl Failure {
         matches!(self, Self::Server(problem) if problem.reason == "NotFound")
     }
 
+    /// Returns true if the caller lacks a role.
+    pub fn is_forbidden(&self) -> bool {
+        matches!(self, Self::Server(problem) if problem.reason == "Forbidden")
+    }
+
+    /// Returns true if the server rejected the caller's credentials.
+    pub fn is_unauthorized(&self) -> bool {
+        matches!(self, Self::Server(problem) if problem.reason == "Unauthorized")
+    }
+
     /// Returns true for a conflict, such as a concurrent write or a failed precondition.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Server(problem) if problem.reason == "Conflict")

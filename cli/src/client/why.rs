@@ -10,18 +10,20 @@ mod dns;
 pub mod ejections;
 mod hosts;
 mod missing;
-mod outages;
-mod pods;
+pub mod nodes;
+pub mod pods;
 mod replicas;
 
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{
-    DataplaneAnswer, Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string,
+    DataplaneAnswer, Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, WaitProgrammedResponse,
+    int_or_string,
 };
 use missing::{diagnose_missing_service, edit_distance};
 use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// Maximum number of objects listed in one finding.
 const MAX_LISTED: usize = 5;
@@ -37,14 +39,20 @@ pub struct ServiceFacts {
     pub service: Option<Service>,
     /// The `namespace/name` of every Service. Set only if the requested one does not exist.
     pub other_services: Vec<String>,
-    /// All pods in the namespace.
-    pub pods: Vec<Pod>,
+    /// The pods in the namespace. Those that the Service does not select may be left out.
+    pub pods: Vec<Arc<Pod>>,
+    /// The number of pods that `pods` leaves out.
+    pub omitted_pods: usize,
     /// The manifests of the Deployments, StatefulSets and DaemonSets in the namespace.
-    pub apps: Vec<serde_json::Value>,
+    pub apps: Vec<Arc<serde_json::Value>>,
     /// The Service's endpoints.
     pub endpoints: Option<Endpoints>,
-    /// The progress of every node.
+    /// The progress of every node, except for `hidden_nodes`.
     pub nodes: Vec<NodeProgress>,
+    /// Set if the caller may not read the cluster's status. `nodes` then has only those that are behind or not live.
+    pub hidden_nodes: Option<HiddenNodes>,
+    /// If set, a node that lacks only changes after this revision is still programming them, which is not a failure.
+    pub due_revision: Option<u64>,
     /// The reason of the Ready condition by node name, for the nodes that are not live. Empty if Nodes cannot be read.
     pub outages: BTreeMap<String, String>,
     /// The number of drifted kernel rules by node name, for the nodes that responded.
@@ -55,6 +63,32 @@ pub struct ServiceFacts {
     pub later_endpoints: Option<Endpoints>,
     /// The cluster's DNS domain. Empty if unknown.
     pub domain: String,
+}
+
+/// The live nodes that a caller without a cluster-wide role can only count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HiddenNodes {
+    /// Their number.
+    pub count: usize,
+    /// A revision that all of them have programmed.
+    pub acknowledged: u64,
+}
+
+impl ServiceFacts {
+    /// Sets the nodes from a `WaitProgrammed` response, which is available to every user.
+    pub fn set_laggards(&mut self, response: WaitProgrammedResponse) {
+        let behind = response.laggards.iter().filter(|node| node.live).count();
+        let count = (response.nodes as usize).saturating_sub(behind);
+        self.hidden_nodes = Some(HiddenNodes { count, acknowledged: response.revision });
+        self.nodes = response.laggards;
+    }
+
+    /// Returns the revision of the latest change to the Service or its endpoints.
+    pub fn revision(&self) -> u64 {
+        let service = self.service.as_ref().and_then(|service| service.metadata.as_ref());
+        let endpoints = self.endpoints.as_ref().and_then(|record| record.metadata.as_ref());
+        service.into_iter().chain(endpoints).map(|metadata| metadata.revision).max().unwrap_or_default()
+    }
 }
 
 /// The result of diagnosing a Service.
@@ -73,36 +107,65 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         return diagnose_missing_service(facts);
     };
     let checks = ServiceChecks::new(facts, service);
-    let mut findings = Vec::new();
-    if checks.spec.r#type == "ExternalName" {
-        findings.push(Finding::note(format!(
-            "the Service is a DNS alias for {} and has no ClusterIP, endpoints or rules",
-            checks.spec.external_name
-        )));
-    } else {
-        checks.check_pods(&mut findings);
-        findings.extend(replicas::check_replicas(facts, &checks.spec.selector));
-        checks.check_target_ports(&mut findings);
-        checks.check_manual_endpoint_ports(&mut findings);
-        checks.check_ip_families(&mut findings);
-        checks.check_traffic_policies(&mut findings);
-        findings.extend(addresses::check_addresses(facts, service));
-        findings.extend(ejections::check_ejections(facts));
-        findings.extend(hosts::check_host_conditions(facts));
-        checks.check_nodes(&mut findings);
+    let mut findings = check_backends(facts);
+    if checks.spec.r#type != "ExternalName" {
+        findings.extend(check_dataplanes(facts, facts.revision()));
     }
-    findings.extend(dns::check_dns(facts, &checks.spec));
+    findings.extend(check_name_resolution(facts));
     let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong);
     let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
     Diagnosis { findings, next_command: next }
+}
+
+/// Runs the checks on the objects behind a Service: pods, replicas, ports, endpoints and addresses.
+#[must_use]
+pub fn check_backends(facts: &ServiceFacts) -> Vec<Finding> {
+    let Some(service) = &facts.service else { return Vec::new() };
+    let checks = ServiceChecks::new(facts, service);
+    if checks.spec.r#type == "ExternalName" {
+        let target = &checks.spec.external_name;
+        let text = format!("the Service is a DNS alias for {target} and has no ClusterIP, endpoints or rules");
+        return vec![Finding::note(text)];
+    }
+    let mut findings = Vec::new();
+    checks.check_pods(&mut findings);
+    findings.extend(checks.check_manual_endpoint_readiness());
+    findings.extend(replicas::check_replicas(facts, &checks.spec.selector));
+    checks.check_target_ports(&mut findings);
+    checks.check_manual_endpoint_ports(&mut findings);
+    checks.check_ip_families(&mut findings);
+    checks.check_traffic_policies(&mut findings);
+    findings.extend(addresses::check_addresses(facts, service));
+    findings
+}
+
+/// Runs the checks on what the nodes report about a Service that last changed at `revision`: ejections, host conditions
+/// and programming. They use only the Service's name.
+#[must_use]
+pub fn check_dataplanes(facts: &ServiceFacts, revision: u64) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if facts.hidden_nodes.is_some() {
+        let text = "ejections, host conditions, drift and DNS were not examined: that needs a cluster-wide role";
+        findings.push(Finding::unexamined(text, "fairlead auth can-i read -A"));
+    } else {
+        findings.extend(ejections::check_ejections(facts));
+        findings.extend(hosts::check_host_conditions(facts));
+    }
+    findings.push(nodes::check_nodes(facts, revision));
+    findings
+}
+
+/// Checks how the nodes in [`ServiceFacts::responses`] resolve the Service's name.
+#[must_use]
+pub fn check_name_resolution(facts: &ServiceFacts) -> Vec<Finding> {
+    let spec = facts.service.as_ref().and_then(|service| service.spec.as_ref());
+    spec.filter(|_| facts.hidden_nodes.is_none()).map(|spec| dns::check_dns(facts, spec)).unwrap_or_default()
 }
 
 /// The checks on an existing Service, with the data that they share.
 struct ServiceChecks<'a> {
     facts: &'a ServiceFacts,
     spec: fairlead_proto::v1::ServiceSpec,
-    /// The revision of the latest change to the Service or its endpoints.
-    revision: u64,
     selected_pods: Vec<&'a Pod>,
     endpoints: &'a [Endpoint],
 }
@@ -114,14 +177,10 @@ impl<'a> ServiceChecks<'a> {
             let labels = pod_labels(pod);
             !spec.selector.is_empty() && spec.selector.iter().all(|(key, value)| labels.get(key) == Some(value))
         };
-        let revision = |metadata: Option<&fairlead_proto::v1::ObjectMeta>| metadata.map_or(0, |meta| meta.revision);
-        let endpoints = facts.endpoints.as_ref();
         Self {
             facts,
-            selected_pods: facts.pods.iter().filter(matches).collect(),
-            endpoints: endpoints.map_or(&[], |record| record.endpoints.as_slice()),
-            revision: revision(service.metadata.as_ref())
-                .max(revision(endpoints.and_then(|record| record.metadata.as_ref()))),
+            selected_pods: facts.pods.iter().map(Arc::as_ref).filter(matches).collect(),
+            endpoints: facts.endpoints.as_ref().map_or(&[], |record| record.endpoints.as_slice()),
             spec,
         }
     }
@@ -151,11 +210,9 @@ impl<'a> ServiceChecks<'a> {
         }
         let selector = format_selector(&self.spec.selector);
         if self.selected_pods.is_empty() {
-            let text = format!(
-                "selector {selector} matches none of the {} pod(s) in namespace {namespace}",
-                self.facts.pods.len()
-            );
-            let next = if self.facts.pods.is_empty() {
+            let pod_count = self.facts.pods.len() + self.facts.omitted_pods;
+            let text = format!("selector {selector} matches none of the {pod_count} pod(s) in namespace {namespace}");
+            let next = if pod_count == 0 {
                 format!("fairlead get pods -A -l {selector}")
             } else {
                 format!("fairlead get pods -n {namespace} --show-labels")
@@ -191,6 +248,22 @@ impl<'a> ServiceChecks<'a> {
         }
     }
 
+    /// Reports manually managed endpoints that are not ready, if the Service has no others.
+    fn check_manual_endpoint_readiness(&self) -> Option<Finding> {
+        let (ready, total) = (self.ready_endpoints().count(), self.endpoints.len());
+        if ready == total || !self.selected_pods.is_empty() {
+            return None;
+        }
+        let unready = self.endpoints.iter().filter(|endpoint| !endpoint.ready).take(MAX_LISTED);
+        let details = unready.map(|endpoint| format!("endpoint {} is not ready", endpoint.address)).collect();
+        let next = format!("fairlead get endpointslices -n {} -o yaml", self.facts.namespace);
+        let finding = match ready {
+            0 => Finding::wrong(format!("none of the {total} endpoint(s) is ready"), next),
+            _ => Finding::note(format!("{ready} of {total} endpoints are ready")),
+        };
+        Some(finding.with_details(details))
+    }
+
     /// Returns the selected pods that receive no traffic, as (pod name, reason, command to investigate).
     fn unavailable_pods(&self) -> Vec<(&'a str, String, String)> {
         let unready_entry = |pod: &&'a Pod| {
@@ -199,10 +272,9 @@ impl<'a> ServiceChecks<'a> {
             Some((name, reason, self.describe_command("pod", name)))
         };
         let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();
-        let is_node_problem = |endpoint: &&Endpoint| {
-            endpoint.slice.is_empty()
-                && (endpoint.lost || endpoint.terminating)
-                && !unavailable.iter().any(|(pod, ..)| *pod == endpoint.pod_name)
+        let mut listed: BTreeSet<&str> = unavailable.iter().map(|(pod, ..)| *pod).collect();
+        let is_node_problem = |endpoint: &&'a Endpoint| {
+            endpoint.slice.is_empty() && (endpoint.lost || endpoint.terminating) && listed.insert(&endpoint.pod_name)
         };
         let node_problems: Vec<_> = self.endpoints.iter().filter(is_node_problem).collect();
         unavailable.extend(node_problems.into_iter().map(|endpoint| {
@@ -351,7 +423,7 @@ impl<'a> ServiceChecks<'a> {
             .map(|node| node.name.as_str())
             .filter(|node| !with_endpoints.contains(node))
             .collect();
-        if without_endpoints.is_empty() || with_endpoints.is_empty() {
+        if without_endpoints.is_empty() || with_endpoints.is_empty() || self.facts.hidden_nodes.is_some() {
             return;
         }
         let nodes = without_endpoints.join(", ");
@@ -370,52 +442,11 @@ impl<'a> ServiceChecks<'a> {
         }
     }
 
-    /// Checks that every node is live and has programmed the Service's latest change without errors or drift.
-    fn check_nodes(&self, findings: &mut Vec<Finding>) {
-        const CHECK_COMMAND: &str = "fairlead check";
-        if self.facts.nodes.is_empty() {
-            findings
-                .push(Finding::wrong("no node has an agent, so the Service is not programmed anywhere", CHECK_COMMAND));
-            return;
-        }
-        let mut problems = Vec::new();
-        for node in &self.facts.nodes {
-            let drift = self.facts.drift.get(&node.name).copied().unwrap_or_default();
-            if !node.live {
-                problems.push(outages::describe_outage(self.facts, node));
-            } else if !node.error.is_empty() {
-                problems.push(format!("node {}: {}", node.name, node.error));
-            } else if node.acknowledged < self.revision {
-                problems.push(format!(
-                    "node {} is at revision {}, but the Service last changed at revision {}",
-                    node.name, node.acknowledged, self.revision
-                ));
-            } else if drift > 0 {
-                problems.push(format!(
-                    "node {}: another program changed the kernel rules ({drift} difference(s))",
-                    node.name
-                ));
-            }
-        }
-        let count = self.facts.nodes.len();
-        findings.push(if problems.is_empty() {
-            Finding::ok(format!(
-                "all nodes ({count}) have programmed revision {}, and none reports drift",
-                self.revision
-            ))
-        } else {
-            Finding::wrong(
-                format!("{} of {count} nodes may not be serving the Service correctly", problems.len()),
-                CHECK_COMMAND,
-            )
-            .with_details(problems)
-        });
-    }
-
     /// Returns the command to suggest when no check failed: `trace` if there is a ClusterIP and a live node, otherwise
     /// `describe`.
     fn trace_command(&self) -> String {
-        let node = self.facts.nodes.iter().find(|node| node.live).map(|node| node.name.as_str());
+        let node = self.facts.nodes.iter().find(|node| node.live && self.facts.hidden_nodes.is_none());
+        let node = node.map(|node| node.name.as_str());
         match (self.spec.ports.first(), node) {
             (Some(port), Some(node)) if self.spec.cluster_ip != "None" && self.spec.r#type != "ExternalName" => {
                 format!(

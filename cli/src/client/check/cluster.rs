@@ -64,10 +64,22 @@ pub struct ClusterFacts {
 
 /// Runs all server checks and returns the sections that have findings.
 pub fn evaluate(cluster: &ClusterFacts) -> Vec<Section> {
+    [evaluate_status(&cluster.status, &cluster.rechecks), evaluate_queries(cluster)].concat()
+}
+
+/// Runs the checks that need only the cluster's status. `rechecks` are other statuses from about the same time.
+pub fn evaluate_status(status: &StatusResponse, rechecks: &[StatusResponse]) -> Vec<Section> {
     let sections = [
-        Section::new("servers", check_servers(cluster)),
-        Section::new("alarms", check_alarms(&cluster.status)),
-        Section::new("timing", timing::evaluate(&cluster.status.members)),
+        Section::new("servers", check_servers(status, rechecks)),
+        Section::new("alarms", check_alarms(status)),
+        Section::new("timing", timing::evaluate(&status.members)),
+    ];
+    sections.into_iter().filter(|section| !section.findings.is_empty()).collect()
+}
+
+/// Runs the checks that need further queries to the servers.
+pub fn evaluate_queries(cluster: &ClusterFacts) -> Vec<Section> {
+    let sections = [
         Section::new("clocks", check_clocks(cluster)),
         Section::new("DNS", check_dns(cluster)),
         Section::new("certificates", check_certificates(cluster)),
@@ -77,14 +89,14 @@ pub fn evaluate(cluster: &ClusterFacts) -> Vec<Section> {
     sections.into_iter().filter(|section| !section.findings.is_empty()).collect()
 }
 
-fn check_servers(cluster: &ClusterFacts) -> Vec<Finding> {
-    let members = &cluster.status.members;
+fn check_servers(status: &StatusResponse, rechecks: &[StatusResponse]) -> Vec<Finding> {
+    let members = &status.members;
     let highest_index = members.iter().map(|member| member.applied_index).max().unwrap_or(0);
     let mut findings: Vec<Finding> = members.iter().map(|member| check_member(member, highest_index)).collect();
     findings.push(check_leader(members));
     findings.extend(check_quorum(members));
-    findings.extend(check_digests(cluster));
-    findings.extend(check_versions(&cluster.status));
+    findings.extend(check_digests(status, rechecks));
+    findings.extend(check_versions(status));
     findings
 }
 
@@ -165,9 +177,9 @@ pub fn find_digest_mismatch(status: &StatusResponse) -> Option<(String, String)>
 
 /// Reports a digest mismatch only if it appears in every recheck. A member reads its index and its digest at slightly
 /// different times, so a single mismatch can be spurious.
-fn check_digests(cluster: &ClusterFacts) -> Option<Finding> {
-    let (first, second) = find_digest_mismatch(&cluster.status)?;
-    if cluster.rechecks.is_empty() || cluster.rechecks.iter().any(|status| find_digest_mismatch(status).is_none()) {
+fn check_digests(status: &StatusResponse, rechecks: &[StatusResponse]) -> Option<Finding> {
+    let (first, second) = find_digest_mismatch(status)?;
+    if rechecks.is_empty() || rechecks.iter().any(|status| find_digest_mismatch(status).is_none()) {
         return None;
     }
     let hint = "the leader stops a member that differs from the majority; keep its data directory for analysis and \

@@ -1,6 +1,6 @@
 //! The checks of `fairlead check`.
 //!
-//! Two modules collect facts, one from this host and one from the servers. Pure functions in the others turn the
+//! Three modules collect facts: from this host, the servers and the agents. Pure functions in the others turn the
 //! facts into findings. Each finding with a hint names a section of CHECKS.md.
 
 pub mod addresses;
@@ -10,6 +10,7 @@ pub mod cluster_facts;
 pub mod conditions;
 pub mod host;
 pub mod host_facts;
+pub mod node_facts;
 pub mod nodes;
 pub mod overlaps;
 pub mod resolution;

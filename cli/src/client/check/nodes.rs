@@ -45,12 +45,23 @@ pub fn to_json(evaluated: &[NodeFindings]) -> Vec<Value> {
 
 /// Evaluates every node, expecting it to have programmed `revision`.
 pub fn evaluate(status: &StatusResponse, revision: u64, dataplanes: &[NodeDataplane]) -> Vec<NodeFindings> {
-    let evaluate_node = |node: &NodeProgress| {
+    let to_findings = |node: &NodeProgress| {
         let dataplane = dataplanes.iter().find(|dataplane| dataplane.node == node.name);
-        let findings = [check_node(node, revision, dataplane), conditions::evaluate(node)].concat();
+        let findings = evaluate_node(node, revision, dataplane);
         NodeFindings { node: node.name.clone(), mode: node.mode.clone(), findings }
     };
-    status.nodes.iter().map(evaluate_node).collect()
+    status.nodes.iter().map(to_findings).collect()
+}
+
+/// Evaluates one node. `dataplane` is `None` if no server could query its agent.
+pub fn evaluate_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDataplane>) -> Vec<Finding> {
+    [check_node(node, revision, dataplane), conditions::evaluate(node)].concat()
+}
+
+/// Evaluates a node whose agent has not been asked for its kernel rules yet.
+pub fn evaluate_progress(node: &NodeProgress, revision: u64) -> Vec<Finding> {
+    let pending = Finding::note("the kernel rules have not been compared with the desired state yet");
+    [check_progress(node, revision, pending), conditions::evaluate(node)].concat()
 }
 
 /// Adds how each node that responded resolves a Service's name. `expected` is `None` if no name was looked up.
@@ -79,6 +90,17 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
         );
         return vec![Finding::wrong(text, hint).with_topic(topic::NODES)];
     };
+    let mut findings = check_progress(node, revision, check_drift(node, dataplane));
+    let settings = dataplane.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
+    findings.extend(settings.map(|setting| {
+        let hint = "set this sysctl on the node and persist it in /etc/sysctl.d; the agent sets it only at startup";
+        Finding::wrong(setting.as_str(), hint).with_topic(topic::DATA_PLANE)
+    }));
+    findings
+}
+
+/// Checks what the agent reports without being asked, and includes the finding on `drift`.
+fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Finding> {
     let mut findings = vec![Finding::ok(format!("connected to {}, mode {}", node.server, node.mode))];
     if node.mode == "dry-run" {
         findings.push(Finding::note("mode dry-run: rules are computed but not installed in the kernel"));
@@ -101,13 +123,8 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
     } else {
         findings.push(Finding::ok(format!("the node has programmed revision {}", node.acknowledged)));
     }
-    findings.push(check_drift(node, dataplane));
+    findings.push(drift);
     findings.extend(node.workloads.iter().map(|report| check_workloads(node, report)));
-    let settings = dataplane.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
-    findings.extend(settings.map(|setting| {
-        let hint = "set this sysctl on the node and persist it in /etc/sysctl.d; the agent sets it only at startup";
-        Finding::wrong(setting.as_str(), hint).with_topic(topic::DATA_PLANE)
-    }));
     findings
 }
 

@@ -1,7 +1,7 @@
 //! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
 use crate::client::check::host::Roles;
-use crate::client::check::resolution::Expected;
+use crate::client::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::check::{
     Section, addresses, cluster, cluster_facts, count_findings, host, host_facts, nodes, overlaps, render_sections,
 };
@@ -12,18 +12,12 @@ use crate::client::output::print;
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::{Args, ValueEnum};
-use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
-use fairlead_proto::v1::{DataplaneRequest, GetRequest, Kind, ListRequest, Object, ResolveQuery, StatusResponse};
+use fairlead_proto::v1::{Kind, ListRequest, Object, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::time::Duration;
 
-/// How long nodes get to program the latest revision, so that a recent write is not reported as lag.
-const PROGRAMMED_TIMEOUT: Duration = Duration::from_secs(3);
-/// Number of Services among which one with a ClusterIP is sought if the `kubernetes` Service does not exist.
-const CANDIDATE_SERVICES: u32 = 100;
 /// Number of LoadBalancer Services fetched per request.
 const PAGE_SIZE: u32 = 500;
 
@@ -135,13 +129,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     // The checks must also run without a quorum.
     let servers = servers.with_stale_reads();
     sections.extend(addresses::evaluate(&list_load_balancers(&servers).await));
-    let (resolve, expected) = choose_service(&servers).await.unzip();
-    let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
-    let (dataplanes, expected) = match servers.dataplane(DataplaneRequest { resolve, ..request.clone() }).await {
-        // The Service was deleted in the meantime.
-        Err(failure) if failure.is_not_found() => (servers.dataplane(request).await?.nodes, None),
-        result => (result?.nodes, expected),
-    };
+    let (dataplanes, expected) = node_facts::inspect(&servers).await?;
     let mut node_results = nodes::evaluate(&servers.status().await?, revision, &dataplanes);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     sections.extend(nodes::sections(&node_results));
@@ -164,20 +152,4 @@ async fn list_load_balancers(servers: &ServerPool) -> Result<Vec<Object>, String
         }
         request.continue_token = page.continue_token;
     }
-}
-
-/// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.
-async fn choose_service(servers: &ServerPool) -> Option<(ResolveQuery, Expected)> {
-    let to_query = |object: &Object| {
-        let spec = object.as_service()?.spec.as_ref().filter(|spec| spec.cluster_ip.parse::<IpAddr>().is_ok())?;
-        let (namespace, name) = (object.metadata().namespace.clone(), object.metadata().name.clone());
-        Some((ResolveQuery { namespace, name, ..ResolveQuery::default() }, Expected::cluster_ips(spec)))
-    };
-    let key = Some(Key::new(Kind::Service, DEFAULT_NAMESPACE, "kubernetes").to_wire());
-    let built_in = servers.get(GetRequest { key, ..GetRequest::default() }).await;
-    if let Some(chosen) = built_in.ok().and_then(|response| to_query(response.object.as_ref()?)) {
-        return Some(chosen);
-    }
-    let request = ListRequest { kind: Kind::Service.into(), limit: CANDIDATE_SERVICES, ..ListRequest::default() };
-    servers.list(request).await.ok()?.items.iter().find_map(to_query)
 }

@@ -1,11 +1,13 @@
 //! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
 use crate::client::Session;
+use crate::client::check::node_facts::PROGRAMMED_TIMEOUT;
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::findings::{TextOrJson, any_wrong};
-use crate::client::kinds::Resource;
+use crate::client::kinds::{Resource, SERVICES};
 use crate::client::output::print;
+use crate::client::why::nodes::outage;
 use crate::client::why::{Diagnosis, ServiceFacts, diagnose_service};
 use crate::options::GlobalOptions;
 use clap::Args;
@@ -13,6 +15,7 @@ use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// Flags of `why`.
 #[derive(Args, Debug)]
@@ -43,7 +46,10 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     let service = none_if_not_found(session.get_object(&Key::new(Kind::Service, namespace, name)).await)?;
     facts.service = service.as_ref().and_then(Object::as_service).cloned();
     if facts.service.is_none() {
-        let services = session.list_stored(Resource::from_kind(Kind::Service), &unfiltered("")).await?;
+        let services = match session.list_stored(&SERVICES, &unfiltered("")).await {
+            Err(failure) if failure.is_forbidden() => session.list_stored(&SERVICES, &unfiltered(namespace)).await?,
+            result => result?,
+        };
         facts.other_services = services
             .iter()
             .map(|object| format!("{}/{}", object.metadata().namespace, object.metadata().name))
@@ -51,23 +57,29 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
         return Ok(facts);
     }
     let pods = session.list_stored(Resource::from_kind(Kind::Pod), &unfiltered(namespace)).await?;
-    facts.pods = pods.iter().filter_map(Object::as_pod).cloned().collect();
+    facts.pods = pods.iter().filter_map(Object::as_pod).cloned().map(Arc::new).collect();
     for kind in [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet] {
         // Older servers do not know these kinds.
         let objects = session.list_stored(Resource::from_kind(kind), &unfiltered(namespace)).await.unwrap_or_default();
-        facts.apps.extend(objects.iter().map(manifest::render));
+        facts.apps.extend(objects.iter().map(manifest::render).map(Arc::new));
     }
     let get_endpoints = async || -> Result<_, Failure> {
         let object = none_if_not_found(session.get_object(&Key::new(Kind::Endpoints, namespace, name)).await)?;
         Ok(object.as_ref().and_then(Object::as_endpoints).cloned())
     };
     facts.endpoints = get_endpoints().await?;
-    let status = session.servers.status().await?;
+    let status = match session.servers.status().await {
+        Err(failure) if failure.is_forbidden() => {
+            facts.set_laggards(session.servers.wait_programmed(facts.revision(), PROGRAMMED_TIMEOUT).await?);
+            return Ok(facts);
+        }
+        result => result?,
+    };
     (facts.nodes, facts.domain) = (status.nodes, status.cluster_domain);
     if facts.nodes.iter().any(|node| !node.live) {
         // A user who may not list Nodes gets the diagnosis without the kind of each outage.
         let nodes = session.list_stored(Resource::from_kind(Kind::Node), &unfiltered("")).await.unwrap_or_default();
-        facts.outages = nodes.iter().filter_map(outage).collect();
+        facts.outages = nodes.iter().filter_map(Object::as_node).filter_map(outage).collect();
     }
     let resolve = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
     let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
@@ -81,13 +93,6 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
         facts.later_endpoints = Some(get_endpoints().await?.unwrap_or_default());
     }
     Ok(facts)
-}
-
-/// Returns the name of a Node that is not ready, and the reason.
-fn outage(node: &Object) -> Option<(String, String)> {
-    let conditions = &node.as_node()?.status.as_ref()?.conditions;
-    let ready = conditions.iter().find(|condition| condition.r#type == "Ready" && condition.status != "True")?;
-    Some((node.metadata().name.clone(), ready.reason.clone()))
 }
 
 fn unfiltered(namespace: &str) -> Filter {

@@ -34,15 +34,20 @@ pub fn summarize(service: &str, responses: &BTreeMap<String, DataplaneAnswer>) -
         if nodes.len() > MAX_LISTED {
             listed = format!("{listed} and {} more", nodes.len() - MAX_LISTED);
         }
-        let cause = match *reason {
-            "Timeout" => "connection timed out",
-            "Refused" => "connection refused",
-            "Unreachable" => "host unreachable",
-            other => other,
-        };
-        format!("{endpoint} is ejected on {listed} for {}s: {cause}", longest_ms / 1_000)
+        format!("{endpoint} is ejected on {listed} for {}s: {}", longest_ms / 1_000, describe_reason(reason))
     };
     let mut lines: Vec<String> = groups.iter().take(MAX_LINES).map(describe).collect();
     lines.extend((groups.len() > MAX_LINES).then(|| format!("and {} more", groups.len() - MAX_LINES)));
     lines
+}
+
+/// Returns the connection error that the reason of an ejection stands for.
+#[must_use]
+pub fn describe_reason(reason: &str) -> &str {
+    match reason {
+        "Timeout" => "connection timed out",
+        "Refused" => "connection refused",
+        "Unreachable" => "host unreachable",
+        other => other,
+    }
 }

@@ -1,23 +1,27 @@
 //! Reads a pod's name, labels, readiness and ports.
 
 use super::protocol_or_tcp;
-use fairlead_proto::v1::Pod;
+use fairlead_proto::v1::{Pod, PodStatus};
 use std::collections::BTreeMap;
 
 /// Maximum length of the probe output shown for a pod, in characters.
 const MAX_PROBE_OUTPUT_CHARS: usize = 200;
 
-pub(super) fn pod_name(pod: &Pod) -> &str {
+/// Returns the pod's name.
+pub fn pod_name(pod: &Pod) -> &str {
     pod.metadata.as_ref().map_or("", |metadata| metadata.name.as_str())
 }
 
-pub(super) fn pod_labels(pod: &Pod) -> BTreeMap<String, String> {
-    pod.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default()
+/// Returns the pod's labels.
+pub fn pod_labels(pod: &Pod) -> &BTreeMap<String, String> {
+    static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
+    pod.metadata.as_ref().map_or(&NO_LABELS, |metadata| &metadata.labels)
 }
 
 /// Returns the reason a pod is not ready, or `None` if it is ready.
-pub(super) fn not_ready_reason(pod: &Pod) -> Option<String> {
-    let status = pod.status.clone().unwrap_or_default();
+pub fn not_ready_reason(pod: &Pod) -> Option<String> {
+    let no_status = PodStatus::default();
+    let status = pod.status.as_ref().unwrap_or(&no_status);
     if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
         return Some("being deleted".to_owned());
     }

@@ -6,6 +6,7 @@ use crate::client::output::{i64_at, join_labels, str_at};
 use fairlead_kube::table::format_label_selector;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// Reports the missing replicas of the objects whose pod template matches the Service's `selector`.
 pub(super) fn check_replicas(facts: &ServiceFacts, selector: &BTreeMap<String, String>) -> Vec<Finding> {
@@ -13,7 +14,8 @@ pub(super) fn check_replicas(facts: &ServiceFacts, selector: &BTreeMap<String, S
         let labels = &manifest["spec"]["template"]["metadata"]["labels"];
         !selector.is_empty() && selector.iter().all(|(key, value)| labels[key] == *value)
     };
-    let mut findings: Vec<Finding> = facts.apps.iter().filter(is_selected).filter_map(check_object).collect();
+    let mut findings: Vec<Finding> =
+        facts.apps.iter().map(Arc::as_ref).filter(is_selected).filter_map(check_object).collect();
     findings.sort_by_key(|finding| finding.hint.is_empty());
     findings.truncate(MAX_LISTED);
     findings

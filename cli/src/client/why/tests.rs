@@ -16,12 +16,12 @@ fn service(spec: Value) -> Service {
     manifest::decode(&value).unwrap().object.as_service().unwrap().clone()
 }
 
-fn pod(name: &str, app: &str, ready: Value) -> Pod {
+fn pod(name: &str, app: &str, ready: Value) -> Arc<Pod> {
     let value = json!({"apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": name, "namespace": "default", "labels": {"app": app, "tier": "front"}},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "i", "ports": [{"name": "web", "containerPort": 8080}]}]},
         "status": {"podIP": "10.244.0.1", "podIPs": [{"ip": "10.244.0.1"}], "conditions": [ready]}});
-    manifest::decode(&value).unwrap().object.as_pod().unwrap().clone()
+    Arc::new(manifest::decode(&value).unwrap().object.as_pod().unwrap().clone())
 }
 
 fn ready_condition() -> Value {
@@ -99,6 +99,48 @@ fn facts_with_spec(overrides: Value) -> ServiceFacts {
         }
         facts.service = Some(service(spec));
     })
+}
+
+#[test]
+fn fails_if_no_manually_managed_endpoint_is_ready() {
+    let mut facts = facts_with_spec(json!({"selector": {}}));
+    facts.endpoints.as_mut().unwrap().endpoints[0].ready = false;
+    let (text, details, _) = first_failure(&facts);
+    assert_eq!((&*text, &*details), ("none of the 1 endpoint(s) is ready", "endpoint 10.244.0.1 is not ready"));
+    facts.endpoints.as_mut().unwrap().endpoints.push(endpoint("10.244.0.2", true));
+    assert_eq!(first_failure(&facts).0, "");
+    assert!(check_backends(&facts).iter().any(|finding| finding.text == "1 of 2 endpoints are ready"));
+}
+
+#[test]
+fn claims_no_drift_only_for_nodes_that_responded() {
+    let mut facts = facts_with(|facts| facts.drift = [("n1".to_owned(), 0)].into());
+    let finding = nodes::check_nodes(&facts, 50);
+    assert_eq!(finding.text, "all nodes (2) have programmed revision 50");
+    assert_eq!(finding.details, ["drift was not examined on n2"]);
+    facts.drift.insert("n2".into(), 0);
+    assert!(nodes::check_nodes(&facts, 50).text.ends_with("and none reports drift"));
+}
+
+#[test]
+fn a_node_fails_only_once_a_change_is_due() {
+    let mut facts = facts_with(|facts| (facts.nodes[1].acknowledged, facts.due_revision) = (40, Some(40)));
+    assert_eq!(nodes::check_nodes(&facts, 50), Finding::note("1 of 2 nodes are still programming revision 50"));
+    facts.due_revision = Some(41);
+    assert_eq!(nodes::check_nodes(&facts, 50).level, Level::Wrong);
+}
+
+#[test]
+fn a_user_of_one_namespace_learns_what_was_not_examined() {
+    let mut facts = healthy_facts();
+    let response = |laggards| WaitProgrammedResponse { revision: 60, nodes: 3, laggards, programmed: false };
+    facts.set_laggards(response(vec![node("n3", 55)]));
+    let diagnosis = diagnose_service(&facts);
+    assert_eq!(diagnosis.findings.iter().filter(|finding| finding.incomplete).count(), 1);
+    assert_eq!(diagnosis.findings.last().unwrap().text, "all nodes (3) have programmed revision 50");
+    assert_eq!(diagnosis.next_command, "fairlead describe service web -n default");
+    facts.set_laggards(response(vec![node("n3", 40)]));
+    assert_eq!(first_failure(&facts).0, "1 of 3 nodes may not be serving the Service correctly");
 }
 
 #[test]
