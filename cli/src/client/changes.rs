@@ -1,6 +1,7 @@
 //! Computes the field-level differences between two manifests, and masks the values of Secrets. Pure.
 
 use serde_json::{Map, Value};
+use std::fmt;
 
 /// Server-managed fields that are left out of the comparison.
 const IGNORED_PATHS: [&str; 4] =
@@ -10,9 +11,31 @@ const SECRET_MAPPINGS: [&str; 3] = ["/data", "/stringData", "/metadata/annotatio
 /// Maximum length of a printed value, in characters.
 const MAX_VALUE_CHARS: usize = 80;
 
-/// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path. A Secret's values are
-/// masked.
+/// A field that differs between two manifests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FieldChange {
+    /// The field's path, such as `spec.ports[0].port`.
+    pub path: String,
+    /// The old value as JSON, or `None` if the field was added.
+    pub old: Option<String>,
+    /// The new value as JSON, or `None` if the field was removed.
+    pub new: Option<String>,
+}
+
+impl fmt::Display for FieldChange {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [old, new] = [&self.old, &self.new].map(|value| value.as_deref().unwrap_or("none"));
+        write!(formatter, "{}: {} → {}", self.path, abbreviate(old, MAX_VALUE_CHARS), abbreviate(new, MAX_VALUE_CHARS))
+    }
+}
+
+/// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`. See [`changed_fields`].
 pub fn diff_manifests(old: &Value, new: &Value) -> Vec<String> {
+    changed_fields(old, new).iter().map(FieldChange::to_string).collect()
+}
+
+/// Returns the fields that differ, ordered by path. A Secret's values are masked.
+pub fn changed_fields(old: &Value, new: &Value) -> Vec<FieldChange> {
     let (mut old, mut new) = (old.clone(), new.clone());
     mask_secret_pair(&mut old, &mut new);
     let mut differences = Vec::new();
@@ -43,7 +66,7 @@ pub fn mask_secret_pair(old: &mut Value, new: &mut Value) {
     }
 }
 
-fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differences: &mut Vec<String>) {
+fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differences: &mut Vec<FieldChange>) {
     if old == new || IGNORED_PATHS.contains(&path.as_str()) {
         return;
     }
@@ -58,11 +81,13 @@ fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differenc
                 diff_values(format!("{path}[{index}]"), old.get(index), new.get(index), differences);
             }
         }
-        (old, new) => differences.push(format!("{path}: {} → {}", abbreviate(old), abbreviate(new))),
+        (old, new) => {
+            differences.push(FieldChange { path, old: old.map(Value::to_string), new: new.map(Value::to_string) });
+        }
     }
 }
 
-fn diff_fields(path: &str, old: &Map<String, Value>, new: &Map<String, Value>, differences: &mut Vec<String>) {
+fn diff_fields(path: &str, old: &Map<String, Value>, new: &Map<String, Value>, differences: &mut Vec<FieldChange>) {
     let mut names: Vec<&String> = old.keys().chain(new.keys()).collect();
     names.sort();
     names.dedup();
@@ -77,15 +102,12 @@ fn diff_fields(path: &str, old: &Map<String, Value>, new: &Map<String, Value>, d
     }
 }
 
-fn abbreviate(value: Option<&Value>) -> String {
-    let Some(value) = value else {
-        return "none".to_owned();
-    };
-    let text = value.to_string();
-    if text.chars().count() <= MAX_VALUE_CHARS {
-        return text;
+/// Shortens `text` to at most `max_chars` characters, the last of which is then an ellipsis.
+pub fn abbreviate(text: &str, max_chars: usize) -> String {
+    if text.chars().nth(max_chars).is_none() {
+        return text.to_owned();
     }
-    text.chars().take(MAX_VALUE_CHARS - 1).chain(['…']).collect()
+    text.chars().take(max_chars - 1).chain(['…']).collect()
 }
 
 #[cfg(test)]

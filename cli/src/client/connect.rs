@@ -100,6 +100,11 @@ impl ServerPool {
         }
     }
 
+    /// Returns the addresses of the servers.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
     /// Gets one object.
     ///
     /// # Errors

@@ -22,8 +22,10 @@ mod output;
 mod programmed;
 mod progress;
 mod retry;
+mod revisions;
 mod table;
 mod targets;
+mod ui;
 mod unserved;
 mod verbs;
 mod why;
@@ -96,6 +98,8 @@ pub enum Verb {
     Completion(about::CompletionArgs),
     /// Show the status of cluster members and nodes
     Status(status::StatusArgs),
+    /// Serve a read-only web page that shows the cluster, its Services and its nodes
+    Ui(ui::UiArgs),
     /// Inspect the kernel rules on nodes and compare them with the desired state
     #[command(subcommand)]
     Dataplane(dataplane::DataplaneVerb),
@@ -250,6 +254,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Version(args) => about::version(global, &args).await,
         Verb::Completion(args) => about::completion(&args, command_tree()),
         Verb::Status(args) => status::run(global, &args).await,
+        Verb::Ui(args) => ui::run(global, &args).await,
         Verb::Dataplane(verb) => dataplane::run(global, verb).await,
         Verb::Trace(args) => verbs::trace::run(global, &args).await,
         Verb::Why(args) => verbs::why::run(global, &args).await,

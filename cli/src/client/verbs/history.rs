@@ -1,9 +1,10 @@
 //! The `history`, `diff` and `rollback` commands, which work on the past revisions of an object that servers retain.
 
 use crate::client::Session;
-use crate::client::changes::{diff_manifests, mask_secret};
+use crate::client::changes::{FieldChange, diff_manifests, mask_secret};
 use crate::client::failure::Failure;
 use crate::client::output::{DisplayObject, Format, print};
+use crate::client::revisions::{Revision, describe_revisions, split_baseline};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
 use crate::client::verbs::{DryRun, print_result, print_warnings};
@@ -18,7 +19,6 @@ use fairlead_proto::v1::{
     input, object,
 };
 use jiff::Timestamp;
-use serde_json::Value;
 
 /// Maximum number of changes listed for one revision.
 const MAX_CHANGES_PER_ROW: usize = 4;
@@ -92,9 +92,7 @@ pub async fn run(global: &GlobalOptions, args: &HistoryArgs) -> Result<(), Failu
     // Fetch one extra revision as the baseline for the first row's changes.
     let request = RevisionsRequest { key: Some(key.to_wire()), limit: args.limit + 1 };
     let response = session.servers.revisions(request).await?;
-    let mut revisions = response.revisions;
-    let baseline =
-        if response.more || revisions.len() > args.limit as usize { Some(revisions.remove(0)) } else { None };
+    let (baseline, revisions) = split_baseline(&response, args.limit);
     if !matches!(format, Format::Table { .. }) {
         let objects = revisions.iter().filter_map(|entry| entry.object.as_ref());
         let mut rendered: Vec<DisplayObject> =
@@ -106,32 +104,21 @@ pub async fn run(global: &GlobalOptions, args: &HistoryArgs) -> Result<(), Failu
     if !args.no_headers {
         rows.push(["REVISION", "AGE", "BY", "CHANGE"].map(str::to_owned).to_vec());
     }
-    rows.extend(revision_rows(baseline.as_ref(), &revisions, Timestamp::now()));
+    rows.extend(revision_rows(baseline, revisions, Timestamp::now()));
     print(&Aligner::default().render(&rows))
 }
 
 /// Returns one row per revision. `baseline` is the revision before the first, if it is known.
 fn revision_rows(baseline: Option<&ObjectRevision>, revisions: &[ObjectRevision], now: Timestamp) -> Vec<Vec<String>> {
-    let mut previous: Option<Value> = baseline.and_then(|entry| entry.object.as_ref()).map(manifest::render);
-    let mut rows = Vec::new();
-    for entry in revisions {
-        let value = entry.object.as_ref().map(manifest::render);
-        let summary = match (&previous, &value) {
-            _ if entry.time.is_empty() => "state before the retained history".to_owned(),
-            (None, Some(_)) => "created".to_owned(),
-            (_, None) => "deleted".to_owned(),
-            (Some(old), Some(new)) => summarize_changes(diff_manifests(old, new)),
+    let to_row = |revision: Revision| {
+        let age = if revision.time.is_empty() { "<unknown>".to_owned() } else { age(&revision.time, now) };
+        let summary = match revision.summary {
+            "" => summarize_changes(revision.changes.iter().map(FieldChange::to_string).collect()),
+            summary => summary.to_owned(),
         };
-        let age = if entry.time.is_empty() { "<unknown>".to_owned() } else { age(&entry.time, now) };
-        let author = match entry.by.as_str() {
-            "" if entry.time.is_empty() => "<unknown>",
-            "" => "servers",
-            author => author,
-        };
-        rows.push(vec![entry.revision.to_string(), age, author.to_owned(), summary]);
-        previous = value;
-    }
-    rows
+        vec![revision.number.to_string(), age, revision.author, summary]
+    };
+    describe_revisions(baseline, revisions).into_iter().map(to_row).collect()
 }
 
 fn summarize_changes(mut changes: Vec<String>) -> String {
@@ -140,7 +127,7 @@ fn summarize_changes(mut changes: Vec<String>) -> String {
     if omitted > 0 {
         changes.push(format!("and {omitted} more"));
     }
-    if changes.is_empty() { "no visible changes".to_owned() } else { changes.join("; ") }
+    changes.join("; ")
 }
 
 /// Runs `diff`.

@@ -57,7 +57,7 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
 }
 
 /// Returns why the responding server has no quorum, or `None` if it has one.
-fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
+pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
     let voters = || status.members.iter().filter(|member| member.voter);
     let (total, reachable) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
     let (server, needed) = (&status.server, total / 2 + 1);

@@ -201,6 +201,7 @@ async fn run(
 fn print_banner(args: &DevArgs, dataplane: &DevDataplane, config: &Path, vip: Option<&str>) {
     println!("  fairlead --config {} get svc", config.display());
     println!("  kubectl --kubeconfig {} get svc", config.with_file_name(KUBECONFIG).display());
+    println!("  fairlead --config {} ui", config.display());
     let Some(vip) = vip else { return };
     println!("  dig +short -p {} @{} echo.default.svc.cluster.local", args.listen_dns.port(), args.listen_dns.ip());
     match &dataplane.netns {

@@ -1,0 +1,75 @@
+//! Reduces the findings of `why` and `check` to one word per Service or node.
+
+use crate::client::findings::{Finding, Level, any_wrong};
+use crate::client::why::ServiceFacts;
+use crate::client::why::nodes::has_working_node;
+
+/// The state of a Service or node, ordered from worst to best.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Health {
+    /// A check of the object itself failed, or no node serves the Service.
+    #[default]
+    Failing,
+    /// It works in part, or needs attention.
+    Degraded,
+    /// No check found a problem.
+    Healthy,
+}
+
+impl Health {
+    /// All states, worst first.
+    pub const ALL: [Self; 3] = [Self::Failing, Self::Degraded, Self::Healthy];
+
+    /// Returns the word that pages show.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Failing => "Failing",
+            Self::Degraded => "Degraded",
+            Self::Healthy => "Healthy",
+        }
+    }
+
+    /// Rates a node by its findings.
+    pub fn of_node(findings: &[Finding]) -> Self {
+        if any_wrong(findings.iter()) {
+            Self::Failing
+        } else if findings.iter().any(|finding| finding.level == Level::Warn) {
+            Self::Degraded
+        } else {
+            Self::Healthy
+        }
+    }
+
+    /// Rates a Service by the findings on its pods, endpoints and addresses.
+    pub fn of_backends(findings: &[Finding]) -> Self {
+        match first_problem(findings) {
+            Some(finding) if finding.level == Level::Wrong => Self::Failing,
+            Some(_) => Self::Degraded,
+            None => Self::Healthy,
+        }
+    }
+
+    /// Rates a Service by the findings on the nodes. One broken node among working ones only degrades it.
+    pub fn of_dataplanes(findings: &[Finding], facts: &ServiceFacts, revision: u64) -> Self {
+        match Self::of_backends(findings) {
+            Self::Failing if has_working_node(facts, revision) => Self::Degraded,
+            health => health,
+        }
+    }
+}
+
+/// Returns true if a finding of `why` means that the Service does not work fully. A note lists details only if some
+/// backends are unavailable, and a check that could not be completed has found nothing.
+pub fn is_problem(finding: &Finding) -> bool {
+    match finding.level {
+        Level::Wrong => true,
+        Level::Warn => !finding.incomplete,
+        Level::Note => !finding.details.is_empty(),
+        Level::Ok => false,
+    }
+}
+
+/// Returns the first failure, or else the first lesser problem.
+pub fn first_problem(findings: &[Finding]) -> Option<&Finding> {
+    findings.iter().filter(|finding| is_problem(finding)).min_by_key(|finding| finding.level != Level::Wrong)
+}

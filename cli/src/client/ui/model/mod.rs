@@ -1,0 +1,153 @@
+//! Everything that the pages show, and the findings derived from it. Pure.
+
+pub mod freshness;
+pub mod health;
+mod labels;
+pub mod nodes;
+pub mod objects;
+pub mod scope;
+pub mod services;
+#[cfg(test)]
+pub mod tests;
+
+use super::route::Page;
+use crate::client::check::resolution::Expected;
+use crate::client::check::{Section, cluster};
+use crate::client::findings::Finding;
+use crate::client::revisions::Revision;
+use crate::client::verbs::status::describe_missing_quorum;
+use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, WaitProgrammedResponse};
+use freshness::{Connection, Freshness};
+use objects::Objects;
+use scope::Scope;
+use std::collections::BTreeMap;
+
+/// How long a status counts as current. A server needs two seconds to respond while other members hang.
+const STATUS_LIFETIME_MS: i64 = 6_000;
+/// Number of earlier statuses in which the digests must have differed too.
+const DIGEST_RECHECKS: usize = 3;
+
+/// The state of the cluster as far as the caller may see it.
+#[derive(Default)]
+pub struct Model {
+    /// The caller, such as `user:anna`.
+    pub identity: String,
+    /// What the caller may see.
+    pub scope: Scope,
+    /// Whether the rest is current.
+    pub freshness: Freshness,
+    /// The watched objects.
+    pub objects: Objects,
+    /// The members, alarms and nodes, for a caller with a cluster-wide role.
+    pub status: Option<StatusResponse>,
+    /// When `status` was received.
+    status_at: i64,
+    /// The members of the preceding statuses, oldest first.
+    earlier_statuses: Vec<StatusResponse>,
+    /// What other callers learn about the nodes.
+    pub laggards: WaitProgrammedResponse,
+    /// The revision that every node should have programmed when it was last reported on.
+    pub due_revision: u64,
+    /// The data that is fetched only while a page needs it.
+    pub details: Details,
+}
+
+/// The results of queries that cannot be watched. Each is absent while no page needs it, and after it has failed.
+#[derive(Default)]
+pub struct Details {
+    /// Each node's ejections. The entry of a node whose agent is not connected is `None`.
+    pub agents: Option<BTreeMap<String, Option<NodeDataplane>>>,
+    /// The last comparison of the nodes' kernel rules with the desired state.
+    pub inspection: Option<Inspection>,
+    /// The last run of the checks that query each server.
+    pub server_checks: Option<ServerChecks>,
+    /// The recent revisions of the Service of each open page, newest first, or the error from fetching them.
+    pub histories: BTreeMap<Page, Result<Vec<Revision>, String>>,
+    /// How the nodes resolve the name of the Service of each open page.
+    pub resolutions: BTreeMap<Page, Vec<Finding>>,
+}
+
+/// The nodes' responses to the query of `check`.
+pub struct Inspection {
+    /// When the query was sent.
+    pub time: i64,
+    /// The responses by node name.
+    pub nodes: BTreeMap<String, NodeDataplane>,
+    /// What the name in the query should resolve to.
+    pub expected: Option<Expected>,
+}
+
+/// The results of the checks of `check` that query each server.
+pub struct ServerChecks {
+    /// When they ran.
+    pub time: i64,
+    /// Their findings.
+    pub sections: Vec<Section>,
+    /// Recent `Warning` events, oldest first.
+    pub warnings: Vec<HistoryEvent>,
+}
+
+impl Model {
+    /// Creates an empty model for a caller.
+    pub fn new(identity: String) -> Self {
+        Self { identity, ..Self::default() }
+    }
+
+    /// Stores a status. Without a quorum, its server knows only the nodes connected to it, so the old ones are kept.
+    pub fn set_status(&mut self, mut status: StatusResponse, due_revision: u64, now: i64) {
+        let has_quorum = describe_missing_quorum(&status).is_none();
+        if let Some(mut earlier) = self.status.take() {
+            let nodes = std::mem::take(&mut earlier.nodes);
+            if !has_quorum {
+                status.nodes = nodes;
+            }
+            self.earlier_statuses.push(earlier);
+        }
+        if self.earlier_statuses.len() > DIGEST_RECHECKS {
+            self.earlier_statuses.remove(0);
+        }
+        if has_quorum {
+            self.due_revision = due_revision;
+        }
+        (self.status, self.status_at) = (Some(status), now);
+    }
+
+    /// Returns the status if it is current, which it can be without a quorum.
+    pub fn current_status(&self, now: i64) -> Option<&StatusResponse> {
+        let is_connected = !matches!(self.freshness.connection, Connection::Disconnected(_));
+        self.status.as_ref().filter(|_| is_connected && (now - self.status_at).abs() < STATUS_LIFETIME_MS)
+    }
+
+    /// Returns the state of the connection at `now`.
+    pub fn connection(&self, now: i64) -> Connection {
+        let status = self.current_status(now);
+        match (self.freshness.state(now), status.and_then(describe_missing_quorum)) {
+            (_, Some(reason)) => Connection::NoQuorum(reason),
+            (Connection::Live, _) if self.status.is_some() && status.is_none() => Connection::Reconnecting,
+            (state, _) => state,
+        }
+    }
+
+    /// Returns false while a page that names `namespace` would only say that it is loading.
+    pub fn is_loaded(&self, namespace: Option<&str>) -> bool {
+        let is_covered = |name| self.scope.permissions.as_ref().is_some_and(|permissions| permissions.covers(name));
+        match self.freshness.connection {
+            Connection::Loading => false,
+            Connection::Live => namespace.is_none_or(is_covered),
+            _ => true,
+        }
+    }
+
+    /// Returns true once the quick queries for a page have returned.
+    pub fn has_details(&self, page: &Page) -> bool {
+        (self.status.is_none() || self.details.agents.is_some())
+            && (!matches!(page, Page::Service(..)) || self.details.histories.contains_key(page))
+    }
+
+    /// Returns the findings of `check` on the servers.
+    pub fn server_sections(&self) -> Vec<Section> {
+        let from_status =
+            self.status.iter().flat_map(|status| cluster::evaluate_status(status, &self.earlier_statuses));
+        from_status.chain(self.details.server_checks.iter().flat_map(|checks| checks.sections.clone())).collect()
+    }
+}

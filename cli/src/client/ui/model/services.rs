@@ -1,0 +1,168 @@
+//! Rates the Services with the checks of `why`.
+
+use super::Model;
+use super::health::{Health, first_problem};
+use super::objects::ServiceEntry;
+use crate::client::findings::Finding;
+use crate::client::ui::route::Page;
+use crate::client::why::nodes::outage;
+use crate::client::why::{ServiceFacts, check_backends, check_dataplanes};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+/// A Service in a list.
+pub struct ServiceRow<'a> {
+    /// The Service's namespace.
+    pub namespace: &'a str,
+    /// The Service's name.
+    pub name: &'a str,
+    /// The Service and its summary.
+    pub entry: &'a ServiceEntry,
+    /// The health of the backends and the nodes together.
+    pub health: Health,
+    /// The problem is not one that all Services have because of a node.
+    pub has_own_problem: bool,
+    /// The findings on the nodes.
+    node_findings: Rc<[Finding]>,
+}
+
+/// The diagnosis on the page of a Service.
+pub struct ServiceReport {
+    /// What the findings are based on.
+    pub facts: ServiceFacts,
+    /// The findings, in the order of `why`.
+    pub findings: Vec<Finding>,
+    /// The summary of the findings.
+    pub health: Health,
+}
+
+impl Model {
+    /// Returns the facts that all Services share: the state of the nodes.
+    pub fn node_facts(&self) -> ServiceFacts {
+        let mut facts = ServiceFacts { due_revision: Some(self.due_revision), ..ServiceFacts::default() };
+        let Some(status) = &self.status else {
+            facts.set_laggards(self.laggards.clone());
+            return facts;
+        };
+        (facts.nodes, facts.domain) = (status.nodes.clone(), status.cluster_domain.clone());
+        facts.outages = self.objects.nodes.values().filter_map(outage).collect();
+        let inspected = self.details.inspection.iter().flat_map(|inspection| inspection.nodes.values());
+        facts.drift =
+            inspected.filter_map(|it| Some((it.node.clone(), it.answer.as_ref()?.diff.as_ref()?.count))).collect();
+        let agents = self.details.agents.iter().flat_map(BTreeMap::values).flatten();
+        facts.responses = agents.filter_map(|agent| Some((agent.node.clone(), agent.answer.clone()?))).collect();
+        facts
+    }
+
+    /// Returns all facts about a Service, or `None` if it does not exist.
+    pub fn service_facts(&self, namespace: &str, name: &str) -> Option<ServiceFacts> {
+        let contents = self.objects.namespaces.get(namespace).filter(|it| it.services.contains_key(name))?;
+        let mut facts = contents.backend_facts(namespace, name, self.node_facts());
+        if facts.pods.is_empty() {
+            // The diagnosis then names the pods that almost match.
+            (facts.pods, facts.omitted_pods) = (contents.pods.iter().map(|(_, pod)| pod.clone()).collect(), 0);
+        }
+        Some(facts)
+    }
+
+    /// Diagnoses a Service. Returns `None` if it does not exist.
+    pub fn service_report(&self, namespace: &str, name: &str) -> Option<ServiceReport> {
+        let facts = self.service_facts(namespace, name)?;
+        let mut findings = check_backends(&facts);
+        let mut health = Health::of_backends(&findings);
+        if has_rules(self.objects.service(namespace, name)?) {
+            let node_findings = check_dataplanes(&facts, facts.revision());
+            health = health.min(Health::of_dataplanes(&node_findings, &facts, facts.revision()));
+            findings.extend(node_findings);
+        }
+        match self.details.resolutions.get(&Page::service(namespace, name)) {
+            Some(resolution) => {
+                // The addresses keep working, and clients may use other resolvers.
+                health = health.min(Health::of_backends(resolution).max(Health::Degraded));
+                findings.extend(resolution.iter().cloned());
+            }
+            None if self.status.is_some() => findings.push(Finding::note("DNS has not been examined yet")),
+            None => {}
+        }
+        Some(ServiceReport { facts, findings, health })
+    }
+
+    /// Returns all Services: the worst first, and among equals those with a problem of their own.
+    pub fn service_rows(&self) -> Vec<ServiceRow<'_>> {
+        let mut checks = NodeChecks::new(self.node_facts(), self.due_revision);
+        let mut rows = Vec::new();
+        for (namespace, contents) in &self.objects.namespaces {
+            for (name, entry) in &contents.services {
+                let is_named = checks.names(namespace, name);
+                let (node_health, node_findings) = match has_rules(entry) {
+                    true => checks.evaluate(is_named.then_some((namespace, name)), entry.summary.revision),
+                    false => (Health::Healthy, Rc::default()),
+                };
+                let health = entry.summary.health.min(node_health);
+                let has_own_problem =
+                    entry.summary.health != Health::Healthy || (is_named && health != Health::Healthy);
+                rows.push(ServiceRow { namespace, name, entry, health, has_own_problem, node_findings });
+            }
+        }
+        rows.sort_by_key(|row| (row.health, !row.has_own_problem));
+        rows
+    }
+
+    /// Returns the finding that explains a row's health, or `None` if the Service is healthy.
+    pub fn service_problem(&self, row: &ServiceRow<'_>) -> Option<Finding> {
+        if row.health == Health::Healthy || row.health < row.entry.summary.health {
+            return first_problem(&row.node_findings).cloned();
+        }
+        let contents = self.objects.namespaces.get(row.namespace)?;
+        let facts = contents.backend_facts(row.namespace, row.name, ServiceFacts::default());
+        first_problem(&check_backends(&facts)).cloned()
+    }
+}
+
+fn has_rules(entry: &ServiceEntry) -> bool {
+    entry.spec().r#type != "ExternalName"
+}
+
+/// Runs [`check_dataplanes`] for many Services. Those that no node names share a result if the same nodes are behind.
+struct NodeChecks {
+    facts: ServiceFacts,
+    due_revision: u64,
+    /// The revisions that the nodes have acknowledged, in ascending order.
+    acknowledged: Vec<u64>,
+    /// The Services that an ejection or a host condition names, by namespace.
+    named: BTreeMap<String, BTreeSet<String>>,
+    /// The results by the number of nodes that are behind.
+    results: BTreeMap<usize, (Health, Rc<[Finding]>)>,
+}
+
+impl NodeChecks {
+    fn new(facts: ServiceFacts, due_revision: u64) -> Self {
+        let mut acknowledged: Vec<u64> = facts.nodes.iter().map(|node| node.acknowledged).collect();
+        acknowledged.sort_unstable();
+        let ejected = facts.responses.values().flat_map(|response| &response.ejections).map(|it| &it.service);
+        let affected = facts.nodes.iter().flat_map(|node| &node.host_conditions).flat_map(|it| &it.services);
+        let mut named = BTreeMap::<String, BTreeSet<String>>::new();
+        for (namespace, name) in ejected.chain(affected).filter_map(|path| path.split_once('/')) {
+            named.entry(namespace.to_owned()).or_default().insert(name.to_owned());
+        }
+        Self { facts, due_revision, acknowledged, named, results: BTreeMap::new() }
+    }
+
+    fn names(&self, namespace: &str, name: &str) -> bool {
+        self.named.get(namespace).is_some_and(|names| names.contains(name))
+    }
+
+    fn evaluate(&mut self, named: Option<(&String, &String)>, revision: u64) -> (Health, Rc<[Finding]>) {
+        let run = |facts: &ServiceFacts| {
+            let findings = check_dataplanes(facts, revision);
+            (Health::of_dataplanes(&findings, facts, revision), Rc::from(findings))
+        };
+        (self.facts.namespace, self.facts.name) =
+            named.map(|(namespace, name)| (namespace.clone(), name.clone())).unwrap_or_default();
+        if named.is_some() {
+            return run(&self.facts);
+        }
+        let behind = self.acknowledged.partition_point(|acknowledged| *acknowledged < revision.min(self.due_revision));
+        self.results.entry(behind).or_insert_with(|| run(&self.facts)).clone()
+    }
+}

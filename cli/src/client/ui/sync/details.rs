@@ -1,0 +1,192 @@
+//! Runs the queries that only open pages need: ejections, drift, the checks of each server, history and DNS.
+//!
+//! A query that fails leaves no result, so that the page does not show an old one.
+
+use super::Link;
+use crate::client::check::{cluster, cluster_facts, node_facts};
+use crate::client::findings::Finding;
+use crate::client::revisions::{describe_revisions, split_baseline};
+use crate::client::ui::model::{Details, Inspection, Model, ServerChecks};
+use crate::client::ui::route::Page;
+use crate::client::ui::shared::now_ms;
+use crate::client::why::check_name_resolution;
+use fairlead_proto::model::Key;
+use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// The time between two queries for ejections, which agents answer from memory.
+const EJECTIONS_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two of the other queries, unless their input changes.
+const QUERY_INTERVAL: Duration = Duration::from_secs(10);
+/// Agents read their whole rule set for an inspection, so the pause after one is at least this multiple of its duration.
+const INSPECTION_PAUSE_FACTOR: u32 = 20;
+/// The minimum time between two look-ups of a Service's name on every node.
+const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum time between two tests of whether a query is due.
+const MIN_IDLE_TIME: Duration = Duration::from_millis(20);
+/// Number of revisions in the history of a Service.
+const HISTORY_LENGTH: u32 = 20;
+
+impl Link<'_> {
+    /// Keeps [`Details`] current for the open pages. Most of them need a cluster-wide role.
+    pub(super) async fn poll_details(&self, has_cluster_role: bool) -> Infallible {
+        let any_page = |_: &Page| true;
+        let shows_checks = |page: &Page| matches!(page, Page::Overview | Page::Node(_));
+        let ejections = self.poll(any_page, |_| (), Self::query_agents, |details| details.agents = None);
+        let inspections = self.poll(any_page, connected_agents, Self::inspect, |details| details.inspection = None);
+        let checks =
+            self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
+        tokio::select! {
+            never = self.poll_services(Self::fetch_history, Duration::ZERO) => never,
+            never = self.poll_services(Self::resolve_name, MIN_LOOKUP_INTERVAL), if has_cluster_role => never,
+            never = ejections, if has_cluster_role => never,
+            never = inspections, if has_cluster_role => never,
+            never = checks, if has_cluster_role => never,
+        }
+    }
+
+    /// Runs `query` while a page needs it: again after the pause that it returns, or when `input` changes.
+    async fn poll<I: PartialEq>(
+        &self,
+        is_needed: impl Fn(&Page) -> bool,
+        input: impl Fn(&Model) -> I,
+        query: impl AsyncFn(&Self) -> Duration,
+        clear: impl Fn(&mut Details),
+    ) -> Infallible {
+        let mut last_run: Option<(I, Instant)> = None;
+        loop {
+            let current = input(&self.shared.model());
+            if !self.shared.open_pages().iter().any(&is_needed) {
+                last_run = None;
+                clear(&mut self.shared.model().details);
+            } else if last_run.as_ref().is_none_or(|(input, due)| *input != current || *due <= Instant::now()) {
+                let pause = query(self).await;
+                last_run = Some((current, Instant::now() + pause));
+            }
+            self.idle().await;
+        }
+    }
+
+    /// Runs `query` for the Service of each open page: periodically, and at most every `min_interval` as it changes.
+    async fn poll_services(&self, query: impl AsyncFn(&Self, &str, &str), min_interval: Duration) -> Infallible {
+        let mut last_runs: BTreeMap<Page, (Option<u64>, Instant)> = BTreeMap::new();
+        loop {
+            let pages = self.shared.open_pages();
+            last_runs.retain(|page, _| pages.contains(page));
+            self.shared.model().details.histories.retain(|page, _| pages.contains(page));
+            self.shared.model().details.resolutions.retain(|page, _| pages.contains(page));
+            for page in &pages {
+                let Page::Service(namespace, name) = page else { continue };
+                let revision = service_revision(&self.shared.model(), namespace, name);
+                let is_due = |(seen, time): &(Option<u64>, Instant)| {
+                    time.elapsed() >= if *seen == revision { QUERY_INTERVAL } else { min_interval }
+                };
+                if last_runs.get(page).is_none_or(is_due) {
+                    query(self, namespace, name).await;
+                    last_runs.insert(page.clone(), (revision, Instant::now()));
+                }
+            }
+            self.idle().await;
+        }
+    }
+
+    /// Waits until the model changes or a page is opened. Confirmations change the model twice a second.
+    async fn idle(&self) {
+        let mut changes = self.shared.subscribe();
+        sleep(MIN_IDLE_TIME).await;
+        let _ = timeout(EJECTIONS_INTERVAL, changes.changed()).await;
+    }
+
+    async fn query_agents(&self) -> Duration {
+        // A node that joins during the query must not count as disconnected.
+        let known: Vec<String> =
+            self.shared.model().status.iter().flat_map(|status| &status.nodes).map(|node| node.name.clone()).collect();
+        let request = DataplaneRequest { only_ejections: true, ..DataplaneRequest::default() };
+        let agents = self.server.dataplane(request).await.ok().map(|response| {
+            let connected = by_node(response.nodes).into_iter().map(|(name, agent)| (name, Some(agent)));
+            let mut agents: BTreeMap<_, _> = known.into_iter().map(|name| (name, None)).collect();
+            agents.extend(connected);
+            agents
+        });
+        self.shared.update(|model| model.details.agents = agents);
+        EJECTIONS_INTERVAL
+    }
+
+    async fn inspect(&self) -> Duration {
+        let (time, started) = (now_ms(), Instant::now());
+        let result = node_facts::inspect(&self.server).await;
+        let inspection = result.ok().map(|(nodes, expected)| Inspection { time, nodes: by_node(nodes), expected });
+        self.shared.update(|model| model.details.inspection = inspection);
+        QUERY_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE_FACTOR)
+    }
+
+    async fn check_servers(&self) -> Duration {
+        let (time, status) = (now_ms(), self.shared.model().status.clone().unwrap_or_default());
+        let checks = cluster_facts::collect(self.global, &self.server, status).await.ok().map(|facts| ServerChecks {
+            time,
+            sections: cluster::evaluate_queries(&facts),
+            warnings: facts.warnings,
+        });
+        self.shared.update(|model| model.details.server_checks = checks);
+        QUERY_INTERVAL
+    }
+
+    async fn fetch_history(&self, namespace: &str, name: &str) {
+        let key = Some(Key::new(Kind::Service, namespace, name).to_wire());
+        let response = self.server.revisions(RevisionsRequest { key, limit: HISTORY_LENGTH + 1 }).await;
+        let history = response.map_err(|failure| failure.text()).map(|response| {
+            let (baseline, revisions) = split_baseline(&response, HISTORY_LENGTH);
+            describe_revisions(baseline, revisions).into_iter().rev().collect()
+        });
+        self.shared.update(|model| drop(model.details.histories.insert(Page::service(namespace, name), history)));
+    }
+
+    async fn resolve_name(&self, namespace: &str, name: &str) {
+        let page = Page::service(namespace, name);
+        let facts = self.shared.model().service_facts(namespace, name);
+        let Some(mut facts) = facts else {
+            self.shared.model().details.resolutions.remove(&page);
+            return;
+        };
+        let query = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
+        let findings =
+            match self.server.dataplane(DataplaneRequest { resolve: Some(query), ..Default::default() }).await {
+                Ok(response) => {
+                    facts.responses = response.nodes.into_iter().filter_map(|it| Some((it.node, it.answer?))).collect();
+                    let model = self.shared.model();
+                    facts.later_endpoints =
+                        model.objects.namespaces.get(namespace).and_then(|it| it.endpoints.get(name).cloned());
+                    check_name_resolution(&facts)
+                }
+                Err(failure) => vec![Finding::unexamined(format!("DNS was not examined: {}", failure.text()), "")],
+            };
+        self.shared.update(|model| drop(model.details.resolutions.insert(page, findings)));
+    }
+}
+
+fn by_node(nodes: Vec<NodeDataplane>) -> BTreeMap<String, NodeDataplane> {
+    nodes.into_iter().map(|node| (node.node.clone(), node)).collect()
+}
+
+/// Returns the nodes whose agents respond. A node that joins or returns is inspected at once.
+fn connected_agents(model: &Model) -> Vec<String> {
+    let agents = model.details.agents.iter().flat_map(BTreeMap::values).flatten();
+    agents.filter(|agent| agent.answer.is_some()).map(|agent| agent.node.clone()).collect()
+}
+
+/// Returns each member's ID and whether it is reachable.
+fn member_states(model: &Model) -> Vec<(u64, bool)> {
+    model.status.iter().flat_map(|status| &status.members).map(|member| (member.id, member.error.is_empty())).collect()
+}
+
+/// Returns the revision of the last change that affects a Service's history or its DNS records.
+fn service_revision(model: &Model, namespace: &str, name: &str) -> Option<u64> {
+    let contents = model.objects.namespaces.get(namespace)?;
+    let entry = contents.services.get(name)?;
+    let endpoints = contents.endpoints.get(name).filter(|_| entry.spec().cluster_ip == "None");
+    let metadata = entry.service.metadata.iter().chain(endpoints.and_then(|record| record.metadata.as_ref()));
+    metadata.map(|metadata| metadata.revision).max()
+}

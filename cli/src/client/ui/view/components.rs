@@ -1,0 +1,188 @@
+//! The parts that several pages use: badges, findings, paging, search and labels.
+
+use super::Context;
+use crate::client::changes::abbreviate;
+use crate::client::findings::{Finding, Level};
+use crate::client::ui::model::health::Health;
+use crate::client::ui::route::{MAX_VALUE_CHARS, Page, Route};
+use jiff::Timestamp;
+use maud::{Markup, html};
+use std::collections::BTreeMap;
+
+/// Number of rows or endpoints on one page.
+pub const PAGE_SIZE: usize = 100;
+/// Maximum number of detail lines under a finding.
+const MAX_DETAILS: usize = 20;
+/// Maximum length of an annotation's value or of a changed field, in characters.
+pub const MAX_TEXT_CHARS: usize = 1_000;
+
+impl Context<'_> {
+    /// Renders a state as a word, which the style sheet gives a symbol and a colour. Old data is never shown as good.
+    pub fn badge(&self, level: Level, label: &str) -> Markup {
+        if level == Level::Ok && !self.is_live() {
+            return unknown_badge();
+        }
+        html! { span class={ "badge " (level.label()) } { (label) } }
+    }
+
+    /// Renders the health of a Service or node.
+    pub fn health_badge(&self, health: Health) -> Markup {
+        match health {
+            _ if !self.is_live() => unknown_badge(),
+            Health::Failing => self.badge(Level::Wrong, health.label()),
+            Health::Degraded => self.badge(Level::Warn, health.label()),
+            Health::Healthy => self.badge(Level::Ok, health.label()),
+        }
+    }
+
+    /// Renders findings as a list, the most severe first.
+    pub fn findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) -> Markup {
+        let mut findings: Vec<&Finding> = findings.into_iter().collect();
+        findings.sort_by_key(|it| (it.level != Level::Wrong, it.level != Level::Warn));
+        html! { ul .findings { @for finding in findings { (self.finding(finding)) } } }
+    }
+
+    /// Renders one item of a list of findings.
+    pub fn finding(&self, finding: &Finding) -> Markup {
+        let label = match finding.level {
+            Level::Ok => "Passed",
+            Level::Note => "Note",
+            Level::Warn if finding.incomplete => "Not checked",
+            Level::Warn => "Warning",
+            Level::Wrong => "Failed",
+        };
+        let hint = &finding.hint;
+        html! {
+            li .finding {
+                (self.badge(finding.level, label))
+                div {
+                    p .text { (finding.text) }
+                    (details(finding))
+                    @if !hint.is_empty() && !finding.details.iter().any(|detail| detail.ends_with(hint)) {
+                        p .hint {
+                            "Next: "
+                            @if hint.starts_with("fairlead ") { code { (hint) } } @else { (with_code(hint)) }
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the items on the requested page, or on the last one if the list has become shorter, and the links to
+    /// the others.
+    pub fn paginate<'a, T>(&self, items: &'a [T]) -> (&'a [T], Markup) {
+        let last_index = items.len().saturating_sub(1) / PAGE_SIZE;
+        let index = self.route.page_index.min(last_index);
+        let (start, end) = (index * PAGE_SIZE, items.len().min((index + 1) * PAGE_SIZE));
+        let url = |page_index| Route { page_index, ..self.route.clone() }.url();
+        let pager = html! {
+            @if last_index > 0 {
+                nav #pager .pager aria-label="Pages" {
+                    span .muted { (start + 1) "–" (end) " of " (items.len()) }
+                    @if index > 0 { a #previous rel="prev" href=(url(index - 1)) { "← Previous" } }
+                    @if index < last_index { a #next rel="next" href=(url(index + 1)) { "Next →" } }
+                }
+            }
+        };
+        (&items[start..end], pager)
+    }
+
+    /// Renders the search form of a list, with further `filters`.
+    pub fn search_form(&self, placeholder: &str, filters: &Markup) -> Markup {
+        html! {
+            form #filters role="search" action=(self.route.page.path()) {
+                input #search type="search" name="q" value=(self.route.search) placeholder={ (placeholder) " (press /)" }
+                    aria-label=(placeholder) maxlength=(MAX_VALUE_CHARS) autocomplete="off" spellcheck="false";
+                (filters)
+                noscript { button { "Apply" } }
+            }
+        }
+    }
+}
+
+/// Renders a state that is not known.
+pub fn unknown_badge() -> Markup {
+    html! { span .badge.unknown { "Unknown" } }
+}
+
+/// Renders the detail lines of a finding.
+pub fn details(finding: &Finding) -> Markup {
+    html! {
+        @if !finding.details.is_empty() {
+            ul .details {
+                @for detail in finding.details.iter().take(MAX_DETAILS) { li { (detail) } }
+                @if finding.details.len() > MAX_DETAILS { li { "and " (finding.details.len() - MAX_DETAILS) " more" } }
+            }
+        }
+    }
+}
+
+/// Renders a finding as one line and its first detail, for a row of a list.
+pub fn brief(finding: &Finding) -> Markup {
+    html! {
+        p .text { (finding.text) }
+        @if let Some(detail) = finding.details.first() { p .muted { (detail) } }
+    }
+}
+
+/// Renders text in which backticks enclose commands.
+pub fn with_code(text: &str) -> Markup {
+    html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
+}
+
+/// Renders a section with a heading.
+pub fn card(id: &str, heading: &str, content: &Markup) -> Markup {
+    html! { section .card id=(id) { h2 { (heading) } (content) } }
+}
+
+/// Renders a table that scrolls sideways on a narrow screen.
+pub fn table(columns: &[&str], rows: &Markup) -> Markup {
+    html! {
+        div .scroll {
+            table {
+                thead { tr { @for column in columns { th scope="col" { (column) } } } }
+                tbody { (rows) }
+            }
+        }
+    }
+}
+
+/// Renders labels or annotations as a section.
+pub fn key_values(id: &str, heading: &str, entries: &BTreeMap<String, String>) -> Markup {
+    let content = html! {
+        @if entries.is_empty() { p .muted { "None" } }
+        dl .pairs.mono {
+            @for (key, value) in entries.iter().take(PAGE_SIZE) { dt { (key) } dd { (abbreviate(value, MAX_TEXT_CHARS)) } }
+        }
+        @if entries.len() > PAGE_SIZE { p .muted { "and " (entries.len() - PAGE_SIZE) " more" } }
+    };
+    card(id, heading, &content)
+}
+
+/// Renders a link to a node's page.
+pub fn node_link(name: &str) -> Markup {
+    html! { a href=(Page::Node(name.to_owned()).path()) { (name) } }
+}
+
+/// Explains why members and nodes are not shown.
+pub fn restricted() -> Markup {
+    let text = "Members, alarms and nodes are visible only with a cluster-wide role. An administrator can grant one \
+                with `fairlead auth bind user:NAME --role viewer`.";
+    html! { p #restricted .card { (with_code(text)) } }
+}
+
+/// Formats a time in milliseconds since the epoch.
+pub fn format_time(millis: i64) -> String {
+    Timestamp::from_millisecond(millis).map(|time| time.strftime("%H:%M:%S UTC").to_string()).unwrap_or_default()
+}
+
+/// Formats an RFC 3339 timestamp. Returns an empty string if it is not one.
+pub fn format_date(rfc3339: &str) -> String {
+    rfc3339.parse::<Timestamp>().map(|time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string()).unwrap_or_default()
+}
+
+/// Returns true if `text`, which is in lower case, contains all of `terms`.
+pub fn matches_all(text: &str, terms: &[String]) -> bool {
+    terms.iter().all(|term| text.contains(term))
+}

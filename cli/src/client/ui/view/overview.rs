@@ -1,0 +1,188 @@
+//! The overview: problems, a summary, the members, the nodes and all findings of `check`.
+
+use super::Context;
+use super::components::{PAGE_SIZE, brief, card, format_time, node_link, restricted, table, unknown_badge};
+use super::services::{first_service_guide, namespace_notice};
+use crate::client::check::Section;
+use crate::client::check::timing::format_micros;
+use crate::client::findings::{Finding, Level};
+use crate::client::ui::model::health::Health;
+use crate::client::ui::model::nodes::NodeReport;
+use crate::client::ui::model::services::ServiceRow;
+use crate::client::ui::route::Page;
+use crate::client::verbs::status::describe_missing_quorum;
+use fairlead_proto::v1::{MemberStatus, StatusResponse};
+use maud::{Markup, html};
+
+/// Maximum number of nodes, and of Services, in the list of problems.
+const MAX_PROBLEMS: usize = 10;
+
+/// Renders the page.
+pub fn render(context: &Context<'_>) -> Markup {
+    let model = context.model;
+    let (sections, nodes, services) = (model.server_sections(), model.node_reports(), model.service_rows());
+    html! {
+        h1 { "Overview" }
+        (card("problems", "Problems", &problems(context, &sections, &nodes, &services)))
+        (namespace_notice(context))
+        (first_service_guide(context, &services))
+        dl #summary .tiles {
+            @if let Some(status) = &model.status {
+                (cluster_tiles(context, status))
+                (health_tile(context, &Page::Nodes, "Nodes", nodes.iter().map(|node| node.health)))
+            }
+            (health_tile(context, &Page::Services, "Services", services.iter().map(|service| service.health)))
+        }
+        @if let Some(status) = &model.status {
+            (card("members", "Members", &members(context, status)))
+            @if !nodes.is_empty() { (card("node-summary", "Nodes", &node_summary(context, &nodes))) }
+            (checks(context, &sections))
+        } @else if model.scope.permissions.is_some() {
+            (restricted())
+        }
+    }
+}
+
+fn problems(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport], services: &[ServiceRow]) -> Markup {
+    let mut findings: Vec<&Finding> = sections.iter().flat_map(|section| &section.findings).collect();
+    let no_nodes = crate::client::check::nodes::sections(&[]);
+    if nodes.is_empty() && context.model.status.is_some() && context.is_live() {
+        findings.extend(no_nodes.iter().flat_map(|section| &section.findings));
+    }
+    let at_level = |level| findings.iter().filter(move |finding| finding.level == level).take(MAX_PROBLEMS);
+    let nodes: Vec<_> = nodes.iter().filter(|node| node.health != Health::Healthy).collect();
+    let (own, shared): (Vec<_>, Vec<_>) =
+        services.iter().filter(|row| row.health != Health::Healthy).partition(|row| row.has_own_problem);
+    let has_problem =
+        at_level(Level::Wrong).chain(at_level(Level::Warn)).count() + nodes.len() + own.len() + shared.len() > 0;
+    let item = |id: String, health, name: Markup, problem: Option<&Finding>| {
+        html! { li .problem id=(id) { (context.health_badge(health)) div { p { (name) } @if let Some(it) = problem { (brief(it)) } } } }
+    };
+    html! {
+        ul .findings {
+            @for finding in at_level(Level::Wrong) { (context.finding(finding)) }
+            @for node in nodes.iter().take(MAX_PROBLEMS) {
+                @let name = &node.progress.name;
+                (item(format!("problem-node-{name}"), node.health, html! { "Node " (node_link(name)) }, node.problem()))
+            }
+            @for row in own.iter().take(MAX_PROBLEMS) {
+                @let path = format!("{}/{}", row.namespace, row.name);
+                @let name = html! { "Service " a href=(Page::service(row.namespace, row.name).path()) { (path) } };
+                (item(format!("problem-service-{path}"), row.health, name, context.model.service_problem(row).as_ref()))
+            }
+            @if let Some(first) = shared.first() {
+                @let name = html! { a href=(Page::Services.path()) { (shared.len()) " Service(s)" } " affected by the nodes" };
+                (item("problem-shared".to_owned(), first.health, name, context.model.service_problem(first).as_ref()))
+            }
+            @for finding in at_level(Level::Warn) { (context.finding(finding)) }
+            @if !has_problem {
+                li .problem {
+                    (context.badge(Level::Ok, "None"))
+                    p { @if context.is_live() { "No check has found a problem." } @else { "The current state is not known." } }
+                }
+            }
+        }
+        @for (page, noun, count) in [(Page::Nodes, "nodes", nodes.len()), (Page::Services, "Services", own.len())] {
+            @if count > MAX_PROBLEMS { p { a href=(page.path()) { (count - MAX_PROBLEMS) " more " (noun) " have problems" } } }
+        }
+    }
+}
+
+fn tile(title: &Markup, value: &str, note: &Markup) -> Markup {
+    html! { div .card { dt { (title) } dd .value { (value) } dd .note-line { (note) } } }
+}
+
+fn cluster_tiles(context: &Context<'_>, status: &StatusResponse) -> Markup {
+    if context.model.current_status(context.now).is_none() {
+        return html! { @for title in ["Quorum", "Leader", "Alarms"] { (tile(&html! { (title) }, "–", &unknown_badge())) } };
+    }
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let reachable = format!("{} of {} voters", voters().filter(|it| it.error.is_empty()).count(), voters().count());
+    let has_quorum = describe_missing_quorum(status).is_none();
+    let quorum = if has_quorum { context.badge(Level::Ok, "Available") } else { context.badge(Level::Wrong, "Lost") };
+    // A leader that has lost its followers still calls itself the leader for a few seconds.
+    let leader = status.members.iter().filter(|member| member.leader && has_quorum).max_by_key(|member| member.term);
+    let term = leader.map_or_else(|| context.badge(Level::Wrong, "No leader"), |it| html! { "term " (it.term) });
+    let alarms = if status.alarms.is_empty() { (Level::Ok, "Clear") } else { (Level::Wrong, "Active") };
+    html! {
+        (tile(&html! { "Quorum" }, &reachable, &quorum))
+        (tile(&html! { "Leader" }, leader.map_or("–", |leader| &leader.name), &term))
+        (tile(&html! { "Alarms" }, &status.alarms.len().to_string(), &context.badge(alarms.0, alarms.1)))
+    }
+}
+
+fn health_tile(context: &Context<'_>, page: &Page, title: &str, states: impl Iterator<Item = Health>) -> Markup {
+    let states: Vec<Health> = states.collect();
+    let counts = html! {
+        @if context.is_live() {
+            @for (health, level) in Health::ALL.into_iter().zip([Level::Wrong, Level::Warn, Level::Ok]) {
+                @let count = states.iter().filter(|state| **state == health).count();
+                @if count > 0 { (context.badge(level, &format!("{count} {}", health.label().to_lowercase()))) }
+            }
+        } @else {
+            (unknown_badge())
+        }
+    };
+    let total = if context.model.scope.permissions.is_some() { states.len().to_string() } else { "–".to_owned() };
+    tile(&html! { a href=(page.path()) { (title) } }, &total, &counts)
+}
+
+fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
+    let is_current = context.model.current_status(context.now).is_some();
+    let has_leader = is_current && describe_missing_quorum(status).is_none();
+    let row = |member: &MemberStatus| {
+        html! {
+            tr id={ "member-" (member.name) } {
+                td {
+                    @if !is_current { (unknown_badge()) }
+                    @else if !member.error.is_empty() { (context.badge(Level::Wrong, "Unreachable")) }
+                    @else { (context.badge(if context.is_live() { Level::Ok } else { Level::Note }, "Reachable")) }
+                }
+                th scope="row" { (member.name) }
+                td {
+                    @if member.leader && has_leader { strong { "Leader" } } @else if member.voter { "Voter" } @else { "Learner" }
+                    @if member.drained { ", drained" }
+                }
+                td .mono { (member.grpc_address) }
+                @if member.error.is_empty() {
+                    td { (member.revision) }
+                    td { (format_micros(member.round_trip_us)) }
+                    td { (format_micros(member.fsync_us)) }
+                } @else {
+                    td .muted.wide colspan="3" { (member.error) }
+                }
+            }
+        }
+    };
+    let columns = ["State", "Member", "Role", "Address", "Revision", "Round trip", "Disk sync"];
+    html! {
+        (table(&columns, &html! { @for member in &status.members { (row(member)) } }))
+        p .muted.footnote { "Reported by " (status.server) ", version " (status.version) ". Cluster ID " (status.cluster_id) "." }
+    }
+}
+
+fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Markup {
+    html! {
+        ul .chips {
+            @for node in nodes.iter().take(PAGE_SIZE) {
+                li id={ "summary-" (node.progress.name) } { (node_link(&node.progress.name)) (context.health_badge(node.health)) }
+            }
+            @if nodes.len() > PAGE_SIZE { li { a href=(Page::Nodes.path()) { (nodes.len() - PAGE_SIZE) " more" } } }
+        }
+    }
+}
+
+fn checks(context: &Context<'_>, sections: &[Section]) -> Markup {
+    html! {
+        details #checks .card {
+            summary { "All checks of the servers" }
+            p .muted {
+                @match &context.model.details.server_checks {
+                    Some(checks) => { "Clocks, DNS, certificates and tokens were checked at " (format_time(checks.time)) "." }
+                    None => { "Clocks, DNS, certificates and tokens have not been checked yet." }
+                }
+            }
+            @for section in sections { h3 { (section.name) } (context.findings(section.findings.iter().take(PAGE_SIZE))) }
+        }
+    }
+}
