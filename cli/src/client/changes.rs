@@ -16,16 +16,17 @@ const MAX_VALUE_CHARS: usize = 80;
 pub struct FieldChange {
     /// The field's path, such as `spec.ports[0].port`.
     pub path: String,
-    /// The old value as JSON, or `None` if the field was added.
-    pub old: Option<String>,
-    /// The new value as JSON, or `None` if the field was removed.
-    pub new: Option<String>,
+    /// The old value, or `None` if the field was added.
+    pub old: Option<Value>,
+    /// The new value, or `None` if the field was removed.
+    pub new: Option<Value>,
 }
 
 impl fmt::Display for FieldChange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [old, new] = [&self.old, &self.new].map(|value| value.as_deref().unwrap_or("none"));
-        write!(formatter, "{}: {} → {}", self.path, abbreviate(old, MAX_VALUE_CHARS), abbreviate(new, MAX_VALUE_CHARS))
+        let to_text = |value: &Value| abbreviate(&value.to_string(), MAX_VALUE_CHARS);
+        let [old, new] = [&self.old, &self.new].map(|value| value.as_ref().map_or_else(|| "none".to_owned(), to_text));
+        write!(formatter, "{}: {old} → {new}", self.path)
     }
 }
 
@@ -82,7 +83,7 @@ fn diff_values(path: String, old: Option<&Value>, new: Option<&Value>, differenc
             }
         }
         (old, new) => {
-            differences.push(FieldChange { path, old: old.map(Value::to_string), new: new.map(Value::to_string) });
+            differences.push(FieldChange { path, old: old.cloned(), new: new.cloned() });
         }
     }
 }

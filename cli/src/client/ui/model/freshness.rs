@@ -39,6 +39,8 @@ pub enum Connection {
 pub struct Freshness {
     /// The state according to the last connection attempt.
     pub connection: Connection,
+    /// Why the last connection ended. Empty once another has loaded the model.
+    pub last_error: String,
     /// When the model was last known to be current.
     pub current_at: Option<i64>,
     /// Since when each watch that is behind has been so.

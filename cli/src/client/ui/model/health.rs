@@ -10,9 +10,9 @@ pub enum Health {
     /// A check of the object itself failed, or no node serves the Service.
     #[default]
     Failing,
-    /// It works in part, or needs attention.
+    /// Some endpoints or some nodes do not serve the Service.
     Degraded,
-    /// No check found a problem.
+    /// No check failed.
     Healthy,
 }
 
@@ -29,15 +29,9 @@ impl Health {
         }
     }
 
-    /// Rates a node by its findings.
+    /// Rates a node by its findings. As in `check`, warnings leave it healthy: most are about optional set-up.
     pub fn of_node(findings: &[Finding]) -> Self {
-        if any_wrong(findings.iter()) {
-            Self::Failing
-        } else if findings.iter().any(|finding| finding.level == Level::Warn) {
-            Self::Degraded
-        } else {
-            Self::Healthy
-        }
+        if any_wrong(findings.iter()) { Self::Failing } else { Self::Healthy }
     }
 
     /// Rates a Service by the findings on its pods, endpoints and addresses.

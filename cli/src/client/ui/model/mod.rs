@@ -148,6 +148,8 @@ impl Model {
     pub fn server_sections(&self) -> Vec<Section> {
         let from_status =
             self.status.iter().flat_map(|status| cluster::evaluate_status(status, &self.earlier_statuses));
-        from_status.chain(self.details.server_checks.iter().flat_map(|checks| checks.sections.clone())).collect()
+        // Unlike the status, these are not refreshed during an outage.
+        let queried = self.details.server_checks.iter().filter(|_| self.freshness.connection == Connection::Live);
+        from_status.chain(queried.flat_map(|checks| checks.sections.clone())).collect()
     }
 }

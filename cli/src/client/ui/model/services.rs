@@ -3,7 +3,7 @@
 use super::Model;
 use super::health::{Health, first_problem};
 use super::objects::ServiceEntry;
-use crate::client::findings::Finding;
+use crate::client::findings::{Finding, any_wrong};
 use crate::client::ui::route::Page;
 use crate::client::why::nodes::outage;
 use crate::client::why::{ServiceFacts, check_backends, check_dataplanes};
@@ -70,15 +70,18 @@ impl Model {
         let facts = self.service_facts(namespace, name)?;
         let mut findings = check_backends(&facts);
         let mut health = Health::of_backends(&findings);
-        if has_rules(self.objects.service(namespace, name)?) {
+        let has_rules = has_rules(self.objects.service(namespace, name)?);
+        if has_rules {
             let node_findings = check_dataplanes(&facts, facts.revision());
             health = health.min(Health::of_dataplanes(&node_findings, &facts, facts.revision()));
             findings.extend(node_findings);
         }
         match self.details.resolutions.get(&Page::service(namespace, name)) {
             Some(resolution) => {
-                // The addresses keep working, and clients may use other resolvers.
-                health = health.min(Health::of_backends(resolution).max(Health::Degraded));
+                if any_wrong(resolution.iter()) {
+                    // Only an alias has nothing but its name.
+                    health = health.min(if has_rules { Health::Degraded } else { Health::Failing });
+                }
                 findings.extend(resolution.iter().cloned());
             }
             None if self.status.is_some() => findings.push(Finding::note("DNS has not been examined yet")),

@@ -24,7 +24,7 @@ use futures::future::{select_ok, try_join_all};
 use futures::stream::FuturesUnordered;
 use std::convert::Infallible;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use watches::Watch;
 
 /// Timeout of the requests to the server in use. A query to the agents can take six seconds.
@@ -32,7 +32,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of the requests that find out why no server can confirm a read.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The pause before another connection attempt.
-const RETRY_DELAY: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Every connection lists all objects, so the pause doubles up to this limit while connections end sooner than that.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// One connection to one server.
 struct Link<'a> {
@@ -44,6 +46,7 @@ struct Link<'a> {
 
 /// Follows the cluster. Never returns.
 pub async fn run(global: &GlobalOptions, session: &Session, shared: &Shared) -> Infallible {
+    let mut backoff = RETRY_DELAY;
     loop {
         let candidates = candidates(session, &shared.model());
         let attempts = candidates.iter().map(|candidate| {
@@ -54,23 +57,27 @@ pub async fn run(global: &GlobalOptions, session: &Session, shared: &Shared) -> 
             })
         });
         let connected = select_ok(attempts).await.map(|(link, _)| link);
-        let state = match connected {
-            Ok(link) => match link.follow().await {
-                Ok(()) => Connection::Loading,
-                Err(_) => Connection::Reconnecting,
-            },
-            Err(_) => diagnose_outage(session, shared, &candidates).await,
-        };
-        let is_failure = state != Connection::Loading;
-        shared.update(|model| {
-            if matches!(state, Connection::Denied(_)) {
-                *model = Model::new(std::mem::take(&mut model.identity));
-            }
-            model.freshness.connection = state;
-        });
-        if is_failure {
+        let Ok(link) = connected else {
+            let state = diagnose_outage(session, shared, &candidates).await;
+            shared.update(|model| {
+                if matches!(state, Connection::Denied(_)) {
+                    *model = Model::new(std::mem::take(&mut model.identity));
+                }
+                model.freshness.connection = state;
+            });
             sleep(RETRY_DELAY).await;
-        }
+            continue;
+        };
+        let connected_at = Instant::now();
+        let Err(failure) = link.follow().await else {
+            shared.update(|model| model.freshness.connection = Connection::Loading);
+            continue;
+        };
+        shared.update(|model| {
+            (model.freshness.connection, model.freshness.last_error) = (Connection::Reconnecting, failure.text());
+        });
+        backoff = if connected_at.elapsed() > MAX_RETRY_DELAY { RETRY_DELAY } else { MAX_RETRY_DELAY.min(backoff * 2) };
+        sleep(backoff).await;
     }
 }
 
@@ -176,6 +183,7 @@ impl Link<'_> {
                 None => model.status = None,
             }
             model.freshness.behind.clear();
+            model.freshness.last_error.clear();
             (model.freshness.connection, model.freshness.current_at) = (Connection::Live, Some(now_ms()));
         });
         Ok(watches)

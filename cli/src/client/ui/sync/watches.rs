@@ -110,5 +110,5 @@ fn cost(object: &Object) -> usize {
 }
 
 fn ended() -> Failure {
-    Failure::Connection("the watch has ended".to_owned())
+    Failure::Connection("The server ended a watch.".to_owned())
 }

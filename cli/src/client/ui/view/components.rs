@@ -38,7 +38,14 @@ impl Context<'_> {
     /// Renders findings as a list, the most severe first.
     pub fn findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) -> Markup {
         let mut findings: Vec<&Finding> = findings.into_iter().collect();
-        findings.sort_by_key(|it| (it.level != Level::Wrong, it.level != Level::Warn));
+        findings.sort_by_key(|finding| match finding.level {
+            Level::Wrong => 0,
+            // Such a note lists the backends that are unavailable.
+            Level::Note if !finding.details.is_empty() => 1,
+            Level::Warn => 2,
+            Level::Note => 3,
+            Level::Ok => 4,
+        });
         html! { ul .findings { @for finding in findings { (self.finding(finding)) } } }
     }
 
@@ -51,20 +58,10 @@ impl Context<'_> {
             Level::Warn => "Warning",
             Level::Wrong => "Failed",
         };
-        let hint = &finding.hint;
         html! {
             li .finding {
                 (self.badge(finding.level, label))
-                div {
-                    p .text { (finding.text) }
-                    (details(finding))
-                    @if !hint.is_empty() && !finding.details.iter().any(|detail| detail.ends_with(hint)) {
-                        p .hint {
-                            "Next: "
-                            @if hint.starts_with("fairlead ") { code { (hint) } } @else { (with_code(hint)) }
-                        }
-                    }
-                }
+                div { p .text { (finding.text) } (details(finding)) (hint(&finding.hint)) }
             }
         }
     }
@@ -106,16 +103,24 @@ pub fn unknown_badge() -> Markup {
     html! { span .badge.unknown { "Unknown" } }
 }
 
-/// Renders the detail lines of a finding.
-pub fn details(finding: &Finding) -> Markup {
+fn details(finding: &Finding) -> Markup {
+    // `why` prints no hints, so some of its findings repeat theirs as a detail.
+    let is_hint = |detail: &&String| detail.split_once(": ").is_some_and(|(_, rest)| rest == finding.hint);
+    let lines: Vec<&String> = finding.details.iter().filter(|detail| !is_hint(detail)).collect();
     html! {
-        @if !finding.details.is_empty() {
+        @if !lines.is_empty() {
             ul .details {
-                @for detail in finding.details.iter().take(MAX_DETAILS) { li { (detail) } }
-                @if finding.details.len() > MAX_DETAILS { li { "and " (finding.details.len() - MAX_DETAILS) " more" } }
+                @for line in lines.iter().take(MAX_DETAILS) { li { (line) } }
+                @if lines.len() > MAX_DETAILS { li { "and " (lines.len() - MAX_DETAILS) " more" } }
             }
         }
     }
+}
+
+/// Renders the hint of a finding, which is a command or a sentence. Renders nothing if it is empty.
+pub fn hint(text: &str) -> Markup {
+    let is_command = ["fairlead ", "sudo ", "journalctl "].iter().any(|program| text.starts_with(program));
+    html! { @if !text.is_empty() { p .hint { "Hint: " @if is_command { code { (text) } } @else { (with_code(text)) } } } }
 }
 
 /// Renders a finding as one line and its first detail, for a row of a list.

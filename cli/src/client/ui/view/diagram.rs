@@ -92,6 +92,7 @@ fn owner(context: &Context<'_>, assignment: &AddressAssignment) -> Markup {
 fn port_mapping(port: &ServicePort) -> Markup {
     html! {
         dd {
+            @if !port.name.is_empty() { span .muted { (port.name) ": " } }
             span .mono {
                 (port.port) "/" (port.protocol)
                 @match port.target_port.as_ref().and_then(|target| target.value.as_ref()) {
@@ -100,7 +101,6 @@ fn port_mapping(port: &ServicePort) -> Markup {
                     None => {}
                 }
             }
-            @if !port.name.is_empty() { span .muted { " (" (port.name) ")" } }
         }
         @if port.node_port != 0 { dd .muted { "NodePort " (port.node_port) } }
     }

@@ -44,6 +44,7 @@ type Ejections<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 struct Item<'a> {
     endpoint: &'a Endpoint,
+    address: Option<IpAddr>,
     state: State,
     ejections: Ejections<'a>,
 }
@@ -62,7 +63,7 @@ pub fn render(context: &Context<'_>, facts: &ServiceFacts) -> (Markup, Markup) {
             || matches_all(&format!("{address} {pod_name} {node_name} {}", state.badge().1).to_lowercase(), &terms)
     });
     // Paging comes before grouping, so that all problems are on the first pages, whichever nodes they are on.
-    items.sort_by_key(|item| (item.state, &item.endpoint.node_name));
+    items.sort_by_key(|item| (item.state, &item.endpoint.node_name, item.address));
     let (shown, pager) = context.paginate(&items);
     let mut groups: Vec<(&str, Vec<&Item>)> = Vec::new();
     for item in shown {
@@ -110,8 +111,8 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
     let mut items = Vec::new();
     for endpoint in facts.endpoints.iter().flat_map(|record| &record.endpoints) {
         let mut ejections = Ejections::new();
-        let at_address = endpoint.address.parse().ok().and_then(|address| ejected.get(&address));
-        for (port, reason, node) in at_address.into_iter().flatten() {
+        let address = endpoint.address.parse().ok();
+        for (port, reason, node) in address.iter().filter_map(|address| ejected.get(address)).flatten() {
             if endpoint.ports.iter().any(|own| own.port == i32::from(*port)) {
                 ejections.entry(reason).or_default().insert(node);
             }
@@ -123,12 +124,13 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
             _ if !ejections.is_empty() => State::Ejected,
             _ => State::Ready,
         };
-        items.push(Item { endpoint, state, ejections });
+        items.push(Item { endpoint, address, state, ejections });
     }
     items
 }
 
-fn endpoint(context: &Context<'_>, facts: &ServiceFacts, Item { endpoint, state, ejections }: &Item<'_>) -> Markup {
+fn endpoint(context: &Context<'_>, facts: &ServiceFacts, item: &Item<'_>) -> Markup {
+    let Item { endpoint, state, ejections, .. } = item;
     let (level, label) = state.badge();
     let pods = context.model.objects.namespaces.get(&facts.namespace).map(|contents| &contents.pods);
     let pod = pods.and_then(|pods| pods.get(&endpoint.pod_name));

@@ -84,7 +84,7 @@ pub(super) fn page(context: &Context<'_>, content: &Markup) -> Markup {
 fn banner(context: &Context<'_>) -> Markup {
     let (headline, cause) = match &context.connection {
         Connection::Loading | Connection::Live => return html! {},
-        Connection::Reconnecting => ("Reconnecting to the servers.", String::new()),
+        Connection::Reconnecting => ("Reconnecting to the servers.", context.model.freshness.last_error.clone()),
         Connection::NoQuorum(reason) => {
             ("No quorum:", format!("{reason}. Nodes keep their rules, but no change takes effect."))
         }

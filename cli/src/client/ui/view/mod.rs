@@ -12,6 +12,7 @@ mod layout;
 mod node;
 mod nodes;
 mod overview;
+mod problems;
 mod service;
 mod services;
 #[cfg(test)]

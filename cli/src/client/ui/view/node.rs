@@ -1,6 +1,6 @@
 //! The page of one node: findings, the data plane, host conditions, workloads and recent warnings.
 
-use super::components::{card, format_date, format_time, key_values, table, unknown_badge};
+use super::components::{card, format_date, format_time, hint, key_values, table, unknown_badge};
 use super::endpoints::{is_deleted, probe_output};
 use super::{Context, nodes};
 use crate::client::findings::Level;
@@ -80,7 +80,7 @@ fn conditions(context: &Context<'_>, node: &NodeProgress) -> Markup {
                 }
                 th scope="row" { (condition.r#type) }
                 td { (condition.reason) }
-                td .wide { p { (condition.message) } @if !condition.fix.is_empty() { p .hint { "Fix: " (condition.fix) } } }
+                td .wide { p { (condition.message) } (hint(&condition.fix)) }
             }
         }
     };

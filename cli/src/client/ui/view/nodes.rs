@@ -2,6 +2,7 @@
 
 use super::Context;
 use super::components::{brief, matches_all, node_link, table, with_code};
+use crate::client::findings::Level;
 use crate::client::ui::model::Model;
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::why::pods::not_ready_reason;
@@ -35,7 +36,11 @@ pub fn render(context: &Context<'_>) -> Markup {
                 td { (drift(report)) }
                 td { (conditions(node)) }
                 td { (ready) "/" (total) " ready" }
-                td .wide { @if let Some(problem) = report.problem() { (brief(problem)) } }
+                td .wide {
+                    @if let Some(problem) = report.problem() {
+                        @if problem.level == Level::Warn { p .muted { "Warning: " (problem.text) } } @else { (brief(problem)) }
+                    }
+                }
             }
         }
     };

@@ -1,21 +1,17 @@
 //! The overview: problems, a summary, the members, the nodes and all findings of `check`.
 
-use super::Context;
-use super::components::{PAGE_SIZE, brief, card, format_time, node_link, restricted, table, unknown_badge};
+use super::components::{PAGE_SIZE, card, format_time, node_link, restricted, table, unknown_badge};
 use super::services::{first_service_guide, namespace_notice};
+use super::{Context, problems};
 use crate::client::check::Section;
 use crate::client::check::timing::format_micros;
-use crate::client::findings::{Finding, Level};
+use crate::client::findings::Level;
 use crate::client::ui::model::health::Health;
 use crate::client::ui::model::nodes::NodeReport;
-use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::Page;
 use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{MemberStatus, StatusResponse};
 use maud::{Markup, html};
-
-/// Maximum number of nodes, and of Services, in the list of problems.
-const MAX_PROBLEMS: usize = 10;
 
 /// Renders the page.
 pub fn render(context: &Context<'_>) -> Markup {
@@ -23,7 +19,7 @@ pub fn render(context: &Context<'_>) -> Markup {
     let (sections, nodes, services) = (model.server_sections(), model.node_reports(), model.service_rows());
     html! {
         h1 { "Overview" }
-        (card("problems", "Problems", &problems(context, &sections, &nodes, &services)))
+        (card("problems", "Problems", &problems::render(context, &sections, &nodes, &services)))
         (namespace_notice(context))
         (first_service_guide(context, &services))
         dl #summary .tiles {
@@ -39,51 +35,6 @@ pub fn render(context: &Context<'_>) -> Markup {
             (checks(context, &sections))
         } @else if model.scope.permissions.is_some() {
             (restricted())
-        }
-    }
-}
-
-fn problems(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport], services: &[ServiceRow]) -> Markup {
-    let mut findings: Vec<&Finding> = sections.iter().flat_map(|section| &section.findings).collect();
-    let no_nodes = crate::client::check::nodes::sections(&[]);
-    if nodes.is_empty() && context.model.status.is_some() && context.is_live() {
-        findings.extend(no_nodes.iter().flat_map(|section| &section.findings));
-    }
-    let at_level = |level| findings.iter().filter(move |finding| finding.level == level).take(MAX_PROBLEMS);
-    let nodes: Vec<_> = nodes.iter().filter(|node| node.health != Health::Healthy).collect();
-    let (own, shared): (Vec<_>, Vec<_>) =
-        services.iter().filter(|row| row.health != Health::Healthy).partition(|row| row.has_own_problem);
-    let has_problem =
-        at_level(Level::Wrong).chain(at_level(Level::Warn)).count() + nodes.len() + own.len() + shared.len() > 0;
-    let item = |id: String, health, name: Markup, problem: Option<&Finding>| {
-        html! { li .problem id=(id) { (context.health_badge(health)) div { p { (name) } @if let Some(it) = problem { (brief(it)) } } } }
-    };
-    html! {
-        ul .findings {
-            @for finding in at_level(Level::Wrong) { (context.finding(finding)) }
-            @for node in nodes.iter().take(MAX_PROBLEMS) {
-                @let name = &node.progress.name;
-                (item(format!("problem-node-{name}"), node.health, html! { "Node " (node_link(name)) }, node.problem()))
-            }
-            @for row in own.iter().take(MAX_PROBLEMS) {
-                @let path = format!("{}/{}", row.namespace, row.name);
-                @let name = html! { "Service " a href=(Page::service(row.namespace, row.name).path()) { (path) } };
-                (item(format!("problem-service-{path}"), row.health, name, context.model.service_problem(row).as_ref()))
-            }
-            @if let Some(first) = shared.first() {
-                @let name = html! { a href=(Page::Services.path()) { (shared.len()) " Service(s)" } " affected by the nodes" };
-                (item("problem-shared".to_owned(), first.health, name, context.model.service_problem(first).as_ref()))
-            }
-            @for finding in at_level(Level::Warn) { (context.finding(finding)) }
-            @if !has_problem {
-                li .problem {
-                    (context.badge(Level::Ok, "None"))
-                    p { @if context.is_live() { "No check has found a problem." } @else { "The current state is not known." } }
-                }
-            }
-        }
-        @for (page, noun, count) in [(Page::Nodes, "nodes", nodes.len()), (Page::Services, "Services", own.len())] {
-            @if count > MAX_PROBLEMS { p { a href=(page.path()) { (count - MAX_PROBLEMS) " more " (noun) " have problems" } } }
         }
     }
 }

@@ -5,12 +5,14 @@ use super::services::namespace_notice;
 use super::{Context, diagram};
 use crate::client::changes::abbreviate;
 use crate::client::findings::Level;
+use crate::client::output::to_yaml_string;
 use crate::client::revisions::Revision;
 use crate::client::ui::route::{Page, Route};
 use crate::client::why::ServiceFacts;
 use crate::client::why::nodes::{count_nodes, count_programmed, describe_problem};
 use fairlead_proto::v1::NodeProgress;
 use maud::{Markup, html};
+use serde_json::Value;
 
 /// Maximum number of changed fields shown for one revision.
 const MAX_CHANGES: usize = 20;
@@ -112,16 +114,21 @@ fn revision(revision: &Revision) -> Markup {
             @if changes.is_empty() { p { (summary) } } @else {
                 div .diff.mono {
                     @for change in changes.iter().take(MAX_CHANGES) {
-                        @if let Some(old) = &change.old {
-                            del .removed { "− " (change.path) ": " (abbreviate(old, MAX_TEXT_CHARS)) }
-                        }
-                        @if let Some(new) = &change.new {
-                            ins .added { "+ " (change.path) ": " (abbreviate(new, MAX_TEXT_CHARS)) }
-                        }
+                        @if let Some(old) = &change.old { del .removed { "− " (change.path) ":" (format_value(old)) } }
+                        @if let Some(new) = &change.new { ins .added { "+ " (change.path) ":" (format_value(new)) } }
                     }
                 }
                 @if changes.len() > MAX_CHANGES { p .muted { "and " (changes.len() - MAX_CHANGES) " more" } }
             }
         }
     }
+}
+
+/// Formats a scalar for the rest of a line, and a list or map as indented lines of YAML.
+fn format_value(value: &Value) -> String {
+    let text = match (value.is_array() || value.is_object()).then(|| to_yaml_string(value)) {
+        Some(Ok(yaml)) => yaml.lines().flat_map(|line| ["\n    ", line]).collect(),
+        _ => format!(" {value}"),
+    };
+    abbreviate(&text, MAX_TEXT_CHARS)
 }

@@ -1,7 +1,8 @@
 //! The list of Services, with its filters and the guide for an empty cluster.
 
 use super::Context;
-use super::components::{brief, card, matches_all, table, with_code};
+use super::components::{card, matches_all, table, with_code};
+use crate::client::findings::Level;
 use crate::client::ui::model::health::Health;
 use crate::client::ui::model::objects::ServiceEntry;
 use crate::client::ui::model::services::ServiceRow;
@@ -88,6 +89,7 @@ fn filters(context: &Context<'_>) -> Markup {
 
 fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Markup {
     let (spec, summary) = (service.entry.spec(), &service.entry.summary);
+    let problem = context.model.service_problem(service);
     let ports = spec.ports.iter().map(|port| format!("{}/{}", port.port, port.protocol)).collect();
     let lines = |lines: Vec<String>| {
         html! {
@@ -97,7 +99,11 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
     };
     html! {
         tr id={ "service-" (service.namespace) "/" (service.name) } {
-            td { (context.health_badge(service.health)) }
+            td {
+                // Only its DNS record can fail, which only its own page examines.
+                @if spec.r#type == "ExternalName" { (context.badge(Level::Note, "Alias")) }
+                @else { (context.health_badge(service.health)) }
+            }
             th scope="row" { a href=(Page::service(service.namespace, service.name).path()) { (service.name) } }
             td { (service.namespace) }
             td { (spec.r#type) }
@@ -109,7 +115,10 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
                 td { (summary.ready) "/" (summary.total) }
                 td { (count_programmed(nodes, summary.revision)) "/" (count_nodes(nodes)) }
             }
-            td .wide { @if let Some(problem) = context.model.service_problem(service) { (brief(&problem)) } }
+            td .wide { @if let Some(problem) = &problem { p .text { (problem.text) } } }
+        }
+        @if let Some(detail) = problem.as_ref().and_then(|problem| problem.details.first()) {
+            tr .cause id={ "cause-" (service.namespace) "/" (service.name) } { td {} td .wide.muted colspan="8" { (detail) } }
         }
     }
 }
@@ -117,7 +126,8 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
 fn addresses(entry: &ServiceEntry) -> Vec<String> {
     let spec = entry.spec();
     let all = spec.cluster_ips.iter().chain(entry.load_balancer_addresses()).chain(&spec.external_ips);
-    all.chain([&spec.external_name]).filter(|address| !address.is_empty()).cloned().collect()
+    let all = all.chain([&spec.external_name]).filter(|address| !address.is_empty());
+    all.map(|address| if address == "None" { "headless".to_owned() } else { address.clone() }).collect()
 }
 
 /// Says which namespaces are shown, unless all are, and why the one that the page names is not.

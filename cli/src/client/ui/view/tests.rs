@@ -31,6 +31,17 @@ fn nothing_looks_healthy_unless_the_model_is_current() {
 }
 
 #[test]
+fn the_overview_lists_failures_first_and_groups_what_nodes_cause() {
+    let mut model = cluster();
+    model.status.as_mut().unwrap().nodes[1].live = false;
+    store(&mut model, (0..12).map(|index| service(&format!("empty-{index}"), json!({"app": "none"}))));
+    let html = page(&model, "/", "", NOW);
+    let parts = ["problem-node-n2", "problem-service-shop/empty-0", ">2 more failing Services<", ">2 Service(s)<"];
+    let positions = parts.map(|part| html.find(part).unwrap_or_else(|| panic!("{part}: {html}")));
+    assert!(positions.is_sorted(), "{html}");
+}
+
+#[test]
 fn markup_stays_text() {
     const MARKUP: &str = "\"><img src=x>";
     let mut model = cluster();
