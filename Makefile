@@ -15,9 +15,9 @@ PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools record-differential fuzz build deb tarball \
-	test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
-	bench-failover jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
+.PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools test-ui record-differential fuzz build deb \
+	tarball test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+	bench-failover bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-20s %s\n", $$1, $$2}' Makefile
@@ -63,6 +63,11 @@ test-failover: ## test dead hosts, dead backends and LoadBalancer addresses on t
 	@$(PREPARE) build run vm hosts failover
 	@$(BUILD) $(PROFILE)
 	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
+
+test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
+	@$(PREPARE) build run browser
+	@$(BUILD) $(PROFILE)
+	@deploy/test/ui/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY)) $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 
 record-differential: ## record kube-apiserver's answers for the differential test (ONLY selects modules of cli/tests/differential/cases)
 	@$(PREPARE) differential
@@ -129,6 +134,11 @@ bench-failover: ## benchmark failover against HAProxy and keepalived (needs root
 	@$(PREPARE) build run bench-failover
 	@$(BUILD) release
 	@deploy/bench/failover/bench_failover.py $(FAIRLEAD) $(ARGS)
+
+bench-ui: ## benchmark the first view and live updates of `fairlead ui` in headless Chromium (needs root)
+	@$(PREPARE) build run browser
+	@$(BUILD) release
+	@deploy/bench/ui/bench_ui.py $(FAIRLEAD) $(ARGS)
 
 jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen

@@ -6,7 +6,7 @@
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
 # Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns` ·
-# tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver
+# tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver · browser: to test `fairlead ui`
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -32,6 +32,7 @@ for purpose in "$@"; do
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
     tools) packages+=(bind9-dnsutils curl nginx openssl) ;;
+    browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
     differential) packages+=(ca-certificates etcd-server openssl python3-venv) ;;
     ci) packages+=(rsync) ;;
     bench) packages+=(etcd-server curl openssl procps util-linux) ;;
