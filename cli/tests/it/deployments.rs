@@ -65,6 +65,10 @@ fn status_expose_and_why_follow_the_registered_pods() {
     wait_for_ready_column(&cluster, " 2/3 ");
     let (_, output) = kubectl("rollout status deployment/web --watch=false", "");
     assert!(output.contains("2 out of 3 new replicas"), "{output}");
+    // The kind is shown even though only one of the requested types has objects.
+    let first_cell = |table: String| words(&table)[0].to_owned();
+    let line = "get deploy,ingress --no-headers";
+    assert_eq!(first_cell(cluster.ok(&words(line), "")), first_cell(kubectl(line, "").1));
     assert!(!cluster.run(&words("wait deploy/web --for=condition=Available --timeout=0"), "").status.success());
 
     for flags in ["deployment web", "deployment web --port=80 --target-port=80", "deployment web --port=8080 --name=x"]

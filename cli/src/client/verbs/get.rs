@@ -167,7 +167,8 @@ impl GetArgs {
                 None => groups.push((object.resource, vec![object])),
             }
         }
-        let multiple_kinds = groups.len() > 1;
+        // As in kubectl, a requested type counts even if it has no objects.
+        let multiple_kinds = groups.len() > 1 || targets.types.len() > 1;
         let tables: Vec<String> = groups
             .iter()
             .map(|(resource, objects)| {
