@@ -305,7 +305,8 @@ fn describe_agent_changes(host: &HostFacts) -> Finding {
 /// value, which starts as `default`.
 fn check_reverse_path_filter(host: &HostFacts) -> Option<Finding> {
     let names = ["net.ipv4.conf.all.rp_filter", "net.ipv4.conf.default.rp_filter"];
-    let strict = names.iter().find(|name| host.sysctls.get(**name).is_some_and(|value| value == "1"))?;
+    let set_to = |wanted: &str| names.iter().find(|name| host.sysctls.get(**name).is_some_and(|value| value == wanted));
+    let strict = set_to("1").filter(|_| set_to("2").is_none())?;
     let hint = "packets are dropped if the reply would leave through another interface; with asymmetric routing, set it \
          to 2 (loose) or 0";
     Some(
@@ -600,6 +601,8 @@ mod tests {
             strict.iter().any(|finding| finding.level == Level::Note && finding.text.contains("strict")),
             "{strict:?}"
         );
+        let loose = findings_with(|host| drop(host.sysctls.insert("net.ipv4.conf.default.rp_filter", "1".into())));
+        assert!(!loose.iter().any(|finding| finding.text.contains("strict")), "all = 2 overrides it: {loose:?}");
     }
 
     #[test]
