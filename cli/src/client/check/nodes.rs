@@ -4,7 +4,7 @@ use crate::client::check::resolution::{self, Expected};
 use crate::client::check::{Section, conditions, topic};
 use crate::client::findings::{Finding, any_wrong};
 use crate::options::duration::format_millis;
-use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
+use fairlead_proto::v1::{Ejection, NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
 
 /// Maximum number of differences or workload problems listed for one node.
@@ -82,7 +82,7 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
         let text = if node.server.is_empty() {
             "the agent is not connected to any server".to_owned()
         } else {
-            format!("the agent has sent no heartbeat for {silent_for}")
+            format!("the agent has sent no heartbeat for {silent_for}, and is no longer connected")
         };
         let hint = format!(
             "run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime",
@@ -91,6 +91,7 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
         return vec![Finding::wrong(text, hint).with_topic(topic::NODES)];
     };
     let mut findings = check_progress(node, revision, check_drift(node, dataplane));
+    findings.extend(dataplane.answer.as_ref().and_then(|answer| check_ejections(&answer.ejections)));
     let settings = dataplane.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
     findings.extend(settings.map(|setting| {
         let hint = "set this sysctl on the node and persist it in /etc/sysctl.d; the agent sets it only at startup";
@@ -126,6 +127,15 @@ fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Fin
     findings.push(drift);
     findings.extend(node.workloads.iter().map(|report| check_workloads(node, report)));
     findings
+}
+
+/// Notes the endpoints that the node has ejected. That is a fault of those backends, not of the node.
+fn check_ejections(ejections: &[Ejection]) -> Option<Finding> {
+    let describe = |it: &Ejection| format!("{} of Service {}: {}", it.endpoint, it.service, it.reason);
+    let lines: Vec<String> = ejections.iter().take(MAX_LISTED_DETAILS).map(describe).collect();
+    let text = format!("{} endpoint(s) are ejected, because connections to them fail", ejections.len());
+    let details = truncate_details(&lines, ejections.len() as u64);
+    (!ejections.is_empty()).then(|| Finding::note(text).with_details(details).with_topic(topic::NODES))
 }
 
 /// Summarizes the workloads that the agent found on its host, or lists their problems.
@@ -298,6 +308,16 @@ mod tests {
             );
             assert!(failures.iter().all(|finding| topic::ALL.contains(&finding.topic)), "{results:?}");
         }
+    }
+
+    #[test]
+    fn notes_ejected_endpoints() {
+        let mut dataplane = dataplane_with_drift(0, "");
+        let (service, endpoint, reason) = ("shop/web".into(), "10.0.0.1:80".into(), "Refused".into());
+        dataplane.answer.as_mut().unwrap().ejections = vec![Ejection { service, endpoint, reason, duration_ms: 1 }];
+        let findings = check_node(&node(|_| {}), 60, Some(&dataplane));
+        assert_eq!(findings.last().unwrap().details, ["10.0.0.1:80 of Service shop/web: Refused"]);
+        assert!(!any_wrong(findings.iter()));
     }
 
     #[test]
