@@ -16,6 +16,9 @@ pub const EXIT_UNKNOWN_OUTCOME: u8 = 3;
 /// Exit code for a check or comparison that could not run.
 pub const EXIT_NOT_RUN: u8 = 2;
 
+/// Part of every message about a client certificate that a server refused, including those of `fairlead_proto::tls`.
+pub const CERTIFICATE_REJECTED: &str = "the client certificate was rejected";
+
 /// Maximum number of kinds that the summary of unserved kinds names.
 const MAX_SUMMARY_KINDS: usize = 30;
 
@@ -78,9 +81,13 @@ impl Failure {
         matches!(self, Self::Server(problem) if problem.reason == "Forbidden")
     }
 
-    /// Returns true if the server rejected the caller's credentials.
+    /// Returns true if the server rejected the caller's credentials, in a response or in the TLS handshake.
     pub fn is_unauthorized(&self) -> bool {
-        matches!(self, Self::Server(problem) if problem.reason == "Unauthorized")
+        match self {
+            Self::Server(problem) => problem.reason == "Unauthorized",
+            Self::Connection(message) => message.contains(CERTIFICATE_REJECTED),
+            _ => false,
+        }
     }
 
     /// Returns true for a conflict, such as a concurrent write or a failed precondition.

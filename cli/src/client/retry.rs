@@ -5,7 +5,7 @@
 //! - Once an attempt may have been executed, the outcome is reported as unknown unless a later response settles it.
 
 use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, ServerPool};
-use crate::client::failure::{self, Failure};
+use crate::client::failure::{self, CERTIFICATE_REJECTED, Failure};
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, RequestId};
@@ -192,7 +192,7 @@ impl ServerPool {
             // request.
             self.disconnect(index).await;
             return Attempt::Unreachable(format!(
-                "Unable to connect to the server: {address} rejected the client certificate ({})",
+                "Unable to connect to the server: {address}: {CERTIFICATE_REJECTED} ({})",
                 failure::describe_status(&status)
             ));
         }
@@ -254,7 +254,7 @@ impl ServerPool {
             && !accepts_certificate(&channel).await
         {
             return Err(connect_error(format!(
-                "the client certificate was rejected because it expired at {expired_at}; ask an administrator to \
+                "{CERTIFICATE_REJECTED} because it expired at {expired_at}; ask an administrator to \
                      issue a new one with `fairlead user create`, or use the current admin.yaml from a server's \
                      data directory"
             )));

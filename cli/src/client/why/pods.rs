@@ -1,6 +1,7 @@
 //! Reads a pod's name, labels, readiness and ports.
 
 use super::protocol_or_tcp;
+use crate::client::changes::abbreviate;
 use fairlead_proto::v1::{Pod, PodStatus};
 use std::collections::BTreeMap;
 
@@ -39,8 +40,7 @@ pub fn not_ready_reason(pod: &Pod) -> Option<String> {
     if ready.status == "True" {
         return None;
     }
-    let output: String =
-        ready.message.split_whitespace().collect::<Vec<_>>().join(" ").chars().take(MAX_PROBE_OUTPUT_CHARS).collect();
+    let output = abbreviate(&ready.message.split_whitespace().collect::<Vec<_>>().join(" "), MAX_PROBE_OUTPUT_CHARS);
     let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
     Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
 }

@@ -52,13 +52,18 @@ impl Health {
     }
 }
 
-/// Returns true if a finding of `why` means that the Service does not work fully. A note lists details only if some
-/// backends are unavailable, and a check that could not be completed has found nothing.
-pub fn is_problem(finding: &Finding) -> bool {
+/// Returns true for the note of `why` that only some pods or endpoints are ready. Other notes with details have a topic.
+pub fn lists_unavailable_backends(finding: &Finding) -> bool {
+    finding.level == Level::Note && !finding.details.is_empty() && finding.topic.is_empty()
+}
+
+/// Returns true if a finding of `why` means that the Service does not work fully. A check that could not be completed
+/// has found nothing.
+fn is_problem(finding: &Finding) -> bool {
     match finding.level {
         Level::Wrong => true,
         Level::Warn => !finding.incomplete,
-        Level::Note => !finding.details.is_empty(),
+        Level::Note => lists_unavailable_backends(finding),
         Level::Ok => false,
     }
 }

@@ -64,7 +64,15 @@ pub struct Details {
     /// The recent revisions of the Service of each open page, newest first, or the error from fetching them.
     pub histories: BTreeMap<Page, Result<Vec<Revision>, String>>,
     /// How the nodes resolve the name of the Service of each open page.
-    pub resolutions: BTreeMap<Page, Vec<Finding>>,
+    pub resolutions: BTreeMap<Page, Resolution>,
+}
+
+/// How the nodes resolved the name of a Service.
+pub struct Resolution {
+    /// The result of [`Model::responding_agents`] at the time. The findings say nothing about other nodes.
+    pub agents: Vec<String>,
+    /// The findings of `why`.
+    pub findings: Vec<Finding>,
 }
 
 /// The nodes' responses to the query of `check`.
@@ -96,18 +104,15 @@ impl Model {
     /// Stores a status. Without a quorum, its server knows only the nodes connected to it, so the old ones are kept.
     pub fn set_status(&mut self, mut status: StatusResponse, due_revision: u64, now: i64) {
         let has_quorum = describe_missing_quorum(&status).is_none();
-        if let Some(mut earlier) = self.status.take() {
-            let nodes = std::mem::take(&mut earlier.nodes);
-            if !has_quorum {
-                status.nodes = nodes;
-            }
-            self.earlier_statuses.push(earlier);
-        }
+        let earlier_nodes = self.status.as_mut().map(|earlier| std::mem::take(&mut earlier.nodes));
+        self.earlier_statuses.extend(self.status.take());
         if self.earlier_statuses.len() > DIGEST_RECHECKS {
             self.earlier_statuses.remove(0);
         }
         if has_quorum {
             self.due_revision = due_revision;
+        } else {
+            status.nodes = earlier_nodes.unwrap_or_default();
         }
         (self.status, self.status_at) = (Some(status), now);
     }
@@ -142,6 +147,12 @@ impl Model {
     pub fn has_details(&self, page: &Page) -> bool {
         (self.status.is_none() || self.details.agents.is_some())
             && (!matches!(page, Page::Service(..)) || self.details.histories.contains_key(page))
+    }
+
+    /// Returns the names of the nodes whose agents responded to the last query for ejections.
+    pub fn responding_agents(&self) -> Vec<String> {
+        let agents = self.details.agents.iter().flat_map(BTreeMap::values).flatten();
+        agents.filter(|agent| agent.answer.is_some()).map(|agent| agent.node.clone()).collect()
     }
 
     /// Returns the findings of `check` on the servers.

@@ -76,7 +76,8 @@ impl Model {
             health = health.min(Health::of_dataplanes(&node_findings, &facts, facts.revision()));
             findings.extend(node_findings);
         }
-        match self.details.resolutions.get(&Page::service(namespace, name)) {
+        let resolution = self.details.resolutions.get(&Page::service(namespace, name));
+        match resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings) {
             Some(resolution) => {
                 if any_wrong(resolution.iter()) {
                     // Only an alias has nothing but its name.

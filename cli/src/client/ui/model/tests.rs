@@ -71,6 +71,7 @@ pub fn cluster() -> Model {
         live: true,
         acknowledged: 60,
         mode: "nftables".into(),
+        server: "s1".into(),
         host_conditions: vec![passing.clone()],
         ..NodeProgress::default()
     };
@@ -144,6 +145,21 @@ fn a_status_without_a_quorum_ends_the_live_state_and_keeps_the_nodes() {
     model.set_status(status, 70, NOW);
     assert!(matches!(model.connection(NOW), Connection::NoQuorum(reason) if reason.contains("1 of 3 voters")));
     assert_eq!((nodes(&mut model).len(), model.due_revision), (2, 60));
+}
+
+#[test]
+fn results_of_an_agent_end_when_it_stops_responding() {
+    let mut model = cluster();
+    eject(&mut model);
+    let findings = vec![Finding::ok("DNS on n2: node-local DNS resolves web")];
+    let resolution = Resolution { agents: model.responding_agents(), findings: findings.clone() };
+    model.details.resolutions.insert(Page::service("shop", "web"), resolution);
+    let shows_result = |model: &Model| model.service_report("shop", "web").unwrap().findings.ends_with(&findings);
+    assert!(shows_result(&model) && model.node_reports().iter().all(|node| node.is_reporting));
+    model.details.agents = Some([("n2".to_owned(), None)].into());
+    let worst = &model.node_reports()[0];
+    assert_eq!((&*worst.progress.name, worst.health, worst.is_reporting), ("n2", Health::Failing, false));
+    assert!(!shows_result(&model));
 }
 
 #[test]

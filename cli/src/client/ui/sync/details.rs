@@ -6,7 +6,7 @@ use super::Link;
 use crate::client::check::{cluster, cluster_facts, node_facts};
 use crate::client::findings::Finding;
 use crate::client::revisions::{describe_revisions, split_baseline};
-use crate::client::ui::model::{Details, Inspection, Model, ServerChecks};
+use crate::client::ui::model::{Details, Inspection, Model, Resolution, ServerChecks};
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use crate::client::why::check_name_resolution;
@@ -36,12 +36,13 @@ impl Link<'_> {
         let any_page = |_: &Page| true;
         let shows_checks = |page: &Page| matches!(page, Page::Overview | Page::Node(_));
         let ejections = self.poll(any_page, |_| (), Self::query_agents, |details| details.agents = None);
-        let inspections = self.poll(any_page, connected_agents, Self::inspect, |details| details.inspection = None);
+        let inspections =
+            self.poll(any_page, Model::responding_agents, Self::inspect, |details| details.inspection = None);
         let checks =
             self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
         tokio::select! {
-            never = self.poll_services(Self::fetch_history, Duration::ZERO) => never,
-            never = self.poll_services(Self::resolve_name, MIN_LOOKUP_INTERVAL), if has_cluster_role => never,
+            never = self.poll_services(history_input, Self::fetch_history, Duration::ZERO) => never,
+            never = self.poll_services(lookup_input, Self::resolve_name, MIN_LOOKUP_INTERVAL), if has_cluster_role => never,
             never = ejections, if has_cluster_role => never,
             never = inspections, if has_cluster_role => never,
             never = checks, if has_cluster_role => never,
@@ -70,9 +71,15 @@ impl Link<'_> {
         }
     }
 
-    /// Runs `query` for the Service of each open page: periodically, and at most every `min_interval` as it changes.
-    async fn poll_services(&self, query: impl AsyncFn(&Self, &str, &str), min_interval: Duration) -> Infallible {
-        let mut last_runs: BTreeMap<Page, (Option<u64>, Instant)> = BTreeMap::new();
+    /// Runs `query` for the Service of each open page: periodically, and at most every `min_interval` while `input`
+    /// changes. It waits while `input` is `None`.
+    async fn poll_services<I: PartialEq>(
+        &self,
+        input: impl Fn(&Model, &str, &str) -> Option<I>,
+        query: impl AsyncFn(&Self, &str, &str),
+        min_interval: Duration,
+    ) -> Infallible {
+        let mut last_runs: BTreeMap<Page, (I, Instant)> = BTreeMap::new();
         loop {
             let pages = self.shared.open_pages();
             last_runs.retain(|page, _| pages.contains(page));
@@ -80,13 +87,13 @@ impl Link<'_> {
             self.shared.model().details.resolutions.retain(|page, _| pages.contains(page));
             for page in &pages {
                 let Page::Service(namespace, name) = page else { continue };
-                let revision = service_revision(&self.shared.model(), namespace, name);
-                let is_due = |(seen, time): &(Option<u64>, Instant)| {
-                    time.elapsed() >= if *seen == revision { QUERY_INTERVAL } else { min_interval }
+                let Some(current) = input(&self.shared.model(), namespace, name) else { continue };
+                let is_due = |(seen, time): &(I, Instant)| {
+                    time.elapsed() >= if *seen == current { QUERY_INTERVAL } else { min_interval }
                 };
                 if last_runs.get(page).is_none_or(is_due) {
                     query(self, namespace, name).await;
-                    last_runs.insert(page.clone(), (revision, Instant::now()));
+                    last_runs.insert(page.clone(), (current, Instant::now()));
                 }
             }
             self.idle().await;
@@ -146,6 +153,7 @@ impl Link<'_> {
 
     async fn resolve_name(&self, namespace: &str, name: &str) {
         let page = Page::service(namespace, name);
+        let agents = self.shared.model().responding_agents();
         let facts = self.shared.model().service_facts(namespace, name);
         let Some(mut facts) = facts else {
             self.shared.model().details.resolutions.remove(&page);
@@ -163,7 +171,7 @@ impl Link<'_> {
                 }
                 Err(failure) => vec![Finding::unexamined(format!("DNS was not examined: {}", failure.text()), "")],
             };
-        self.shared.update(|model| drop(model.details.resolutions.insert(page, findings)));
+        self.shared.update(|model| drop(model.details.resolutions.insert(page, Resolution { agents, findings })));
     }
 }
 
@@ -171,22 +179,23 @@ fn by_node(nodes: Vec<NodeDataplane>) -> BTreeMap<String, NodeDataplane> {
     nodes.into_iter().map(|node| (node.node.clone(), node)).collect()
 }
 
-/// Returns the nodes whose agents respond. A node that joins or returns is inspected at once.
-fn connected_agents(model: &Model) -> Vec<String> {
-    let agents = model.details.agents.iter().flat_map(BTreeMap::values).flatten();
-    agents.filter(|agent| agent.answer.is_some()).map(|agent| agent.node.clone()).collect()
-}
-
 /// Returns each member's ID and whether it is reachable.
 fn member_states(model: &Model) -> Vec<(u64, bool)> {
     model.status.iter().flat_map(|status| &status.members).map(|member| (member.id, member.error.is_empty())).collect()
 }
 
-/// Returns the revision of the last change that affects a Service's history or its DNS records.
-fn service_revision(model: &Model, namespace: &str, name: &str) -> Option<u64> {
-    let contents = model.objects.namespaces.get(namespace)?;
-    let entry = contents.services.get(name)?;
-    let endpoints = contents.endpoints.get(name).filter(|_| entry.spec().cluster_ip == "None");
-    let metadata = entry.service.metadata.iter().chain(endpoints.and_then(|record| record.metadata.as_ref()));
-    metadata.map(|metadata| metadata.revision).max()
+/// Returns the revision of a Service, or 0 if it does not exist. A deleted Service still has a history.
+fn history_input(model: &Model, namespace: &str, name: &str) -> Option<u64> {
+    let metadata = model.objects.service(namespace, name).and_then(|entry| entry.service.metadata.as_ref());
+    Some(metadata.map_or(0, |metadata| metadata.revision))
+}
+
+/// Returns the revision of a Service's DNS records and the nodes that can be asked, once those are known.
+fn lookup_input(model: &Model, namespace: &str, name: &str) -> Option<(u64, Vec<String>)> {
+    model.details.agents.as_ref()?;
+    let is_headless = model.objects.service(namespace, name).is_some_and(|entry| entry.spec().cluster_ip == "None");
+    let endpoints = model.objects.namespaces.get(namespace).and_then(|contents| contents.endpoints.get(name));
+    let endpoints_revision =
+        endpoints.filter(|_| is_headless).and_then(|record| Some(record.metadata.as_ref()?.revision));
+    Some((history_input(model, namespace, name).max(endpoints_revision)?, model.responding_agents()))
 }

@@ -132,12 +132,14 @@ async fn diagnose_outage(session: &Session, shared: &Shared, candidates: &[Candi
                 }
                 return Connection::NoQuorum("the servers that respond cannot confirm a read".to_owned());
             }
-            Err(failure) if failure.is_unauthorized() => return Connection::Denied(failure.text()),
-            Err(failure) => errors.push(failure.text()),
+            Err(failure) => errors.push((!failure.is_unauthorized(), failure.text())),
         }
     }
-    // The same one each time, so that the page does not flicker.
-    Connection::Disconnected(errors.into_iter().min().unwrap_or_default())
+    // A rejection says more than a failed connection. Choosing the same error each time keeps the page still.
+    match errors.into_iter().min().unwrap_or((true, String::new())) {
+        (false, error) => Connection::Denied(error),
+        (true, error) => Connection::Disconnected(error),
+    }
 }
 
 impl Link<'_> {

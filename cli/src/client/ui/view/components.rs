@@ -3,7 +3,7 @@
 use super::Context;
 use crate::client::changes::abbreviate;
 use crate::client::findings::{Finding, Level};
-use crate::client::ui::model::health::Health;
+use crate::client::ui::model::health::{Health, lists_unavailable_backends};
 use crate::client::ui::route::{MAX_VALUE_CHARS, Page, Route};
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -40,8 +40,7 @@ impl Context<'_> {
         let mut findings: Vec<&Finding> = findings.into_iter().collect();
         findings.sort_by_key(|finding| match finding.level {
             Level::Wrong => 0,
-            // Such a note lists the backends that are unavailable.
-            Level::Note if !finding.details.is_empty() => 1,
+            Level::Note if lists_unavailable_backends(finding) => 1,
             Level::Warn => 2,
             Level::Note => 3,
             Level::Ok => 4,
@@ -51,16 +50,17 @@ impl Context<'_> {
 
     /// Renders one item of a list of findings.
     pub fn finding(&self, finding: &Finding) -> Markup {
-        let label = match finding.level {
-            Level::Ok => "Passed",
-            Level::Note => "Note",
-            Level::Warn if finding.incomplete => "Not checked",
-            Level::Warn => "Warning",
-            Level::Wrong => "Failed",
+        let (level, label) = match finding.level {
+            Level::Ok => (Level::Ok, "Passed"),
+            Level::Note if lists_unavailable_backends(finding) => (Level::Warn, "Partial"),
+            Level::Note => (Level::Note, "Note"),
+            Level::Warn if finding.incomplete => (Level::Warn, "Not checked"),
+            Level::Warn => (Level::Warn, "Warning"),
+            Level::Wrong => (Level::Wrong, "Failed"),
         };
         html! {
             li .finding {
-                (self.badge(finding.level, label))
+                (self.badge(level, label))
                 div { p .text { (finding.text) } (details(finding)) (hint(&finding.hint)) }
             }
         }

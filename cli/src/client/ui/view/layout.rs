@@ -1,6 +1,6 @@
 //! The frame of every page: the document, the navigation and the state of the connection.
 
-use super::components::format_time;
+use super::components::{format_time, with_code};
 use super::{Context, Rendered};
 use crate::client::ui::model::freshness::Connection;
 use crate::client::ui::route::Page;
@@ -20,7 +20,7 @@ pub fn document(rendered: &Rendered) -> String {
 pub fn error_document(title: &str, advice: &str) -> String {
     let body = html! {
         header { (brand()) }
-        main #main { h1 { (title) } p { (super::components::with_code(advice)) } }
+        main #main { h1 { (title) } p { (with_code(advice)) } }
     };
     wrap(&format!("{title} · Fairlead"), &body)
 }
@@ -92,7 +92,7 @@ fn banner(context: &Context<'_>) -> Markup {
         Connection::Denied(error) => ("The servers reject your credentials.", error.clone()),
     };
     html! {
-        p { strong { (headline) } " " (cause) }
+        p { strong { (headline) } " " (with_code(cause.trim_start_matches("Unable to connect to the server: "))) }
         @if let Some(time) = context.model.freshness.current_at {
             p { "Services and nodes are shown as they were at " (format_time(time)) "." }
         }

@@ -8,7 +8,7 @@ use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use crate::client::why::pods::{not_ready_reason, pod_name};
 use fairlead_proto::model::workload::{ORIGIN, SOURCE};
-use fairlead_proto::v1::{HistoryEvent, HostCondition, HostConditionState, Kind, NodeProgress, Pod};
+use fairlead_proto::v1::{HistoryEvent, HostCondition, HostConditionState, Kind, Pod};
 use maud::{Markup, html};
 
 /// Maximum number of warnings listed.
@@ -34,8 +34,8 @@ pub fn render(context: &Context<'_>, name: &str) -> Markup {
             (card("findings", "Findings", &context.findings(&report.findings)))
             (card("dataplane", "Agent and data plane", &dataplane(context, &report)))
         }
-        (card("workloads", "Workloads", &workloads(context, name)))
-        (card("conditions", "Host conditions", &conditions(context, node)))
+        (card("workloads", "Workloads", &workloads(context, &report)))
+        (card("conditions", "Host conditions", &conditions(context, &report)))
         div .columns {
             (card("events", "Warnings of the last 15 minutes", &warnings(context, name)))
             div {
@@ -63,7 +63,8 @@ fn dataplane(context: &Context<'_>, report: &NodeReport) -> Markup {
     }
 }
 
-fn conditions(context: &Context<'_>, node: &NodeProgress) -> Markup {
+fn conditions(context: &Context<'_>, report: &NodeReport) -> Markup {
+    let node = report.progress;
     if node.host_conditions.is_empty() {
         return html! { p .muted { "The agent has reported none." } };
     }
@@ -72,7 +73,7 @@ fn conditions(context: &Context<'_>, node: &NodeProgress) -> Markup {
             tr id={ "condition-" (condition.r#type) } {
                 td {
                     @match condition.state() {
-                        HostConditionState::Ok if node.live => (context.badge(Level::Ok, "Passed")),
+                        HostConditionState::Ok if report.is_reporting => (context.badge(Level::Ok, "Passed")),
                         HostConditionState::Warning => (context.badge(Level::Warn, "Warning")),
                         HostConditionState::Failing => (context.badge(Level::Wrong, "Failed")),
                         _ => (unknown_badge()),
@@ -89,12 +90,10 @@ fn conditions(context: &Context<'_>, node: &NodeProgress) -> Markup {
     table(&["State", "Condition", "Reason", "Message"], &html! { @for condition in sorted { (row(condition)) } })
 }
 
-fn workloads(context: &Context<'_>, name: &str) -> Markup {
-    let model = context.model;
+fn workloads(context: &Context<'_>, report: &NodeReport) -> Markup {
+    let (model, name) = (context.model, &report.progress.name);
     let mut pods: Vec<_> = nodes::pods(model).filter(|(_, node, _)| *node == name).collect();
     pods.sort_by_cached_key(|(_, _, pod)| not_ready_reason(pod).is_none());
-    // Without its agent, nothing probes the node's pods.
-    let is_probed = model.status.iter().flat_map(|status| &status.nodes).any(|node| node.name == name && node.live);
     let (shown, pager) = context.paginate(&pods);
     let row = |namespace: &str, pod: &Pod| {
         let annotation = |key| pod.metadata.as_ref().and_then(|metadata| metadata.annotations.get(key));
@@ -103,7 +102,7 @@ fn workloads(context: &Context<'_>, name: &str) -> Markup {
                 td {
                     @if is_deleted(pod) { (context.badge(Level::Note, "Draining")) }
                     @else if not_ready_reason(pod).is_some() { (context.badge(Level::Wrong, "Not ready")) }
-                    @else if is_probed { (context.badge(Level::Ok, "Ready")) }
+                    @else if report.is_reporting { (context.badge(Level::Ok, "Ready")) }
                     @else { (unknown_badge()) }
                 }
                 th scope="row" { (pod_name(pod)) }

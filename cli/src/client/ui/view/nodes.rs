@@ -34,8 +34,8 @@ pub fn render(context: &Context<'_>) -> Markup {
                 td { (mode(node)) }
                 td { (lag(node)) }
                 td { (drift(report)) }
-                td { (conditions(node)) }
-                td { (ready) "/" (total) " ready" }
+                td { (conditions(report)) }
+                td { @if report.is_reporting { (ready) } @else { "?" } "/" (total) " ready" }
                 td .wide {
                     @if let Some(problem) = report.problem() {
                         @if problem.level == Level::Warn { p .muted { "Warning: " (problem.text) } } @else { (brief(problem)) }
@@ -115,11 +115,12 @@ pub fn drift(report: &NodeReport) -> String {
     }
 }
 
-/// Counts the host conditions that pass. The last report of a node that is not live is out of date.
-fn conditions(node: &NodeProgress) -> String {
+/// Counts the host conditions that pass.
+fn conditions(report: &NodeReport) -> String {
+    let node = report.progress;
     let passing = node.host_conditions.iter().filter(|condition| condition.state() == HostConditionState::Ok).count();
     match node.host_conditions.len() {
-        total if node.live && total > 0 => format!("{passing}/{total} pass"),
+        total if report.is_reporting && total > 0 => format!("{passing}/{total} pass"),
         _ => "not reported".to_owned(),
     }
 }

@@ -118,7 +118,7 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
             td .wide { @if let Some(problem) = &problem { p .text { (problem.text) } } }
         }
         @if let Some(detail) = problem.as_ref().and_then(|problem| problem.details.first()) {
-            tr .cause id={ "cause-" (service.namespace) "/" (service.name) } { td {} td .wide.muted colspan="8" { (detail) } }
+            tr .cause id={ "cause-" (service.namespace) "/" (service.name) } { td {} td .wide.muted colspan="8" { p { (detail) } } }
         }
     }
 }
@@ -164,13 +164,14 @@ pub fn first_service_guide(context: &Context<'_>, services: &[ServiceRow]) -> Ma
     };
     let steps = html! {
         ol {
+            // In this order, because the guide disappears as soon as the Service exists.
             li {
-                p { "Create a Service. This one sends port 80 to port 8080 of the pods with the label " code { "app=web" } "." }
-                pre { code { "fairlead create service clusterip web --tcp 80:8080" (flag) } }
+                p { "On each node that runs the backend, register it as a pod. This one gets the label " code { "app=web" } "." }
+                pre { code { (workload) } }
             }
             li {
-                p { "On each node that runs the backend, register it as a pod. It appears here at once." }
-                pre { code { (workload) } }
+                p { "Create a Service that sends its port 80 to those pods. It appears here at once." }
+                pre { code { "fairlead create service clusterip web --tcp 80:8080" (flag) } }
             }
         }
     };
