@@ -19,8 +19,10 @@ return [...document.querySelectorAll(arguments[0])].filter((e) => e.checkVisibil
 """
 _FINDINGS = """
 const texts = (item, selector) => [...item.querySelectorAll(selector)].map((element) => element.textContent);
+// A note on unavailable backends looks like a warning.
+const level = (badge) => (badge.textContent === "Partial" ? "note" : badge.className.replace("badge ", ""));
 return [...document.querySelectorAll(`${arguments[0]} li.finding`)].map((item) => ({
-  level: ["ok", "note", "warn", "wrong", "unknown"].find((level) => item.querySelector(`.badge.${level}`)),
+  level: level(item.querySelector(".badge")),
   text: texts(item, ".text")[0],
   details: texts(item, ".details li"),
   hint: texts(item, ".hint, .details li").join(" "),
@@ -112,9 +114,9 @@ class Page:
 
     # Checks
 
-    def expect(self, name, shown, absent=()):
+    def expect(self, name, shown, absent=(), seconds=None):
         """Waits until the page, without being reloaded, has no `problems`."""
-        return self.lab.eventually(name, lambda: self.problems(shown, absent))
+        return self.lab.eventually(name, lambda: self.problems(shown, absent), seconds)
 
     def expect_ids(self, name, selector, ids):
         return self.lab.eventually(name, lambda: self.problems({}) + differs(self.ids(selector), ids))

@@ -40,12 +40,13 @@ def guards(lab, page, ui):
     lab.eventually("the token leaves the address bar", lambda: differs(page.location(), "/"))
     lab.expect("scripts cannot read the cookie", differs(page.run("return document.cookie"), ""))
     attributes = ui.request(f"/?token={ui.token}").getheader("Set-Cookie")
-    lab.expect("the cookie stays with the site", missing(attributes, "HttpOnly", "SameSite=Strict"))
+    lab.expect("the cookie stays with the site", missing(attributes, "HttpOnly", "SameSite=Lax"))
     listening = lab.lan.run("ss", "-Hltn", f"sport = {ui.port}").stdout.splitlines()
     lab.expect("it listens on loopback", differs([line.split()[3] for line in listening], [f"127.0.0.1:{ui.port}"]))
 
     cookie = ui.cookie()
     wrong_token = ui.token[:-1] + ("1" if ui.token.endswith("0") else "0")
+    cross_site = {"Sec-Fetch-Site": "cross-site"}
     requests = {
         "the cookie": (200, "", {"Cookie": cookie}),
         "the token": (200, f"?token={ui.token}", {}),
@@ -60,6 +61,8 @@ def guards(lab, page, ui):
         "another host with the token": (403, f"?token={ui.token}", {"Host": f"localhost.example.com:{ui.port}"}),
         "another origin": (403, "", {"Cookie": cookie, "Origin": "http://example.com"}),
         "another port's origin": (403, "", {"Cookie": cookie, "Origin": "http://127.0.0.1:1"}),
+        "an image on another site": (403, "", {"Cookie": cookie, **cross_site, "Sec-Fetch-Dest": "image"}),
+        "a link on another site": (200, "", {"Cookie": cookie, **cross_site, "Sec-Fetch-Dest": "document"}),
         "an opaque origin": (403, "", {"Cookie": cookie, "Origin": "null"}),
         **{method: (405, "", {"Cookie": cookie, "method": method}) for method in ("POST", "PUT", "PATCH", "DELETE")},
     }

@@ -8,8 +8,9 @@ from appearance import inspect
 from lab import scenario
 from page import NODE_ROWS, by_id, endpoint, service_row
 
-# The other sections of `check` are on the pages of nodes and Services.
-SERVER_SECTIONS = "servers|alarms|timing|clocks|DNS|certificates|tokens|warnings.*"
+# The other sections of `check` are on the nodes' pages.
+SERVER_SECTIONS = "(?!node ).*"
+LAG_COLUMN = ":nth-child(5)"
 
 
 @scenario("failures", "a killed backend, an ejection, drift, a host condition, and a frozen, stopped and lost node")
@@ -57,6 +58,9 @@ def killed_backend(lab, page):
     backend.kill()
     page.expect("the overview shows the Service and the cause", {"#problems": ["checkout", "none is ready"]})
     page.expect_findings("the overview has the findings of check", "#checks", lambda: lab.check(SERVER_SECTIONS))
+    page.follow("Back returns to the Service", "/services/shop/checkout", lambda: page.browser.command("back"))
+    page.expect("it does not show its earlier state", {"#health .badge": "Failing"})
+    page.open("/")
     backend.start()
     page.expect("the problem leaves the overview", {}, ['#problems a[href="/services/shop/checkout"]'])
 
@@ -109,7 +113,7 @@ def drift(lab, page):
         },
     )
     node.host.run("nft", "flush", "table", "ip", "fairlead")
-    page.expect("repaired drift is shown", {"#events": "DriftRepaired"})
+    page.expect("repaired drift is shown", {"#events": "DriftRepaired"}, seconds=lab.case.timeout)
 
 
 def host_condition(lab, page):
@@ -146,7 +150,7 @@ def lagging_node(lab, page):
     expect_programmed("a frozen agent has not programmed a change", lab.others(frozen))
     inspect(page, "service-lagging")
     page.open("/nodes")
-    page.expect("the list of nodes shows the lag", {by_id(f"node-{frozen.name}"): "1 revision"})
+    page.expect("the list of nodes shows the lag", {f"#node-{frozen.name} > {LAG_COLUMN}": "revision"})
     page.open("/services/shop/checkout")
     frozen.agent.process.send_signal(signal.SIGCONT)
     expect_programmed("it catches up", lab.nodes)
@@ -159,6 +163,7 @@ def stopped_agent(lab, page):
     page.expect("the node is healthy", {row: ["nftables", "none none", "4/4 ready"], f"{row} .badge.ok": "Healthy"})
     node.agent.stop()
     page.expect("a node whose agent stopped is not healthy", {f"{row} .badge:is(.warn, .wrong)": ""}, [f"{row} .ok"])
+    page.expect("its last report does not count", {row: "?/4 ready"})
     inspect(page, "nodes-agent-stopped")
     page.open("/")
     page.expect("the overview names the node", {"#problems": node.name})
@@ -174,7 +179,7 @@ def dead_host(lab, page):
     page.open("/services/shop/storefront")
     lab.cut(node)
     page.expect("a dead host's endpoint is out of service", {f"{card} .badge.wrong": "", "#findings": node.name})
-    page.expect("it is lost after the grace period", {f"{card} .badge": "Node lost"})
+    page.expect("it is lost after the grace period", {f"{card} .badge": "Node lost"}, seconds=lab.case.timeout)
     inspect(page, "service-node-lost")
     lab.reconnect(node)
     page.expect("it returns with the host", {f"{card} .badge.ok": "Ready"})

@@ -54,6 +54,7 @@ def search_and_filters(lab, page):
         f"q={cluster_ip}&namespace=shop": ["shop/cache"],
         "type=LoadBalancer": ["shop/storefront"],
         "health=failing": ["monitoring/prometheus"],
+        "health=not+checked": ["shop/payments"],
         "health=degraded": ["shop/storefront"],
         "health=healthy&namespace=monitoring": ["monitoring/grafana"],
     }.items():
@@ -105,7 +106,8 @@ def card(number):
 def large_service(lab, page):
     # Nothing listens at the pods' addresses.
     workers = shop.service("shop", "workers", annotations={"fairlead.io/outlier-ejection": "false"})
-    lab.cluster.apply([workers, *map(pod, range(POD_COUNT))])
+    # The Service comes last, so that the nodes program it once.
+    lab.cluster.apply([*map(pod, range(POD_COUNT)), workers])
     path, last = "/services/shop/workers", POD_COUNT - 1
     page.open(path)
     page.expect("all pods are counted", {"#findings": f"{POD_COUNT} of {POD_COUNT} selected pods are ready"})
@@ -114,7 +116,7 @@ def large_service(lab, page):
     for number in range(2, POD_COUNT // PAGE_SIZE + 2):
         page.click(".pager a[rel=next]", f"{path}?page={number}")
         seen += page.ids(".endpoint")
-    lab.expect("the pages have each endpoint once", differs(sorted(seen), sorted(map(card, range(POD_COUNT)))))
+    lab.expect("the pages have each endpoint once, by address", differs(seen, list(map(card, range(POD_COUNT)))))
 
     page.open(path)
     lab.cluster.api(f"/api/v1/namespaces/shop/pods/worker-{last}/status", pod(last, ready=False), "PUT")
