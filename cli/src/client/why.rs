@@ -346,7 +346,9 @@ impl<'a> ServiceChecks<'a> {
             findings.push(if lacking.len() == self.selected_pods.len() {
                 Finding::wrong(text, self.describe_command("pod", pod_name(first)))
             } else {
-                Finding::note(text)
+                let details =
+                    lacking.iter().take(MAX_LISTED).map(|pod| format!("pod {} lacks the port", pod_name(pod)));
+                Finding::note(text).with_details(details.collect())
             });
         }
     }

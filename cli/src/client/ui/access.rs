@@ -68,7 +68,8 @@ impl Access {
         if let Some((_, given)) = query.find(|(key, _)| key == "token")
             && (is_same(&given, &self.token) || self.launch_token.take_if(|token| is_same(&given, token)).is_some())
         {
-            return Ok(Some(format!("{cookie_prefix}{}; Path=/; HttpOnly; SameSite=Strict", self.token)));
+            // Lax, so that a link in a runbook or a chat works.
+            return Ok(Some(format!("{cookie_prefix}{}; Path=/; HttpOnly; SameSite=Lax", self.token)));
         }
         // Other programs on this host may have set cookies that are not ASCII.
         let has_token = |header: &HeaderValue| {
@@ -123,7 +124,7 @@ mod tests {
     fn accepts_the_token_always_and_the_launch_token_once() {
         let mut access = access();
         let mut check = |uri: &str, lines: &str| access.check_token(&uri.parse().unwrap(), &headers(lines));
-        let cookie = Ok(Some("fairlead-ui-7480=secret; Path=/; HttpOnly; SameSite=Strict".to_owned()));
+        let cookie = Ok(Some("fairlead-ui-7480=secret; Path=/; HttpOnly; SameSite=Lax".to_owned()));
         for uri in ["/", "/?token=", "/?token=secre", "/?token=secrets"] {
             assert_eq!(check(uri, "cookie: fairlead-ui-7480=launch; fairlead-ui-1=secret"), Err(Refusal::Token));
         }

@@ -28,7 +28,7 @@ pub(super) fn check_addresses(facts: &ServiceFacts, service: &Service) -> Vec<Fi
             findings.push(Finding::note(format!(
                 "the LoadBalancer address is pending: no address pool serves {}; see `fairlead create addresspool --help`",
                 class.as_deref().unwrap_or("the Service")
-            )));
+            )).with_details(vec!["until then, clients can use only the ClusterIP and any NodePorts".to_owned()]));
         }
         None => {}
     }

@@ -12,20 +12,33 @@ pub enum Health {
     Failing,
     /// Some endpoints or some nodes do not serve the Service.
     Degraded,
+    /// No check failed, but the one that matters has not run.
+    Unchecked,
     /// No check failed.
     Healthy,
 }
 
 impl Health {
     /// All states, worst first.
-    pub const ALL: [Self; 3] = [Self::Failing, Self::Degraded, Self::Healthy];
+    pub const ALL: [Self; 4] = [Self::Failing, Self::Degraded, Self::Unchecked, Self::Healthy];
 
     /// Returns the word that pages show.
     pub fn label(self) -> &'static str {
         match self {
             Self::Failing => "Failing",
             Self::Degraded => "Degraded",
+            Self::Unchecked => "Not checked",
             Self::Healthy => "Healthy",
+        }
+    }
+
+    /// Returns the level of a finding that looks the same.
+    pub fn level(self) -> Level {
+        match self {
+            Self::Failing => Level::Wrong,
+            Self::Degraded => Level::Warn,
+            Self::Unchecked => Level::Note,
+            Self::Healthy => Level::Ok,
         }
     }
 
@@ -52,8 +65,8 @@ impl Health {
     }
 }
 
-/// Returns true for the note of `why` that only some pods or endpoints are ready. Other notes with details have a topic.
-pub fn lists_unavailable_backends(finding: &Finding) -> bool {
+/// Returns true for a note of `why` that only a part of the Service works. Other notes with details have a topic.
+pub fn is_partial_failure(finding: &Finding) -> bool {
     finding.level == Level::Note && !finding.details.is_empty() && finding.topic.is_empty()
 }
 
@@ -63,7 +76,7 @@ fn is_problem(finding: &Finding) -> bool {
     match finding.level {
         Level::Wrong => true,
         Level::Warn => !finding.incomplete,
-        Level::Note => lists_unavailable_backends(finding),
+        Level::Note => is_partial_failure(finding),
         Level::Ok => false,
     }
 }

@@ -10,7 +10,7 @@ use fairlead_proto::v1::{DataplaneAnswer, NodeProgress};
 pub struct NodeReport<'a> {
     /// What the leader knows about the node.
     pub progress: &'a NodeProgress,
-    /// False if the agent is gone, so that its last reports on its host and its pods may be out of date.
+    /// The agent responds, so its reports on its host and its pods are current.
     pub is_reporting: bool,
     /// The node's response to the last inspection.
     pub inspected: Option<&'a DataplaneAnswer>,
@@ -40,7 +40,7 @@ impl Model {
     /// Evaluates one node.
     pub fn node_report<'a>(&'a self, node: &'a NodeProgress) -> NodeReport<'a> {
         let agent = self.details.agents.as_ref().and_then(|agents| agents.get(&node.name));
-        let is_reporting = node.live && agent.is_none_or(|agent| agent.iter().any(|it| it.answer.is_some()));
+        let is_reporting = node.live && agent.is_some_and(|agent| agent.iter().any(|it| it.answer.is_some()));
         let inspection = self.details.inspection.as_ref();
         let dataplane = match agent {
             // Agents are asked for their ejections far more often, so that query shows first that one has gone.
@@ -57,6 +57,7 @@ impl Model {
         if let Some((expected, response)) = inspection.and_then(|it| it.expected.as_ref()).zip(inspected) {
             findings.extend(resolution::evaluate(expected, response));
         }
-        NodeReport { progress: node, is_reporting, inspected, health: Health::of_node(&findings), findings }
+        let health = Health::of_node(&findings).min(if agent.is_some() { Health::Healthy } else { Health::Unchecked });
+        NodeReport { progress: node, is_reporting, inspected, health, findings }
     }
 }

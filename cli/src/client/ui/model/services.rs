@@ -3,10 +3,11 @@
 use super::Model;
 use super::health::{Health, first_problem};
 use super::objects::ServiceEntry;
-use crate::client::findings::{Finding, any_wrong};
+use crate::client::check::{Section, addresses};
+use crate::client::findings::{Finding, Level};
 use crate::client::ui::route::Page;
 use crate::client::why::nodes::outage;
-use crate::client::why::{ServiceFacts, check_backends, check_dataplanes};
+use crate::client::why::{ServiceFacts, check_backends, check_dataplanes, diagnose_service};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -77,18 +78,40 @@ impl Model {
             findings.extend(node_findings);
         }
         let resolution = self.details.resolutions.get(&Page::service(namespace, name));
-        match resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings) {
-            Some(resolution) => {
-                if any_wrong(resolution.iter()) {
-                    // Only an alias has nothing but its name.
-                    health = health.min(if has_rules { Health::Degraded } else { Health::Failing });
-                }
-                findings.extend(resolution.iter().cloned());
+        let resolution = resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings);
+        match resolution {
+            Some(resolution) => findings.extend(resolution.iter().cloned()),
+            None if self.status.is_none() => {}
+            None if self.details.agents.is_none() => {
+                findings.push(Finding::note("ejections and DNS have not been examined yet"));
             }
-            None if self.status.is_some() => findings.push(Finding::note("DNS has not been examined yet")),
-            None => {}
+            None => findings.push(Finding::note("DNS has not been examined yet")),
         }
+        let has_result = |level| resolution.into_iter().flatten().any(|finding| finding.level == level);
+        // Only an alias has nothing but its name.
+        health = health.min(match has_rules {
+            true if has_result(Level::Wrong) => Health::Degraded,
+            false if has_result(Level::Wrong) => Health::Failing,
+            false if !has_result(Level::Ok) => Health::Unchecked,
+            _ => Health::Healthy,
+        });
         Some(ServiceReport { facts, findings, health })
+    }
+
+    /// Returns the findings of `why` on a Service that does not exist, which suggest similar names.
+    pub fn missing_service_findings(&self, namespace: &str, name: &str) -> Vec<Finding> {
+        let namespaces = self.objects.namespaces.iter();
+        let paths = namespaces.flat_map(|(prefix, it)| it.services.keys().map(move |name| format!("{prefix}/{name}")));
+        let (namespace, name) = (namespace.to_owned(), name.to_owned());
+        diagnose_service(&ServiceFacts { namespace, name, other_services: paths.collect(), ..Default::default() })
+            .findings
+    }
+
+    /// Returns the findings of `check` on the addresses of LoadBalancer Services, if there are any.
+    pub fn load_balancer_section(&self) -> Option<Section> {
+        let all = self.objects.namespaces.values().flat_map(|contents| contents.services.values());
+        let balanced = all.filter(|entry| entry.spec().r#type == "LoadBalancer");
+        addresses::evaluate(&Ok(balanced.map(|entry| entry.service.clone().into()).collect()))
     }
 
     /// Returns all Services: the worst first, and among equals those with a problem of their own.
@@ -100,7 +123,7 @@ impl Model {
                 let is_named = checks.names(namespace, name);
                 let (node_health, node_findings) = match has_rules(entry) {
                     true => checks.evaluate(is_named.then_some((namespace, name)), entry.summary.revision),
-                    false => (Health::Healthy, Rc::default()),
+                    false => (Health::Unchecked, Rc::default()),
                 };
                 let health = entry.summary.health.min(node_health);
                 let has_own_problem =
@@ -108,7 +131,7 @@ impl Model {
                 rows.push(ServiceRow { namespace, name, entry, health, has_own_problem, node_findings });
             }
         }
-        rows.sort_by_key(|row| (row.health, !row.has_own_problem));
+        rows.sort_by_key(|row| (row.health.min(Health::Unchecked), !row.has_own_problem));
         rows
     }
 

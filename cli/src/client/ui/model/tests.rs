@@ -77,6 +77,8 @@ pub fn cluster() -> Model {
     };
     let (members, nodes) = (["s1", "s2", "s3"].map(member).into(), ["n1", "n2"].map(node).into());
     model.set_status(StatusResponse { members, nodes, revision: 60, ..StatusResponse::default() }, 60, NOW);
+    let responding = |node: String| (node.clone(), Some(NodeDataplane { node, answer: Some(Default::default()) }));
+    model.details.agents = Some(["n1", "n2"].map(str::to_owned).map(responding).into());
     for name in ["api", "web"] {
         let labels = json!({"app": name});
         let record = endpoints(name, vec![endpoint(name, "n1", true)]);
@@ -90,7 +92,7 @@ pub fn eject(model: &mut Model) {
     let (service, endpoint, reason) = ("shop/web".into(), "10.0.0.1:8080".into(), "Refused".into());
     let ejections = vec![Ejection { service, endpoint, reason, duration_ms: 0 }];
     let agent = NodeDataplane { node: "n2".into(), answer: Some(DataplaneAnswer { ejections, ..Default::default() }) };
-    model.details.agents = Some([("n2".to_owned(), Some(agent))].into());
+    model.details.agents.as_mut().unwrap().insert("n2".to_owned(), Some(agent));
 }
 
 fn nodes(model: &mut Model) -> &mut Vec<NodeProgress> {
@@ -160,6 +162,35 @@ fn results_of_an_agent_end_when_it_stops_responding() {
     let worst = &model.node_reports()[0];
     assert_eq!((&*worst.progress.name, worst.health, worst.is_reporting), ("n2", Health::Failing, false));
     assert!(!shows_result(&model));
+}
+
+#[test]
+fn what_was_not_examined_is_not_healthy() {
+    let mut model = cluster();
+    model.details.agents = None;
+    assert!(model.node_reports().iter().all(|node| node.health == Health::Unchecked && !node.is_reporting));
+    store(
+        &mut model,
+        [object("Service", "alias", json!({"spec": {"type": "ExternalName", "externalName": "a.test"}}))],
+    );
+    assert_eq!(model.service_rows()[0].health, Health::Unchecked);
+    assert_eq!(model.service_report("shop", "alias").unwrap().health, Health::Unchecked);
+}
+
+#[test]
+fn a_pending_address_or_a_missing_port_degrades_a_service() {
+    let named_port =
+        json!({"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 80}]}]});
+    let with_port = json!({"metadata": {"labels": {"app": "web"}}, "spec": named_port,
+        "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": "True"}]}});
+    for (kind, target, problem) in [("LoadBalancer", json!(80), "is pending"), ("ClusterIP", json!("http"), "1 of 2")] {
+        let mut model = cluster();
+        let spec = json!({"type": kind, "selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": target}]});
+        store(&mut model, [object("Service", "web", json!({"spec": spec})), object("Pod", "b", with_port.clone())]);
+        let row = &model.service_rows()[0];
+        assert_eq!((row.name, row.health), ("web", Health::Degraded));
+        assert!(model.service_problem(row).unwrap().text.contains(problem), "{problem}");
+    }
 }
 
 #[test]

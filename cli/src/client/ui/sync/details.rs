@@ -21,8 +21,10 @@ use tokio::time::{Instant, sleep, timeout};
 const EJECTIONS_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two of the other queries, unless their input changes.
 const QUERY_INTERVAL: Duration = Duration::from_secs(10);
-/// Agents read their whole rule set for an inspection, so the pause after one is at least this multiple of its duration.
+/// Agents read their whole rule set for an inspection, so the pause after one is this multiple of its duration.
 const INSPECTION_PAUSE_FACTOR: u32 = 20;
+/// The longest such pause.
+const MAX_INSPECTION_PAUSE: Duration = Duration::from_secs(60);
 /// The minimum time between two look-ups of a Service's name on every node.
 const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two tests of whether a query is due.
@@ -35,9 +37,8 @@ impl Link<'_> {
     pub(super) async fn poll_details(&self, has_cluster_role: bool) -> Infallible {
         let any_page = |_: &Page| true;
         let shows_checks = |page: &Page| matches!(page, Page::Overview | Page::Node(_));
-        let ejections = self.poll(any_page, |_| (), Self::query_agents, |details| details.agents = None);
-        let inspections =
-            self.poll(any_page, Model::responding_agents, Self::inspect, |details| details.inspection = None);
+        let ejections = self.poll(any_page, |_| Some(()), Self::query_agents, |details| details.agents = None);
+        let inspections = self.poll(any_page, inspection_input, Self::inspect, |details| details.inspection = None);
         let checks =
             self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
         tokio::select! {
@@ -49,23 +50,29 @@ impl Link<'_> {
         }
     }
 
-    /// Runs `query` while a page needs it: again after the pause that it returns, or when `input` changes.
+    /// Runs `query` while a page needs it and `input` is known: again after the pause that it returns, or after a fifth
+    /// of that if `input` has changed.
     async fn poll<I: PartialEq>(
         &self,
         is_needed: impl Fn(&Page) -> bool,
-        input: impl Fn(&Model) -> I,
+        input: impl Fn(&Model) -> Option<I>,
         query: impl AsyncFn(&Self) -> Duration,
         clear: impl Fn(&mut Details),
     ) -> Infallible {
-        let mut last_run: Option<(I, Instant)> = None;
+        let mut last_run: Option<(I, Instant, Duration)> = None;
         loop {
-            let current = input(&self.shared.model());
+            let is_due = |current: &I| {
+                last_run.as_ref().is_none_or(|(seen, time, pause)| {
+                    time.elapsed() >= if seen == current { *pause } else { *pause / 5 }
+                })
+            };
+            let due_input = input(&self.shared.model()).filter(is_due);
             if !self.shared.open_pages().iter().any(&is_needed) {
                 last_run = None;
                 clear(&mut self.shared.model().details);
-            } else if last_run.as_ref().is_none_or(|(input, due)| *input != current || *due <= Instant::now()) {
+            } else if let Some(current) = due_input {
                 let pause = query(self).await;
-                last_run = Some((current, Instant::now() + pause));
+                last_run = Some((current, Instant::now(), pause));
             }
             self.idle().await;
         }
@@ -127,7 +134,12 @@ impl Link<'_> {
         let result = node_facts::inspect(&self.server).await;
         let inspection = result.ok().map(|(nodes, expected)| Inspection { time, nodes: by_node(nodes), expected });
         self.shared.update(|model| model.details.inspection = inspection);
-        QUERY_INTERVAL.max(started.elapsed() * INSPECTION_PAUSE_FACTOR)
+        // The timeout of an agent that hangs says nothing about the work of the others.
+        let model = self.shared.model();
+        let has_hung_agent =
+            model.details.agents.iter().flat_map(BTreeMap::values).flatten().any(|it| it.answer.is_none());
+        let work = if has_hung_agent { Duration::ZERO } else { started.elapsed() };
+        (work * INSPECTION_PAUSE_FACTOR).clamp(QUERY_INTERVAL, MAX_INSPECTION_PAUSE)
     }
 
     async fn check_servers(&self) -> Duration {
@@ -179,9 +191,14 @@ fn by_node(nodes: Vec<NodeDataplane>) -> BTreeMap<String, NodeDataplane> {
     nodes.into_iter().map(|node| (node.node.clone(), node)).collect()
 }
 
+/// Returns the nodes that can be inspected, once those are known.
+fn inspection_input(model: &Model) -> Option<Vec<String>> {
+    model.details.agents.as_ref().map(|_| model.responding_agents())
+}
+
 /// Returns each member's ID and whether it is reachable.
-fn member_states(model: &Model) -> Vec<(u64, bool)> {
-    model.status.iter().flat_map(|status| &status.members).map(|member| (member.id, member.error.is_empty())).collect()
+fn member_states(model: &Model) -> Option<Vec<(u64, bool)>> {
+    Some(model.status.as_ref()?.members.iter().map(|member| (member.id, member.error.is_empty())).collect())
 }
 
 /// Returns the revision of a Service, or 0 if it does not exist. A deleted Service still has a history.
@@ -192,10 +209,9 @@ fn history_input(model: &Model, namespace: &str, name: &str) -> Option<u64> {
 
 /// Returns the revision of a Service's DNS records and the nodes that can be asked, once those are known.
 fn lookup_input(model: &Model, namespace: &str, name: &str) -> Option<(u64, Vec<String>)> {
-    model.details.agents.as_ref()?;
     let is_headless = model.objects.service(namespace, name).is_some_and(|entry| entry.spec().cluster_ip == "None");
     let endpoints = model.objects.namespaces.get(namespace).and_then(|contents| contents.endpoints.get(name));
     let endpoints_revision =
         endpoints.filter(|_| is_headless).and_then(|record| Some(record.metadata.as_ref()?.revision));
-    Some((history_input(model, namespace, name).max(endpoints_revision)?, model.responding_agents()))
+    Some((history_input(model, namespace, name).max(endpoints_revision)?, inspection_input(model)?))
 }

@@ -4,6 +4,7 @@ use super::Link;
 use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
 use crate::client::ui::model::scope::Permissions;
+use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, CanIResponse};
 use futures::future::try_join_all;
@@ -35,6 +36,10 @@ impl Link<'_> {
         let mut names: BTreeSet<String> = self.shared.model().scope.requested.iter().cloned().collect();
         names.insert(self.session.namespace.clone());
         let check = async |name: String| {
+            if !is_dns1123_label(&name) {
+                let reason = format!("{name:?} is not a valid namespace name");
+                return Ok((name, Err(reason)));
+            }
             let response = can_i(&self.server, "read", &name).await?;
             Ok::<_, Failure>((name, if response.allowed { Ok(()) } else { Err(response.reason) }))
         };

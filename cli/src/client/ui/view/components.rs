@@ -3,7 +3,7 @@
 use super::Context;
 use crate::client::changes::abbreviate;
 use crate::client::findings::{Finding, Level};
-use crate::client::ui::model::health::{Health, lists_unavailable_backends};
+use crate::client::ui::model::health::{Health, is_partial_failure};
 use crate::client::ui::route::{MAX_VALUE_CHARS, Page, Route};
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -27,12 +27,7 @@ impl Context<'_> {
 
     /// Renders the health of a Service or node.
     pub fn health_badge(&self, health: Health) -> Markup {
-        match health {
-            _ if !self.is_live() => unknown_badge(),
-            Health::Failing => self.badge(Level::Wrong, health.label()),
-            Health::Degraded => self.badge(Level::Warn, health.label()),
-            Health::Healthy => self.badge(Level::Ok, health.label()),
-        }
+        if self.is_live() { self.badge(health.level(), health.label()) } else { unknown_badge() }
     }
 
     /// Renders findings as a list, the most severe first.
@@ -40,7 +35,7 @@ impl Context<'_> {
         let mut findings: Vec<&Finding> = findings.into_iter().collect();
         findings.sort_by_key(|finding| match finding.level {
             Level::Wrong => 0,
-            Level::Note if lists_unavailable_backends(finding) => 1,
+            Level::Note if is_partial_failure(finding) => 1,
             Level::Warn => 2,
             Level::Note => 3,
             Level::Ok => 4,
@@ -52,7 +47,7 @@ impl Context<'_> {
     pub fn finding(&self, finding: &Finding) -> Markup {
         let (level, label) = match finding.level {
             Level::Ok => (Level::Ok, "Passed"),
-            Level::Note if lists_unavailable_backends(finding) => (Level::Warn, "Partial"),
+            Level::Note if is_partial_failure(finding) => (Level::Warn, "Partial"),
             Level::Note => (Level::Note, "Note"),
             Level::Warn if finding.incomplete => (Level::Warn, "Not checked"),
             Level::Warn => (Level::Warn, "Warning"),

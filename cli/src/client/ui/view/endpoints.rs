@@ -23,6 +23,7 @@ enum State {
     Lost,
     NotReady,
     Ejected,
+    MissingPort,
     Draining,
     Ready,
 }
@@ -33,6 +34,7 @@ impl State {
             Self::Lost => (Level::Wrong, "Node lost"),
             Self::NotReady => (Level::Wrong, "Not ready"),
             Self::Ejected => (Level::Warn, "Ejected"),
+            Self::MissingPort => (Level::Warn, "No port"),
             Self::Draining => (Level::Note, "Draining"),
             Self::Ready => (Level::Ok, "Ready"),
         }
@@ -108,6 +110,7 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
             ejected.entry(address.ip()).or_default().push((address.port(), &ejection.reason, node));
         }
     }
+    let has_ports = facts.service.iter().flat_map(|service| &service.spec).any(|spec| !spec.ports.is_empty());
     let mut items = Vec::new();
     for endpoint in facts.endpoints.iter().flat_map(|record| &record.endpoints) {
         let mut ejections = Ejections::new();
@@ -122,6 +125,7 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
             Endpoint { terminating: true, .. } => State::Draining,
             Endpoint { ready: false, .. } | Endpoint { serving: false, .. } => State::NotReady,
             _ if !ejections.is_empty() => State::Ejected,
+            _ if has_ports && endpoint.ports.is_empty() => State::MissingPort,
             _ => State::Ready,
         };
         items.push(Item { endpoint, address, state, ejections });

@@ -105,8 +105,8 @@ fn workloads(context: &Context<'_>, report: &NodeReport) -> Markup {
                     @else if report.is_reporting { (context.badge(Level::Ok, "Ready")) }
                     @else { (unknown_badge()) }
                 }
-                th scope="row" { (pod_name(pod)) }
-                td { (namespace) }
+                th scope="row" { div .name { (pod_name(pod)) } }
+                td { div .name { (namespace) } }
                 td .mono { (pod.status.as_ref().map_or("", |status| &status.pod_ip)) }
                 td .wide {
                     p {

@@ -1,7 +1,7 @@
 //! The list of nodes.
 
 use super::Context;
-use super::components::{brief, matches_all, node_link, table, with_code};
+use super::components::{brief, format_time, matches_all, node_link, table, with_code};
 use crate::client::findings::Level;
 use crate::client::ui::model::Model;
 use crate::client::ui::model::nodes::NodeReport;
@@ -29,7 +29,9 @@ pub fn render(context: &Context<'_>) -> Markup {
         html! {
             tr id={ "node-" (node.name) } {
                 td { (context.health_badge(report.health)) }
-                th scope="row" { (node_link(&node.name)) @if is_drained(model, &node.name) { span .muted { " (drained)" } } }
+                th scope="row" {
+                    div .name { (node_link(&node.name)) @if is_drained(model, &node.name) { span .muted { " (drained)" } } }
+                }
                 td .mono { (addresses(model, &node.name).first().copied().unwrap_or("–")) }
                 td { (mode(node)) }
                 td { (lag(node)) }
@@ -56,6 +58,9 @@ pub fn render(context: &Context<'_>) -> Markup {
                 (table(&columns, &html! { @for report in shown { (row(report)) } }))
             }
             (pager)
+            @if let Some(inspection) = &model.details.inspection {
+                p .muted.footnote { "Drift was checked at " (format_time(inspection.time)) "." }
+            }
         }
     }
 }
@@ -121,6 +126,6 @@ fn conditions(report: &NodeReport) -> String {
     let passing = node.host_conditions.iter().filter(|condition| condition.state() == HostConditionState::Ok).count();
     match node.host_conditions.len() {
         total if report.is_reporting && total > 0 => format!("{passing}/{total} pass"),
-        _ => "not reported".to_owned(),
+        _ => "unknown".to_owned(),
     }
 }

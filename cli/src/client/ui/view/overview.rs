@@ -66,9 +66,9 @@ fn health_tile(context: &Context<'_>, page: &Page, title: &str, states: impl Ite
     let states: Vec<Health> = states.collect();
     let counts = html! {
         @if context.is_live() {
-            @for (health, level) in Health::ALL.into_iter().zip([Level::Wrong, Level::Warn, Level::Ok]) {
+            @for health in Health::ALL {
                 @let count = states.iter().filter(|state| **state == health).count();
-                @if count > 0 { (context.badge(level, &format!("{count} {}", health.label().to_lowercase()))) }
+                @if count > 0 { (context.badge(health.level(), &format!("{count} {}", health.label().to_lowercase()))) }
             }
         } @else {
             (unknown_badge())
@@ -133,7 +133,11 @@ fn checks(context: &Context<'_>, sections: &[Section]) -> Markup {
                     None => { "Clocks, DNS, certificates and tokens have not been checked yet." }
                 }
             }
-            @for section in sections { h3 { (section.name) } (context.findings(section.findings.iter().take(PAGE_SIZE))) }
+            // The list of problems leaves out the last section, because it names those Services itself.
+            @for section in sections.iter().chain(&context.model.load_balancer_section()) {
+                h3 { (section.name) }
+                (context.findings(section.findings.iter().take(PAGE_SIZE)))
+            }
         }
     }
 }

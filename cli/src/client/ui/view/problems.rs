@@ -1,7 +1,7 @@
 //! The list of problems on the overview: failures of the servers, nodes and Services first, then lesser problems.
 
 use super::Context;
-use super::components::{brief, hint, node_link};
+use super::components::{brief, hint, node_link, unknown_badge};
 use crate::client::check::{self, Section};
 use crate::client::findings::{Finding, Level};
 use crate::client::ui::model::health::Health;
@@ -32,10 +32,16 @@ pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport],
         (server_items(Level::Warn))
         (node_items(context, nodes, Level::Warn))
     };
-    let verdict = if context.is_live() { "No check has found a problem." } else { "The current state is not known." };
+    let (badge, verdict) = if !context.is_live() {
+        (unknown_badge(), "The current state is not known.")
+    } else if nodes.iter().any(|node| node.health == Health::Unchecked) {
+        (context.badge(Level::Note, "Checking"), "The agents have not responded yet.")
+    } else {
+        (context.badge(Level::Ok, "None"), "No check has found a problem.")
+    };
     html! {
         ul .findings {
-            @if items.0.is_empty() { li .problem { (context.badge(Level::Ok, "None")) p { (verdict) } } } @else { (items) }
+            @if items.0.is_empty() { li .problem { (badge) p { (verdict) } } } @else { (items) }
         }
     }
 }

@@ -32,8 +32,10 @@ pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
             (breadcrumb)
             h1 { (name) }
             @if is_visible {
-                p #missing .card { "There is no Service " (name) " in namespace " (namespace) "." }
-                (card("history", "History", &history(context)))
+                (card("missing", "Findings", &context.findings(&model.missing_service_findings(namespace, name))))
+                @if let Some(Ok(_)) = model.details.histories.get(&context.route.page) {
+                    (card("history", "History", &history(context)))
+                }
             } @else {
                 (namespace_notice(context))
             }
@@ -71,6 +73,7 @@ fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Markup {
         (Some(_), true) => (Level::Wrong, "Drifted"),
         (Some(_), false) => (Level::Wrong, "Behind"),
         (None, false) => (Level::Note, "Programming"),
+        (None, true) if node.mode == "dry-run" => (Level::Note, "Dry run"),
         (None, true) => (Level::Ok, "Programmed"),
     };
     let mut nodes: Vec<_> = facts.nodes.iter().map(|node| (rate(node), node)).collect();

@@ -2,7 +2,6 @@
 
 use super::Context;
 use super::components::{card, matches_all, table, with_code};
-use crate::client::findings::Level;
 use crate::client::ui::model::health::Health;
 use crate::client::ui::model::objects::ServiceEntry;
 use crate::client::ui::model::services::ServiceRow;
@@ -68,12 +67,13 @@ fn filters(context: &Context<'_>) -> Markup {
             select id={ "filter-" (name) } name=(name) aria-label=(name) {
                 option value="" { (any) }
                 @for (value, label) in options {
-                    option id={ (name) "-" (value) } value=(value) selected[current.eq_ignore_ascii_case(value)] { (label) }
+                    option id={ "option-" (name) "-" (value.replace(' ', "-")) } value=(value) selected[current.eq_ignore_ascii_case(value)] { (label) }
                 }
             }
         }
     };
-    let states = [("failing", Health::Failing), ("degraded", Health::Degraded), ("healthy", Health::Healthy)];
+    let values = Health::ALL.map(|state| state.label().to_lowercase());
+    let states: Vec<_> = values.iter().zip(Health::ALL).map(|(value, state)| (value.as_str(), state.label())).collect();
     html! {
         @if sees_all && namespaces.len() <= MAX_LISTED_NAMESPACES {
             @let options: Vec<_> = namespaces.iter().map(|name| (*name, *name)).collect();
@@ -83,7 +83,7 @@ fn filters(context: &Context<'_>) -> Markup {
                 maxlength="63" autocomplete="off" spellcheck="false";
         }
         (select("type", "All types", service_type, &TYPES.map(|name| (name, name))))
-        (select("health", "All states", health, &states.map(|(value, state)| (value, state.label()))))
+        (select("health", "All states", health, &states))
     }
 }
 
@@ -93,19 +93,15 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
     let ports = spec.ports.iter().map(|port| format!("{}/{}", port.port, port.protocol)).collect();
     let lines = |lines: Vec<String>| {
         html! {
-            @for line in lines.iter().take(MAX_PER_CELL) { div { (line) } }
+            @for line in lines.iter().take(MAX_PER_CELL) { div .name.short { (line) } }
             @if lines.len() > MAX_PER_CELL { div { "+" (lines.len() - MAX_PER_CELL) } }
         }
     };
     html! {
         tr id={ "service-" (service.namespace) "/" (service.name) } {
-            td {
-                // Only its DNS record can fail, which only its own page examines.
-                @if spec.r#type == "ExternalName" { (context.badge(Level::Note, "Alias")) }
-                @else { (context.health_badge(service.health)) }
-            }
-            th scope="row" { a href=(Page::service(service.namespace, service.name).path()) { (service.name) } }
-            td { (service.namespace) }
+            td { (context.health_badge(service.health)) }
+            th scope="row" { a .name href=(Page::service(service.namespace, service.name).path()) { (service.name) } }
+            td { div .name.short { (service.namespace) } }
             td { (spec.r#type) }
             td .mono { (lines(addresses(service.entry))) }
             td .mono { (lines(ports)) }
