@@ -40,7 +40,7 @@ fn printed_commands_work_and_exit_cleans_up() {
         |part: &str| output.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{output}")).trim();
     let services = eventually("the seeded service", || run_printed_command(line("get svc")));
     assert!(services.contains("echo"), "{services}");
-    assert_eq!(line(" ui"), line("get svc").replace("get svc", "ui"));
+    eventually("a mention of the web page", || dev.output().contains("`fairlead ui`").then_some(()));
     let address =
         eventually("a DNS answer", || run_printed_command(line("dig")).filter(|text| !text.trim().is_empty()));
     assert!(line("curl").contains(address.trim()), "{address}");

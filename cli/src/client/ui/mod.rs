@@ -1,7 +1,7 @@
 //! The `ui` command: serves a read-only web page on loopback, with the caller's credentials.
 //!
-//! [`sync`] keeps a [`model::Model`] of the cluster current, [`view`] renders pages from it, and [`server`] sends them to
-//! the browser again whenever they change. The browser never reaches the cluster's API.
+//! [`sync`] keeps a [`model::Model`] of the cluster current, [`view`] renders pages from it, and [`server`] sends them
+//! to the browser again whenever they change. The browser never reaches the cluster's API.
 //!
 //! Invariants:
 //! - Nothing is shown as healthy unless a quorum has just confirmed that the model is current.
@@ -68,7 +68,7 @@ async fn serve(global: &GlobalOptions, args: &UiArgs) -> Result<(), Failure> {
     let url = |token: &str| format!("http://127.0.0.1:{port}/?token={token}");
     let (token, launch_token) = (new_token(), (!args.no_open).then(new_token));
     print(&format!("{}\n", url(&token)))?;
-    eprintln!("Serving a read-only page as {identity}. Keep the URL private. Press Ctrl-C to stop.");
+    eprintln!("Serving a read-only page with your permissions, so keep the URL private. Press Ctrl-C to stop.");
     if let Some(launch_token) = &launch_token {
         tokio::spawn(browser::open(url(launch_token), port));
     }

@@ -25,10 +25,13 @@ pub(super) fn check_addresses(facts: &ServiceFacts, service: &Service) -> Vec<Fi
         }
         None if status.load_balancer.as_ref().is_none_or(|balancer| balancer.ingress.is_empty()) => {
             let class = spec.load_balancer_class.as_ref().map(|class| format!("loadBalancerClass {class}"));
-            findings.push(Finding::note(format!(
-                "the LoadBalancer address is pending: no address pool serves {}; see `fairlead create addresspool --help`",
+            let text = format!(
+                "the LoadBalancer address is pending: no address pool serves {}; see `fairlead create addresspool \
+                 --help`",
                 class.as_deref().unwrap_or("the Service")
-            )).with_details(vec!["until then, clients can use only the ClusterIP and any NodePorts".to_owned()]));
+            );
+            let consequence = "until then, clients can use only the ClusterIP and any NodePorts";
+            findings.push(Finding::note(text).with_details(vec![consequence.to_owned()]));
         }
         None => {}
     }

@@ -41,6 +41,7 @@ const KUBECONFIG: &str = "kubeconfig.yaml";
 
 const DISCOVERY_HINT: &str =
     "Without another client configuration, fairlead commands use this instance: --config is optional.";
+const UI_HINT: &str = "`fairlead ui` shows the cluster in a browser.";
 const EXEC_HINT: &str = "`fairlead dev exec COMMAND` runs a command that can reach Services by ClusterIP and by name.";
 
 /// The network namespace in which rules are installed.
@@ -184,6 +185,7 @@ async fn run(
         describe_dataplane(dataplane)
     );
     print_banner(args, dataplane, &config, vip.as_deref());
+    println!("{UI_HINT}");
     match announced {
         Ok(()) if dataplane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
         Ok(()) => println!("{DISCOVERY_HINT}"),
@@ -201,7 +203,6 @@ async fn run(
 fn print_banner(args: &DevArgs, dataplane: &DevDataplane, config: &Path, vip: Option<&str>) {
     println!("  fairlead --config {} get svc", config.display());
     println!("  kubectl --kubeconfig {} get svc", config.with_file_name(KUBECONFIG).display());
-    println!("  fairlead --config {} ui", config.display());
     let Some(vip) = vip else { return };
     println!("  dig +short -p {} @{} echo.default.svc.cluster.local", args.listen_dns.port(), args.listen_dns.ip());
     match &dataplane.netns {

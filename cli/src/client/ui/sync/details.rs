@@ -41,9 +41,10 @@ impl Link<'_> {
         let inspections = self.poll(any_page, inspection_input, Self::inspect, |details| details.inspection = None);
         let checks =
             self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
+        let lookups = self.poll_services(lookup_input, Self::resolve_name, MIN_LOOKUP_INTERVAL);
         tokio::select! {
             never = self.poll_services(history_input, Self::fetch_history, Duration::ZERO) => never,
-            never = self.poll_services(lookup_input, Self::resolve_name, MIN_LOOKUP_INTERVAL), if has_cluster_role => never,
+            never = lookups, if has_cluster_role => never,
             never = ejections, if has_cluster_role => never,
             never = inspections, if has_cluster_role => never,
             never = checks, if has_cluster_role => never,

@@ -84,8 +84,9 @@ impl Context<'_> {
     pub fn search_form(&self, placeholder: &str, filters: &Markup) -> Markup {
         html! {
             form #filters role="search" action=(self.route.page.path()) {
-                input #search type="search" name="q" value=(self.route.search) placeholder={ (placeholder) " (press /)" }
-                    aria-label=(placeholder) maxlength=(MAX_VALUE_CHARS) autocomplete="off" spellcheck="false";
+                input #search type="search" name="q" value=(self.route.search)
+                    placeholder={ (placeholder) " (press /)" } aria-label=(placeholder)
+                    maxlength=(MAX_VALUE_CHARS) autocomplete="off" spellcheck="false";
                 (filters)
                 noscript { button { "Apply" } }
             }
@@ -115,7 +116,9 @@ fn details(finding: &Finding) -> Markup {
 /// Renders the hint of a finding, which is a command or a sentence. Renders nothing if it is empty.
 pub fn hint(text: &str) -> Markup {
     let is_command = ["fairlead ", "sudo ", "journalctl "].iter().any(|program| text.starts_with(program));
-    html! { @if !text.is_empty() { p .hint { "Hint: " @if is_command { code { (text) } } @else { (with_code(text)) } } } }
+    html! {
+        @if !text.is_empty() { p .hint { "Hint: " @if is_command { code { (text) } } @else { (with_code(text)) } } }
+    }
 }
 
 /// Renders a finding as one line and its first detail, for a row of a list.
@@ -128,7 +131,9 @@ pub fn brief(finding: &Finding) -> Markup {
 
 /// Renders text in which backticks enclose commands.
 pub fn with_code(text: &str) -> Markup {
-    html! { @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } } }
+    html! {
+        @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
+    }
 }
 
 /// Renders a section with a heading.
@@ -153,7 +158,9 @@ pub fn key_values(id: &str, heading: &str, entries: &BTreeMap<String, String>) -
     let content = html! {
         @if entries.is_empty() { p .muted { "None" } }
         dl .pairs.mono {
-            @for (key, value) in entries.iter().take(PAGE_SIZE) { dt { (key) } dd { (abbreviate(value, MAX_TEXT_CHARS)) } }
+            @for (key, value) in entries.iter().take(PAGE_SIZE) {
+                dt { (key) } dd { (abbreviate(value, MAX_TEXT_CHARS)) }
+            }
         }
         @if entries.len() > PAGE_SIZE { p .muted { "and " (entries.len() - PAGE_SIZE) " more" } }
     };

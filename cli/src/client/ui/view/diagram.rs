@@ -68,7 +68,8 @@ fn addresses(context: &Context<'_>, entry: &ServiceEntry) -> Markup {
                 }
             }
             @if !spec.external_ips.is_empty() {
-                dt { "External IPs" } @for address in spec.external_ips.iter().take(PAGE_SIZE) { dd .mono { (address) } }
+                dt { "External IPs" }
+                @for address in spec.external_ips.iter().take(PAGE_SIZE) { dd .mono { (address) } }
             }
             @if !spec.ports.is_empty() {
                 dt { "Ports" } @for port in spec.ports.iter().take(PAGE_SIZE) { (port_mapping(port)) }

@@ -82,7 +82,9 @@ pub fn render(context: &Context<'_>, facts: &ServiceFacts) -> (Markup, Markup) {
                     p .group-header {
                         strong {
                             @if node.is_empty() { "No node" }
-                            @else if facts.hidden_nodes.is_none() && facts.nodes.iter().any(|it| it.name == *node) { (node_link(node)) }
+                            @else if facts.hidden_nodes.is_none() && facts.nodes.iter().any(|it| it.name == *node) {
+                                (node_link(node))
+                            }
                             @else { (node) }
                         }
                         span .muted {

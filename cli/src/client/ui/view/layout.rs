@@ -53,6 +53,7 @@ pub(super) fn page(context: &Context<'_>, content: &Markup) -> Markup {
         Page::Node(_) => (&Page::Nodes, true),
         page => (page, false),
     };
+    let tabs = [(Page::Overview, "Overview"), (Page::Services, "Services"), (Page::Nodes, "Nodes")];
     let (state, label) = match context.connection {
         Connection::Loading => ("loading", "Loading"),
         Connection::Live => ("live", "Live"),
@@ -67,7 +68,7 @@ pub(super) fn page(context: &Context<'_>, content: &Markup) -> Markup {
             header {
                 (brand())
                 nav aria-label="Main" {
-                    @for (page, name) in [(Page::Overview, "Overview"), (Page::Services, "Services"), (Page::Nodes, "Nodes")] {
+                    @for (page, name) in tabs {
                         @let marker = (page == *current).then_some(if is_below { "true" } else { "page" });
                         a href=(page.path()) aria-current=[marker] { (name) }
                     }

@@ -19,7 +19,9 @@ pub fn render(context: &Context<'_>, name: &str) -> Markup {
     let model = context.model;
     let breadcrumb = html! { p .breadcrumb { a href=(Page::Nodes.path()) { "Nodes" } } };
     let Some(node) = model.status.iter().flat_map(|status| &status.nodes).find(|node| node.name == name) else {
-        return html! { (breadcrumb) h1 { (name) } p #missing .card { "No agent has registered a node with this name." } };
+        return html! {
+            (breadcrumb) h1 { (name) } p #missing .card { "No agent has registered a node with this name." }
+        };
     };
     let report = model.node_report(node);
     let metadata = model.objects.nodes.get(name).and_then(|node| node.metadata.clone()).unwrap_or_default();
@@ -56,7 +58,9 @@ fn dataplane(context: &Context<'_>, report: &NodeReport) -> Markup {
             dt { "Programmed" } dd { "revision " (node.acknowledged) }
             dt { "Lag" } dd { (nodes::lag(node)) }
             dt { "Drift" }
-            dd { (nodes::drift(report)) @if let Some(it) = inspection { span .muted { " at " (format_time(it.time)) } } }
+            dd {
+                (nodes::drift(report)) @if let Some(it) = inspection { span .muted { " at " (format_time(it.time)) } }
+            }
             @if !node.server.is_empty() { dt { "Server" } dd { (node.server) } }
             @if !node.version.is_empty() { dt { "Version" } dd { (node.version) } }
         }
@@ -123,7 +127,8 @@ fn workloads(context: &Context<'_>, report: &NodeReport) -> Markup {
             p .muted { "Namespaces shown: " (permissions.watched().join(", ")) "." }
         }
         @if shown.is_empty() { p .muted { "The node has no pods." } } @else {
-            (table(&["State", "Pod", "Namespace", "Address", "Source"], &html! { @for (namespace, _, pod) in shown { (row(namespace, pod)) } }))
+            @let rows = html! { @for (namespace, _, pod) in shown { (row(namespace, pod)) } };
+            (table(&["State", "Pod", "Namespace", "Address", "Source"], &rows))
         }
         (pager)
     }
@@ -140,7 +145,10 @@ fn warnings(context: &Context<'_>, name: &str) -> Markup {
         @if events.is_empty() { p .muted { "None as of " (format_time(checks.time)) "." } }
         ol .history {
             @for event in events {
-                li { p { strong { (event.reason) } span .muted { " · " (format_date(&event.time)) } } p { (event.message) } }
+                li {
+                    p { strong { (event.reason) } span .muted { " · " (format_date(&event.time)) } }
+                    p { (event.message) }
+                }
             }
         }
     }

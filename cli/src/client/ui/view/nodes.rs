@@ -30,7 +30,9 @@ pub fn render(context: &Context<'_>) -> Markup {
             tr id={ "node-" (node.name) } {
                 td { (context.health_badge(report.health)) }
                 th scope="row" {
-                    div .name { (node_link(&node.name)) @if is_drained(model, &node.name) { span .muted { " (drained)" } } }
+                    div .name {
+                        (node_link(&node.name)) @if is_drained(model, &node.name) { span .muted { " (drained)" } }
+                    }
                 }
                 td .mono { (addresses(model, &node.name).first().copied().unwrap_or("–")) }
                 td { (mode(node)) }
@@ -40,7 +42,11 @@ pub fn render(context: &Context<'_>) -> Markup {
                 td { @if report.is_reporting { (ready) } @else { "?" } "/" (total) " ready" }
                 td .wide {
                     @if let Some(problem) = report.problem() {
-                        @if problem.level == Level::Warn { p .muted { "Warning: " (problem.text) } } @else { (brief(problem)) }
+                        @if problem.level == Level::Warn {
+                            p .muted { "Warning: " (problem.text) }
+                        } @else {
+                            (brief(problem))
+                        }
                     }
                 }
             }
@@ -53,7 +59,7 @@ pub fn render(context: &Context<'_>) -> Markup {
         section #nodes .card {
             p #count .muted role="status" { (matching.len()) " of " (all.len()) " node(s)" }
             @if all.is_empty() {
-                p { (with_code("Create a join token with `fairlead token create`, and run `fairlead agent` on each host.")) }
+                p { (with_code("Run `fairlead agent` on each host, with a token from `fairlead token create`.")) }
             } @else if !shown.is_empty() {
                 (table(&columns, &html! { @for report in shown { (row(report)) } }))
             }

@@ -45,7 +45,9 @@ fn tile(title: &Markup, value: &str, note: &Markup) -> Markup {
 
 fn cluster_tiles(context: &Context<'_>, status: &StatusResponse) -> Markup {
     if context.model.current_status(context.now).is_none() {
-        return html! { @for title in ["Quorum", "Leader", "Alarms"] { (tile(&html! { (title) }, "–", &unknown_badge())) } };
+        return html! {
+            @for title in ["Quorum", "Leader", "Alarms"] { (tile(&html! { (title) }, "–", &unknown_badge())) }
+        };
     }
     let voters = || status.members.iter().filter(|member| member.voter);
     let reachable = format!("{} of {} voters", voters().filter(|it| it.error.is_empty()).count(), voters().count());
@@ -91,7 +93,9 @@ fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
                 }
                 th scope="row" { (member.name) }
                 td {
-                    @if member.leader && has_leader { strong { "Leader" } } @else if member.voter { "Voter" } @else { "Learner" }
+                    @if member.leader && has_leader { strong { "Leader" } }
+                    @else if member.voter { "Voter" }
+                    @else { "Learner" }
                     @if member.drained { ", drained" }
                 }
                 td .mono { (member.grpc_address) }
@@ -108,7 +112,9 @@ fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
     let columns = ["State", "Member", "Role", "Address", "Revision", "Round trip", "Disk sync"];
     html! {
         (table(&columns, &html! { @for member in &status.members { (row(member)) } }))
-        p .muted.footnote { "Reported by " (status.server) ", version " (status.version) ". Cluster ID " (status.cluster_id) "." }
+        p .muted.footnote {
+            "Reported by " (status.server) ", version " (status.version) ". Cluster ID " (status.cluster_id) "."
+        }
     }
 }
 
@@ -116,7 +122,9 @@ fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Markup {
     html! {
         ul .chips {
             @for node in nodes.iter().take(PAGE_SIZE) {
-                li id={ "summary-" (node.progress.name) } { (node_link(&node.progress.name)) (context.health_badge(node.health)) }
+                li id={ "summary-" (node.progress.name) } {
+                    (node_link(&node.progress.name)) (context.health_badge(node.health))
+                }
             }
             @if nodes.len() > PAGE_SIZE { li { a href=(Page::Nodes.path()) { (nodes.len() - PAGE_SIZE) " more" } } }
         }
@@ -129,7 +137,9 @@ fn checks(context: &Context<'_>, sections: &[Section]) -> Markup {
             summary { "All checks of the servers" }
             p .muted {
                 @match &context.model.details.server_checks {
-                    Some(checks) => { "Clocks, DNS, certificates and tokens were checked at " (format_time(checks.time)) "." }
+                    Some(checks) => {
+                        "Clocks, DNS, certificates and tokens were checked at " (format_time(checks.time)) "."
+                    }
                     None => { "Clocks, DNS, certificates and tokens have not been checked yet." }
                 }
             }

@@ -34,6 +34,8 @@ pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport],
     };
     let (badge, verdict) = if !context.is_live() {
         (unknown_badge(), "The current state is not known.")
+    } else if context.model.scope.permissions.iter().all(|permissions| permissions.watched().is_empty()) {
+        (unknown_badge(), "No namespace has been checked.")
     } else if nodes.iter().any(|node| node.health == Health::Unchecked) {
         (context.badge(Level::Note, "Checking"), "The agents have not responded yet.")
     } else {
@@ -69,11 +71,17 @@ fn node_items(context: &Context<'_>, nodes: &[NodeReport], level: Level) -> Mark
     let item = |(problem, names): &(&Finding, Vec<&str>)| {
         html! {
             li .problem id={ "problem-node-" (names.first().copied().unwrap_or_default()) } {
-                @if level == Level::Wrong { (context.health_badge(Health::Failing)) } @else { (context.badge(level, "Warning")) }
+                @if level == Level::Wrong {
+                    (context.health_badge(Health::Failing))
+                } @else {
+                    (context.badge(level, "Warning"))
+                }
                 div {
                     p {
                         @if names.len() == 1 { "Node " } @else { "Nodes " }
-                        @for (index, name) in names.iter().take(MAX_LISTED).enumerate() { @if index > 0 { ", " } (node_link(name)) }
+                        @for (index, name) in names.iter().take(MAX_LISTED).enumerate() {
+                            @if index > 0 { ", " } (node_link(name))
+                        }
                         @if names.len() > MAX_LISTED { " and " (names.len() - MAX_LISTED) " more" }
                     }
                     (brief(problem))

@@ -80,8 +80,8 @@ fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Markup {
     nodes.sort_by_key(|((level, _), _)| (*level != Level::Wrong, *level == Level::Ok));
     html! {
         p {
-            (count_programmed(facts, revision)) " of " (count_nodes(facts)) " nodes have programmed revision " (revision)
-            ", the latest change to the Service or its endpoints."
+            (count_programmed(facts, revision)) " of " (count_nodes(facts)) " nodes have programmed revision "
+            (revision) ", the latest change to the Service or its endpoints."
         }
         ul .chips {
             @for ((level, label), node) in nodes.iter().take(PAGE_SIZE) {

@@ -67,7 +67,8 @@ fn filters(context: &Context<'_>) -> Markup {
             select id={ "filter-" (name) } name=(name) aria-label=(name) {
                 option value="" { (any) }
                 @for (value, label) in options {
-                    option id={ "option-" (name) "-" (value.replace(' ', "-")) } value=(value) selected[current.eq_ignore_ascii_case(value)] { (label) }
+                    option id={ "option-" (name) "-" (value.replace(' ', "-")) } value=(value)
+                        selected[current.eq_ignore_ascii_case(value)] { (label) }
                 }
             }
         }
@@ -79,8 +80,8 @@ fn filters(context: &Context<'_>) -> Markup {
             @let options: Vec<_> = namespaces.iter().map(|name| (*name, *name)).collect();
             (select("namespace", "All namespaces", namespace, &options))
         } @else {
-            input #namespace-name name="namespace" value=(namespace) placeholder="Namespace (Enter)" aria-label="Namespace"
-                maxlength="63" autocomplete="off" spellcheck="false";
+            input #namespace-name name="namespace" value=(namespace) placeholder="Namespace (Enter)"
+                aria-label="Namespace" maxlength="63" autocomplete="off" spellcheck="false";
         }
         (select("type", "All types", service_type, &TYPES.map(|name| (name, name))))
         (select("health", "All states", health, &states))
@@ -114,7 +115,9 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
             td .wide { @if let Some(problem) = &problem { p .text { (problem.text) } } }
         }
         @if let Some(detail) = problem.as_ref().and_then(|problem| problem.details.first()) {
-            tr .cause id={ "cause-" (service.namespace) "/" (service.name) } { td {} td .wide.muted colspan="8" { p { (detail) } } }
+            tr .cause id={ "cause-" (service.namespace) "/" (service.name) } {
+                td {} td .wide.muted colspan="8" { p { (detail) } }
+            }
         }
     }
 }
@@ -162,7 +165,10 @@ pub fn first_service_guide(context: &Context<'_>, services: &[ServiceRow]) -> Ma
         ol {
             // In this order, because the guide disappears as soon as the Service exists.
             li {
-                p { "On each node that runs the backend, register it as a pod. This one gets the label " code { "app=web" } "." }
+                p {
+                    "On each node that runs the backend, register it as a pod. This one gets the label "
+                    code { "app=web" } "."
+                }
                 pre { code { (workload) } }
             }
             li {

@@ -1,7 +1,9 @@
 //! Tests of the invariants of all pages. `deploy/test/ui` tests the pages in a browser.
 
 use super::*;
+use crate::client::ui::model::Inspection;
 use crate::client::ui::model::tests::{NOW, cluster, eject, endpoint, endpoints, pod, service, store};
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneDiff, NodeDataplane};
 use serde_json::json;
 
 const PATHS: [&str; 5] = ["/", "/services", "/services/shop/web", "/nodes", "/nodes/n1"];
@@ -42,6 +44,13 @@ fn the_overview_lists_failures_first_and_groups_what_nodes_cause() {
 }
 
 #[test]
+fn a_user_who_sees_nothing_is_not_told_that_all_is_well() {
+    let mut model = cluster();
+    (model.status, model.objects, model.scope.permissions) = (None, Default::default(), Some(Default::default()));
+    assert!(!page(&model, "/", "", NOW).contains("badge ok"));
+}
+
+#[test]
 fn markup_stays_text() {
     const MARKUP: &str = "\"><img src=x>";
     let mut model = cluster();
@@ -67,6 +76,18 @@ fn a_large_service_shows_the_problems_of_all_nodes_first() {
     assert!(first.contains("1–100 of 5000") && first.contains("999 of 1000 ready"));
     assert!(page(&model, "/services/shop/web", "page=99", NOW).contains("4901–5000 of 5000"));
     assert_eq!(page(&model, "/services/shop/web", "q=P4321", NOW).matches("class=\"endpoint\"").count(), 1);
+}
+
+#[test]
+fn drift_shows_on_the_node_and_on_its_services() {
+    let mut model = cluster();
+    let answer = DataplaneAnswer { diff: Some(DataplaneDiff { count: 3, ..Default::default() }), ..Default::default() };
+    let nodes = [("n1".to_owned(), NodeDataplane { node: "n1".into(), answer: Some(answer) })].into();
+    model.details.inspection = Some(Inspection { time: NOW, nodes, expected: None });
+    for path in PATHS {
+        assert!(page(&model, path, "", NOW).contains("3 difference(s)"), "{path}");
+    }
+    assert!(page(&model, "/services/shop/web", "", NOW).contains(">Drifted<"));
 }
 
 #[test]
