@@ -2,6 +2,7 @@
 
 import base64
 import http.server
+import os
 import signal
 import threading
 from urllib.parse import quote
@@ -85,7 +86,7 @@ def lax_policy(response):
 
 
 def opening_a_browser(lab):
-    program, opened = HOME / "browser", HOME / "opened"
+    program, opened = HOME / "xdg-open", HOME / "opened"
     program.write_text(f'#!/bin/sh\necho "$@" >> {opened}\n')
     program.chmod(0o755)
     opened.touch()
@@ -112,6 +113,10 @@ def opening_a_browser(lab):
         outcome = (process.stop(signal.SIGINT), process.stdout.read_text())
         lab.expect("it prints only the URL, and exits with 0", differs(outcome, (0, f"{process.url}\n")))
     lab.expect("one browser was opened", differs(opened.read_text(), given[0]))
+
+    by_default = UiProcess(*command, BROWSER="", PATH=f"{HOME}:{os.environ['PATH']}")
+    lab.eventually("without $BROWSER it runs xdg-open", lambda: differs(len(opened.read_text().splitlines()), 2))
+    by_default.stop(signal.SIGINT)
 
 
 class InvalidRedirect(http.server.BaseHTTPRequestHandler):

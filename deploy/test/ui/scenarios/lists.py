@@ -5,11 +5,13 @@ from appearance import inspect
 from browser import BACKSPACE
 from failover.lab import differs
 from lab import scenario
-from page import NODE_ROWS, SERVICE_ROWS, by_id, service_row
+from page import NODE_ROWS, SERVICE_ROWS, by_id, service_row, state
 
 PAGE_SIZE = 100
 # More than one Endpoints object of Kubernetes holds.
 POD_COUNT = 1_150
+# More than the connections that a browser opens to one host.
+TAB_COUNT = 8
 
 
 @scenario("lists", "search, filters and paging, and a Service with more than 1,000 endpoints that changes")
@@ -19,6 +21,7 @@ def lists(lab, page):
     search_and_filters(lab, page)
     paging(lab, page)
     large_service(lab, page)
+    many_tabs(lab, page)
 
 
 def rows(*names):
@@ -132,3 +135,20 @@ def large_service(lab, page):
     lab.cluster.apply([pod(POD_COUNT)])
     page.expect_ids("a new pod appears in the search", ".endpoint", [card(POD_COUNT)])
     page.expect_findings("it has the findings of why", "#findings", lambda: lab.why("workers"))
+
+
+def many_tabs(lab, page):
+    tabs = []
+    for _ in range(TAB_COUNT):
+        tabs.append(page.browser.command("window/new", type="tab")["handle"])
+        page.browser.command("window", handle=tabs[-1])
+        page.open("/services/shop/cache")
+        page.run("""
+            document.addEventListener("visibilitychange", () => {
+              if (!document.hidden) window.goodOnReturn = document.querySelectorAll(".badge.ok").length;
+            });""")
+    lab.cli("label", "service", "cache", "-n", "shop", "changed=while-hidden")
+    page.expect("the last of many tabs is live", {state("live"): "", "#labels": "while-hidden"})
+    page.browser.command("window", handle=tabs[0])
+    page.expect("a hidden tab catches up", {state("live"): "", "#labels": "while-hidden"})
+    lab.expect("until then it shows nothing as healthy", differs(page.run("return window.goodOnReturn"), 0))
