@@ -14,10 +14,10 @@ use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
-    ApplyRequest, Consistency, CreateRequest, DataplaneRequest, DataplaneResponse, DeleteRequest, DiagnoseRequest,
-    DiagnoseResponse, GetRequest, HistoryRequest, HistoryResponse, ListRequest, ListResponse, ObjectResponse,
-    RequestId, RevisionsRequest, RevisionsResponse, StatusRequest, StatusResponse, UpdateRequest,
-    WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest, WatchResponse, WriteOptions,
+    ApplyRequest, CanIRequest, CanIResponse, Consistency, CreateRequest, DataplaneRequest, DataplaneResponse,
+    DeleteRequest, DiagnoseRequest, DiagnoseResponse, GetRequest, HistoryRequest, HistoryResponse, ListRequest,
+    ListResponse, ObjectResponse, RequestId, RevisionsRequest, RevisionsResponse, StatusRequest, StatusResponse,
+    UpdateRequest, WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest, WatchResponse, WriteOptions,
 };
 use jiff::Timestamp;
 use std::sync::OnceLock;
@@ -263,6 +263,16 @@ impl ServerPool {
             call(AccessClient::new(channel), request).await
         })
         .await
+    }
+
+    /// Asks whether the caller may perform `verb` in `namespace`, or cluster-wide if that is empty. An empty verb returns
+    /// only the identity, and needs no quorum.
+    ///
+    /// # Errors
+    /// Fails if the credentials are rejected or no server responds in time.
+    pub async fn can_i(&self, verb: &str, namespace: &str) -> Result<CanIResponse, Failure> {
+        let request = CanIRequest { verb: verb.to_owned(), namespace: namespace.to_owned() };
+        self.access(request, async |mut client, request| client.can_i(request).await).await
     }
 
     /// Makes a call to the `Members` service, which changes the cluster's membership.

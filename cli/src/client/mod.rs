@@ -211,7 +211,8 @@ impl GlobalOptions {
 /// 3 if the outcome of a write is unknown.
 pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn() -> Command) -> ExitCode {
     let telemetry = telemetry::start_for_client(&global);
-    let span = match trace::is_enabled() {
+    // `ui` polls for as long as it runs, which would make one endless trace.
+    let span = match trace::is_enabled() && !matches!(verb, Verb::Ui(_)) {
         true => {
             tracing::info_span!(target: trace::TARGET, "cli", otel.name = format!("fairlead {name}"), otel.kind = "client")
         }

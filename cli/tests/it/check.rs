@@ -82,6 +82,11 @@ fn checks_servers_certificates_tokens_and_nodes() {
     let output = run_as_user(&cluster, &viewer, &["check", "-o", "json"]);
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert_finding(&findings(&output), "tokens: [note]", "failed to list join tokens: ");
+    // `fairlead ui` repeats these checks, so they must not fill the audit log with denied requests.
+    for index in 0..3 {
+        let audit = std::fs::read_to_string(cluster.data_dir(index).join("audit.log")).unwrap();
+        assert!(!audit.contains("ListTokens"), "{audit}");
+    }
 
     // A warning does not fail the check.
     cluster.ok(&["token", "create", "--ttl", "0"], "");

@@ -12,7 +12,7 @@ use fairlead_proto::tls;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{
     CertificateStatus, CertificatesRequest, HistoryEvent, HistoryRequest, Kind as ObjectKind, ListTokensRequest,
-    MemberStatus, StatusResponse,
+    MemberStatus, StatusResponse, TokenStatus,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -61,22 +61,28 @@ pub async fn collect(
         Some(CertificateValidity { subject: "this client".to_owned(), is_ca: false, not_before_s: 0, not_after_s })
     });
     let now_s = now_ms() / 1_000;
-    let list = async |mut client: Client, request| client.list_tokens(request).await;
     let history_request = HistoryRequest { limit: MAX_EVENTS, ..HistoryRequest::default() };
-    let (tokens, history) = tokio::join!(
-        with_server_timeout(servers.access(ListTokensRequest {}, list)),
-        with_server_timeout(servers.history(history_request))
-    );
+    let (tokens, history) =
+        tokio::join!(with_server_timeout(list_tokens(servers)), with_server_timeout(servers.history(history_request)));
     let history = history.map(|history| history.events).unwrap_or_default();
     Ok(ClusterFacts {
         rechecks,
         servers: server_facts,
-        tokens: tokens.map(|response| response.tokens),
+        tokens,
         client_certificate,
         warnings: without_startups(history).into_iter().filter(|event| is_warning(event, now_s)).collect(),
         now_s,
         status,
     })
+}
+
+/// Lists the join tokens. Asks for the permission first, because a denied request is written to the audit log.
+async fn list_tokens(servers: &ServerPool) -> Result<Vec<TokenStatus>, Failure> {
+    if !servers.can_i("admin", "").await?.allowed {
+        return Err(Failure::Plain("that needs the cluster-wide admin role".to_owned()));
+    }
+    let list = async |mut client: Client, request| client.list_tokens(request).await;
+    Ok(servers.access(ListTokensRequest {}, list).await?.tokens)
 }
 
 /// Limits a request to [`SERVER_TIMEOUT`]. Without a quorum, some requests would otherwise wait for the full request

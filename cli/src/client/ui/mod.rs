@@ -62,7 +62,7 @@ pub async fn run(global: &GlobalOptions, args: &UiArgs) -> Result<(), Failure> {
 async fn serve(global: &GlobalOptions, args: &UiArgs) -> Result<(), Failure> {
     let session = global.session()?;
     // This needs no quorum, so the page can be opened during an outage.
-    let identity = sync::can_i(&session.servers, "", "").await?.identity;
+    let identity = session.servers.can_i("", "").await?.identity;
     let listener = listen(args.port).await?;
     let port = listener.local_addr().map_err(|error| Failure::local(error.to_string()))?.port();
     let url = |token: &str| format!("http://127.0.0.1:{port}/?token={token}");

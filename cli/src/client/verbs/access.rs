@@ -14,10 +14,10 @@ use fairlead_proto::tls::{self, Credentials};
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::revocations_client::RevocationsClient;
 use fairlead_proto::v1::{
-    BindRequest, BindResponse, CanIRequest, CertificatesRequest, CreateTokenRequest, CreateUserTokenRequest,
-    DeleteTokenRequest, DeleteUserTokenRequest, IssueUserRequest, ListBindingsRequest, ListRevocationsRequest,
-    ListTokensRequest, ListUserTokensRequest, RetireAuthorityRequest, RevokeCertificatesRequest, RoleBinding,
-    RotateAuthorityRequest, UnbindRequest,
+    BindRequest, BindResponse, CertificatesRequest, CreateTokenRequest, CreateUserTokenRequest, DeleteTokenRequest,
+    DeleteUserTokenRequest, IssueUserRequest, ListBindingsRequest, ListRevocationsRequest, ListTokensRequest,
+    ListUserTokensRequest, RetireAuthorityRequest, RevokeCertificatesRequest, RoleBinding, RotateAuthorityRequest,
+    UnbindRequest,
 };
 use fairlead_server::maintenance::certificates;
 use std::path::PathBuf;
@@ -371,11 +371,10 @@ async fn list_revocations(servers: &ServerPool) -> Result<(), Failure> {
 pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure> {
     let Session { servers, namespace, namespace_given } = global.session()?;
     let scope = if namespace_given { namespace.clone() } else { String::new() };
-    let can_i = async |mut client: Client, request| client.can_i(request).await;
     match verb {
         AuthVerb::CanI { verb, all_namespaces } => {
             let namespace = if all_namespaces { String::new() } else { namespace };
-            let response = servers.access(CanIRequest { verb: value_name(verb), namespace }, can_i).await?;
+            let response = servers.can_i(&value_name(verb), &namespace).await?;
             print(&format!("{}\n", yes_or_no(response.allowed)))?;
             if response.allowed {
                 return Ok(());
@@ -384,7 +383,7 @@ pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure>
             Err(Failure::Silent)
         }
         AuthVerb::Whoami => {
-            let response = servers.access(CanIRequest::default(), can_i).await?;
+            let response = servers.can_i("", "").await?;
             let groups =
                 if response.groups.is_empty() { String::new() } else { format!(" ({})", response.groups.join(", ")) };
             let token_suffix = if response.authentication.starts_with("token ") {

@@ -8,8 +8,6 @@ mod permissions;
 mod progress;
 mod watches;
 
-pub use permissions::can_i;
-
 use super::model::freshness::Connection;
 use super::model::objects::Objects;
 use super::model::scope::Permissions;
@@ -117,10 +115,12 @@ impl Candidate {
 
 /// Finds out why no server could confirm a read, with requests that need no quorum.
 async fn diagnose_outage(session: &Session, shared: &Shared, candidates: &[Candidate]) -> Connection {
+    // Servers write every denied request to their audit log.
+    let is_restricted = shared.model().scope.permissions.as_ref().is_some_and(|permissions| !permissions.cluster);
     let query = async |candidate: &Candidate| {
         let server = candidate.connect(session, DIAGNOSIS_TIMEOUT).await?;
-        can_i(&server, "", "").await?;
-        Ok::<_, Failure>(server.status().await.ok())
+        server.can_i("", "").await?;
+        Ok::<_, Failure>(if is_restricted { None } else { server.status().await.ok() })
     };
     let mut queries: FuturesUnordered<_> = candidates.iter().map(query).collect();
     let mut errors = Vec::new();

@@ -1,12 +1,9 @@
 //! Asks the servers what the caller may see, and notices when that changes.
 
 use super::Link;
-use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
 use crate::client::ui::model::scope::Permissions;
 use fairlead_proto::convert::is_dns1123_label;
-use fairlead_proto::v1::access_client::AccessClient;
-use fairlead_proto::v1::{CanIRequest, CanIResponse};
 use futures::future::try_join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,21 +12,10 @@ use tokio::time::timeout;
 /// How often the permissions are fetched again, to notice new roles. A removed role ends its watches at once.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Asks whether the caller may perform `verb` in `namespace`. An empty verb returns only the identity.
-///
-/// # Errors
-/// Fails if the credentials are rejected or no server responds in time.
-pub async fn can_i(servers: &ServerPool, verb: &str, namespace: &str) -> Result<CanIResponse, Failure> {
-    let request = CanIRequest { verb: verb.to_owned(), namespace: namespace.to_owned() };
-    servers
-        .access(request, async |mut client: AccessClient<InterceptedChannel>, request| client.can_i(request).await)
-        .await
-}
-
 impl Link<'_> {
     /// Fetches the caller's permissions. With `-n`, even a cluster-wide role watches only the named namespaces.
     pub(super) async fn fetch_permissions(&self) -> Result<Permissions, Failure> {
-        let cluster = can_i(&self.server, "read", "").await?.allowed;
+        let cluster = self.server.can_i("read", "").await?.allowed;
         if cluster && self.global.namespace.as_deref().is_none_or(str::is_empty) {
             return Ok(Permissions { cluster, all_namespaces: true, ..Permissions::default() });
         }
@@ -40,7 +26,7 @@ impl Link<'_> {
                 let reason = format!("{name:?} is not a valid namespace name");
                 return Ok((name, Err(reason)));
             }
-            let response = can_i(&self.server, "read", &name).await?;
+            let response = self.server.can_i("read", &name).await?;
             Ok::<_, Failure>((name, if response.allowed { Ok(()) } else { Err(response.reason) }))
         };
         let namespaces = try_join_all(names.into_iter().map(check)).await?.into_iter().collect();
