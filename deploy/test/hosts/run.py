@@ -53,13 +53,18 @@ def parse_arguments(description, jobs):
     parser.add_argument("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
     parser.add_argument("--in-vm", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
+    check_prerequisites(parser, arguments)
+    return arguments
+
+
+def check_prerequisites(parser, arguments):
+    """Exits with a usage error unless the cases can be started."""
     if not os.access(arguments.binary, os.X_OK):
         parser.error(f"{arguments.binary} is not an executable file")
     if arguments.jobs < 1:
         parser.error("--jobs must be at least 1")
     if os.geteuid() != 0:
         parser.error("run this as root: it creates namespaces")
-    return arguments
 
 
 def select(arguments):

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 import report
-from run import run_cases
+from run import check_prerequisites, run_cases
 
 
 def parse_arguments(description, scenarios):
@@ -25,12 +25,7 @@ def parse_arguments(description, scenarios):
     arguments = parser.parse_args()
     if unknown := [name for name in arguments.only or [] if name not in scenarios]:
         parser.error(f"unknown scenario: {', '.join(unknown)}")
-    if not os.access(arguments.binary, os.X_OK):
-        parser.error(f"{arguments.binary} is not an executable file")
-    if arguments.jobs < 1:
-        parser.error("--jobs must be at least 1")
-    if os.geteuid() != 0:
-        parser.error("run this as root: it creates namespaces")
+    check_prerequisites(parser, arguments)
     return arguments
 
 
