@@ -12,7 +12,7 @@ pub enum Health {
     Failing,
     /// Some endpoints or some nodes do not serve the Service.
     Degraded,
-    /// No check failed, but the one that matters has not run.
+    /// No check failed, but a node's agent has not been queried or an ExternalName has not been looked up.
     Unchecked,
     /// No check failed.
     Healthy,

@@ -88,7 +88,7 @@ impl Model {
             None => findings.push(Finding::note("DNS has not been examined yet")),
         }
         let has_result = |level| resolution.into_iter().flatten().any(|finding| finding.level == level);
-        // Only an alias has nothing but its name.
+        // A DNS failure breaks an ExternalName completely. Other Services stay reachable by address.
         health = health.min(match has_rules {
             true if has_result(Level::Wrong) => Health::Degraded,
             false if has_result(Level::Wrong) => Health::Failing,
@@ -150,7 +150,8 @@ fn has_rules(entry: &ServiceEntry) -> bool {
     entry.spec().r#type != "ExternalName"
 }
 
-/// Runs [`check_dataplanes`] for many Services. Those that no node names share a result if the same nodes are behind.
+/// Runs [`check_dataplanes`] for many Services. Results are cached by the number of nodes that are behind, except for
+/// a Service with an ejection or a host condition of its own.
 struct NodeChecks {
     facts: ServiceFacts,
     due_revision: u64,

@@ -135,7 +135,7 @@ async fn diagnose_outage(session: &Session, shared: &Shared, candidates: &[Candi
             Err(failure) => errors.push((!failure.is_unauthorized(), failure.text())),
         }
     }
-    // A rejection says more than a failed connection. Choosing the same error each time keeps the page still.
+    // Prefer rejected credentials to a failed connection. Always choose the same error, so that it does not flicker.
     match errors.into_iter().min().unwrap_or((true, String::new())) {
         (false, error) => Connection::Denied(error),
         (true, error) => Connection::Disconnected(error),

@@ -20,7 +20,7 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(150);
 /// How long after a change to an object [`BUSY_INTERVAL`] applies.
 const BUSY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Returns the revision that every node should have programmed at `time`, by the allowance of `check`.
+/// Returns the revision that every node should have programmed at `time`: that of [`PROGRAMMED_TIMEOUT`] earlier.
 pub(super) fn due_revision(model: &Model, time: i64) -> u64 {
     model.freshness.revision_at(time - i64::try_from(PROGRAMMED_TIMEOUT.as_millis()).unwrap_or_default())
 }
