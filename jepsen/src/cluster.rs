@@ -11,6 +11,7 @@ use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{StatusRequest, StatusResponse};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
@@ -374,6 +375,13 @@ impl Cluster {
         process.signal(Signal::SIGSTOP);
         process.paused = process.child.is_some();
         process.paused
+    }
+
+    /// Returns whether all threads of a host's process have stopped, which happens some time after [`Self::pause`].
+    pub(crate) fn is_stopped(&self, host: Host) -> bool {
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+        let pid = self.process(host).and_then(|process| process.pid());
+        pid.is_some_and(|pid| matches!(waitid(Id::Pid(pid), flags), Ok(WaitStatus::Stopped(..))))
     }
 
     /// Sends SIGCONT.

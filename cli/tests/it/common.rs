@@ -1,5 +1,7 @@
 //! Test harness that runs the real binary on loopback, with free ports and temporary directories.
 
+use nix::sys::signal::Signal;
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -47,10 +49,15 @@ impl Process {
         let _ = self.child.wait();
     }
 
-    /// Sends `signal` to the process.
-    pub fn signal(&self, signal: nix::sys::signal::Signal) {
+    /// Sends `signal` to the process. After SIGSTOP, waits until all of its threads have stopped: on a busy machine they
+    /// can still answer requests after `kill` has returned.
+    pub fn signal(&self, signal: Signal) {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.child.id()).unwrap());
         nix::sys::signal::kill(pid, signal).unwrap();
+        if signal == Signal::SIGSTOP {
+            let status = waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT);
+            assert_eq!(status, Ok(WaitStatus::Stopped(pid, signal)), "{}", self.output());
+        }
     }
 
     /// Waits up to `timeout` for the process to exit. Returns `None` if it is still running.

@@ -6,6 +6,7 @@ Usage: grpc_client.py errors|stall ADDRESS DESCRIPTORS
 import gzip
 import json
 import sys
+from collections import Counter
 from pathlib import Path
 
 import grpc
@@ -91,7 +92,8 @@ def stall():
     for count in (30, 1000):
         ask("stop")
         calls = [start("Get", key("web"), timeout=0.6) for _ in range(count)]
-        assert {call.code() for call in calls} == {grpc.StatusCode.DEADLINE_EXCEEDED}
+        codes = Counter(call.code() for call in calls)
+        assert codes == {grpc.StatusCode.DEADLINE_EXCEEDED: count}, codes
         ask("continue")
         name = f"after-{count}"
         start("Create", service(name)).result()

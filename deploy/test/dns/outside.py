@@ -5,7 +5,7 @@ import socket
 
 from queries import dig
 from sandbox import WORK
-from system import spawn, wait_for
+from system import freeze, spawn, wait_for
 
 WEB_PORT = 8000
 
@@ -40,7 +40,7 @@ class Upstream:
         return [line.split("query[")[1].split()[1] for line in lines if "query[" in line]
 
     def pause(self):
-        self.process.send_signal(signal.SIGSTOP)
+        freeze(self.process)
 
     def resume(self):
         self.process.send_signal(signal.SIGCONT)

@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import signal
 import subprocess
 import time
 
@@ -71,3 +72,9 @@ def wait_for(what, condition, seconds=120):
     """Waits for a step of the set-up."""
     if poll(lambda: not condition(), seconds):
         raise Failure(f"timed out after {seconds} s waiting for {what}")
+
+
+def freeze(process):
+    """Sends SIGSTOP and waits until all threads have stopped. They can still answer requests just after the signal."""
+    process.send_signal(signal.SIGSTOP)
+    wait_for(f"process {process.pid} to stop", lambda: os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOHANG))

@@ -7,6 +7,7 @@ import shop
 from appearance import inspect
 from lab import scenario
 from page import NODE_ROWS, by_id, endpoint, service_row
+from system import freeze
 
 # The other sections of `check` are on the nodes' pages.
 SERVER_SECTIONS = "(?!node ).*"
@@ -145,7 +146,7 @@ def lagging_node(lab, page):
     frozen = lab.nodes[2]
     page.open("/services/shop/checkout")
     expect_programmed("every node has programmed the Service", lab.nodes)
-    frozen.agent.process.send_signal(signal.SIGSTOP)
+    freeze(frozen.agent.process)
     lab.cli("patch", "service", "checkout", "-n", "shop", "-p", '{"spec": {"sessionAffinity": "ClientIP"}}')
     expect_programmed("a frozen agent has not programmed a change", lab.others(frozen))
     inspect(page, "service-lagging")

@@ -9,6 +9,7 @@ from failover.lab import differs
 from lab import ADMINISTRATOR, scenario
 from page import by_id, state
 from sandbox import BINARY
+from system import freeze
 
 STOREFRONT = "/services/shop/storefront"
 PAGES = ("/", "/services", "/nodes", "/nodes/node1", STOREFRONT)
@@ -83,7 +84,7 @@ def frozen_quorum(lab, page):
     lab.move_leader(leader)
     open_through(lab, page, leader)
     for node in frozen:
-        node.server.process.send_signal(signal.SIGSTOP)
+        freeze(node.server.process)
     expect_outage(page, "a leader without followers is no quorum", "no-quorum", "No quorum")
     for node in frozen:
         node.server.process.send_signal(signal.SIGCONT)
@@ -93,7 +94,7 @@ def frozen_quorum(lab, page):
 def frozen_server(lab, page):
     used = lab.nodes[0]
     ui = open_through(lab, page, used)
-    used.server.process.send_signal(signal.SIGSTOP)
+    freeze(used.server.process)
     expect_live(lab, page, "the page leaves a frozen server")
     used.server.process.send_signal(signal.SIGCONT)
     page.expect_clean("during outages of the servers")
@@ -102,7 +103,7 @@ def frozen_server(lab, page):
 
 def lost_process(lab, page, ui):
     lost = "Lost the connection to fairlead ui"
-    ui.process.send_signal(signal.SIGSTOP)
+    freeze(ui.process)
     expect_outage(page, "a frozen process is obvious", "stopped", lost)
     ui.process.send_signal(signal.SIGCONT)
     expect_live(lab, page, "the page recovers when the process continues")
