@@ -261,6 +261,48 @@ fn closed_pipes_cause_no_panic() {
 }
 
 #[test]
+fn dry_runs_predict_the_result_of_apply() {
+    let cluster = Cluster::start(1);
+    let expect = |flags: &str, manifest: &Value, action: &str| {
+        for (mode, suffix) in [("client", " (dry run)"), ("server", " (server dry run)"), ("none", "")] {
+            let line = format!("apply -f - --dry-run={mode} {flags}");
+            let stdout = ok(&cluster, &line, std::slice::from_ref(manifest));
+            assert!(stdout.ends_with(&format!(" {action}{suffix}\n")), "{line}: {stdout}{manifest}");
+        }
+    };
+    let manifests = [
+        service("web", 8080),
+        in_namespace("default", service("explicit", 8080)),
+        deployment("web"),
+        object("v1", "Namespace", "shop", json!({})),
+        object("v1", "Secret", "login", json!({"stringData": {"password": "hunter2"}})),
+        object("v1", "ConfigMap", "empty", json!({"data": {}})),
+        object("v1", "Service", "nulls", json!({"spec": {"ports": [{"port": 80}], "selector": null}, "status": {}})),
+    ];
+    for mut manifest in manifests {
+        // Manifests from `kubectl create --dry-run` have this field.
+        manifest["metadata"]["creationTimestamp"] = Value::Null;
+        ok(&cluster, "create -f -", std::slice::from_ref(&manifest));
+        // The first apply only records the manifest.
+        expect("", &manifest, "configured");
+        expect("", &manifest, "unchanged");
+        ok(&cluster, "label -f - other=kept", std::slice::from_ref(&manifest));
+        expect("", &manifest, "unchanged");
+        ok(&cluster, "label -f - --overwrite app=other", std::slice::from_ref(&manifest));
+        expect("", &manifest, "configured");
+        manifest["metadata"]["labels"]["other"] = "kept".into();
+        expect("", &manifest, "configured");
+        manifest["unknown"] = true.into();
+        ok(&cluster, "apply -f - --validate=ignore", std::slice::from_ref(&manifest));
+        expect("--validate=ignore", &manifest, "unchanged");
+    }
+    let secret = object("v1", "Secret", "token", json!({"stringData": {"token": "first"}}));
+    expect("", &secret, "created");
+    ok(&cluster, r#"patch secret token -p '{"stringData": {"token": "second"}}'"#, &[]);
+    expect("", &secret, "configured");
+}
+
+#[test]
 fn progress_appears_only_on_a_terminal() {
     let cluster = Cluster::start(1);
     let file = write(cluster.dir.path(), "app.yaml", &to_stream(&[service("web", 1)]));

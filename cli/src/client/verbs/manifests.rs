@@ -9,12 +9,12 @@ use crate::client::output::{DisplayObject, Format, str_at};
 use crate::client::progress::Progress;
 use crate::client::unserved::SkipArgs;
 use clap::Args;
-use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
     ApplyRequest, CreateRequest, Input, Object, ObjectResponse, Problem, UpdateRequest, WriteEffect, WriteOptions,
     input,
 };
+use fairlead_proto::{convert, manifest};
 use serde_json::Value;
 
 /// Flags of the commands that write manifests.
@@ -205,7 +205,10 @@ impl ManifestWriter<'_> {
             WriteMode::Replace => self.session.get_object(key).await.map(|_| (object, "replaced")),
             WriteMode::Apply => match self.session.get_object(key).await {
                 Ok(live) => {
-                    Ok((object.clone(), if would_change(&live, &object.value) { "configured" } else { "unchanged" }))
+                    // The server records the manifest as it was sent, unless it has to drop unknown fields.
+                    let manifest = if unknown.is_empty() { &document.value } else { &object.value };
+                    let is_changed = !is_last_applied(&live, manifest) || has_drifted(&live, &object.value);
+                    Ok((object, if is_changed { "configured" } else { "unchanged" }))
                 }
                 Err(failure) if failure.is_not_found() => Ok((object, "created")),
                 Err(failure) => Err(failure),
@@ -214,9 +217,28 @@ impl ManifestWriter<'_> {
     }
 }
 
-/// Returns whether applying the manifest would change the live object.
-fn would_change(live: &Object, value: &Value) -> bool {
-    let last_applied: Option<Value> = serde_json::from_str(&live.metadata().last_applied).ok();
-    let live = manifest::render(live);
-    manifest::three_way(last_applied.as_ref(), &live, value) != live
+/// Returns whether `manifest` is the one that was last applied to the live object. An apply records any other manifest,
+/// which counts as a change even if all fields keep their values.
+fn is_last_applied(live: &Object, manifest: &Value) -> bool {
+    let without_namespace = |mut value: Value| {
+        if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
+            metadata.remove("namespace");
+        }
+        value
+    };
+    let last_applied = serde_json::from_str(&live.metadata().last_applied).ok();
+    last_applied.map(without_namespace) == Some(without_namespace(manifest.clone()))
+}
+
+/// Returns whether a field of the manifest has another value in the live object. The values are compared after
+/// defaulting, which for example moves a Secret's `stringData` to `data`.
+fn has_drifted(live: &Object, manifest: &Value) -> bool {
+    let with_defaults = |value: Value| {
+        let mut object = manifest::decode_merged(value).ok()?;
+        convert::normalize_update(&mut object, live);
+        convert::default_object(&mut object);
+        Some(manifest::render(&object))
+    };
+    let rendered = manifest::render(live);
+    with_defaults(manifest::three_way(None, &rendered, manifest)) != with_defaults(rendered)
 }
