@@ -13,13 +13,14 @@ mod errors;
 mod fallback;
 mod filter;
 mod filter_rules;
-mod interfaces;
+pub(crate) mod interfaces;
 mod links;
 mod ownership;
-mod packet;
+pub(crate) mod packet;
 mod responder;
 mod routes;
-mod sockets;
+pub(crate) mod sockets;
+pub(crate) mod watched;
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
@@ -28,13 +29,16 @@ use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use announcer::{Announcer, Outputs};
 use fairlead_proto::tasks::Tasks;
-use fairlead_proto::v1::FailoverSupport;
+use fairlead_proto::v1::{FailoverSupport, HostReport};
+use fairlead_proto::view::NamespacedName;
 use interfaces::Interfaces;
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use watched::AddressChannels;
 
 /// What the announcer needs from the rest of the agent.
 pub struct Context {
@@ -56,10 +60,36 @@ pub struct Context {
     pub export_table: u32,
 }
 
+/// The default of [`Options::packets_per_second`]. Switches commonly limit ARP to 50 or 100 frames per second and port.
+pub(crate) const DEFAULT_PACKETS_PER_SECOND: u32 = 40;
+
+/// The announcer's inputs besides the released [`Context`].
+pub(crate) struct Options {
+    /// The node's conditions.
+    pub(crate) host: watch::Receiver<HostReport>,
+    /// The Services whose endpoints on this node are all failing.
+    pub(crate) failing_locally: watch::Receiver<BTreeSet<NamespacedName>>,
+    /// The rate of announcements and probes on each interface, in each family.
+    pub(crate) packets_per_second: u32,
+}
+
 /// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in.
 ///
 /// Blocks briefly, because a first report without interfaces would move this node's addresses away.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
+    let host = watch::Sender::default().subscribe();
+    let failing_locally = watch::Sender::default().subscribe();
+    let options = Options { host, failing_locally, packets_per_second: DEFAULT_PACKETS_PER_SECOND };
+    start_with(context, options, tasks, cancel).0
+}
+
+/// Like [`start`], and also returns the channels for the path probes.
+pub(crate) fn start_with(
+    context: Context,
+    options: Options,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> (watch::Receiver<FailoverSupport>, AddressChannels) {
     let namespace = context.namespace.clone();
     let examined = in_namespace(namespace.as_deref(), || (sockets::check_permission(), links::read()));
     let (permission, interfaces) =
@@ -75,6 +105,12 @@ pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) ->
         interfaces: interfaces.report(),
         ..FailoverSupport::default()
     });
+    let channels = AddressChannels {
+        interfaces: watch::Sender::new(interfaces.clone()).subscribe(),
+        watched: watch::Sender::default().subscribe(),
+        failures: tokio::sync::mpsc::channel(1).0,
+    };
+    drop(options);
     let cancel = cancel.clone();
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
     let work = move || {
@@ -84,7 +120,7 @@ pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) ->
     };
     let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
     tasks.spawn("announce", async move { tokio::task::spawn_blocking(on_thread).await? });
-    receiver
+    (receiver, channels)
 }
 
 async fn run(context: Context, first: Interfaces, support: watch::Sender<FailoverSupport>, cancel: &CancellationToken) {

@@ -126,7 +126,7 @@ impl Agent {
     fn report_interfaces(&self, names: &[&str]) {
         let interface = |name: &&str| HostInterface { name: (*name).into(), subnets: vec!["192.0.2.0/24".into()] };
         let interfaces = names.iter().map(interface).collect();
-        let failover = Some(FailoverSupport { host_checks: true, layer2: true, routed: false, interfaces });
+        let failover = Some(FailoverSupport { host_checks: true, layer2: true, interfaces, ..Default::default() });
         let conditions = vec![HostCondition { r#type: "Reported".into(), ..HostCondition::default() }];
         self.send(Kind::Host(HostReport { failover, conditions, ..HostReport::default() }));
     }

@@ -3,40 +3,51 @@
 //! An agent that does not know the entry keeps it like any other annotation, and so computes the same view digest as
 //! the server. The value is a JSON list, in which readers ignore unknown fields.
 
+use crate::json::is_default;
 use crate::v1::{AddressAssignment, ServiceItem};
 use serde::{Deserialize, Serialize};
 
 /// The key of the entry. It is not a valid annotation name, so no user's annotation can have it.
 pub const ITEM_KEY: &str = "fairlead.io/internal/assignments";
 
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "AddressAssignment", default = "AddressAssignment::default")]
 struct Entry {
     ip: String,
     pool: String,
     nodes: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "is_default")]
     interfaces: Vec<String>,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[serde(skip_serializing_if = "is_default")]
     routed: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    successors: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    generation: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    probing: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    conflict: String,
+    #[serde(skip_serializing_if = "is_default")]
+    former_owner: String,
 }
 
 /// Returns the value for [`ITEM_KEY`]. Equal assignments give equal values.
 #[must_use]
 pub fn encode(assignments: &[AddressAssignment]) -> String {
-    let entry =
-        |AddressAssignment { ip, pool, nodes, interfaces, routed }| Entry { ip, pool, nodes, interfaces, routed };
-    // Serializing strings and booleans cannot fail.
-    serde_json::to_string(&assignments.iter().cloned().map(entry).collect::<Vec<_>>()).unwrap_or_default()
+    #[derive(Serialize)]
+    struct Borrowed<'a>(#[serde(with = "Entry")] &'a AddressAssignment);
+    // Serializing strings, numbers and booleans cannot fail.
+    serde_json::to_string(&assignments.iter().map(Borrowed).collect::<Vec<_>>()).unwrap_or_default()
 }
 
 /// Returns the assignments of a Service. Empty if it has none, or if the value is malformed.
 #[must_use]
 pub fn from_item(item: &ServiceItem) -> Vec<AddressAssignment> {
-    let entries = item.annotations.get(ITEM_KEY).and_then(|value| serde_json::from_str::<Vec<Entry>>(value).ok());
-    let assignment =
-        |Entry { ip, pool, nodes, interfaces, routed }| AddressAssignment { ip, pool, nodes, interfaces, routed };
-    entries.into_iter().flatten().map(assignment).collect()
+    #[derive(Deserialize)]
+    struct Owned(#[serde(with = "Entry")] AddressAssignment);
+    let entries = item.annotations.get(ITEM_KEY).and_then(|value| serde_json::from_str::<Vec<Owned>>(value).ok());
+    entries.into_iter().flatten().map(|Owned(assignment)| assignment).collect()
 }
 
 #[cfg(test)]
@@ -57,7 +68,8 @@ mod tests {
         };
         assert_eq!(encode(std::slice::from_ref(&layer2)), r#"[{"ip":"192.0.2.200","pool":"lan","nodes":["n1"]}]"#);
         let routed = AddressAssignment { interfaces: vec!["a\",b".into()], routed: true, ..layer2.clone() };
-        let both = [layer2, routed];
+        let both =
+            [AddressAssignment { successors: vec!["n2".into()], generation: 7, probing: true, ..layer2 }, routed];
         assert_eq!(from_item(&item(&encode(&both))), both);
     }
 

@@ -116,7 +116,11 @@ fn normalize_failover(support: &FailoverSupport) -> FailoverSupport {
         let subnets = first_distinct(subnets.map(|subnet| (subnet, subnet.to_string())), MAX_SUBNETS);
         (&entry.name, HostInterface { name: entry.name.clone(), subnets })
     });
-    FailoverSupport { interfaces: first_distinct(interfaces, MAX_INTERFACES), ..*support }
+    // As for a condition, no name is dropped, because a full list stands for all Services.
+    let mut unserved_services: Vec<String> =
+        support.unserved_services.iter().take(MAX_SERVICES).map(|name| single_line(name, MAX_NAME)).collect();
+    unserved_services.sort();
+    FailoverSupport { interfaces: first_distinct(interfaces, MAX_INTERFACES), unserved_services, ..*support }
 }
 
 fn is_interface_name(name: &str) -> bool {
@@ -193,7 +197,7 @@ mod tests {
             subnets: subnets.iter().map(|subnet| (*subnet).to_owned()).collect(),
         };
         let trim = |interfaces| {
-            let support = FailoverSupport { host_checks: true, layer2: true, routed: false, interfaces };
+            let support = FailoverSupport { host_checks: true, layer2: true, interfaces, ..Default::default() };
             let report = normalize(&HostReport { failover: Some(support), ..HostReport::default() });
             assert_eq!(normalize(&report), report);
             report.failover.unwrap()

@@ -32,7 +32,14 @@ pub(super) fn assignment(
     let routed = spec.mode == ROUTED;
     let election = Election { state, address, spec, routed, local_endpoints: local_endpoints.collect(), witnesses };
     let nodes = election.nodes(current);
-    Some(AddressAssignment { ip, pool: pool.to_owned(), nodes, interfaces: spec.interfaces.clone(), routed })
+    Some(AddressAssignment {
+        ip,
+        pool: pool.to_owned(),
+        nodes,
+        interfaces: spec.interfaces.clone(),
+        routed,
+        ..Default::default()
+    })
 }
 
 /// Returns the addresses whose nodes may change because a node's lease or [`Announcer`] has changed: its own, and

@@ -1,0 +1,36 @@
+//! The addresses that this node would take over, and the channels through which their paths are tested.
+
+use crate::announce::interfaces::Interfaces;
+use crate::announce::packet::Mac;
+use std::net::IpAddr;
+use std::time::Instant;
+use tokio::sync::{mpsc, watch};
+
+/// An address that another node answers for, and that this node is ready to take over.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct WatchedAddress {
+    pub(crate) address: IpAddr,
+    /// The node that answers for it.
+    pub(crate) holder: String,
+    pub(crate) holder_mac: Mac,
+    /// Index of the interface on which this node hears the holder.
+    pub(crate) interface: u32,
+    /// The number of nodes that take the address over before this one.
+    pub(crate) rank: usize,
+}
+
+/// Connections to an address keep failing through its holder, although this node reaches endpoints that would serve it.
+#[derive(Clone, Debug)]
+pub(crate) struct AddressFailure {
+    pub(crate) address: IpAddr,
+    pub(crate) holder: String,
+    /// When the probes that confirmed it were sent.
+    pub(crate) tested_at: Instant,
+}
+
+/// The announcer's connections to the path probes.
+pub(crate) struct AddressChannels {
+    pub(crate) interfaces: watch::Receiver<Interfaces>,
+    pub(crate) watched: watch::Receiver<Vec<WatchedAddress>>,
+    pub(crate) failures: mpsc::Sender<AddressFailure>,
+}
