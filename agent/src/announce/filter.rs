@@ -34,13 +34,20 @@ enum Installed {
 
 /// Follows `inputs`, which are `None` until there is a view. The tables stay in the kernel afterwards.
 /// Sets `needs_fallback` to true if the `arp` table is required but the host does not support it.
-pub async fn maintain(mut inputs: watch::Receiver<Option<Arc<Inputs>>>, needs_fallback: watch::Sender<Option<bool>>) {
+/// Sets `installed` to the inputs after every attempt to install them, even one that failed.
+pub async fn maintain(
+    mut inputs: watch::Receiver<Option<Arc<Inputs>>>,
+    needs_fallback: watch::Sender<Option<bool>>,
+    installed: watch::Sender<Option<Arc<Inputs>>>,
+) {
+    let attempted = installed;
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
     let mut installed: [Installed; 2] = Default::default();
     loop {
         let (wanted, mut pause) = (inputs.borrow_and_update().clone(), None);
         if let Some(wanted) = wanted {
             let wants_arp = wanted.has_local_routes && wanted.addresses.keys().any(IpAddr::is_ipv4);
+            let current = Some(wanted.clone());
             let work = move || {
                 let results = TableFamily::ALL.into_iter().zip(&mut installed);
                 let result = results.map(|(family, state)| sync(family, &wanted, state)).fold(Ok(()), Result::and);
@@ -48,6 +55,7 @@ pub async fn maintain(mut inputs: watch::Receiver<Option<Arc<Inputs>>>, needs_fa
             };
             let Ok((updated, result)) = tokio::task::spawn_blocking(work).await else { return };
             installed = updated;
+            attempted.send_replace(current);
             let lacks_arp = Some(wants_arp && matches!(installed, [_, Installed::Unsupported]));
             needs_fallback.send_if_modified(|old| std::mem::replace(old, lacks_arp) != lacks_arp);
             let has_table = installed.iter().any(|state| matches!(state, Installed::Present(..)));

@@ -44,6 +44,17 @@ pub struct Inputs {
     pub has_local_routes: bool,
     /// The first IPv4 address of each interface, by index.
     pub primary_addresses: BTreeMap<u32, Ipv4Addr>,
+    /// The former owner of each address that may still have connections to it.
+    pub handoffs: BTreeMap<IpAddr, NextHop>,
+}
+
+/// Another node on the segment of an address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NextHop {
+    /// The node's own address on that segment, in the same family.
+    pub address: IpAddr,
+    /// The name of this node's interface to that segment.
+    pub interface: String,
 }
 
 /// One table.

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Maximum number of ejections in [`Ejections::list`].
 const MAX_LISTED: usize = 1_000;
@@ -30,6 +30,7 @@ struct Shared {
     outdated: Notify,
     /// Wakes outlier detection.
     programmed: Notify,
+    failing_locally: watch::Sender<BTreeSet<NamespacedName>>,
 }
 
 impl Ejections {
@@ -37,6 +38,12 @@ impl Ejections {
     #[must_use]
     pub fn list(&self) -> Vec<Ejection> {
         lock(&self.0.state).list(Instant::now()).take(MAX_LISTED).collect()
+    }
+
+    /// Follows the Services with `externalTrafficPolicy: Local` for which, on some port and in some family, every
+    /// endpoint on this node is failing.
+    pub(crate) fn failing_locally(&self) -> watch::Receiver<BTreeSet<NamespacedName>> {
+        self.0.failing_locally.subscribe()
     }
 
     /// Waits until [`Self::take_outdated`] may have something to return. Cancel safe.
