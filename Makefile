@@ -59,10 +59,11 @@ test-tools: ## test the Kubernetes API with Helm, Traefik, leader election, kube
 	@$(BUILD) $(PROFILE)
 	@deploy/test/tools/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
 
-test-failover: ## test dead hosts, dead backends and LoadBalancer addresses on three hosts (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs)
+test-failover: ## test dead hosts, dead backends and LoadBalancer addresses (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs, SEEDS=1-200, JOBS=4)
 	@$(PREPARE) build run vm hosts failover
 	@$(BUILD) $(PROFILE)
-	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
+	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES)) \
+		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(JOBS),--jobs $(JOBS))
 
 test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
 	@$(PREPARE) build run browser

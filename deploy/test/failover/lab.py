@@ -5,11 +5,13 @@ node1-3   10.0.0.11-    each has a server, an agent and a backend, and a FORWARD
 client    10.0.0.100    a host that is not part of the cluster
           10.0.0.200-   the address pool
 
+A scenario can ask for another number of nodes, of which the first three have a server, and for a second network.
 Every host has IPv6 too. Servers and agents use mutual TLS and the default timing, unless a scenario passes flags.
 """
 
 import http.client
 import re
+import shutil
 import sys
 import time
 from dataclasses import dataclass
@@ -18,16 +20,17 @@ from pathlib import Path
 from case import LAN
 from catalog import profile
 from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, SERVICE_RANGE, Service, workloads_directory, write_workload
-from daemons import TOKEN, Daemon, Servers
+from daemons import BOOTSTRAP, TOKEN, Daemon, Servers
 from load import Connection, Load, describe_failures
 from neighbours import mac_address, responders
-from network import FAMILIES, Host
+from network import FAMILIES, Host, Subnet, family_of
 from queries import dig
 from sandbox import BINARY, WORK
-from system import Failure, poll
+from system import Failure, poll, run
 
 BACKEND = Path(__file__).resolve().with_name("backend.py")
 BACKEND_PORT = 8080
+PUBLIC = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 AGENT_METRICS_PORT, SERVER_METRICS_PORT = 7491, 7490
 HEADLESS_NAME = "headless.default.svc.cluster.local"
 # With the default flags, a lease lasts at least 40 s beyond a failure.
@@ -35,11 +38,11 @@ WELL_WITHIN_GRACE_SECONDS = 30
 NOT_IN_IPVS = {"ipvs": "does not depend on the data plane, and the user-mode kernel that provides IPVS is slow"}
 
 
-def scenario(name, summary, short=(), excluded=None, **arguments):
+def scenario(name, summary, short=(), excluded=None, nodes=3, **arguments):
     """Registers a function that takes a Lab and `arguments`. A function may be registered several times."""
 
     def register(function):
-        profile(name, summary, short, excluded)(lambda case: function(Lab(case), **arguments))
+        profile(name, summary, short, excluded)(lambda case: function(Lab(case, nodes), **arguments))
         return function
 
     return register
@@ -70,29 +73,49 @@ class Node:
 
 
 class Lab:
-    def __init__(self, case):
+    def __init__(self, case, nodes=3, backend_ports=(BACKEND_PORT,)):
         self.case, self.expect = case, case.expect
         case.set_resolvers("127.0.0.1")
         self.lan = Host.create("lan", current=True)
         self.lan.configure("link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0")
         self.lan.add_address("br0", LAN, 1)
-        self.client = self._add_host("client", 100)
-        self.nodes = [self._add_node(f"node{number}", 10 + number) for number in (1, 2, 3)]
+        self.hosts, self._links = [], ["br0"]
+        self.client = self.add_host("client", 100)
+        self.nodes = [self._add_node(f"node{number}", 10 + number, backend_ports) for number in range(1, nodes + 1)]
 
     # Set-up
 
-    def start(self, server_flags=(), agent_flags=(), without_agent=None):
-        """Starts the cluster, with the Services `web` and `headless` in front of the three backends."""
+    def add_host(self, name, number):
+        host = Host.create(name)
+        self.hosts.append(host)
+        self._links.append(name)
+        self.lan.connect(name, host, "eth0", bridge="br0")
+        host.add_address("eth0", LAN, number)
+        host.route("add", None, self.lan.ip)
+        return host
+
+    def add_public_network(self):
+        """Connects every host's eth1 to the switch br1, at the port HOST-public."""
+        self.lan.configure("link add br1 address 02:00:00:00:00:02 type bridge mcast_snooping 0")
+        self.lan.add_address("br1", PUBLIC, 1)
+        for number, host in enumerate(self.hosts, 10):
+            self.lan.connect(f"{host.name}-public", host, "eth1", bridge="br1")
+            host.add_address("eth1", PUBLIC, number)
+        self._links += ["br1", *(f"{host.name}-public" for host in self.hosts)]
+
+    def start(self, server_flags=(), agent_flags=(), without_agent=None, server_hosts=None):
+        """Starts the cluster, with the Services `web` and `headless` in front of all backends."""
         service_cidr = ",".join(map(str, SERVICE_RANGE.cidr.values()))
         flags = ["--service-cidr", service_cidr, "--dns-upstream=none", *server_flags]
-        self.cluster = Servers(self.lan, [node.host for node in self.nodes], flags)
+        self.cluster = Servers(self.lan, server_hosts or [node.host for node in self.nodes[:3]], flags)
         self.cluster.families = FAMILIES
         self.case.cluster = self.cluster
         self._administrator = self.cluster.command
         self.cluster.wait_until_ready()
         TOKEN.write_text(self.cluster.cli("token", "create").stdout)
-        for node, server in zip(self.nodes, self.cluster.members, strict=True):
-            node.server, node.agent = server, self.agent(node, agent_flags)
+        servers = {member.host: member for member in self.cluster.members}
+        for node in self.nodes:
+            node.server, node.agent = servers.get(node.host), self.agent(node, agent_flags)
             node.backend.start()
             if node is not without_agent:
                 node.agent.start()
@@ -100,6 +123,20 @@ class Lab:
         self.create_service("headless", clusterIP="None", ipFamilyPolicy="SingleStack")
         self.require("the endpoints", lambda: differs(self.ready_endpoints(), names(self.others(without_agent))))
         self.wait_until_programmed("web")
+
+    def remove(self):
+        """Removes the processes, hosts and files, so that the sandbox can have another Lab."""
+        for node in self.nodes:
+            for daemon in (node.agent, node.server, node.backend):
+                if daemon and daemon.process:
+                    daemon.process.kill()
+                    daemon.process.wait()
+        self.lan.run("nft", "flush ruleset")
+        self.lan.configure(*(f"link delete {link}" for link in self._links))
+        for host in (*self.hosts, self.lan):
+            run("ip", "netns", "delete", host.name)
+        for path in [BOOTSTRAP, *WORK.glob("node*"), *WORK.glob("*.log")]:
+            shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
 
     def agent(self, node, flags):
         """Returns the node's agent, not yet started."""
@@ -110,7 +147,7 @@ class Lab:
         return Daemon(f"agent-{node.name}", *command, "--dns-upstream=none", *flags)
 
     def create_service(self, name, annotations=None, **spec):
-        """Creates a TCP Service, by default dual-stack and for the three backends. Returns the stored object."""
+        """Creates a TCP Service, by default dual-stack and for all backends. Returns the stored object."""
         defaults = {
             "selector": {"app": "web"},
             "ports": [{"name": "tcp", "port": SERVICE_PORT, "targetPort": "tcp"}],
@@ -126,13 +163,42 @@ class Lab:
 
     def create_load_balancer(self, name="public", **spec):
         """Returns {family: address} once each address is announced."""
-        created = self.create_service(name, **spec | {"type": "LoadBalancer"})
-        ingress = [entry["ip"] for entry in created["status"].get("loadBalancer", {}).get("ingress", [])]
-        if len(ingress) != 2:
-            raise Failure(f"the new Service has no address in each family: {created['status']}")
-        self.require("an owner for each address", lambda: differs(set(self.announcers(name)), set(ingress)))
+        self.create_service(name, **spec | {"type": "LoadBalancer"})
+        return self.wait_until_announced(name)
+
+    def wait_until_announced(self, name="public"):
+        """Returns {family: address}. An address is probed first, and replaced if another machine uses it."""
+
+        def problems():
+            service = self.get(name)
+            ingress = {entry["ip"] for entry in service["status"].get("loadBalancer", {}).get("ingress", [])}
+            done = len(ingress) == len(service["spec"]["ipFamilies"]) and ingress == set(self.announcers(name))
+            return [] if done else [str(service["status"])]
+
+        self.require("an address with an owner in each family", problems)
         self.wait_until_programmed(name)
-        return {6 if ":" in address else 4: address for address in ingress}
+        return {family_of(address): address for address in sorted(self.announcers(name), key=family_of)}
+
+    def create_load_balancer_on(self, owner, subnet=LAN, **spec):
+        """Creates the pool and the Service `public`, whose addresses `owner` has and any other node may take."""
+        self.select(owner)
+        self.create_pool("--node-selector=edge=true", subnet=subnet)
+        addresses = self.create_load_balancer(**spec)
+        self.select(*self.others(owner))
+        self.wait_until_programmed("public")
+        return addresses
+
+    def select(self, *nodes):
+        """Gives nodes the label edge=true."""
+        for node in nodes:
+            self.cluster.cli("label", "node", node.name, "edge=true")
+
+    def keep_backends(self, *nodes):
+        """Removes the other nodes' pods."""
+        for node in set(self.nodes) - set(nodes):
+            (workloads_directory(node.host) / "web.json").unlink()
+        self.require("the endpoints", lambda: differs(self.ready_endpoints(), names(nodes)))
+        self.wait_until_programmed("web")
 
     def wait_until_programmed(self, service):
         self.cluster.cli("wait", f"service/{service}", "--for=programmed", "--timeout=120s")
@@ -143,6 +209,9 @@ class Lab:
         load = Load(host, address, port, rate=5 if self.case.in_vm else 40)
         load.next(5)
         return load
+
+    def start_loads(self, host, addresses):
+        return [self.start_load(host, address) for address in addresses.values()]
 
     # Faults
 
@@ -188,12 +257,15 @@ class Lab:
         addresses = dig(self.client, server.ip[4], HEADLESS_NAME, seconds=2).data
         return {node.name for node in self.nodes if node.ip[4] in addresses}
 
+    def announcement(self, service="public"):
+        """Returns the condition AddressAnnounced, or {}."""
+        conditions = self.get(service)["status"].get("conditions", [])
+        return next((condition for condition in conditions if condition["type"] == "AddressAnnounced"), {})
+
     def announcers(self, service="public"):
         """Returns {address: names of the nodes that announce it}, according to the Service's status."""
-        conditions = self.get(service)["status"].get("conditions", [])
-        message = next(
-            (c["message"] for c in conditions if (c["type"], c["status"]) == ("AddressAnnounced", "True")), ""
-        )
+        condition = self.announcement(service)
+        message = condition["message"] if condition.get("status") == "True" else ""
         parts = [part.partition(" from ") for part in message.split("; ")]
         return {address: set(re.findall(r"node\d", nodes)) for address, found, nodes in parts if found}
 
@@ -205,7 +277,8 @@ class Lab:
 
     def leader(self):
         for node in self.nodes:
-            if node.server.process.poll() is None and self.metric(node, "fairlead_raft_is_leader", server=True):
+            running = node.server and node.server.process.poll() is None
+            if running and self.metric(node, "fairlead_raft_is_leader", server=True):
                 return node
         raise Failure("no server leads")
 
@@ -232,23 +305,38 @@ class Lab:
         paths = [f"{DEFAULT_NAMESPACE}/{kind}/{name}" for name in services for kind in ("services", "endpoints")]
         return {path: self.cluster.api(path)["metadata"]["resourceVersion"] for path in paths}
 
+    def events(self, name, reason=None):
+        """Returns the messages of the events about an object, optionally only those with one reason."""
+        events = self.cluster.api(f"/api/v1/events?fieldSelector=involvedObject.name%3D{name}")["items"]
+        return [event["message"] for event in events if reason in (None, event["reason"])]
+
+    def placement(self, service="public"):
+        """Like `versions`, but ignores the successors of an address, which change as agents come and go."""
+        endpoints = self.cluster.api(f"{DEFAULT_NAMESPACE}/endpoints/{service}")["metadata"]["resourceVersion"]
+        return {
+            "owners": self.announcers(service),
+            "moves": self.events(service, "AddressMoved"),
+            "endpoints": endpoints,
+        }
+
     def reach_problems(self, host, address, port=SERVICE_PORT):
         return [] if Connection(host, address, port, connect_seconds=3).backend else ["closed without an answer"]
 
-    def responder_problems(self, address, *nodes, bridge="br0", device="eth0"):
+    def responder_problems(self, address, *nodes, bridge="br0", device="eth0", seconds=1):
         """Checks that exactly `nodes` answer ARP or NDP for the address."""
         known = {mac_address(node.host, device): node.name for node in self.nodes}
-        return differs({known.get(mac, mac.hex(":")) for mac in responders(self.lan, bridge, address)}, names(nodes))
+        found = responders(self.lan, bridge, address, seconds)
+        return differs({known.get(mac, mac.hex(":")) for mac in found}, names(nodes))
 
     # Checks
 
     def eventually(self, name, problems, seconds=None):
         """Like Case.eventually, but errors are retried: servers come and go in these scenarios."""
-        return self.expect(name, poll(lambda: _catching(problems), seconds or self.case.patience))
+        return self.expect(name, poll(lambda: catching(problems), seconds or self.case.patience))
 
     def require(self, what, problems):
         """Waits for a state that the rest of the scenario depends on."""
-        if found := poll(lambda: _catching(problems), 3 * self.case.patience):
+        if found := poll(lambda: catching(problems), 3 * self.case.patience):
             raise Failure("\n".join([f"timed out waiting for {what}", *found]))
 
     def expect_endpoints(self, name, nodes, seconds=None):
@@ -295,25 +383,25 @@ class Lab:
 
         return self.eventually(name, problems)
 
-    def _add_host(self, name, number):
-        host = Host.create(name)
-        self.lan.connect(name, host, "eth0", bridge="br0")
-        host.add_address("eth0", LAN, number)
-        host.route("add", None, self.lan.ip)
-        return host
+    def expect_reachable_from_scratch(self, name, addresses):
+        """Requires that a client without a neighbour entry gets through."""
+        for address in addresses.values():
+            self.client.run("ip", "neighbour", "flush", "to", address)
+            self.eventually(f"{name}: {address} is reachable", lambda a=address: self.reach_problems(self.client, a))
 
-    def _add_node(self, name, number):
-        host = self._add_host(name, number)
+    def _add_node(self, name, number, backend_ports):
+        host = self.add_host(name, number)
         host.set_forwarding(True)
         host.set_sysctls({f"ipv4/conf/{scope}/send_redirects": 1 for scope in ("all", "eth0")})
         host.shell("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
         # It has no readiness probe, so that only failover can take it out of service.
         write_workload(host, "web", BACKEND_PORT)
-        command = ["ip", "netns", "exec", name, sys.executable, BACKEND, name, BACKEND_PORT]
+        command = ["ip", "netns", "exec", name, sys.executable, BACKEND, name, *backend_ports]
         return Node(host, Daemon(f"backend-{name}", *command))
 
 
-def _catching(problems):
+def catching(problems):
+    """Returns the result of `problems`, or the error that it raised."""
     try:
         return problems()
     except (Failure, OSError, http.client.HTTPException) as error:

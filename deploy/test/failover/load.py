@@ -1,10 +1,12 @@
 """Clients of backend.py: a steady stream of new connections, and single connections that stay open."""
 
 import collections
+import errno
 import itertools
 import json
 import socket
 import sys
+import threading
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -72,6 +74,46 @@ def describe_failures(load, attempts):
         f"{load.name}: {len(times)} of {len(attempts)}: {kind}, opened from {times[0]:.2f} s to {times[-1]:.2f} s"
         for kind, times in kinds.items()
     ]
+
+
+class Sampler:
+    """A light load for runs with many clients: a thread that makes one request at a time, ten times a second.
+
+    It gives up before a SYN is retransmitted, so each attempt shows the state of the path at one moment.
+    """
+
+    def __init__(self, host, address, port):
+        self.name = f"{host.name} -> {with_port(address, port)}"
+        self._attempts = []
+        self._stopped = threading.Event()
+        self._thread = threading.Thread(target=self._run, args=(host, address, port), daemon=True)
+        self._thread.start()
+
+    def attempts(self, since=0):
+        return [attempt for attempt in self._attempts if attempt.started >= since]
+
+    def streak(self, since):
+        """Returns the attempts that have succeeded since the last failure."""
+        return list(itertools.takewhile(lambda attempt: not attempt.error, reversed(self.attempts(since))))[::-1]
+
+    def stop(self):
+        self._stopped.set()
+
+    def _run(self, host, address, port):
+        with host.entered():
+            while not self._stopped.wait(0.1):
+                started, connected, backend, error = time.monotonic(), False, None, None
+                try:
+                    with socket.create_connection((address, port), timeout=0.7) as connection:
+                        connected = True
+                        # The handshake needs only kernels, but the answer needs a process on a busy machine.
+                        connection.settimeout(3)
+                        connection.sendall(b"request\n")
+                        backend = connection.recv(512).decode().partition(" ")[0]
+                    error = None if backend else "closed without an answer"
+                except OSError as failure:
+                    error = errno.errorcode.get(failure.errno, "timeout")
+                self._attempts.append(Attempt(started, time.monotonic(), connected, backend, None, error))
 
 
 class Connection:

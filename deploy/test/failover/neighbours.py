@@ -1,4 +1,4 @@
-"""Finds out which hosts answer ARP or NDP for an address."""
+"""Finds out which hosts answer or announce an address with ARP or NDP, and what a neighbour cache holds."""
 
 import contextlib
 import ipaddress
@@ -8,7 +8,7 @@ import time
 
 from network import family_of
 
-_ARP, _IPV6 = 0x0806, 0x86DD
+_ALL, _ARP, _IPV6 = 0x0003, 0x0806, 0x86DD
 _ARP_REPLY, _ICMPV6, _NEIGHBOUR_ADVERTISEMENT = 2, 58, 136
 _DISCARD_PORT = 9
 
@@ -16,6 +16,30 @@ _DISCARD_PORT = 9
 def mac_address(host, device):
     link = json.loads(host.run("ip", "-json", "link", "show", device).stdout)[0]
     return bytes.fromhex(link["address"].replace(":", ""))
+
+
+def neighbour_cache(host):
+    """Returns {address: MAC address}."""
+    entries = json.loads(host.run("ip", "-json", "neighbour").stdout)
+    return {entry["dst"]: bytes.fromhex(entry["lladdr"].replace(":", "")) for entry in entries if "lladdr" in entry}
+
+
+def claims(switch, port, action, seconds):
+    """Calls `action`, and returns the addresses that the host at `port` answers for or announces in `seconds`."""
+    with switch.entered():
+        capture = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+    with capture:
+        capture.bind((port, _ALL))
+        action()
+        found, deadline = set(), time.monotonic() + seconds
+        with contextlib.suppress(TimeoutError):
+            while (left := deadline - time.monotonic()) > 0:
+                capture.settimeout(left)
+                packet, (_, protocol, direction, *_) = capture.recvfrom(2048)
+                if direction != socket.PACKET_OUTGOING and protocol in (_ARP, _IPV6):
+                    # Caches learn the sender of an ARP request too.
+                    found.add(packet[14:18] if protocol == _ARP else _claimed_address(6, packet))
+        return {str(ipaddress.ip_address(packed)) for packed in found if packed}
 
 
 def responders(observer, device, address, seconds=1):

@@ -1,3 +1,3 @@
 """Importing this package registers every scenario."""
 
-from . import addresses, endpoints, false_alarms, routed, systemd  # noqa: F401
+from . import addresses, conflicts, endpoints, false_alarms, health, random_faults, routed, systemd, takeover  # noqa: F401

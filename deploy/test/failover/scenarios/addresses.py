@@ -5,12 +5,11 @@ import socket
 import time
 
 from cluster import SERVICE_PORT, service_manifest, workloads_directory, write_workload
-from lab import BACKEND_PORT, NOT_IN_IPVS, WELL_WITHIN_GRACE_SECONDS, differs, names, scenario
+from lab import BACKEND_PORT, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, differs, names, scenario
 from load import Connection
-from network import FAMILIES, Subnet, family_of
+from network import FAMILIES, family_of
 from traffic import flows, serve
 
-PUBLIC = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 ECHO_PORT, SSH_PORT = 8081, 22
 
 
@@ -19,17 +18,6 @@ def start(lab):
     lab.start()
     lab.create_pool()
     return lab.create_load_balancer()
-
-
-def start_loads(lab, addresses):
-    return [lab.start_load(lab.client, address) for address in addresses.values()]
-
-
-def expect_reachable_from_scratch(lab, name, addresses):
-    """Requires that a client without a neighbour entry gets through."""
-    for address in addresses.values():
-        lab.client.run("ip", "neighbour", "flush", "to", address)
-        lab.eventually(f"{name}: {address} is reachable", lambda a=address: lab.reach_problems(lab.client, a))
 
 
 def refusal_problems(client, address, port):
@@ -86,7 +74,7 @@ def policy_local(lab):
     lab.create_service("edge", selector={"app": "edge"})
     lab.require("the endpoint", lambda: differs(lab.ready_endpoints("edge"), {first.name}))
     addresses = lab.create_load_balancer(selector={"app": "edge"}, externalTrafficPolicy="Local")
-    loads = start_loads(lab, addresses)
+    loads = lab.start_loads(lab.client, addresses)
 
     def expect_served_by(node):
         for (family, address), load in zip(addresses.items(), loads, strict=True):
@@ -107,7 +95,7 @@ def policy_local(lab):
 @scenario("drain", "the owner is drained under load")
 def drain(lab):
     addresses = start(lab)
-    loads = start_loads(lab, addresses)
+    loads = lab.start_loads(lab.client, addresses)
     for address in addresses.values():
         owner = lab.owner(address)
         lab.cluster.cli("drain", "node", owner.name, "--timeout=90s")
@@ -152,36 +140,36 @@ def agent_restart(lab):
     owner = lab.owner(addresses[4])
     remote = lab.others(owner)[0].name
     held = [Connection(lab.client, address, SERVICE_PORT, remote) for address in addresses.values()]
-    loads = start_loads(lab, addresses)
-    before = lab.versions("public")
+    loads = lab.start_loads(lab.client, addresses)
+    before = lab.placement()
     for stop in (owner.agent.stop, owner.agent.kill):
         stop()
         owner.agent.start()
         lab.require("the agent", lambda: differs(lab.metric(owner, "fairlead_agent_connected"), 1))
         lab.expect_one_responder("after a restart", addresses)
-    lab.expect("a restart moves nothing", differs(lab.versions("public"), before))
+    lab.expect("a restart moves nothing", differs(lab.placement(), before))
     lab.expect("established connections survive", [line for connection in held for line in connection.problems()])
     lab.expect_no_failures("no connection fails", *loads)
 
     owner.agent.kill()
     lab.expect_moved("the address leaves an agent that stays away", addresses[4], owner, WELL_WITHIN_GRACE_SECONDS)
     lab.expect("its endpoint stays", differs(lab.ready_endpoints(), names(lab.nodes)))
-    expect_reachable_from_scratch(lab, "with the agent stopped", addresses)
+    lab.expect_reachable_from_scratch("with the agent stopped", addresses)
 
 
 @scenario("no-quorum", "the owner keeps answering without servers, also after a restart", excluded=NOT_IN_IPVS)
 def no_quorum(lab):
     addresses = start(lab)
     owners = {address: lab.owner(address) for address in addresses.values()}
-    owner, before = owners[addresses[4]], lab.versions("public")
-    loads = start_loads(lab, addresses)
+    owner, before = owners[addresses[4]], lab.placement()
+    loads = lab.start_loads(lab.client, addresses)
 
     def expect_answers(when):
         for address, node in owners.items():
             lab.eventually(
                 f"{when}: the owner answers for {address}", lambda a=address, n=node: lab.responder_problems(a, n)
             )
-        expect_reachable_from_scratch(lab, when, addresses)
+        lab.expect_reachable_from_scratch(when, addresses)
 
     for node in lab.others(owner):
         node.server.kill()
@@ -198,20 +186,16 @@ def no_quorum(lab):
     for node in lab.nodes:
         lab.require("the agents", lambda node=node: differs(lab.metric(node, "fairlead_agent_connected"), 1))
     expect_answers("with the servers back")
-    lab.eventually("nothing has moved", lambda: differs(lab.versions("public"), before))
+    lab.eventually("nothing has moved", lambda: differs(lab.placement(), before))
 
 
 @scenario("second-interface", "the pool is on a second network, and the owner's link to it goes down")
 def second_interface(lab):
-    lab.lan.configure("link add br1 address 02:00:00:00:00:02 type bridge mcast_snooping 0")
-    lab.lan.add_address("br1", PUBLIC, 1)
-    for number, host in enumerate([lab.client, *(node.host for node in lab.nodes)], 10):
-        lab.lan.connect(f"{host.name}-public", host, "eth1", bridge="br1")
-        host.add_address("eth1", PUBLIC, number)
+    lab.add_public_network()
     lab.start()
     lab.create_pool(subnet=PUBLIC)
     addresses = lab.create_load_balancer()
-    loads = start_loads(lab, addresses)
+    loads = lab.start_loads(lab.client, addresses)
     owner, before = lab.owner(addresses[4]), lab.versions("web")
 
     def expect_owners_answer(when):

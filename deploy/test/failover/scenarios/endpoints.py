@@ -87,13 +87,79 @@ def process_killed(lab):
     lab.expect("ejection is not drift", differs(lab.metric(node, "fairlead_agent_drift_total"), 0))
     lab.expect("ejection changes nothing cluster-wide", differs(lab.versions("web"), before))
 
-    # Active checks find the IPv6 endpoints without traffic. With it, every mode ejects one endpoint per family.
-    lab.start_load(node.host, lab.web.cluster_ip[6])
-    for dead in (other, victim):
+
+@scenario("two-backends-die", "two of three backends are killed")
+def two_backends_die(lab):
+    lab.start()
+    node, survivor, other = lab.nodes
+    loads = lab.start_loads(node.host, lab.web.cluster_ip)
+    for dead in (node, other):
         dead.backend.kill()
-    lab.eventually("one of two dead backends is ejected", lambda: differs(lab.metric(node, EJECTED), 2))
-    load.next(60)
-    lab.expect("at most half of the endpoints are ejected", differs(lab.metric(node, EJECTED), 2))
+    for load in loads:
+        lab.expect_backends(f"{load.name} reaches only the living backend", load, [survivor])
+    for dead in (node, other):
+        dead.backend.start()
+    for load in loads:
+        lab.expect_backends(f"{load.name} reaches all backends again", load, lab.nodes)
+
+
+@scenario("rolling-restart", "two backends are restarted in turn")
+def rolling_restart(lab):
+    lab.start()
+    node, first, second = lab.nodes
+    lab.keep_backends(first, second)
+    loads = lab.start_loads(node.host, lab.web.cluster_ip)
+    first.backend.kill()
+    for load in loads:
+        lab.expect_backends(f"{load.name} avoids the first backend", load, [second])
+    # By now the ejected backend is probed so rarely that waiting for the next probe would fail the test.
+    time.sleep(7)
+    first.backend.start()
+    lab.require("the first backend", lambda: lab.reach_problems(first.host, first.ip[4], BACKEND_PORT))
+    second.backend.kill()
+    # A connection that is refused before the agent has noticed cannot be saved.
+    since = time.monotonic() + (8 if lab.case.in_vm else 3)
+    time.sleep(since - time.monotonic())
+    for load in loads:
+        load.next(30)
+        reached = {attempt.backend or attempt.error for attempt in load.attempts(since)}
+        lab.expect(f"{load.name} returns to the first backend", differs(reached, {first.name}))
+
+
+@scenario("rack-dies", "four of nine hosts die together, and their names are adjacent", (), NOT_IN_IPVS, nodes=9)
+def rack_dies(lab):
+    lab.start()
+    rack = lab.nodes[4:8]
+    survivors = [node for node in lab.nodes if node not in rack]
+    lab.lan.configure(*(f"link set {node.name} down" for node in rack))
+    # Without traffic there is no ejection, so host monitoring alone must find them.
+    lab.expect_endpoints("all their endpoints go long before the grace period is over", survivors, 15)
+    for node in rack:
+        lab.reconnect(node)
+    lab.expect_endpoints("they return with the hosts", lab.nodes)
+
+
+@scenario("server-cut-off", "the only server of two nodes is cut off for three grace periods", (), NOT_IN_IPVS, nodes=2)
+def server_cut_off(lab):
+    control = lab.add_host("control", 10)
+    lab.start(agent_flags=SHORT_LEASE, server_hosts=[control])
+    held = [
+        Connection(node.host, address, SERVICE_PORT, backend.name)
+        for node in lab.nodes
+        for backend in lab.nodes
+        for address in lab.web.cluster_ip.values()
+    ]
+    loads = lab.start_loads(lab.nodes[0].host, lab.web.cluster_ip)
+    before = lab.versions("web")
+    lab.lan.configure("link set control nomaster")
+    time.sleep(3 * SHORT_GRACE_SECONDS)
+    lab.reconnect(control)
+    for node in lab.nodes:
+        lab.eventually(f"{node.name} is ready", lambda n=node: differs(lab.cluster.condition(n, "Ready"), "True"))
+    lab.wait_until_programmed("web")
+    lab.expect("no endpoint was removed", differs(lab.versions("web"), before))
+    lab.expect("established connections survive", [line for connection in held for line in connection.problems()])
+    lab.expect_no_failures("no connection fails", *loads)
 
 
 @scenario("ejection-without-servers", "a backend host's link goes down while no server runs")

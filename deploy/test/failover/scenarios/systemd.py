@@ -16,8 +16,7 @@ def make_owner(lab, node, addresses):
         lab.cluster.cli("label", "node", other.name, "edge-")
     for address in addresses.values():
         lab.require(f"{node.name} to own {address}", lambda a=address: lab.responder_problems(a, node))
-    for other in lab.others(node):
-        lab.cluster.cli("label", "node", other.name, "edge=true")
+    lab.select(*lab.others(node))
 
 
 @scenario("systemd", "restart, stop and poweroff with the packaged unit", excluded=NO_CONTAINERS)
@@ -27,18 +26,17 @@ def systemd(lab):
     container = Container(lab, node)
     container.boot()
     lab.require("its endpoint", lambda: differs(lab.ready_endpoints(), names(lab.nodes)))
-    for member in lab.nodes:
-        lab.cluster.cli("label", "node", member.name, "edge=true")
+    lab.select(*lab.nodes)
     lab.create_pool("--node-selector=edge=true")
     addresses = lab.create_load_balancer()
     make_owner(lab, node, addresses)
 
     held = [Connection(lab.client, address, SERVICE_PORT, lab.nodes[0].name) for address in addresses.values()]
     loads = [lab.start_load(lab.client, address) for address in addresses.values()]
-    before = lab.versions("public", "web")
+    before = lab.placement(), lab.versions("web")
     container.systemctl("restart", UNIT)
     lab.expect_one_responder("after systemctl restart", addresses)
-    lab.expect("systemctl restart moves nothing", differs(lab.versions("public", "web"), before))
+    lab.expect("systemctl restart moves nothing", differs((lab.placement(), lab.versions("web")), before))
     lab.expect("established connections survive it", [line for connection in held for line in connection.problems()])
 
     before = lab.versions("web")

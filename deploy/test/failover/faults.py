@@ -1,0 +1,103 @@
+"""Injects the faults that `model` plans into a Lab, and takes them back."""
+
+import contextlib
+import signal
+import threading
+
+from cluster import SERVICE_PORT
+from model import LAN, TRANSIENT_SECONDS
+from system import freeze
+
+
+class Injector:
+    """Faults for one Service, whose `addresses` are its ClusterIP and its LoadBalancer address."""
+
+    def __init__(self, lab, plan, addresses, node_port, backend_port):
+        self._lab, self._plan = lab, plan
+        self._addresses, self._node_port, self._backend_port = addresses, node_port, backend_port
+        self._nodes = {node.name: node for node in lab.nodes}
+        self._undo = contextlib.ExitStack()
+        self._tables = 0
+
+    def inject(self, fault):
+        node = self._nodes[fault.hosts[0]]
+        if fault.group == "host":
+            for network in sorted({LAN, self._plan.network}):
+                self._link_down(_port(node.name, network))
+        elif fault.variant == "down":
+            self._link_down(_port(node.name, fault.network))
+        elif fault.group in ("link", "cut"):
+            self._drop(self._lab.lan, "bridge", _switch_rules(fault))
+        elif fault.group == "firewall" or fault.variant == "black-holed":
+            self._firewall(node.host, fault.variant)
+            return
+        for name, program in sorted(fault.processes()):
+            self._interrupt(getattr(self._nodes[name], program), fault)
+
+    def heal(self):
+        self._undo.close()
+
+    def _link_down(self, port):
+        self._lab.lan.configure(f"link set {port} down")
+        self._undo.callback(self._lab.lan.configure, f"link set {port} up")
+
+    def _interrupt(self, daemon, fault):
+        if fault.variant in ("stopped", "stalled"):
+            freeze(daemon.process)
+
+            def resume():
+                daemon.process.send_signal(signal.SIGCONT)
+        else:
+            daemon.kill()
+            resume = daemon.start
+        if fault.transient:
+            timer = threading.Timer(TRANSIENT_SECONDS, resume)
+            timer.start()
+            self._undo.callback(timer.join)
+        else:
+            self._undo.callback(resume)
+
+    def _firewall(self, host, variant):
+        if variant == "ingress":
+            hook = f'ingress device "{"eth0" if self._plan.network == LAN else "eth1"}"'
+            self._drop(host, "netdev", {hook: [f"tcp dport {{ {SERVICE_PORT}, {self._node_port} }}"]})
+        elif variant == "set":
+            kind, match = ("ipv4_addr", "ip") if self._plan.family == 4 else ("ipv6_addr", "ip6")
+            blocked = f"set blocked {{ type {kind}; elements = {{ {', '.join(self._addresses)} }}; }}"
+            self._drop(host, "inet", {hook: [f"{match} daddr @blocked"] for hook in ("prerouting", "output")}, blocked)
+        else:
+            rules = {
+                "forward": {"forward": [""]},
+                "replies": {"forward": ["ct direction reply"]},
+                "echo": {"input": ["icmp type echo-request", "icmpv6 type echo-request"]},
+                "black-holed": {"input": [f"tcp dport {self._backend_port}"]},
+            }
+            self._drop(host, "inet", rules[variant])
+
+    def _drop(self, host, family, matches, declarations=""):
+        """Adds a table that drops what `matches`, {hook: [expression]}, describes, before any translation."""
+        self._tables += 1
+        table = f"{family} fault{self._tables}"
+        lines = [f"table {table} {{", declarations]
+        for hook, expressions in matches.items():
+            lines += [f"chain {hook.split()[0]}_hook {{", f"type filter hook {hook} priority -150;"]
+            lines += [*(f"{expression} drop" for expression in expressions), "}"]
+        host.run("nft", "-f", "-", stdin="\n".join([*lines, "}\n"]))
+        self._undo.callback(host.run, "nft", f"delete table {table}")
+
+
+def _port(host, network):
+    return host if network == LAN else f"{host}-public"
+
+
+def _switch_rules(fault):
+    first, last = (_port(host, fault.network) for host in (fault.hosts[0], fault.hosts[-1]))
+    sent, received = [f'iifname "{first}"'], [f'oifname "{first}"']
+    return {
+        "silent": {"prerouting": sent, "postrouting": received},
+        "mute": {"prerouting": sent},
+        "deaf": {"postrouting": received},
+        "one-way": {"forward": [f'iifname "{first}" oifname "{last}"']},
+        # The gateway is the switch's own host.
+        "gateway": {"input": sent, "output": received},
+    }[fault.variant]

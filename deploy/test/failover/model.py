@@ -1,0 +1,239 @@
+"""Turns a seed into faults, and the faults into what the clients may expect. It knows nothing of the product's state.
+
+Hosts are names here. `faults` injects what this module plans.
+"""
+
+import random
+from dataclasses import dataclass
+
+MODES = ("nftables", "iptables")
+SERVERS = ("node1", "node2", "node3")
+CLIENT, GATEWAY = "client", "lan"
+LAN, PUBLIC = "lan", "public"
+# How long a process is away in the faults that end by themselves.
+TRANSIENT_SECONDS = 2
+
+# What the design allows for recovery. The times of several faults add up.
+TAKEOVER_SECONDS, EJECTION_SECONDS, BLOCKED_OWNER_SECONDS, SILENT_AGENT_SECONDS = 0.5, 1.5, 3, 13
+
+# {group: (weight, variants)}
+KINDS = {
+    "host": (3, ("unplugged", "crashed")),
+    "link": (3, ("down", "silent", "deaf", "mute")),
+    "cut": (2, ("one-way", "one-way", "gateway")),
+    "firewall": (4, ("forward", "replies", "ingress", "set", "echo")),
+    "backend": (3, ("killed", "black-holed", "restarted")),
+    "agent": (3, ("killed", "stopped", "restarted", "stalled")),
+    "servers": (3, ("killed", "stopped")),
+}
+
+
+@dataclass(frozen=True)
+class Fault:
+    group: str
+    variant: str
+    # A cut drops what the first host sends to the second. Only "servers" has any other number than one.
+    hosts: tuple
+    network: str | None
+    # Seconds since the previous fault.
+    delay: float
+
+    def __str__(self):
+        hosts = (" to " if self.group == "cut" else ", ").join(self.hosts)
+        network = f" on {self.network}" if self.network else ""
+        return f"{f'after {self.delay} s ' if self.delay else ''}{self.group} {self.variant}: {hosts}{network}"
+
+    @property
+    def transient(self):
+        return self.variant in ("restarted", "stalled")
+
+    @property
+    def harmless(self):
+        """Whether the fault alone leaves every packet's path as it is."""
+        return self.group in ("agent", "servers") or self.variant == "echo"
+
+    def drops(self, network, source, destination):
+        """Whether the fault drops the frames from one host to another."""
+        host = self.hosts[0]
+        if self.group == "host":
+            return host in (source, destination)
+        if self.network != network:
+            return False
+        if self.variant == "gateway":
+            return {source, destination} == set(self.hosts)
+        if self.variant == "one-way":
+            return (source, destination) == self.hosts
+        return (source == host and self.variant != "deaf") or (destination == host and self.variant != "mute")
+
+    def processes(self):
+        """Returns the (node, program) pairs that the fault ends or stops."""
+        programs = {"backend": ["backend"], "agent": ["agent"], "servers": ["server"]}.get(self.group, [])
+        if self.variant == "crashed":
+            programs = ["backend", "agent", *["server"] * (self.hosts[0] in SERVERS)]
+        return {(host, program) for host in self.hosts for program in programs}
+
+
+@dataclass(frozen=True)
+class Plan:
+    seed: int
+    mode: str
+    nodes: tuple
+    # The network of the LoadBalancer address and its clients. Nodes reach each other on LAN.
+    network: str
+    family: int
+    policy: str
+    backends: tuple
+    owner: str
+    leader: str
+    faults: tuple
+
+    def __str__(self):
+        return (
+            f"{self.mode}, {len(self.nodes)} nodes, IPv{self.family} on {self.network}, {self.policy}, "
+            f"backends {','.join(self.backends)}, owner {self.owner}, leader {self.leader}; "
+            + "; ".join(map(str, self.faults))
+        )
+
+    @property
+    def shape(self):
+        """Plans of one mode and shape can share a cluster."""
+        return len(self.nodes), self.network
+
+
+def plan(seed):
+    generator = random.Random(seed)
+    nodes = tuple(f"node{number + 1}" for number in range(generator.choice((3, 3, 4, 5))))
+    network, policy = generator.choice((LAN, PUBLIC)), generator.choice(("Cluster", "Local"))
+    backends = tuple(sorted(generator.sample(nodes, generator.randint(2, min(len(nodes), 4)))))
+    owner = generator.choice(backends if policy == "Local" else nodes)
+    family, leader, count = generator.choice((4, 6)), generator.choice(SERVERS), generator.choice((1, 2, 2, 3, 3))
+    faults = []
+    while len(faults) < count:
+        delay = generator.choice((0, 0, 0.3, 1)) if faults else 0
+        fault = _draw(generator, nodes, owner, network, delay)
+        useless = fault.group == "backend" and fault.hosts[0] not in backends
+        if not useless and not any(_overlap(fault, other) for other in faults):
+            faults.append(fault)
+    return Plan(seed, MODES[seed % len(MODES)], nodes, network, family, policy, backends, owner, leader, tuple(faults))
+
+
+def _draw(generator, nodes, owner, address_network, delay):
+    (group,) = generator.choices(list(KINDS), [weight for weight, _ in KINDS.values()])
+    variant = generator.choice(KINDS[group][1])
+    hosts = (owner if generator.random() < 0.4 else generator.choice(nodes),)
+    network = generator.choice((LAN, address_network)) if group in ("link", "cut") else None
+    if group == "servers":
+        hosts = tuple(sorted(generator.sample(SERVERS, generator.randint(1, 3))))
+    elif variant == "gateway":
+        hosts, network = (*hosts, GATEWAY), LAN
+    elif variant == "one-way":
+        hosts = tuple(generator.sample([*hosts, generator.choice([n for n in nodes if n not in hosts])], 2))
+    return Fault(group, variant, hosts, network, delay)
+
+
+def _overlap(one, other):
+    same = (one.group, one.hosts, one.network) == (other.group, other.hosts, other.network)
+    return same or bool(one.processes() & other.processes())
+
+
+class World:
+    """What still works while some of a plan's faults are in effect."""
+
+    def __init__(self, plan, faults):
+        self.plan, self.faults = plan, faults
+
+    def runs(self, node, program):
+        return not any((node, program) in fault.processes() for fault in self.faults)
+
+    def has(self, node, *variants):
+        return any(fault.variant in variants and fault.hosts[0] == node for fault in self.faults)
+
+    def linked(self, one, other, network=LAN):
+        """Whether frames pass in both directions."""
+        return one == other or not any(
+            fault.drops(network, one, other) or fault.drops(network, other, one)
+            for fault in self.faults
+            if fault.group in ("host", "link", "cut")
+        )
+
+    def quorum(self):
+        """Returns the servers that can be part of a majority."""
+        up = [server for server in SERVERS if self.runs(server, "server")]
+        return [server for server in up if any(other != server and self.linked(server, other) for other in up)]
+
+    def looks_dead(self, node):
+        """Whether there is a quorum, and it cannot tell the node from a dead host."""
+        return bool(self.quorum()) and not any(self.linked(node, server) for server in self.quorum())
+
+    def backends_from(self, node):
+        return {
+            backend for backend in self.plan.backends if self.runs(backend, "backend") and self.linked(node, backend)
+        }
+
+    def avoids_dead_backends(self, node):
+        """Whether the node reaches a backend, and either can eject the others or need not."""
+        reached = self.backends_from(node)
+        return bool(reached) and (self.runs(node, "agent") or reached == set(self.plan.backends))
+
+    def passes(self, node, client):
+        """Whether the client's packets for the LoadBalancer address would get into the node."""
+        return self.linked(node, client, self.plan.network) and not self.has(node, "ingress", "set")
+
+    def serves(self, node, client):
+        """Whether every connection would succeed if the node had the LoadBalancer address."""
+        if self.plan.policy == "Local":
+            return self.passes(node, client) and node in self.backends_from(node)
+        forwards = not self.has(node, "forward", "replies") or self.backends_from(node) == {node}
+        return self.passes(node, client) and self.avoids_dead_backends(node) and forwards
+
+    def must_work(self, client):
+        """Whether all connections of a node to the ClusterIP, or of another host to the address, must succeed."""
+        if client in self.plan.nodes:
+            return self.avoids_dead_backends(client) and not self.has(client, "set")
+        able = [node for node in self.plan.nodes if self.runs(node, "agent") and not self.looks_dead(node)]
+        return any(self.serves(node, client) for node in able)
+
+    def cannot_work(self, client):
+        """Whether no connection can succeed. If one does, the model or the injection is wrong."""
+        if client in self.plan.nodes:
+            return not self.backends_from(client) or self.has(client, "set")
+        return not any(self.passes(node, client) and self.backends_from(node) for node in self.plan.nodes)
+
+
+class Expectation:
+    def __init__(self, plan):
+        self.plan = plan
+        # Once the faults that end by themselves are over.
+        self.lasting = World(plan, [fault for fault in plan.faults if not fault.transient])
+        self._worst = World(plan, plan.faults)
+        # The gateway of the cluster network is no gateway, and so no special client, on the other one.
+        outside = [CLIENT, *[GATEWAY] * (plan.network == LAN)]
+        self.clients = [*outside, *(node for node in plan.nodes if not self._worst.has(node, "crashed"))]
+        self.harmless = all(fault.harmless for fault in plan.faults)
+
+    def keeps_address(self, node):
+        """Whether the node has no reason to lose the address, if it has it."""
+        own = [fault for fault in self.plan.faults if node in fault.hosts and not fault.harmless]
+        untouched = all(fault.group == "backend" for fault in own)
+        return untouched and self.lasting.runs(node, "agent") and self._worst.serves(node, CLIENT)
+
+    def may_have_rivals(self):
+        """Whether a node besides the first owner is cut off, and may rightly take the address over where it is."""
+        cuts = [fault for fault in self.plan.faults if fault.group in ("host", "link", "cut")]
+        return any(fault.hosts != (self.plan.owner,) for fault in cuts)
+
+    def recovery_seconds(self):
+        """Returns the time that the design allows, from the last fault."""
+        total, may_have_moved = 0, False
+        for fault in self.plan.faults:
+            if fault.transient:
+                total += TRANSIENT_SECONDS + BLOCKED_OWNER_SECONDS
+            elif fault.group == "agent":
+                may_own = may_have_moved or fault.hosts[0] == self.plan.owner
+                total += SILENT_AGENT_SECONDS if may_own else TAKEOVER_SECONDS
+            elif fault.group in ("host", "link") and self.plan.network == LAN:
+                total += TAKEOVER_SECONDS + EJECTION_SECONDS
+            elif not fault.harmless:
+                total += BLOCKED_OWNER_SECONDS
+            may_have_moved |= not fault.harmless
+        return total

@@ -1,0 +1,61 @@
+"""Pool addresses that another machine already uses."""
+
+import sys
+
+from daemons import Daemon
+from lab import BACKEND, BACKEND_PORT, LAN, NOT_IN_IPVS, differs, scenario
+from neighbours import mac_address, responders
+
+
+def start_machine(lab, host):
+    """Returns loads from the client to a server on `host`, which is not a node."""
+    with host.entered():
+        Daemon(f"backend-{host.name}", sys.executable, BACKEND, host.name, BACKEND_PORT).start()
+    return [lab.start_load(lab.client, address, BACKEND_PORT) for address in host.ip.values()]
+
+
+def expect_undisturbed(lab, host, device, loads):
+    for address in host.ip.values():
+        found = responders(lab.client, "eth0", address)
+        lab.expect(f"only {host.name} answers for {address}", differs(found, {mac_address(host, device)}))
+    lab.expect_no_failures(f"no connection to {host.name} fails", *loads)
+
+
+@scenario("gateway-in-pool", "the first address of the pool is the gateway's", excluded=NOT_IN_IPVS, gateway=True)
+@scenario("address-in-use", "another machine uses the first address of the pool", ("nftables",), gateway=False)
+def address_in_use(lab, gateway):
+    machine, device, number = (lab.lan, "br0", 1) if gateway else (lab.add_host("printer", 200), "eth0", 200)
+    lab.start()
+    loads = start_machine(lab, machine)
+    free = LAN[number + 1]
+    ranges = ",".join(f"{address}-{free[family]}" for family, address in machine.ip.items())
+    lab.cluster.cli("create", "addresspool", "lan", "--addresses", ranges)
+    addresses = lab.create_load_balancer()
+    lab.expect("the Service gets the next addresses", differs(addresses, free))
+    lab.expect_reachable_from_scratch("the Service works", addresses)
+    mac, events = mac_address(machine, device).hex(":"), lab.events("public")
+    for address in machine.ip.values():
+        reported = any(address in message and mac in message for message in events)
+        lab.expect(f"an event names the machine that has {address}", [] if reported else ["none of these:", *events])
+    expect_undisturbed(lab, machine, device, loads)
+
+
+@scenario("requested-address-in-use", "a Service requests the addresses of another machine, which later leaves")
+def requested_address_in_use(lab):
+    machine = lab.add_host("printer", 200)
+    lab.start()
+    loads = start_machine(lab, machine)
+    lab.create_pool()
+    request = {"fairlead.io/load-balancer-ips": ",".join(machine.ip.values())}
+    lab.create_service("public", request, type="LoadBalancer")
+    lab.eventually(
+        "AddressAnnounced gives the reason",
+        lambda: differs([lab.announcement().get(key) for key in ("status", "reason")], ["False", "AddressConflict"]),
+    )
+    lab.case.expect_exit("why exits 1", 1, "why", "public")
+    expect_undisturbed(lab, machine, "eth0", loads)
+
+    lab.lan.configure("link set printer down")
+    lab.expect("the Service gets the addresses once they are free", differs(lab.wait_until_announced(), machine.ip))
+    lab.expect_reachable_from_scratch("without the machine", machine.ip)
+    lab.case.expect_exit("why exits 0", 0, "why", "public")

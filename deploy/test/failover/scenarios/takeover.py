@@ -1,0 +1,226 @@
+"""An address belongs on a node that can serve it, with or without servers."""
+
+import signal
+import time
+
+from cluster import SERVICE_PORT
+from lab import LAN, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, differs, scenario
+from load import Connection
+from neighbours import claims, mac_address, neighbour_cache, responders
+from network import FAMILIES
+from system import freeze
+
+from .health import dropping
+
+# The design allows 3 s. This is still less than the time after which a client's connection attempt fails.
+MOVE_SECONDS = 15
+
+
+def expect_all_moved(lab, addresses, former):
+    for address in addresses.values():
+        lab.expect_moved(f"{address} moves", address, former, MOVE_SECONDS * (2 if lab.case.in_vm else 1))
+
+
+def holders(lab, addresses):
+    """Returns {address: names of the nodes that the client has in its neighbour cache}, like Lab.announcers."""
+    cache, macs = neighbour_cache(lab.client), {node.name: mac_address(node.host, "eth0") for node in lab.nodes}
+    return {address: {name for name in macs if macs[name] == cache.get(address)} for address in addresses.values()}
+
+
+def expect_taken_over(lab, addresses, former):
+    """Like `expect_all_moved`, for when the status cannot follow. The client must be sending."""
+    lab.eventually(
+        "a successor announces each address",
+        lambda: [f"{a}: {nodes}" for a, nodes in holders(lab, addresses).items() if nodes in ({former.name}, set())],
+        MOVE_SECONDS,
+    )
+
+
+@scenario("owner-cannot-forward", "the owner's firewall drops forwarded packets", (), NOT_IN_IPVS, rule="FORWARD")
+@scenario(
+    "owner-blocked", "an unknown firewall rule blocks the owner", rule=f"PREROUTING -p tcp --dport {SERVICE_PORT}"
+)
+def owner_blocked(lab, rule):
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner)
+    loads = lab.start_loads(lab.client, addresses)
+    with dropping(owner.host, FAMILIES, "mangle", rule):
+        expect_all_moved(lab, addresses, owner)
+        lab.expect_no_failures("no new connection fails", *loads, in_flight_until=time.monotonic())
+        lab.expect_one_responder("after the move", addresses)
+        before = lab.placement()
+    lab.case.expect_exit("why exits 0 without the rule", 0, "why", "public")
+    lab.expect("no address moves back", differs(lab.placement(), before))
+
+
+@scenario("client-link-silent", "the owner's link to the clients passes nothing, but keeps its carrier")
+def client_link_silent(lab):
+    lab.add_public_network()
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner, PUBLIC)
+    loads, before = lab.start_loads(lab.client, addresses), lab.versions("web")
+    lab.lan.configure(f"link set {owner.name}-public nomaster")
+    cut = time.monotonic()
+    expect_all_moved(lab, addresses, owner)
+    lab.expect_no_failures("no new connection fails", *loads, in_flight_until=cut)
+    owners = lab.announcers()
+    lab.lan.configure(f"link set {owner.name}-public master br1")
+    for address in addresses.values():
+        lab.eventually(
+            f"with the link back, only the owner answers for {address}",
+            lambda a=address: lab.responder_problems(a, lab.owner(a), bridge="br1", device="eth1"),
+        )
+    lab.expect("no address moves back", differs(lab.announcers(), owners))
+    lab.expect("the endpoints stay", differs(lab.versions("web"), before))
+
+
+def start_local(lab, **spec):
+    """Returns the owner, the only other node with a backend, the addresses and loads for them."""
+    lab.start()
+    _, other, owner = lab.nodes
+    lab.keep_backends(other, owner)
+    addresses = lab.create_load_balancer_on(owner, externalTrafficPolicy="Local", **spec)
+    return owner, other, addresses, lab.start_loads(lab.client, addresses)
+
+
+def expect_served_by(lab, name, loads, node):
+    for family, load in zip(FAMILIES, loads, strict=True):
+        lab.eventually(
+            f"{name} (IPv{family})",
+            lambda f=family, load=load: differs(
+                {(a.backend or a.error, a.source) for a in load.next(20)}, {(node.name, lab.client.ip[f])}
+            ),
+        )
+
+
+@scenario("local-backend-dies", "externalTrafficPolicy Local: the owner's only backend is killed")
+def local_backend_dies(lab):
+    owner, other, addresses, loads = start_local(lab)
+    owner.backend.kill()
+    expect_all_moved(lab, addresses, owner)
+    expect_served_by(lab, "the other backend serves, and sees the client's address", loads, other)
+    owner.backend.start()
+    lab.case.expect_exit("why exits 0 with the backend back", 0, "why", "public")
+    other.backend.kill()
+    expect_served_by(lab, "the restarted backend takes over when the other dies", loads, owner)
+
+
+@scenario("local-drain", "externalTrafficPolicy Local: both pods are drained in turn")
+def local_drain(lab):
+    # A NodePort would keep sending to its own node's pod, for which `drain` exits with 1.
+    owner, other, addresses, loads = start_local(lab, allocateLoadBalancerNodePorts=False)
+    held = [Connection(lab.client, address, SERVICE_PORT) for address in addresses.values() for _ in range(3)]
+    lab.cluster.cli("drain", "pod", f"web-{owner.name}", "--grace=10m")
+    expect_served_by(lab, "new connections reach the other pod, with the client's address", loads, other)
+    lab.expect("established connections continue", [line for connection in held for line in connection.problems()])
+    # It exits with 1, because the last pod still gets new connections.
+    lab.cluster.cli("drain", "pod", f"web-{other.name}", "--grace=10m", check=False)
+    lab.wait_until_programmed("public")
+    lab.expect_reachable_from_scratch("with the last pod draining", addresses)
+    lab.expect("they still continue", [line for connection in held for line in connection.problems()])
+    lab.expect_no_failures("no connection fails", *loads)
+
+
+@scenario("partition-without-servers", "two owners meet again while no server runs", (), NOT_IN_IPVS, carrier=True)
+@scenario("takeover", "the owner dies while no server runs", short=("nftables",), carrier=False)
+def takeover(lab, carrier):
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner)
+    loads, moves = lab.start_loads(lab.client, addresses), lab.placement()["moves"]
+    for node in lab.nodes:
+        node.server.kill()
+    cut = lab.cut(owner, carrier)
+    expect_taken_over(lab, addresses, owner)
+    lab.expect_no_failures("no new connection fails", *loads, in_flight_until=cut)
+    taken = holders(lab, addresses)
+
+    loads = lab.start_loads(lab.client, addresses)
+    lab.reconnect(owner)
+    for address in addresses.values():
+        successors = [node for node in lab.nodes if node.name in taken[address]]
+        lab.eventually(
+            f"with the former owner back, only its successor answers for {address}",
+            lambda a=address, nodes=successors: lab.responder_problems(a, *nodes),
+        )
+    for node in lab.nodes:
+        node.server.start()
+    lab.eventually("the status catches up", lambda: differs(lab.announcers(), taken))
+    lab.expect_one_responder("with the servers back", addresses)
+    moves = lab.placement()["moves"][len(moves) :]
+    lab.expect("each address has moved once", differs([sum(a in move for move in moves) for a in taken], [1, 1]))
+    lab.expect("the client keeps its entries", differs(holders(lab, addresses), taken))
+    lab.expect_no_failures("the return disturbs no connection", *loads)
+
+
+@scenario("two-nodes-die", "two of three nodes die, and their server does not", (), NOT_IN_IPVS, quorum=True)
+@scenario("two-hosts-die", "two of three hosts die, and the quorum with them", quorum=False)
+def two_hosts_die(lab, quorum):
+    lab.start(server_hosts=[lab.add_host("control", 10)] if quorum else None)
+    owner, second, survivor = lab.nodes
+    addresses = lab.create_load_balancer_on(owner)
+    loads = lab.start_loads(lab.client, addresses)
+    lab.lan.configure(*(f"link set {node.name} down" for node in (owner, second)))
+    cut = time.monotonic()
+    expect_taken_over(lab, addresses, owner)
+    lab.expect_no_failures("no new connection fails", *loads, in_flight_until=cut)
+    expected = {address: {survivor.name} for address in addresses.values()}
+    if quorum:
+        lab.eventually("the status follows despite the mass failure", lambda: differs(lab.announcers(), expected))
+    for node in (owner, second):
+        lab.reconnect(node)
+    lab.eventually("the survivor keeps the addresses", lambda: differs(lab.announcers(), expected))
+    lab.expect_one_responder("with the hosts back", addresses)
+
+
+@scenario("many-addresses", "75 addresses per family move, and the switch limits ARP and NDP", excluded=NOT_IN_IPVS)
+def many_addresses(lab):
+    lab.start()
+    _, successor, owner = lab.nodes
+    numbers = range(125, 200)
+    addresses = [LAN[number][family] for number in numbers for family in FAMILIES]
+    ranges = ",".join(f"{LAN[numbers[0]][family]}-{LAN[numbers[-1]][family]}" for family in FAMILIES)
+    lab.select(owner)
+    lab.cluster.cli("create", "addresspool", "lan", "--addresses", ranges, "--node-selector=edge=true")
+    for number in numbers:
+        lab.create_service(f"public{number}", type="LoadBalancer")
+    lab.select(successor)
+    for address in addresses:
+        lab.require(f"a connection to {address}", lambda a=address: lab.reach_problems(lab.client, a))
+    lab.wait_until_programmed(f"public{numbers[-1]}")
+
+    limit = "limit rate over 50/second burst 50 packets drop"
+    kinds = ("ether type arp", "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }")
+    rules = "".join(f'iifname "{successor.name}" {kind} {limit}; ' for kind in kinds)
+    lab.lan.run("nft", f"table bridge limits {{ chain ports {{ type filter hook prerouting priority 0; {rules}}}; }}")
+    lab.cut(owner)
+    mac = mac_address(successor.host, "eth0")
+
+    def stale():
+        cache = neighbour_cache(lab.client)
+        return [address for address in addresses if cache.get(address) != mac]
+
+    # The client is idle, so only announcements change its cache.
+    lab.eventually("the client learns the new owner of every address", stale, WELL_WITHIN_GRACE_SECONDS)
+
+
+@scenario("stalled-owner", "the owner's agent resumes after its addresses have moved", excluded=NOT_IN_IPVS)
+def stalled_owner(lab):
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner)
+    freeze(owner.agent.process)
+    loads = []
+    for address in addresses.values():
+        lab.expect_moved(f"{address} moves", address, owner, WELL_WITHIN_GRACE_SECONDS)
+        loads.append(lab.start_load(lab.client, address))
+        # The request waits in the stalled agent's socket.
+        responders(lab.lan, "br0", address)
+    owners = lab.announcers()
+    claimed = claims(lab.lan, owner.name, lambda: owner.agent.process.send_signal(signal.SIGCONT), seconds=6)
+    lab.expect("it neither answers nor announces", sorted(claimed & set(addresses.values())))
+    lab.expect_one_responder("afterwards", addresses)
+    lab.expect("no address moves back", differs(lab.announcers(), owners))
+    lab.expect_no_failures("no connection fails", *loads)
