@@ -22,7 +22,7 @@ deploy/build/build.sh "$profile" --package fairlead-jepsen --bins
 program=$target/$folder/fairlead harness=$target/$folder/fairlead-jepsen earlier=$target/$folder/earlier.bin
 deploy/build/version.sh earlier "$profile" "$earlier"
 released=$target/$folder/released.bin
-deploy/build/version.sh earlier "$profile" "$released" 19c1718
+deploy/build/version.sh earlier "$profile" "$released" 94cd1c8
 upgrade_from_release() {
   "$harness" run upgrade --fairlead "$program" --earlier "$released" --kubectl "$kubectl" --seconds "$1" --seed "$seed" \
     --store "$store/from-release"

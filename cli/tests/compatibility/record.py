@@ -18,17 +18,17 @@ from typing import Any
 
 Json = dict[str, Any]
 
-KINDS = "namespaces,nodes,pods,services,endpoints,endpointslices"
+KINDS = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps"
 # Only the REST API serves stored Events. `get events` derives its own from the history.
 EVENT = "/api/v1/namespaces/shop/events/deployed"
 # RocksDB's logs and the audit log are not state, and they name paths of the recording machine.
 LEFT_OUT = re.compile(r"LOG(\.old\..*)?|audit\.log.*")
 # FAIRLEAD_* variables would change the flags' values and the help.
-ENVIRONMENT = {"HOME": "/nonexistent"}
+ENVIRONMENT = {"HOME": "/nonexistent", "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
 
 
 def manifest(kind: str, name: str, labels: Json | None = None, **fields: Any) -> Json:
-    version = "discovery.k8s.io/v1" if kind == "EndpointSlice" else "v1"
+    version = {"EndpointSlice": "discovery.k8s.io/v1", "AddressPool": "fairlead.io/v1"}.get(kind, "v1")
     metadata = {"name": name, "labels": labels or {}, "annotations": {"example.com/owner": "Zoë"}}
     return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
 
@@ -67,6 +67,9 @@ def initial_objects() -> list[Json]:
             endpoints=[{"addresses": ["192.0.2.20"]}, {"addresses": ["192.0.2.21"], "conditions": {"ready": False}}],
         ),
         service("deleted", selector=web),
+        manifest("AddressPool", "lan", spec={"addresses": ["192.0.2.200-192.0.2.210"]}),
+        service("balanced", selector=web, type="LoadBalancer"),
+        manifest("ConfigMap", "settings", data={"greeting": "Grüezi"}),
         # The server deletes an Event an hour after its last occurrence, so this one is dated far in the future.
         manifest(
             "Event",
@@ -102,7 +105,7 @@ def wait_for(what: str, condition: Callable[[], object]) -> None:
 
 
 class Cluster:
-    """One server and one dry-run agent of the old binary."""
+    """One server and two agents of the old binary."""
 
     def __init__(self, binary: Path, directory: Path, address: str) -> None:
         self.binary, self.directory, self.address = binary, directory, address
@@ -139,20 +142,34 @@ class Cluster:
         # The gRPC and peer addresses end up in the fixtures, so they avoid the ports of a real server.
         ports = {"grpc": 17400, "peer": 17401, "https": 17443, "dns": 17453, "metrics": 17490}
         flags = [f"--listen-{name}={self.address}:{port}" for name, port in ports.items()]
-        flags += ["--name=n1", "--data-dir=data", f"--initial-cluster=n1={self.address}:17401"]
+        flags += ["--name=n1", "--data-dir=data", f"--initial-cluster=n1={self.address}:17401", "--dns-upstream=none"]
         with self.daemon("server", *flags) as process:
             wait_for("the server", lambda: self.cli("get", "namespace", "default"))
             yield process
 
     @contextmanager
-    def agent(self) -> Iterator[None]:
-        flags = [f"--server={self.address}:17400", f"--listen-metrics={self.address}:17491", "--state-dir=agent"]
-        flags += ["--mode=dry-run", "--node-name=node-1", "--node-ip=192.0.2.1", "--node-labels=rack=a"]
-        flags += ["--systemd=off", "--container-socket=off", "--workloads-dir=workloads"]
-        # The node must not become NotReady while a test compares the objects.
-        with self.daemon("agent", *flags, "--grace-seconds=3600"):
+    def agents(self) -> Iterator[None]:
+        common = [f"--server={self.address}:17400", "--systemd=off", "--container-socket=off"]
+        # The nodes must not become NotReady while a test compares the objects.
+        common += ["--workloads-dir=workloads", "--grace-seconds=3600"]
+        recorded = ["--mode=dry-run", "--node-name=node-1", "--node-ip=192.0.2.1", "--node-labels=rack=a"]
+        recorded += [f"--listen-metrics={self.address}:17491", "--state-dir=agent"]
+        # Only an agent with a real data plane can own an address.
+        owner = ["--mode=nftables", "--node-name=node-2", "--node-ip=192.0.2.2", "--state-dir=owner"]
+        owner += ["--host-network=off", "--host-firewall=off", "--host-monitor=off", "--listen-dns=off"]
+        with self.daemon("agent", *common, *recorded), self.daemon("agent", *common, *owner):
             wait_for("the agent", self.agent_revision)
             yield
+
+
+def create_network() -> None:
+    """Sets up a new network namespace, with a LAN for the owner of the LoadBalancer address."""
+    ip = Path("ip")
+    if [link["ifname"] for link in json.loads(run(ip, "-json", "link")) if "UP" in link["flags"]]:
+        raise OSError("record stored data in a new network namespace; see README.md")
+    commands = ["link add lan type veth peer name switch", "address add 192.0.2.2/24 dev lan"]
+    for command in [*commands, *(f"link set {link} up" for link in ("lo", "lan", "switch"))]:
+        run(ip, *command.split())
 
 
 def pack(directory: Path, archive: Path) -> None:
@@ -173,17 +190,21 @@ def json_lines(values: list[Json]) -> str:
     return "[\n" + ",\n".join(json.dumps(value) for value in values) + "\n]\n"
 
 
-def record_storage(binary: Path, output: Path, storage_format: int) -> None:
+def record_storage(binary: Path, output: Path, storage_format: int, machine_version: int) -> None:
+    create_network()
     output.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as temporary:
-        cluster = Cluster(binary, Path(temporary), f"127.33.{storage_format}.1")
+        cluster = Cluster(binary, Path(temporary), f"127.33.{storage_format}.{machine_version}")
         (cluster.directory / "workloads").mkdir()
-        with cluster.server(), cluster.agent():
+        with cluster.server(), cluster.agents():
+            if cluster.json("status")["machineVersion"] != machine_version:
+                raise ValueError(f"{binary} does not run machine version {machine_version}")
             cluster.cli("create", "namespace", "shop")
             cluster.apply("shop", initial_objects())
             cluster.cli("wait", "-n", "shop", "--for=condition=Ready", "pod/web-1", "pod/web-2")
+            cluster.cli("wait", "-n", "shop", "--for=condition=AddressAnnounced", "service/balanced")
         # The restart moves the data above into table files. The writes below stay in the write-ahead log.
-        with cluster.server(), cluster.agent():
+        with cluster.server(), cluster.agents():
             cluster.cli("label", "-n", "shop", "service", "web", "tier=front")
             cluster.apply("shop", [service("web", selector={"app": "web"}, ports=[{"name": "http", "port": 8080}])])
             cluster.cli("delete", "-n", "shop", "service", "deleted")
@@ -252,7 +273,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=Path)
     parser.add_argument("output", type=Path, nargs="?", default=Path(__file__).parent, help="default: this directory")
-    parser.add_argument("--format", type=int, help="record stored data; the binary's data directory format")
+    storage = "record stored data; the binary's data directory format and machine version"
+    parser.add_argument("--format", type=int, nargs=2, metavar=("FORMAT", "VERSION"), help=storage)
     parser.add_argument("--release", nargs=2, metavar=("VERSION", "DESCRIPTORS"), help="record flags and descriptors")
     parser.add_argument("--print-flags", action="store_true", help="print the binary's flags as JSON")
     arguments = parser.parse_args()
@@ -260,7 +282,9 @@ def main() -> None:
         parser.error("pass --format, --release or --print-flags")
     binary = arguments.binary.resolve()
     if arguments.format:
-        record_storage(binary, arguments.output / f"format-{arguments.format}", arguments.format)
+        storage_format, machine_version = arguments.format
+        output = arguments.output / f"format-{storage_format}-v{machine_version}"
+        record_storage(binary, output, storage_format, machine_version)
     if arguments.release:
         version, descriptors = arguments.release
         record_release(binary, arguments.output / version, Path(descriptors))

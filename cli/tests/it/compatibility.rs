@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The data directory formats that have fixtures.
-const FORMATS: [u8; 3] = [1, 2, 3];
+/// The data directory formats that have fixtures, the later ones with their machine version.
+const FORMATS: [&str; 4] = ["1", "2", "3", "3-v12"];
 /// The releases whose flags and descriptors are recorded.
-const RELEASES: [&str; 1] = ["0.1.0"];
-const KINDS: &str = "namespaces,nodes,pods,services,endpoints,endpointslices";
+const RELEASES: [&str; 2] = ["0.1.0", "0.1.0-94cd1c8"];
+const KINDS: &str = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps";
 /// Only the REST API serves stored Events. `get events` derives its own from the history.
 const EVENT: &str = "/api/v1/namespaces/shop/events/deployed";
 
@@ -33,7 +33,7 @@ fn stdout(command: &mut Command) -> Vec<u8> {
     output.stdout
 }
 
-fn unpack(format: u8, archive: &str, directory: &Path) {
+fn unpack(format: &str, archive: &str, directory: &Path) {
     let archive = fixture(&format!("format-{format}/{archive}"));
     stdout(Command::new("tar").arg("--no-same-owner").arg("-xzf").arg(archive).arg("-C").arg(directory));
 }
@@ -42,7 +42,7 @@ fn gunzip(path: &str) -> Vec<u8> {
     stdout(Command::new("gzip").arg("-dc").arg(fixture(path)))
 }
 
-fn recorded(format: u8, file: &str) -> Vec<Value> {
+fn recorded(format: &str, file: &str) -> Vec<Value> {
     let bytes = std::fs::read(fixture(&format!("format-{format}/{file}"))).unwrap();
     let values: Vec<Value> = serde_json::from_slice(&bytes).unwrap();
     assert!(!values.is_empty(), "format {format}: {file} is empty");
@@ -53,6 +53,12 @@ fn curl(address: &str, path: &str) -> Command {
     let mut command = Command::new("curl");
     command.args(["-sSf", "--noproxy", "*"]).arg(format!("http://{address}{path}"));
     command
+}
+
+/// Returns the IP address at which a fixture's server listened. No other test listens on it.
+fn recorded_host(format: &str) -> String {
+    let (number, version) = format.split_once("-v").unwrap_or((format, "1"));
+    format!("127.33.{number}.{version}")
 }
 
 fn free_address() -> String {
@@ -67,7 +73,8 @@ struct Server {
 }
 
 impl Server {
-    /// Starts a server on the data directory `data` in `directory`, and waits until it serves reads.
+    /// Starts a server on the data directory `data` in `directory`, and waits until it serves reads at the newest
+    /// machine version.
     fn start(directory: &Path, peer: &str) -> Self {
         let (grpc, https) = (free_address(), free_address());
         let mut command = Command::new(FAIRLEAD);
@@ -75,12 +82,18 @@ impl Server {
         command.arg(format!("--initial-cluster=n1={peer}")).arg(format!("--listen-peer={peer}"));
         command.arg(format!("--listen-grpc={grpc}")).arg(format!("--listen-https={https}"));
         command.arg(format!("--listen-dns={}", free_address())).arg(format!("--listen-metrics={}", free_address()));
+        command.arg("--dns-upstream=none");
         let mut server = Self { process: Process::start(&mut command, directory.join("server.log")), grpc, https };
         eventually("the server to serve reads", || {
             let exit = server.process.wait(std::time::Duration::from_millis(1));
             assert!(exit.is_none(), "the server at {peer} exited:\n{}", server.process.output());
             let output = run(server.cli().args(["--request-timeout=2s", "get", "namespace", "default"]), "");
             output.status.success().then_some(())
+        });
+        eventually("the machine version to rise", || {
+            let status = run(server.cli().args(["status", "-o", "json"]), "");
+            let status: Value = serde_json::from_slice(&status.stdout).ok()?;
+            (status["machineVersion"] == fairlead_server::machine::MACHINE_VERSION).then_some(())
         });
         server
     }
@@ -102,7 +115,7 @@ impl Server {
         objects
     }
 
-    fn assert_history(&self, format: u8) {
+    fn assert_history(&self, format: &str) {
         for history in recorded(format, "history.json") {
             let object = history["object"].as_str().unwrap();
             let served = self.json(&["history", "-n", "shop", object]);
@@ -111,7 +124,7 @@ impl Server {
     }
 
     /// Checks that the server refuses the ClusterIPs of `existing` objects and accepts a Service with a new one.
-    fn assert_accepts_writes(&self, format: u8, existing: &[Value]) {
+    fn assert_accepts_writes(&self, format: &str, existing: &[Value]) {
         let used: Vec<&str> = existing.iter().filter_map(cluster_ip).collect();
         for address in &used {
             let mut command = self.cli();
@@ -141,10 +154,17 @@ fn object_name(object: &Value) -> String {
     format!("{}/{}", metadata["namespace"].as_str().unwrap_or_default(), metadata["name"].as_str().unwrap())
 }
 
-/// Asserts that both lists hold the same objects, with every field equal.
-fn assert_same_objects(format: u8, served: &[Value], expected: &[Value]) {
+/// Asserts that both lists hold the same objects, with every field equal. The exception is the revision of a Service
+/// with an address from a pool, whose assignment gets a generation when the machine version rises.
+fn assert_same_objects(format: &str, served: &[Value], expected: &[Value]) {
     let by_name = |objects: &[Value]| -> BTreeMap<String, Value> {
-        objects.iter().map(|object| (format!("{} {}", object["kind"], object_name(object)), object.clone())).collect()
+        let entry = |mut object: Value| {
+            if object["status"]["loadBalancer"]["ingress"].is_array() {
+                object["metadata"]["resourceVersion"].take();
+            }
+            (format!("{} {}", object["kind"], object_name(&object)), object)
+        };
+        objects.iter().cloned().map(entry).collect()
     };
     let (served, expected) = (by_name(served), by_name(expected));
     for name in served.keys().chain(expected.keys()) {
@@ -157,8 +177,8 @@ fn opens_data_directories() {
     for format in FORMATS {
         let directory = tempfile::tempdir().unwrap();
         unpack(format, "data.tar.gz", directory.path());
-        // The data directory stores this address. No other test listens on it.
-        let peer = format!("127.33.{format}.1:17401");
+        // The data directory stores this address.
+        let peer = format!("{}:17401", recorded_host(format));
         let objects = recorded(format, "objects.json");
 
         let server = Server::start(directory.path(), &peer);
@@ -223,7 +243,7 @@ fn loads_agent_state() {
         // No server listens on the recorded address, so the view can only come from the state directory.
         let metrics = free_address();
         let mut command = Command::new(FAIRLEAD);
-        command.arg("--insecure").arg(format!("--server=127.33.{format}.1:17400"));
+        command.arg("--insecure").arg(format!("--server={}:17400", recorded_host(format)));
         command.args(["agent", "--mode=dry-run", "--node-name=node-1", "--node-ip=192.0.2.1"]);
         command.args(["--systemd=off", "--container-socket=off"]).arg(format!("--listen-metrics={metrics}"));
         command.arg("--workloads-dir").arg(directory.path().join("workloads")).arg("--state-dir").arg(&state_dir);
