@@ -8,12 +8,13 @@ use crate::runtime::alarms::Alarms;
 use crate::runtime::latency::FSYNC;
 use crate::runtime::time::now_ms;
 use crate::sync::node_progress::ProgressTable;
+use crate::sync::paths::{self, Ring};
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
     ReportNodesResponse,
 };
-use fairlead_proto::v1::{DataplaneQuery, NodeDataplane};
+use fairlead_proto::v1::{DataplaneQuery, NodeDataplane, PathQuery};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, NodeProgress};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
@@ -312,13 +313,19 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
 }
 
 /// Queries the data planes of the nodes that are connected to this server. A host check goes only to the named
-/// node, and waits for it to connect.
+/// node, and waits for it to connect. A path report goes only to its node, and has no answer.
 pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
     if let Some(check) = &request.host_check {
         let query = DataplaneQuery { host_check: Some(check.clone()), ..DataplaneQuery::default() };
         let answer = sessions.links.query_when_connected(&request.node, query).await;
         return vec![NodeDataplane { node: request.node.clone(), answer }];
     }
+    if let Some(report) = &request.path_report {
+        paths::deliver_locally(sessions, report).await;
+        return Vec::new();
+    }
+    let ring = request.paths.as_ref().map(|_| Ring::new(&sessions.consensus.local_snapshot().state));
+    let path_query = request.paths.as_ref().zip(ring.as_ref());
     let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
     let requests = wanted.map(|node| async move {
         let query = DataplaneQuery {
@@ -331,6 +338,9 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             resolve: request.resolve.clone(),
             host_check: None,
             only_ejections: request.only_ejections,
+            paths: path_query
+                .map(|(query, ring)| PathQuery { services: query.services.clone(), peers: ring.peers_of(&node) }),
+            path_report: None,
         };
         let response = sessions.links.query_dataplane(&node, query).await;
         NodeDataplane { node, answer: response }

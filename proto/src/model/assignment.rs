@@ -4,7 +4,7 @@
 //! the server. The value is a JSON list, in which readers ignore unknown fields.
 
 use crate::json::is_default;
-use crate::v1::{AddressAssignment, ServiceItem};
+use crate::v1::{AddressAssignment, ServiceItem, SkippedAddress};
 use serde::{Deserialize, Serialize};
 
 /// The key of the entry. It is not a valid annotation name, so no user's annotation can have it.
@@ -12,6 +12,7 @@ pub const ITEM_KEY: &str = "fairlead.io/internal/assignments";
 
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "AddressAssignment", default = "AddressAssignment::default")]
+#[allow(dead_code, reason = "serde requires the skipped fields too")]
 struct Entry {
     ip: String,
     pool: String,
@@ -30,6 +31,12 @@ struct Entry {
     conflict: String,
     #[serde(skip_serializing_if = "is_default")]
     former_owner: String,
+    #[serde(skip)]
+    skipped: Vec<SkippedAddress>,
+    #[serde(skip)]
+    never_owned: bool,
+    #[serde(skip)]
+    last_resort: bool,
 }
 
 /// Returns the value for [`ITEM_KEY`]. Equal assignments give equal values.

@@ -28,7 +28,7 @@ const MAX_TEXT: usize = 1_024;
 /// Maximum length in bytes of a condition's type, and of its reason.
 const MAX_IDENTIFIER: usize = 63;
 /// Maximum length in bytes of a network's description, and of a Service's `namespace/name`.
-const MAX_NAME: usize = 128;
+pub(super) const MAX_NAME: usize = 128;
 /// Node conditions that only the servers set.
 const RESERVED_TYPES: [&str; 2] = ["Ready", "PodCIDRConflict"];
 
@@ -141,7 +141,7 @@ fn is_node_address(address: &IpAddr) -> bool {
 }
 
 /// Truncates text to `limit` bytes and replaces control characters, because it is printed on operators' terminals.
-fn single_line(text: &str, limit: usize) -> String {
+pub(super) fn single_line(text: &str, limit: usize) -> String {
     let fitting = text.char_indices().take_while(|(offset, letter)| offset + letter.len_utf8() <= limit);
     fitting.map(|(_, letter)| if letter.is_control() { ' ' } else { letter }).collect()
 }

@@ -8,6 +8,7 @@ pub(crate) mod ip;
 pub mod kinds;
 pub(crate) mod names;
 mod object;
+pub mod path;
 pub mod pool;
 pub mod selector;
 pub mod workload;

@@ -17,6 +17,10 @@ pub const MODES: [&str; 2] = [LAYER2, ROUTED];
 pub const MAX_RANGES: usize = 64;
 /// Maximum number of nodes that export a route for one address.
 pub const MAX_ROUTED_NODES: usize = 8;
+/// Maximum number of nodes that stand by for one address.
+pub const MAX_SUCCESSORS: usize = 3;
+/// Maximum number of addresses in one report of a node.
+pub const MAX_REPORTED_ADDRESSES: usize = 256;
 
 /// Service condition: True if the Service has its addresses from a pool, False while it waits for one.
 pub const ADDRESS_ASSIGNED: &str = "AddressAssigned";
@@ -37,6 +41,10 @@ pub mod reason {
     pub const ANNOUNCED: &str = "Announced";
     /// No node can announce an address.
     pub const NO_ELIGIBLE_NODE: &str = "NoEligibleNode";
+    /// The owner is checking that no other machine uses a new address.
+    pub const ADDRESS_PROBING: &str = "AddressProbing";
+    /// Another machine uses an address.
+    pub const ADDRESS_CONFLICT: &str = "AddressConflict";
 }
 
 const SYNTAX: &str =

@@ -5,7 +5,7 @@ use crate::delete::BUILTIN_NAMESPACES;
 use crate::outcome::CommandResult;
 use crate::state::State;
 use crate::transaction::Transaction;
-use crate::{access_commands, dedupe, delete, hosts, members, nodes, outages, outcome, put, version};
+use crate::{access_commands, address_reports, dedupe, delete, hosts, members, nodes, outages, outcome, put, version};
 use fairlead_proto::internal::v1::{Entry, InitCluster, Rejection, command};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Namespace, NamespaceStatus, ObjectMeta, WriteEffect};
@@ -30,11 +30,11 @@ pub fn apply_partial(state: &mut State, entry: Entry) -> Applied {
     // Keep a copy for rollback. Cloning is cheap, but makes later writes copy the tree nodes that they change. A Put
     // needs no copy because it is rejected before it writes anything.
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
-    let old_rules = state.rules();
+    let (old_version, old_rules) = (state.machine_version(), state.rules());
     let mut txn = Transaction::new(state);
     let mut applied = match execute(&mut txn, command) {
         Ok(result) => {
-            txn.upgrade_from(old_rules);
+            txn.upgrade_from(old_version, old_rules);
             txn.reconcile();
             let object = result.object.clone().map(|object| txn.with_addresses(object));
             let applied = txn.finish(&by.into());
@@ -70,6 +70,7 @@ fn execute(txn: &mut Transaction<'_>, command: Option<command::Kind>) -> Result<
         command::Kind::Delete(delete) => delete::delete(txn, &delete),
         command::Kind::ReportPods(report) => nodes::report_pods(txn, &report),
         command::Kind::ReportHost(report) => hosts::report_host(txn, &report),
+        command::Kind::ReportAddresses(report) => address_reports::report_addresses(txn, &report),
         command::Kind::NodeUp(node_up) => nodes::node_up(txn, &node_up),
         command::Kind::ExpireNode(expire) => Ok(outages::expire_node(txn, &expire)),
         command::Kind::SetMember(set) => members::set(txn, &set),

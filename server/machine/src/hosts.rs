@@ -17,20 +17,29 @@ const INTERNAL_IP: &str = "InternalIP";
 
 /// Stores a report, unless a newer stream of the node has replaced the one that carried it.
 pub(super) fn report_host(txn: &mut Transaction<'_>, command: &ReportHost) -> Result<CommandResult, Rejection> {
-    let key = Key::new(Kind::Node, "", &command.node);
-    let lease = txn.state.lease(&command.node).filter(|lease| !lease.expired);
-    let (Some(lease), Some(node)) = (lease, txn.state.node(&command.node)) else {
-        return Err(outcome::conflict(
-            &key,
-            "it has no live lease; its agent must reconnect before it reports its host",
-        ));
-    };
-    if !lease.stream.is_empty() && lease.stream != command.stream {
-        return Err(outcome::conflict(&key, "the host report is from a stream that a newer one has replaced"));
-    }
+    let node = reporting_node(txn.state, &command.node, &command.stream, "host")?;
     let report = command.report.as_ref().map(host::normalize).unwrap_or_default();
     let node = with_report(node, report, &txn.now());
     Ok(CommandResult::configured(txn.write(node.into()).is_some()))
+}
+
+/// Returns the node that sent a report about `subject`, if it is live and `stream` is its newest stream.
+pub(super) fn reporting_node<'a>(
+    state: &'a State,
+    name: &str,
+    stream: &str,
+    subject: &str,
+) -> Result<&'a Node, Rejection> {
+    let conflict = |message: String| outcome::conflict(&Key::new(Kind::Node, "", name), &message);
+    let (Some(lease), Some(node)) = (state.lease(name).filter(|lease| !lease.expired), state.node(name)) else {
+        return Err(conflict(format!(
+            "it has no live lease; its agent must reconnect before it reports its {subject}"
+        )));
+    };
+    if !lease.stream.is_empty() && lease.stream != stream {
+        return Err(conflict(format!("the {subject} report is from a stream that a newer one has replaced")));
+    }
+    Ok(node)
 }
 
 /// Returns true if storing a normalized report would not change the node.

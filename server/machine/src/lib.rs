@@ -14,6 +14,7 @@
 
 pub mod access;
 mod access_commands;
+pub mod address_reports;
 pub mod allocate;
 mod applied;
 mod apply;

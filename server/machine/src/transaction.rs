@@ -9,14 +9,14 @@
 mod endpoints;
 mod upgrade;
 
-use crate::balancer::Backlog;
+use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
 use crate::{Applied, Change, State, TouchedRecords};
 use crate::{access, conflicts};
 use crate::{derive, slices};
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member};
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{EndpointSlice, Kind, Node, Object, Pod, Service, object};
+use fairlead_proto::v1::{AddressAssignment, EndpointSlice, Kind, Node, Object, Pod, Service, object};
 use fairlead_proto::view::EndpointId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -160,6 +160,14 @@ impl<'a> Transaction<'a> {
     /// Prefers these nodes for the addresses that this entry moves.
     pub(super) fn prefer_owners(&mut self, witnesses: &[String]) {
         self.dirty.balancers.prefer(witnesses);
+    }
+
+    /// Gives all holders of an address this assignment, and marks the address as dirty.
+    pub(super) fn put_assignment(&mut self, address: IpAddr, assignment: &AddressAssignment) {
+        for object in balancer::holders_with(self.state, address, assignment, &self.now()) {
+            self.store(object);
+        }
+        self.dirty.balancers.record_addresses([address]);
     }
 
     /// Marks the pools that contain an old or new address of a member as dirty.

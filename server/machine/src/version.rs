@@ -10,14 +10,14 @@ use crate::ranges::Cidrs;
 use crate::{access, slices};
 use fairlead_proto::internal::v1::{InitCluster, command};
 use fairlead_proto::model::annotations::{ADDRESS_POOL, ALLOW_SHARED_IP, LOAD_BALANCER_IPS, OUTLIER_EJECTION};
-use fairlead_proto::v1::{Endpoints, Kind, Object, Service};
+use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, Service};
 
 #[doc(hidden)]
 pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 12;
+pub const MACHINE_VERSION: u32 = 13;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -35,11 +35,17 @@ pub const OPERATIONS_VERSION: u32 = 11;
 /// The machine version from which the record kinds are stored, and validation and endpoints follow Kubernetes 1.34.
 pub const RECORDS_VERSION: u32 = 12;
 
+/// The machine version from which a Layer2 address has successors and is probed before it is used, and the choice of
+/// owners takes unserved Services and terminating endpoints into account.
+pub const TAKEOVER_VERSION: u32 = 13;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
     match command {
+        command::Kind::ReportAddresses(_) => TAKEOVER_VERSION,
+        command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_takeover_fields) => TAKEOVER_VERSION,
         command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.object_kind().is_record()) => {
             RECORDS_VERSION
         }
@@ -88,6 +94,23 @@ pub fn required_version(command: &command::Kind) -> u32 {
         | command::Kind::DeleteAccess(_)
         | command::Kind::UseToken(_) => 1,
     }
+}
+
+/// Removes the fields that `version` does not support from a host report. Returns true if it had any.
+pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
+    if version < FAILOVER_VERSION {
+        return report.failover.take().is_some();
+    }
+    let is_withheld = version < TAKEOVER_VERSION && has_takeover_fields(report);
+    if let Some(support) = report.failover.as_mut().filter(|_| is_withheld) {
+        support.takeover = false;
+        support.unserved_services.clear();
+    }
+    is_withheld
+}
+
+fn has_takeover_fields(report: &HostReport) -> bool {
+    report.failover.as_ref().is_some_and(|support| support.takeover || !support.unserved_services.is_empty())
 }
 
 fn uses_failover(command: &command::Kind) -> bool {

@@ -11,12 +11,12 @@ use crate::raft::Consensus;
 use crate::raft::membership::describe_member_outside_raft;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
-use fairlead_proto::model::Key;
 use fairlead_proto::model::host::stored_report;
+use fairlead_proto::model::{Key, path};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{
     DataplaneRequest, DataplaneResponse, Endpoint, HeadlessService, HistoryEvent, HistoryRequest, HistoryResponse,
-    Kind, MemberStatus, NodeProgress, ResolveQuery, StatusRequest, StatusResponse, WaitProgrammedRequest,
+    Kind, MemberStatus, NodeProgress, PathQuery, ResolveQuery, StatusRequest, StatusResponse, WaitProgrammedRequest,
     WaitProgrammedResponse, cluster_server,
 };
 use std::collections::BTreeSet;
@@ -189,12 +189,22 @@ impl cluster_server::Cluster for ClusterService {
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
         // This RPC needs only read access, so it must not make nodes open connections to Services or probe hosts. That
-        // access is cluster-wide, so the caller may see the ejected endpoints of every Service.
-        let mut request = DataplaneRequest { reach: None, host_check: None, ..request.into_inner() };
+        // access is cluster-wide, so the caller may see the ejected endpoints of every Service. Path probes are
+        // allowed, because they reach no application and each node limits them.
+        let mut request = DataplaneRequest { reach: None, host_check: None, path_report: None, ..request.into_inner() };
         if let Some(query) = request.resolve.take() {
             request.resolve = Some(self.restrict_to_service(query).await?);
         }
-        self.query_nodes(request).await
+        let mut left_out = 0;
+        if let Some(query) = &mut request.paths {
+            left_out = u32::try_from(query.services.len().saturating_sub(path::MAX_SERVICES)).unwrap_or(u32::MAX);
+            *query = PathQuery { services: path::normalize_services(&query.services), peers: Vec::new() };
+        }
+        let mut response = self.query_nodes(request).await?;
+        for answer in response.get_mut().nodes.iter_mut().filter_map(|node| node.answer.as_mut()?.paths.as_mut()) {
+            answer.left_out = answer.left_out.saturating_add(left_out);
+        }
+        Ok(response)
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {

@@ -4,7 +4,7 @@
 //! proposals, leader changes, a machine version that rises later, and a client that overwrites the Node's status.
 
 use crate::machine::hosts;
-use crate::machine::version::{FAILOVER_VERSION, HOST_NETWORKS_VERSION};
+use crate::machine::version::{HOST_NETWORKS_VERSION, withhold_newer_fields};
 use crate::pki::Identity;
 use crate::sync::rate_limit::RateLimit;
 use crate::sync::session::Sessions;
@@ -86,7 +86,7 @@ impl ReportProposer {
             let (version, is_withheld, stored, changes_failover) = {
                 let state = &self.shared.consensus.local_snapshot().state;
                 let version = state.machine_version();
-                let is_withheld = version < FAILOVER_VERSION && report.failover.take().is_some();
+                let is_withheld = withhold_newer_fields(&mut report, version);
                 let stored = hosts::is_stored(state, &self.node, &report);
                 (version, is_withheld, stored, !stored && state.failover_support(&self.node) != report.failover)
             };

@@ -6,6 +6,7 @@
 //! Agents receive state, not events: a delta takes a view from one revision to another and coalesces all changes in
 //! between.
 
+mod address_reports;
 pub mod cache_updater;
 pub mod delta;
 pub mod delta_cache;
@@ -15,6 +16,7 @@ pub mod encoded_delta;
 pub(crate) mod expiry;
 mod host_reports;
 pub mod node_progress;
+pub(crate) mod paths;
 mod pod_reports;
 pub mod quorum_check;
 pub(crate) mod rate_limit;

@@ -12,6 +12,7 @@ use crate::machine::version::HOST_NETWORKS_VERSION;
 use crate::runtime::metrics::cached_metric;
 use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::runtime::time::{now_ms, rfc3339};
+use crate::sync::address_reports::AddressReports;
 use crate::sync::cache_updater::LatestCache;
 use crate::sync::delta;
 use crate::sync::delta_cache::DeltaCache;
@@ -71,6 +72,7 @@ pub(super) struct Session {
     next_query: u64,
     reports: mpsc::Sender<PodStatusReport>,
     host_reports: HostReports,
+    address_reports: AddressReports,
     failover: FailoverRequests,
     /// The trace spans of the in-flight delta.
     delta_spans: Vec<Span>,
@@ -134,6 +136,7 @@ impl Session {
         Ok(Self {
             reports,
             host_reports: HostReports::new(shared.clone(), node.clone(), stream.clone()),
+            address_reports: AddressReports::new(shared.clone(), node.clone(), stream.clone()),
             failover: FailoverRequests::new(stream),
             shared,
             node,
@@ -380,6 +383,8 @@ impl Session {
             agent_message::Kind::Leave(leave) => self.start_leaving(leave),
             agent_message::Kind::Ejections(report) => self.record_ejections(&report),
             agent_message::Kind::ConfirmView(request) => self.start_view_confirmation(request.id),
+            agent_message::Kind::Addresses(reports) => self.address_reports.submit(reports.addresses),
+            agent_message::Kind::Path(report) => self.forward_path_report(&report),
             agent_message::Kind::Hello(_) => {
                 tracing::warn!(node = self.node, "ignoring duplicate Hello on node stream")
             }

@@ -67,6 +67,8 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
     };
     let assignments = (!service.assignments.is_empty())
         .then(|| (assignment::ITEM_KEY.to_owned(), assignment::encode(&service.assignments)));
+    // Translating an address that may be another machine's would cut the nodes off from that machine.
+    let is_probing = |ip: &str| service.assignments.iter().any(|assignment| assignment.probing && assignment.ip == ip);
     Some(ServiceItem {
         namespace: metadata.namespace.clone(),
         name: metadata.name.clone(),
@@ -80,6 +82,7 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
                     .ingress
                     .iter()
                     .filter(|entry| !entry.ip.is_empty() && entry.ip_mode.as_deref() != Some("Proxy"))
+                    .filter(|entry| !is_probing(&entry.ip))
                     .map(|entry| entry.ip.clone())
                     .collect()
             })

@@ -2,6 +2,9 @@
 //!
 //! A Service keeps an address for as long as it could request it. A new address is one that its sharing group already
 //! holds, or else the first free one of the first pool by name.
+//!
+//! A new address that another machine turns out to use is skipped. Only a Service that has no address gets a skipped
+//! one, and only if no other is free. Each skip therefore uses up an address, so skipping ends.
 
 use super::pools;
 use crate::State;
@@ -9,13 +12,15 @@ use crate::balancer_index::entries::{self, User};
 use fairlead_proto::model::pool::{self, reason};
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::mutant::{self, FailoverMutant};
-use fairlead_proto::v1::{AddressPool, Service};
+use fairlead_proto::v1::{AddressPool, Service, SkippedAddress};
 use std::net::IpAddr;
 
 /// Maximum number of Services that share one address.
 const MAX_SHARING_SERVICES: usize = 64;
 /// Maximum number of a sharing group's addresses, per family, that are tried for a Service that requests none.
 const MAX_SHARING_ATTEMPTS: usize = 16;
+/// Maximum number of addresses that a Service skips per family. A router with proxy ARP answers for a whole pool.
+const MAX_SKIPPED: usize = 256;
 
 /// The addresses that a Service should have.
 #[derive(Default)]
@@ -65,6 +70,16 @@ pub(super) fn allocate(state: &State, key: &Key, service: &Service) -> Allocatio
     allocation
 }
 
+/// Returns the addresses that a Service has skipped if it now gets `address`, which nobody holds.
+pub(super) fn skipped_for(service: &Service, address: IpAddr) -> Vec<SkippedAddress> {
+    let Some(old) = entries::assignment_of(service, address.is_ipv6()).filter(|old| entries::is_blocked(old)) else {
+        return Vec::new();
+    };
+    let (ip, last) = (address.to_string(), SkippedAddress { ip: old.ip.clone(), mac: old.conflict.clone() });
+    let earlier = old.skipped.iter().filter(|skipped| skipped.ip != ip).take(MAX_SKIPPED - 1);
+    earlier.cloned().chain([last]).collect()
+}
+
 /// What a Service asks for.
 struct Request<'a> {
     state: &'a State,
@@ -102,14 +117,18 @@ impl<'a> Request<'a> {
 
     /// Returns the Service's address of one family, or `None` if no pool offers that family to it.
     fn address(&self, ipv6: bool) -> Result<Option<IpAddr>, Shortage> {
-        let held = entries::assigned_address(self.service, ipv6);
+        let assignment = entries::assignment_of(self.service, ipv6);
+        let held = assignment.and_then(|assignment| assignment.ip.parse::<IpAddr>().ok());
         if let Some(requested) = self.addresses.iter().copied().find(|address| address.is_ipv6() == ipv6) {
             return self.check_address(requested, held == Some(requested)).map(|()| Some(requested));
         }
-        if held.is_some_and(|held| self.check_address(held, true).is_ok()) {
-            return Ok(held);
-        }
         let index = self.state.balancers();
+        let unskipped = |pools: &[&str]| pools.iter().find_map(|pool| index.first_unskipped(pool, ipv6));
+        if let Some(held) = held.filter(|held| self.check_address(*held, true).is_ok()) {
+            let may_skip = assignment.is_some_and(|held| entries::is_blocked(held) && held.skipped.len() < MAX_SKIPPED)
+                && index.holders(held).all(|holder| holder == self.key);
+            return Ok(may_skip.then(|| unskipped(&self.candidate_pools(ipv6))).flatten().or(Some(held)));
+        }
         if let Some(group) = entries::sharing_group(self.service) {
             let shared = index.shared_by(&group).filter(|address| address.is_ipv6() == ipv6);
             let found = shared.take(MAX_SHARING_ATTEMPTS).find(|address| self.check_address(*address, false).is_ok());
@@ -122,7 +141,8 @@ impl<'a> Request<'a> {
         if mutant::is_failover_on(FailoverMutant::PoolAddressTwice) {
             return Ok(index.ranges_of(first).map(|range| range.first).find(|address| address.is_ipv6() == ipv6));
         }
-        candidates.iter().find_map(|pool| index.first_free(pool, ipv6)).map(Some).ok_or_else(|| {
+        let free = unskipped(&candidates).or_else(|| candidates.iter().find_map(|pool| index.first_free(pool, ipv6)));
+        free.map(Some).ok_or_else(|| {
             let pools = if candidates.len() == 1 { format!("pool {first} has") } else { "the pools have".to_owned() };
             let remedy = "add addresses to a pool, or delete a LoadBalancer Service";
             let message = format!("{pools} no free {} address; {remedy}", family_name(ipv6));

@@ -7,11 +7,14 @@
 //! - An assigned address is in a pool, and belongs to one Service or to Services that may share it.
 //! - Services that share an address have equal assignments for it.
 //! - No Service waits while an address that it could have is free, and no address lacks a node while one is eligible.
+//! - No Layer2 address lacks a successor while a node is eligible as one.
 
 mod allocate;
-mod owners;
+mod election;
+pub(crate) mod owners;
 pub(crate) mod pools;
 pub(crate) mod status;
+mod successors;
 
 use crate::balancer_index::entries::{self, Entry, Place, Queue, SharingGroup, User};
 use crate::{Change, State};
@@ -80,9 +83,18 @@ impl Backlog {
                         self.record_release(state, pool, *address);
                     }
                 }
+                Entry::Skipped(address, _) if old.contains(entry) => {
+                    let pool = state.address_pool_at(*address);
+                    self.offers.extend(pool.map(|pool| ((pool.to_owned(), address.is_ipv6()), None)));
+                }
                 _ => {}
             }
         }
+    }
+
+    /// Records that the nodes of these addresses may have to change.
+    pub(crate) fn record_addresses(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
+        self.addresses.extend(addresses);
     }
 
     /// Prefers these nodes as new owners, because they are known to be alive.
@@ -96,7 +108,13 @@ impl Backlog {
         match state.balancers().users(address).next() {
             Some(User::External(key)) => self.record_waiting(state, key),
             Some(User::Holder(key)) => {
-                self.groups.extend(state.get(key).and_then(|object| entries::sharing_group(object.as_service()?)));
+                let object = state.get(key);
+                let Some(service) = object.as_ref().and_then(|object| object.as_service()) else { return };
+                self.groups.extend(entries::sharing_group(service));
+                // An address that is no longer shared can be skipped.
+                if service.assignments.iter().any(entries::is_blocked) {
+                    self.waiting.insert(entries::place_of(key, service));
+                }
             }
             _ => {}
         }
@@ -187,7 +205,11 @@ impl Backlog {
             let others = state.balancers().holders(*address).filter(|holder| *holder != key);
             let holders: Vec<ObjectRef> =
                 others.filter_map(|holder| state.get(holder)).chain([object.clone()]).collect();
-            owners::assignment(state, *address, &holders, &self.witnesses)
+            let mut assignment = owners::assignment(state, *address, &holders, &self.witnesses)?;
+            if !assignment.routed && owners::current(&holders, *address).is_none() {
+                assignment.skipped = allocate::skipped_for(service, *address);
+            }
+            Some(assignment)
         };
         let assignments: Vec<AddressAssignment> = allocation.addresses.iter().filter_map(assignment).collect();
         Some(status::with_allocation(service, assignments, allocation.shortage, now))
@@ -195,15 +217,29 @@ impl Backlog {
 
     /// Returns the holders of an address whose assignment is out of date, with the nodes that it should have.
     fn updated_holders(&self, state: &State, address: IpAddr, now: &str) -> Vec<Object> {
-        let holders: Vec<ObjectRef> = state.balancers().holders(address).filter_map(|key| state.get(key)).collect();
+        let holders = holders(state, address);
         if holders.is_empty() {
             return Vec::new();
         }
-        let Some(assignment) = owners::assignment(state, address, &holders, &self.witnesses) else { return Vec::new() };
-        let services = holders.iter().filter_map(|object| object.as_service());
-        let outdated = services.filter(|service| !service.assignments.contains(&assignment));
-        outdated.map(|service| status::with_assignment(service, &assignment, now).into()).collect()
+        let assignment = owners::assignment(state, address, &holders, &self.witnesses);
+        assignment.map(|assignment| outdated(&holders, &assignment, now)).unwrap_or_default()
     }
+}
+
+/// Returns the Services to which an address is assigned.
+pub(crate) fn holders(state: &State, address: IpAddr) -> Vec<ObjectRef> {
+    state.balancers().holders(address).filter_map(|key| state.get(key)).collect()
+}
+
+/// Returns the writes that give every holder of an address this assignment.
+pub(crate) fn holders_with(state: &State, address: IpAddr, assignment: &AddressAssignment, now: &str) -> Vec<Object> {
+    outdated(&holders(state, address), assignment, now)
+}
+
+fn outdated(holders: &[ObjectRef], assignment: &AddressAssignment, now: &str) -> Vec<Object> {
+    let services = holders.iter().filter_map(|object| object.as_service());
+    let outdated = services.filter(|service| !service.assignments.contains(assignment));
+    outdated.map(|service| status::with_assignment(service, assignment, now).into()).collect()
 }
 
 /// Returns true if two versions of a Service differ in nothing that allocation depends on.
@@ -215,6 +251,8 @@ fn has_same_inputs(old: &Service, new: &Service) -> bool {
         && annotations[0] == annotations[1]
         && ingress[0] == ingress[1]
         && old.assignments.len() == new.assignments.len()
+        && (old.assignments.iter().zip(&new.assignments))
+            .all(|(old, new)| entries::is_blocked(old) == entries::is_blocked(new) && old.skipped == new.skipped)
 }
 
 #[cfg(any(test, feature = "fixtures"))]

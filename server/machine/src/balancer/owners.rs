@@ -1,15 +1,21 @@
-//! Chooses the nodes that announce an address.
-//!
-//! Every move breaks the connections that pass through the former owner, so a node keeps an address for as long as it
-//! is eligible. The exception is an owner outside the address's subnet, which yields to a node inside it.
+//! Builds the assignment of an address, and keeps its generation and probing state in step with its owner.
 
+use super::election::Election;
+use super::successors;
 use crate::State;
-use crate::balancer_index::entries::{self, Announcer};
-use crate::endpoint_hosts::EndpointHosts;
-use fairlead_proto::model::pool::{MAX_ROUTED_NODES, ROUTED};
-use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Kind};
+use crate::version::TAKEOVER_VERSION;
+use fairlead_proto::model::ObjectRef;
+use fairlead_proto::model::pool::ROUTED;
+use fairlead_proto::v1::AddressAssignment;
+use std::cmp::Reverse;
 use std::net::IpAddr;
+
+/// Returns the stored assignment of an address. While an entry updates the holders one by one, this is the newest.
+pub(crate) fn current(holders: &[ObjectRef], address: IpAddr) -> Option<&AddressAssignment> {
+    let ip = address.to_string();
+    let assignments = holders.iter().filter_map(|object| object.as_service()).flat_map(|held| &held.assignments);
+    assignments.filter(|assignment| assignment.ip == ip).min_by_key(|assignment| Reverse(assignment.generation))
+}
 
 /// Returns the assignment that `holders` should have for an address, or `None` if it is in no pool.
 pub(super) fn assignment(
@@ -20,114 +26,82 @@ pub(super) fn assignment(
 ) -> Option<AddressAssignment> {
     let pool = state.address_pool_at(address)?;
     let spec = state.address_pool(pool)?.spec.as_ref()?;
-    let ip = address.to_string();
-    let mut assignments = holders.iter().filter_map(|object| object.as_service()).flat_map(|held| &held.assignments);
-    let current =
-        assignments.find(|assignment| assignment.ip == ip).map_or(&[][..], |assignment| &assignment.nodes[..]);
-    let local_holders = holders.iter().filter(|object| object.as_service().is_some_and(entries::is_local));
-    let local_endpoints = local_holders.map(|object| {
-        let metadata = object.metadata();
-        state.endpoint_hosts(&Key::new(Kind::Endpoints, &metadata.namespace, &metadata.name))
-    });
+    let unassigned = AddressAssignment { never_owned: true, ..AddressAssignment::default() };
+    let current = current(holders, address).unwrap_or(&unassigned);
+    let election = Election::new(state, address, spec, holders);
+    let nodes = election.nodes(current, witnesses);
     let routed = spec.mode == ROUTED;
-    let election = Election { state, address, spec, routed, local_endpoints: local_endpoints.collect(), witnesses };
-    let nodes = election.nodes(current);
-    Some(AddressAssignment {
-        ip,
-        pool: pool.to_owned(),
-        nodes,
-        interfaces: spec.interfaces.clone(),
-        routed,
-        ..Default::default()
-    })
+    let mut assignment = if routed || state.machine_version() < TAKEOVER_VERSION {
+        AddressAssignment { nodes, ..AddressAssignment::default() }
+    } else {
+        let mut assignment = with_owner(state, current, nodes);
+        assignment.successors = successors::choose(&election, &assignment);
+        assignment.last_resort &= assignment.nodes.iter().any(|owner| election.is_unserved_on(owner));
+        assignment
+    };
+    (assignment.ip, assignment.pool) = (address.to_string(), pool.to_owned());
+    (assignment.interfaces, assignment.routed) = (spec.interfaces.clone(), routed);
+    Some(assignment)
 }
 
-/// Returns the addresses whose nodes may change because a node's lease or [`Announcer`] has changed: its own, and
-/// those for which it may be a better choice than the present one.
+/// Returns the assignment after a successor has taken the address over. The deposed owner becomes the last successor.
+pub(crate) fn taken_over(
+    state: &State,
+    current: &AddressAssignment,
+    holders: &[ObjectRef],
+    successor: &str,
+) -> AddressAssignment {
+    let mut assignment = with_owner(state, current, vec![successor.to_owned()]);
+    assignment.successors.retain(|name| name != successor);
+    assignment.successors.extend(current.nodes.iter().cloned());
+    let services: Vec<String> = holders.iter().map(|object| object.key().path()).collect();
+    assignment.last_resort = state.balancers().announcer(successor).is_some_and(|node| node.fails_any(&services));
+    assignment
+}
+
+/// Returns a Layer2 assignment with `nodes`, which is its owner or empty.
+fn with_owner(state: &State, current: &AddressAssignment, nodes: Vec<String>) -> AddressAssignment {
+    let mut new = AddressAssignment { nodes, ..current.clone() };
+    if new.nodes != current.nodes || current.generation == 0 {
+        // The revision of the next write, so no earlier assignment of the address had it.
+        new.generation = state.revision().saturating_add(1);
+        new.last_resort = false;
+        let previous = current.nodes.first().filter(|_| !current.routed).unwrap_or(&current.former_owner);
+        new.former_owner = if new.nodes.contains(previous) { String::new() } else { previous.clone() };
+    }
+    if let Some(owner) = new.nodes.first() {
+        new.probing |= std::mem::take(&mut new.never_owned);
+        if !state.balancers().announcer(owner).is_some_and(|node| node.takeover) {
+            // This agent would never report the address as unused.
+            new.probing = false;
+            new.conflict.clear();
+        }
+    }
+    new
+}
+
+/// Returns the addresses whose nodes may change because a node's lease or `Announcer` has changed: those that it owns
+/// or stands by for, and those for which it may be a better choice than a present one.
 pub(super) fn affected_addresses(state: &State, node: &str) -> Vec<IpAddr> {
     let index = state.balancers();
-    let mut addresses: Vec<IpAddr> = index.announced_by(node, false).chain(index.announced_by(node, true)).collect();
+    let announced_by = |name| index.announced_by(name, false).chain(index.announced_by(name, true));
+    let mut addresses: Vec<IpAddr> = announced_by(node).chain(index.succeeded_by(node)).collect();
     let Some(candidate) = index.announcer(node).filter(|announcer| !announcer.drained && state.is_live(node)) else {
         return addresses;
     };
     addresses.extend(index.vacant());
-    for name in index.announcing_nodes() {
-        let Some(owner) = index.announcer(name) else { continue };
-        if owner.drained {
-            addresses.extend(index.announced_by(name, false).chain(index.announced_by(name, true)));
-        } else if !candidate.subnets.is_subset(&owner.subnets) {
-            let is_closer = |address: &IpAddr| has_subnet(candidate, *address) && !has_subnet(owner, *address);
+    if candidate.takeover {
+        addresses.extend(index.lacking_successors());
+    }
+    for (name, other) in index.announcers() {
+        if !other.unserved.is_empty() {
+            addresses.extend(announced_by(name).chain(index.succeeded_by(name)));
+        } else if other.drained {
+            addresses.extend(announced_by(name));
+        } else if !candidate.subnets.is_subset(&other.subnets) {
+            let is_closer = |address: &IpAddr| candidate.has_subnet(*address) && !other.has_subnet(*address);
             addresses.extend(index.announced_by(name, false).filter(is_closer));
         }
     }
     addresses
-}
-
-fn has_subnet(announcer: &Announcer, address: IpAddr) -> bool {
-    announcer.subnets.iter().any(|subnet| subnet.contains(&address))
-}
-
-/// The choice of nodes for one address.
-struct Election<'a> {
-    state: &'a State,
-    address: IpAddr,
-    spec: &'a AddressPoolSpec,
-    routed: bool,
-    /// Where the endpoints of each holder whose `externalTrafficPolicy` is Local are.
-    local_endpoints: Vec<EndpointHosts>,
-    witnesses: &'a [String],
-}
-
-/// How well a node that can announce an address is suited to it. Lower is better.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-struct Fitness {
-    /// Ranks above `drained`, because ARP and NDP requests do not reach a node on another network.
-    outside_subnet: bool,
-    drained: bool,
-}
-
-impl Election<'_> {
-    /// Returns the nodes, ordered by name.
-    fn nodes(&self, current: &[String]) -> Vec<String> {
-        let index = self.state.balancers();
-        let wanted = if self.routed { MAX_ROUTED_NODES } else { 1 };
-        let incumbents = current.iter().filter_map(|name| Some((name.as_str(), index.announcer(name)?)));
-        let mut ranked: Vec<_> = incumbents.filter_map(|(name, node)| self.rank(name, node, false)).collect();
-        if ranked.iter().filter(|(fitness, ..)| *fitness == Fitness::default()).count() < wanted {
-            let others =
-                index.announcers().filter(|(name, node)| !node.drained && !current.iter().any(|own| own == name));
-            ranked.extend(others.filter_map(|(name, node)| self.rank(name, node, true)));
-        }
-        ranked.sort_unstable();
-        let best = ranked.first().map(|(fitness, ..)| *fitness);
-        let chosen = ranked.into_iter().take(wanted).filter(|(fitness, ..)| Some(*fitness) == best);
-        let mut nodes: Vec<String> = chosen.map(|(.., name)| name.to_owned()).collect();
-        nodes.sort();
-        nodes
-    }
-
-    /// Returns the sort key of a node, or `None` if it cannot announce the address.
-    fn rank<'n>(&self, name: &'n str, node: &Announcer, is_new: bool) -> Option<(Fitness, bool, bool, usize, &'n str)> {
-        let spec = self.spec;
-        let supports_mode = if self.routed { node.routed } else { node.layer2 };
-        let is_able = supports_mode
-            && self.state.is_live(name)
-            && spec.node_selector.iter().all(|(label, value)| node.labels.get(label) == Some(value))
-            && (spec.interfaces.is_empty() || spec.interfaces.iter().any(|wanted| node.interfaces.contains(wanted)))
-            && self.has_endpoints(name, node);
-        if !is_able {
-            return None;
-        }
-        let fitness =
-            Fitness { outside_subnet: !self.routed && !has_subnet(node, self.address), drained: node.drained };
-        let is_witness = self.witnesses.iter().any(|witness| witness == name);
-        Some((fitness, is_new, !is_witness, self.state.balancers().count_announced(name), name))
-    }
-
-    /// Returns true if the node can serve every Local holder. A drained node's endpoints are terminating, and still
-    /// serve if they are the last ones.
-    fn has_endpoints(&self, name: &str, node: &Announcer) -> bool {
-        let mut counts = self.local_endpoints.iter().map(|hosts| hosts.on_node(name, self.address.is_ipv6()));
-        counts.all(|counts| counts.ready > 0 || (node.drained && counts.serving > 0))
-    }
 }

@@ -7,10 +7,13 @@ use crate::State;
 use crate::balancer_index::entries;
 use crate::conflicts::set_condition;
 use crate::derive::has_condition;
-use crate::version::FAILOVER_VERSION;
+use crate::version::{FAILOVER_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED, reason};
 use fairlead_proto::v1::{AddressAssignment, Condition, LoadBalancerIngress, Service};
 use std::net::IpAddr;
+
+/// Maximum number of skipped addresses that a condition names.
+const MAX_NAMED_SKIPS: usize = 3;
 
 /// Returns the Service with new assignments.
 pub(super) fn with_allocation(
@@ -25,8 +28,8 @@ pub(super) fn with_allocation(
         Some(Shortage { reason, message }) => Some((false, reason, message)),
         None if updated.assignments.is_empty() => None,
         None => {
-            let describe = |assignment: &AddressAssignment| format!("{} from pool {}", assignment.ip, assignment.pool);
-            Some((true, reason::ASSIGNED, updated.assignments.iter().map(describe).collect::<Vec<_>>().join("; ")))
+            let messages: Vec<String> = updated.assignments.iter().map(describe_assigned).collect();
+            Some((true, reason::ASSIGNED, messages.join("; ")))
         }
     };
     update_condition(&mut updated, ADDRESS_ASSIGNED, assigned, now);
@@ -62,7 +65,8 @@ pub(crate) fn prepare_create(state: &State, service: &mut Service) {
         let mut addresses = exported.ingress.iter().filter_map(|entry| entry.ip.parse::<IpAddr>().ok());
         let address = addresses.find(|address| address.is_ipv6() == ipv6)?;
         let pool = state.address_pool_at(address).filter(|_| state.balancers().users(address).next().is_none())?;
-        Some(AddressAssignment { ip: address.to_string(), pool: pool.to_owned(), ..AddressAssignment::default() })
+        let never_owned = state.machine_version() >= TAKEOVER_VERSION;
+        Some(AddressAssignment { ip: address.to_string(), pool: pool.to_owned(), never_owned, ..Default::default() })
     };
     let assignments = entries::families(service).filter_map(reclaim).collect();
     set_assignments(service, assignments);
@@ -112,21 +116,43 @@ fn set_assignments(service: &mut Service, assignments: Vec<AddressAssignment>) {
     service.assignments = assignments;
 }
 
-fn update_announced(service: &mut Service, now: &str) {
-    let describe = |AddressAssignment { ip, pool, nodes, .. }: &AddressAssignment| match &nodes[..] {
+fn describe_assigned(AddressAssignment { ip, pool, skipped, .. }: &AddressAssignment) -> String {
+    let named = skipped.iter().take(MAX_NAMED_SKIPS).map(|skipped| format!("{} in use by {}", skipped.ip, skipped.mac));
+    let named = named.collect::<Vec<_>>().join(", ");
+    match skipped.len() {
+        0 => format!("{ip} from pool {pool}"),
+        1..=MAX_NAMED_SKIPS => format!("{ip} from pool {pool} (skipped {named})"),
+        count => format!("{ip} from pool {pool} (skipped {named}, and {} more)", count - MAX_NAMED_SKIPS),
+    }
+}
+
+/// Returns the reason and message of `AddressAnnounced` for one address.
+fn describe_announced(assignment: &AddressAssignment, is_local: bool) -> (&'static str, String) {
+    let AddressAssignment { ip, pool, nodes, probing, conflict, .. } = assignment;
+    match &nodes[..] {
         [] => {
-            let endpoint = if entries::is_local(service) { " and has a ready endpoint" } else { "" };
-            format!(
-                "no node can announce {ip}: it needs a node that is ready, is not drained, matches pool {pool}{endpoint}"
-            )
+            let endpoint = if is_local { " and has a ready endpoint" } else { "" };
+            let needs = format!("it needs a node that is ready, is not drained, matches pool {pool}{endpoint}");
+            (reason::NO_ELIGIBLE_NODE, format!("no node can announce {ip}: {needs}"))
         }
-        [node] => format!("{ip} from node {node}"),
-        nodes => format!("{ip} from nodes {}", nodes.join(", ")),
-    };
-    let is_announced = service.assignments.iter().all(|assignment| !assignment.nodes.is_empty());
-    let reason = if is_announced { reason::ANNOUNCED } else { reason::NO_ELIGIBLE_NODE };
-    let message = service.assignments.iter().map(describe).collect::<Vec<_>>().join("; ");
-    let announced = (!service.assignments.is_empty()).then_some((is_announced, reason, message));
+        [node, ..] if !conflict.is_empty() => {
+            let remedy = "give that machine or the Service another address";
+            (reason::ADDRESS_CONFLICT, format!("{ip} is in use by {conflict}, as seen from node {node}: {remedy}"))
+        }
+        [node, ..] if *probing => {
+            (reason::ADDRESS_PROBING, format!("node {node} is checking that no other machine uses {ip}"))
+        }
+        [node] => (reason::ANNOUNCED, format!("{ip} from node {node}")),
+        nodes => (reason::ANNOUNCED, format!("{ip} from nodes {}", nodes.join(", "))),
+    }
+}
+
+fn update_announced(service: &mut Service, now: &str) {
+    let describe = |assignment| describe_announced(assignment, entries::is_local(service));
+    let (reasons, messages): (Vec<_>, Vec<_>) = service.assignments.iter().map(describe).unzip();
+    let by_severity = [reason::NO_ELIGIBLE_NODE, reason::ADDRESS_CONFLICT, reason::ADDRESS_PROBING, reason::ANNOUNCED];
+    let worst = by_severity.into_iter().find(|reason| reasons.contains(reason));
+    let announced = worst.map(|worst| (worst == reason::ANNOUNCED, worst, messages.join("; ")));
     update_condition(service, ADDRESS_ANNOUNCED, announced, now);
 }
 

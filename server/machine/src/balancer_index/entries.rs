@@ -4,7 +4,7 @@ use crate::derive;
 use fairlead_proto::internal::v1::Member;
 use fairlead_proto::model::pool::{self, AddressRange};
 use fairlead_proto::model::{Key, annotations, host};
-use fairlead_proto::v1::{AddressPool, LoadBalancerIngress, Node, Object, Service, object};
+use fairlead_proto::v1::{AddressAssignment, AddressPool, LoadBalancerIngress, Node, Object, Service, object};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,9 +30,24 @@ pub(crate) struct Announcer {
     pub layer2: bool,
     pub routed: bool,
     pub drained: bool,
+    pub takeover: bool,
+    /// The Services that the node cannot serve, as `namespace/name` and in order.
+    pub unserved: Vec<String>,
     pub labels: BTreeMap<String, String>,
     pub interfaces: BTreeSet<String>,
     pub subnets: BTreeSet<IpNet>,
+}
+
+impl Announcer {
+    /// Returns true if the node has reported that it cannot serve one of these Services.
+    pub(crate) fn fails_any(&self, services: &[String]) -> bool {
+        self.unserved.len() >= host::MAX_SERVICES
+            || services.iter().any(|service| self.unserved.binary_search(service).is_ok())
+    }
+
+    pub(crate) fn has_subnet(&self, address: IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(&address))
+    }
 }
 
 /// Services that wait for an address from the same pools.
@@ -60,8 +75,15 @@ pub(crate) enum Entry {
     Assigned(String, IpAddr),
     /// A node announces an address. The flag is set if it does so by a route.
     Announced(String, bool, IpAddr),
-    /// An address that has fewer announcing nodes than it could have.
+    /// An address that has fewer announcing nodes than it could have, or whose nodes may have only terminating
+    /// endpoints. Any node that becomes available may be a better choice.
     Vacant(IpAddr),
+    /// A node is a successor for an address.
+    Successor(String, IpAddr),
+    /// An address that has fewer successors than it could have.
+    LacksSuccessors(IpAddr),
+    /// An address that another machine uses, with the address that a Service has instead.
+    Skipped(IpAddr, IpAddr),
     /// An address of a Service with `externalTrafficPolicy: Local`.
     Local(Key, IpAddr),
     Waiting(Queue, Place),
@@ -106,6 +128,8 @@ fn node_entries(name: &str, node: &Node) -> BTreeSet<Entry> {
             layer2: support.layer2,
             routed: support.routed,
             drained: derive::is_draining(node),
+            takeover: support.takeover,
+            unserved: support.unserved_services.clone(),
             labels: node.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default(),
             interfaces: support.interfaces.iter().map(|interface| interface.name.clone()).collect(),
             subnets: subnets.filter_map(|text| text.parse::<IpNet>().ok()).map(|subnet| subnet.trunc()).collect(),
@@ -125,19 +149,36 @@ fn service_entries(key: &Key, service: &Service) -> BTreeSet<Entry> {
     let group = sharing_group(service);
     for assignment in &service.assignments {
         let Ok(address) = assignment.ip.parse::<IpAddr>() else { continue };
-        let wanted_nodes = if assignment.routed { pool::MAX_ROUTED_NODES } else { 1 };
         entries.insert(Entry::Used(address, User::Holder(key.clone())));
         entries.insert(Entry::Assigned(assignment.pool.clone(), address));
-        entries.extend(assignment.nodes.iter().map(|node| Entry::Announced(node.clone(), assignment.routed, address)));
-        entries.extend((assignment.nodes.len() < wanted_nodes).then_some(Entry::Vacant(address)));
+        add_node_entries(&mut entries, address, assignment, is_local(service));
+        let skipped = assignment.skipped.iter().filter_map(|skipped| skipped.ip.parse().ok());
+        entries.extend(skipped.map(|skipped| Entry::Skipped(skipped, address)));
         entries.extend(is_local(service).then(|| Entry::Local(key.clone(), address)));
         entries.extend(group.clone().map(|group| Entry::Shared(group, address)));
     }
-    for ipv6 in families(service).filter(|ipv6| assigned_address(service, *ipv6).is_none()) {
+    for ipv6 in families(service).filter(|ipv6| assignment_of(service, *ipv6).is_none_or(is_blocked)) {
         entries.insert(Entry::Waiting(Queue { class: class_of(service).to_owned(), ipv6 }, place_of(key, service)));
         entries.extend(group.clone().map(|group| Entry::WaitingToShare(group, key.clone())));
     }
     entries
+}
+
+fn add_node_entries(entries: &mut BTreeSet<Entry>, address: IpAddr, assignment: &AddressAssignment, is_local: bool) {
+    let AddressAssignment { nodes, routed, successors, generation, .. } = assignment;
+    entries.extend(nodes.iter().map(|node| Entry::Announced(node.clone(), *routed, address)));
+    entries.extend(successors.iter().map(|node| Entry::Successor(node.clone(), address)));
+    let lacks_successors = *generation != 0 && successors.len() < pool::MAX_SUCCESSORS;
+    entries.extend(lacks_successors.then_some(Entry::LacksSuccessors(address)));
+    // A successor has ready endpoints, so it would have replaced an owner that has none.
+    let may_be_terminating = is_local && (*routed || lacks_successors);
+    let wanted_nodes = if *routed { pool::MAX_ROUTED_NODES } else { 1 };
+    entries.extend((nodes.len() < wanted_nodes || may_be_terminating).then_some(Entry::Vacant(address)));
+}
+
+/// Returns true if the address was never announced because another machine uses it. Its Service waits for another.
+pub(crate) fn is_blocked(assignment: &AddressAssignment) -> bool {
+    assignment.probing && !assignment.conflict.is_empty()
 }
 
 /// Returns true if pools serve the Service. They leave alone a Service to which a client gave an address first.
@@ -158,10 +199,9 @@ pub(crate) fn families(service: &Service) -> impl Iterator<Item = bool> {
     service.spec.iter().flat_map(|spec| &spec.ip_families).map(|family| family == "IPv6")
 }
 
-/// Returns a Service's assigned address of one family.
-pub(crate) fn assigned_address(service: &Service, ipv6: bool) -> Option<IpAddr> {
-    let mut addresses = service.assignments.iter().filter_map(|assignment| assignment.ip.parse::<IpAddr>().ok());
-    addresses.find(|address| address.is_ipv6() == ipv6)
+/// Returns a Service's assignment of one family.
+pub(crate) fn assignment_of(service: &Service, ipv6: bool) -> Option<&AddressAssignment> {
+    service.assignments.iter().find(|assignment| assignment.ip.contains(':') == ipv6)
 }
 
 pub(crate) fn place_of(key: &Key, service: &Service) -> Place {

@@ -5,12 +5,14 @@
 //! record contributes a set of [`Entry`] values that depends on that record alone.
 
 pub(crate) mod entries;
+mod runs;
 
 use entries::{Announcer, Entry, Place, Queue, SharingGroup, User};
 use fairlead_proto::model::Key;
-use fairlead_proto::model::pool::{AddressRange, next_address, previous_address};
+use fairlead_proto::model::pool::{AddressRange, next_address};
 use fairlead_proto::v1::Kind;
 use rpds::RedBlackTreeMapSync as Map;
+use runs::Runs;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -22,8 +24,10 @@ const LOWEST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(crate) struct BalancerIndex {
     /// Each entry, with the number of records that contribute it.
     entries: Map<Entry, usize>,
-    /// The used addresses as maximal runs from first to last, so that a free one is found in one step.
-    used: Map<IpAddr, IpAddr>,
+    /// The addresses that have a [`User`].
+    used: Runs,
+    /// Those, and the addresses that were skipped.
+    used_or_skipped: Runs,
     /// The number of addresses that each node announces.
     announced: Map<String, usize>,
     /// The number of addresses that each pool has assigned.
@@ -45,7 +49,7 @@ impl BalancerIndex {
         }
         match entry {
             Entry::Range(..) => self.ranges += 1,
-            Entry::Used(address, _) => self.mark_used(*address),
+            Entry::Used(address, _) | Entry::Skipped(address, _) => self.update_runs(*address),
             Entry::Assigned(pool, _) => _ = increment(&mut self.assigned, pool),
             Entry::Announced(node, ..) => _ = increment(&mut self.announced, node),
             _ => {}
@@ -58,34 +62,17 @@ impl BalancerIndex {
         }
         match entry {
             Entry::Range(..) => self.ranges = self.ranges.saturating_sub(1),
-            Entry::Used(address, _) => self.free_if_unused(*address),
+            Entry::Used(address, _) | Entry::Skipped(address, _) => self.update_runs(*address),
             Entry::Assigned(pool, _) => _ = decrement(&mut self.assigned, pool),
             Entry::Announced(node, ..) => _ = decrement(&mut self.announced, node),
             _ => {}
         }
     }
 
-    fn mark_used(&mut self, address: IpAddr) {
-        if self.run_at(address).is_some() {
-            return;
-        }
-        let before = previous_address(address).and_then(|previous| self.run_at(previous));
-        let after = next_address(address).and_then(|next| self.run_at(next));
-        if let Some(after) = after {
-            self.used.remove_mut(&after.first);
-        }
-        self.used.insert_mut(before.map_or(address, |run| run.first), after.map_or(address, |run| run.last));
-    }
-
-    fn free_if_unused(&mut self, address: IpAddr) {
-        let Some(run) = self.run_at(address).filter(|_| self.users(address).next().is_none()) else { return };
-        self.used.remove_mut(&run.first);
-        if let Some(previous) = previous_address(address).filter(|previous| run.contains(*previous)) {
-            self.used.insert_mut(run.first, previous);
-        }
-        if let Some(next) = next_address(address).filter(|next| run.contains(*next)) {
-            self.used.insert_mut(next, run.last);
-        }
+    fn update_runs(&mut self, address: IpAddr) {
+        let (is_used, is_skipped) = (self.users(address).next().is_some(), self.skipping(address).next().is_some());
+        self.used.set(address, is_used);
+        self.used_or_skipped.set(address, is_used || is_skipped);
     }
 }
 
@@ -119,21 +106,31 @@ impl BalancerIndex {
         })
     }
 
-    /// Returns a pool's first unused address of a family.
+    /// Returns a pool's first unused address of a family, which may have been skipped.
     pub(crate) fn first_free(&self, pool: &str, ipv6: bool) -> Option<IpAddr> {
-        self.ranges_of(pool).filter(|range| range.first.is_ipv6() == ipv6).find_map(|range| {
-            let free = self.run_at(range.first).map_or(Some(range.first), |run| next_address(run.last));
-            free.filter(|free| range.contains(*free))
-        })
+        self.first_outside(&self.used, pool, ipv6)
+    }
+
+    /// Returns a pool's first unused address of a family that no Service has skipped.
+    pub(crate) fn first_unskipped(&self, pool: &str, ipv6: bool) -> Option<IpAddr> {
+        self.first_outside(&self.used_or_skipped, pool, ipv6)
+    }
+
+    fn first_outside(&self, runs: &Runs, pool: &str, ipv6: bool) -> Option<IpAddr> {
+        self.ranges_of(pool).filter(|range| range.first.is_ipv6() == ipv6).find_map(|range| runs.first_absent(range))
     }
 
     /// Returns the number of unused addresses in `range`. O(gaps between its used addresses).
     pub(crate) fn count_free(&self, range: AddressRange) -> u128 {
-        let start = self.run_at(range.first).map_or(range.first, |run| run.first);
-        let runs = self.used.range(start..=range.last);
-        let runs =
-            runs.map(|(first, last)| AddressRange { first: range.first.max(*first), last: range.last.min(*last) });
-        runs.fold(range.size(), |free, run| free.saturating_sub(run.size()))
+        self.used.count_absent(range)
+    }
+
+    /// Returns the addresses whose assignments list `skipped` as used by another machine.
+    pub(crate) fn skipping(&self, skipped: IpAddr) -> impl Iterator<Item = IpAddr> {
+        self.starting_at(Entry::Skipped(skipped, LOWEST_ADDRESS)).map_while(move |entry| match entry {
+            Entry::Skipped(found, address) if *found == skipped => Some(*address),
+            _ => None,
+        })
     }
 
     /// Returns the used addresses in `range`, each once for each of its users.
@@ -172,11 +169,6 @@ impl BalancerIndex {
             Entry::Shared(found, address) if found == group => Some(*address),
             _ => None,
         })
-    }
-
-    fn run_at(&self, address: IpAddr) -> Option<AddressRange> {
-        let (first, last) = self.used.range(..=address).next_back()?;
-        Some(AddressRange { first: *first, last: *last }).filter(|run| run.contains(address))
     }
 
     fn starting_at(&self, first: Entry) -> impl Iterator<Item = &Entry> {
@@ -231,13 +223,21 @@ impl BalancerIndex {
         })
     }
 
-    pub(crate) fn count_announced(&self, node: &str) -> usize {
-        self.announced.get(node).copied().unwrap_or_default()
+    /// Returns the addresses for which a node is a successor.
+    pub(crate) fn succeeded_by(&self, node: &str) -> impl Iterator<Item = IpAddr> {
+        self.starting_at(Entry::Successor(node.to_owned(), LOWEST_ADDRESS)).map_while(move |entry| match entry {
+            Entry::Successor(name, address) if name == node => Some(*address),
+            _ => None,
+        })
     }
 
-    /// Returns the nodes that announce at least one address.
-    pub(crate) fn announcing_nodes(&self) -> impl Iterator<Item = &str> {
-        self.announced.keys().map(String::as_str)
+    pub(crate) fn lacking_successors(&self) -> impl Iterator<Item = IpAddr> {
+        let entries = self.starting_at(Entry::LacksSuccessors(LOWEST_ADDRESS));
+        entries.map_while(|entry| if let Entry::LacksSuccessors(address) = entry { Some(*address) } else { None })
+    }
+
+    pub(crate) fn count_announced(&self, node: &str) -> usize {
+        self.announced.get(node).copied().unwrap_or_default()
     }
 
     /// Returns the nodes whose agents can announce addresses, ordered by name.
@@ -246,8 +246,12 @@ impl BalancerIndex {
     }
 
     pub(crate) fn announcer(&self, node: &str) -> Option<&Announcer> {
-        let next = self.announcers_from(node.to_owned()).next();
-        next.filter(|(name, _)| *name == node).map(|(_, announcer)| announcer)
+        self.named_announcer(node).map(|(_, announcer)| announcer)
+    }
+
+    /// Returns a node as [`Self::announcers`] would.
+    pub(crate) fn named_announcer(&self, node: &str) -> Option<(&str, &Announcer)> {
+        self.announcers_from(node.to_owned()).next().filter(|(name, _)| *name == node)
     }
 
     fn announcers_from(&self, first: String) -> impl Iterator<Item = (&str, &Announcer)> {
@@ -285,7 +289,7 @@ mod fixtures {
     impl super::BalancerIndex {
         /// Lists the whole index, for comparison with a rebuilt one.
         pub(crate) fn dump(&self) -> String {
-            let (entries, used): (Vec<_>, Vec<_>) = (self.entries.iter().collect(), self.used.iter().collect());
+            let (entries, used) = (Vec::from_iter(&self.entries), [&self.used, &self.used_or_skipped]);
             let counts = [&self.announced, &self.assigned].map(|counts| counts.iter().collect::<Vec<_>>());
             format!("{entries:?} {used:?} {counts:?} {}", self.ranges)
         }

@@ -24,6 +24,12 @@ impl State {
         self.balancers.has_pools() && self.balancers.announced_by(node, false).next().is_some()
     }
 
+    /// Returns whether a node announces an address of a Routed pool.
+    #[must_use]
+    pub fn routes_addresses(&self, node: &str) -> bool {
+        self.balancers.has_pools() && self.balancers.announced_by(node, true).next().is_some()
+    }
+
     /// Returns why a node's lease has expired, or `None` if it is live or the node has none.
     #[must_use]
     pub fn outage(&self, node: &str) -> Option<NodeOutage> {

@@ -1,16 +1,22 @@
-//! Brings existing endpoints up to date in the entry that raises the machine version, and so changes [`Rules`].
+//! Brings existing endpoints and LoadBalancer addresses up to date in the entry that raises the machine version.
 //!
 //! Each step scans all objects of a kind, but only once in a cluster's lifetime.
 
 use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
 use crate::ranges::{Stack, family_of};
+use crate::version::TAKEOVER_VERSION;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Pod};
 
 impl Transaction<'_> {
-    /// Marks what differs between `old_rules` and the current rules as dirty.
-    pub(crate) fn upgrade_from(&mut self, old_rules: Rules) {
+    /// Marks what differs between the old and the current version and rules as dirty.
+    pub(crate) fn upgrade_from(&mut self, old_version: u32, old_rules: Rules) {
+        if old_version < TAKEOVER_VERSION && self.state.machine_version() >= TAKEOVER_VERSION {
+            for (pool, _) in self.state.address_pools() {
+                self.dirty.balancers.record_addresses(self.state.balancers().assigned_from(pool));
+            }
+        }
         let rules = self.state.rules();
         if rules.host_ips != old_rules.host_ips {
             self.mark_pods_at_host_ips();

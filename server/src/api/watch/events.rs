@@ -64,11 +64,12 @@ pub fn describe_change(change: &Change) -> Option<HistoryEvent> {
 }
 
 /// Returns true for a change that has no Event. Viewers read Events but must not learn about Secrets, and Lease
-/// renewals and the status updates of records would crowd out everything else.
+/// renewals, the status updates of records and new successors of addresses would crowd out everything else.
 fn is_unreported(change: &Change) -> bool {
     let kind = change.key.kind;
     if !kind.is_record() {
-        return false;
+        let [old, new] = [&change.old, &change.new].map(|object| object.as_deref().and_then(Object::as_service));
+        return old.zip(new).is_some_and(|(old, new)| address_events::is_bookkeeping(old, new));
     }
     let is_status_update = |(old, new): (&ObjectRef, &ObjectRef)| {
         let (old, new) = (old.metadata(), new.metadata());

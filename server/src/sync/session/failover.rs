@@ -1,15 +1,16 @@
-//! The messages of a node's stream that serve failover: suspicions, ejections, view confirmations and leaving.
+//! The messages of a node's stream that serve failover: suspicions, path reports, ejections, view confirmations and leaving.
 //!
 //! None of them makes the stream wait, so heartbeats and host checks are still served while there is no leader.
 
 use super::{Session, Sessions, encode_message};
 use crate::machine::version::FAILOVER_VERSION;
 use crate::runtime::time::{now_ms, rfc3339};
-use crate::sync::expiry;
 use crate::sync::rate_limit::RateLimit;
 use crate::sync::suspicions::QueuedSuspicion;
+use crate::sync::{expiry, paths};
 use fairlead_proto::internal::v1::{ExpireNode, NodeOutage};
-use fairlead_proto::v1::{EjectionReport, HostSuspicion, Leave, ViewConfirmed, server_message};
+use fairlead_proto::model::path;
+use fairlead_proto::v1::{EjectionReport, HostSuspicion, Leave, PathReport, ViewConfirmed, server_message};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -22,6 +23,10 @@ use tokio_util::sync::CancellationToken;
 const MAX_BURST_SUSPICIONS: u32 = 32;
 /// Interval at which the rate limit allows one more suspicion. An agent repeats up to ten of them twice a second.
 const SUSPICION_INTERVAL: Duration = Duration::from_millis(40);
+/// Number of path reports that one stream may send before the rate limit drops them.
+const MAX_BURST_PATH_REPORTS: u32 = 32;
+/// Interval at which the rate limit allows one more path report.
+const PATH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of view confirmations in progress on one stream. Further requests get no response.
 const MAX_CONFIRMATIONS: usize = 16;
 /// How long a leaving agent is kept waiting for the other nodes.
@@ -32,6 +37,7 @@ pub(super) struct FailoverRequests {
     /// The UID of the stream's `NodeUp` command.
     stream: String,
     suspicion_limit: RateLimit,
+    path_report_limit: RateLimit,
     running: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// The IDs of view confirmations, each with the revision that the node's view must reach.
     confirmations: Vec<(u64, u64)>,
@@ -55,6 +61,7 @@ impl FailoverRequests {
         Self {
             stream,
             suspicion_limit: RateLimit::new(Instant::now(), MAX_BURST_SUSPICIONS, SUSPICION_INTERVAL),
+            path_report_limit: RateLimit::new(Instant::now(), MAX_BURST_PATH_REPORTS, PATH_REPORT_INTERVAL),
             running: FuturesUnordered::new(),
             confirmations: Vec::new(),
             view_revision: 0,
@@ -84,6 +91,17 @@ impl Session {
         {
             let entry = QueuedSuspicion { reporter: self.node.clone(), suspicion, arrived: now };
             self.shared.suspicions.outgoing.push(entry);
+        }
+    }
+
+    /// Starts passing a report to the node that it is about. The rate limit and the delivery's timeout bound the tasks.
+    pub(super) fn forward_path_report(&mut self, report: &PathReport) {
+        if !self.failover.path_report_limit.try_spend(Instant::now()) {
+            return;
+        }
+        let report = path::normalize_report(report, &self.node);
+        if paths::is_deliverable(&self.shared.consensus.local_snapshot().state, &report) {
+            tokio::spawn(paths::deliver(self.shared.clone(), report));
         }
     }
 

@@ -1,0 +1,52 @@
+//! Chooses the nodes that stand by for a Layer2 address.
+//!
+//! A change of the list rewrites the address's Services, so successors stay for as long as they are eligible. A
+//! successor probes the owner all the time, so new ones are chosen by owner: a node then stands by for few owners,
+//! however many addresses they have. A hash chooses them, because hosts with adjacent names often fail together.
+
+use super::election::{Election, Fitness};
+use crate::balancer_index::entries::Announcer;
+use fairlead_proto::model::pool::MAX_SUCCESSORS;
+use fairlead_proto::v1::AddressAssignment;
+
+/// Returns the successors for an assignment that has its new owner and its old successors. Nodes that can serve the
+/// holders come first.
+pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) -> Vec<String> {
+    let index = election.state.balancers();
+    let Some(owner) = assignment.nodes.first() else { return Vec::new() };
+    let outside_subnet = index.announcer(owner).is_none_or(|node| !node.has_subnet(election.address));
+    let address = election.address.to_string();
+    let mut chosen: Vec<String> = Vec::new();
+    for unserved in [false, true] {
+        // A node that is drained or has only terminating endpoints would have to pass the address on at once.
+        let wanted = Some(Fitness { outside_subnet, unserved, ..Fitness::default() });
+        let is_eligible = |(name, node): &(&str, &Announcer)| {
+            node.takeover && name != owner && election.fitness(name, node) == wanted
+        };
+        let kept = assignment.successors.iter().filter_map(|name| index.named_announcer(name)).filter(is_eligible);
+        chosen.extend(kept.map(|(name, _)| name.to_owned()));
+        if chosen.len() >= MAX_SUCCESSORS {
+            break;
+        }
+        let others = index.announcers().filter(is_eligible).filter(|(name, _)| !chosen.iter().any(|own| own == name));
+        let mut added: Vec<(u64, &str)> = others.map(|(name, _)| (hash(owner, name), name)).collect();
+        added.sort_unstable();
+        added.truncate(MAX_SUCCESSORS - chosen.len());
+        // The order differs by address, so that one owner's addresses spread when it fails.
+        added.sort_by_key(|(_, name)| hash(&address, name));
+        chosen.extend(added.into_iter().map(|(_, name)| name.to_owned()));
+    }
+    chosen.truncate(MAX_SUCCESSORS);
+    chosen
+}
+
+/// FNV-1a, followed by the finalizer of SplitMix64 so that similar names get unrelated values. Every member must compute
+/// the same value, so it can change only with the machine version.
+fn hash(seed: &str, name: &str) -> u64 {
+    let bytes = seed.bytes().chain([0]).chain(name.bytes());
+    let hash =
+        bytes.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3));
+    let hash = (hash ^ (hash >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    hash ^ (hash >> 31)
+}
