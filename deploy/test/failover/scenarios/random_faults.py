@@ -41,7 +41,7 @@ from sandbox import WORK
 from system import Failure, poll
 
 NAME = "random-faults"
-DEFAULT_SEEDS, SHORT_SEEDS = range(1, 17), (1, 2, 3, 4)
+DEFAULT_SEEDS, SHORT_SEEDS = range(1, 17), (1, 3, 4, 10)
 # So many seeds fit into the time limit of one case, even if they fail.
 BATCH = 10
 # For a machine with two busy CPUs.
