@@ -159,6 +159,10 @@ pub struct RunOptions {
     pub dns: Option<DnsOptions>,
     /// Ping other nodes' hosts to detect their failure, and let the cluster check this host.
     pub monitor_hosts: bool,
+    /// Keep testing this node's and other nodes' Service paths, and test them on demand.
+    pub probe_paths: bool,
+    /// The most ARP or NDP frames per second that the node sends unasked on one interface, from 5 to 10,000.
+    pub announce_rate: u32,
     /// The kernel routing table to which the addresses of routed pools are exported.
     pub export_table: u32,
     /// Stops the agent after it has handed its traffic over to other nodes.
@@ -172,6 +176,8 @@ impl Default for RunOptions {
             manage_network: true,
             dns: None,
             monitor_hosts: true,
+            probe_paths: true,
+            announce_rate: crate::announce::DEFAULT_PACKETS_PER_SECOND,
             export_table: 7453,
             stop: StopHandle::default(),
         }

@@ -1,8 +1,9 @@
 //! Serves each Service's `healthCheckNodePort`, where load balancers check whether this node has local endpoints.
 //!
 //! Responses match kube-proxy's: 200 if there is a local ready endpoint, otherwise 503. The status is also 503 before
-//! the first rules are installed and while the kernel rejects them. The endpoint count, which depends only on the view,
-//! is in the body and in `X-Load-Balancing-Endpoint-Weight`.
+//! the first rules are installed, while the kernel rejects them, and while outlier detection finds the local endpoints
+//! failing. The endpoint count, which depends only on the view, is in the body and in
+//! `X-Load-Balancing-Endpoint-Weight`.
 //!
 //! Invariant: a port is open only while a Service in the view requests it.
 
@@ -39,6 +40,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(30);
 /// Maximum size of the request headers.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
+
+type FailingServices = watch::Receiver<BTreeSet<NamespacedName>>;
 
 /// The Service and local endpoint count that one port reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +85,7 @@ pub struct HealthChecks {
     shared: Arc<SharedView>,
     node: String,
     progress: watch::Receiver<Progress>,
+    failing_locally: FailingServices,
     namespace: Option<PathBuf>,
     requested: BTreeMap<NamespacedName, Request>,
     /// The same Services, by port.
@@ -107,7 +111,14 @@ impl HealthChecks {
         namespace: Option<PathBuf>,
     ) -> Self {
         let (by_port, failed) = (BTreeSet::new(), BTreeSet::new());
-        Self { shared, node, progress, namespace, requested: BTreeMap::new(), by_port, failed, open: BTreeMap::new() }
+        let (requested, open) = (BTreeMap::new(), BTreeMap::new());
+        let failing_locally = watch::Sender::default().subscribe();
+        Self { shared, node, progress, failing_locally, namespace, requested, by_port, failed, open }
+    }
+
+    /// Also fails the checks of the Services whose endpoints on this node are all failing.
+    pub(crate) fn with_failing_locally(self, failing_locally: FailingServices) -> Self {
+        Self { failing_locally, ..self }
     }
 
     /// Serves health checks until cancelled.
@@ -199,7 +210,11 @@ impl HealthChecks {
         let (health, health_rx) = watch::channel(health);
         let closing = CancellationToken::new();
         let closed = closing.clone();
-        let router = Router::new().fallback(respond).with_state((health_rx, self.progress.clone()));
+        let router = Router::new().fallback(respond).with_state((
+            health_rx,
+            self.progress.clone(),
+            self.failing_locally.clone(),
+        ));
         tokio::spawn(accept(listener, router, closed));
         OpenPort { health, _close_on_drop: closing.drop_guard() }
     }
@@ -235,14 +250,19 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, closed: Cance
 }
 
 async fn respond(
-    State((health, progress)): State<(watch::Receiver<ServiceHealth>, watch::Receiver<Progress>)>,
+    State((health, progress, failing)): State<(
+        watch::Receiver<ServiceHealth>,
+        watch::Receiver<Progress>,
+        FailingServices,
+    )>,
 ) -> impl IntoResponse {
     let health = health.borrow().clone();
     let healthy = {
         let progress = progress.borrow();
         progress.applied > 0 && progress.failed.is_none()
     };
-    let status = if healthy && health.local_endpoints > 0 { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let can_serve = health.local_endpoints > 0 && !failing.borrow().contains(&health.service);
+    let status = if healthy && can_serve { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let body = format!(
         "{{\n\t\"service\": {{\n\t\t\"namespace\": \"{}\",\n\t\t\"name\": \"{}\"\n\t}},\n\t\"localEndpoints\": {},\n\t\"serviceProxyHealthy\": {healthy}\n}}\n",
         health.service.namespace, health.service.name, health.local_endpoints

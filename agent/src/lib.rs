@@ -5,6 +5,7 @@
 //!
 //! For fast failover, [`outlier`] ejects failing endpoints, [`host_monitor`] detects dead hosts, [`announce`] attracts
 //! the traffic of LoadBalancer addresses, and [`shutdown`] hands it over. They reach the servers through [`server_link`].
+//! `path` tests Services with real packets.
 //!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
@@ -20,6 +21,7 @@ pub mod host_monitor;
 pub mod kernel;
 pub mod metrics;
 pub mod outlier;
+mod path;
 pub mod probe;
 pub mod reconcile;
 mod run;

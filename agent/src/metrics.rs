@@ -42,9 +42,15 @@ pub const METRICS: &[Metric] = &[
         "Times that this node yielded an address to another host's claim.",
     ),
     labelled_counter(
+        "fairlead_agent_address_takeovers_total",
+        "Addresses that this node took over as a successor, by reason.",
+    ),
+    labelled_counter(
         "fairlead_agent_address_errors_total",
         "Failures to announce, export or filter addresses, by operation.",
     ),
+    labelled_counter("fairlead_agent_path_probes_total", "Handshakes that path probes attempted, by kind and outcome."),
+    gauge("fairlead_agent_failing_paths", "Service paths on which this node's probes keep failing."),
     gauge("fairlead_agent_ejected_endpoints", "Endpoints that this node has ejected, counted once per Service."),
     labelled_counter("fairlead_agent_ejections_total", "Endpoints that this node ejected from a Service, by reason."),
     counter("fairlead_agent_outlier_probes_total", "Checks of suspected or ejected endpoints, and active checks."),

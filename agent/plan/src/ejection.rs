@@ -4,8 +4,8 @@
 //! affected.
 //!
 //! Invariants:
-//! - At most half of the endpoints that a traffic policy can choose from are ejected, so never the last one.
-//! - Among more failing endpoints than that, those that failed first are ejected, so the choice is stable.
+//! - A traffic policy chooses no failing endpoint while it has one that is not failing, even a terminating one.
+//! - If all endpoints of a policy are failing, it keeps them, because the probes may be wrong.
 
 use crate::eligibility::Tier;
 use crate::service::{Protocol, node_port, parse_addresses, target_address};
@@ -23,6 +23,7 @@ pub struct Candidates {
     index: ServiceIndex,
     ports: Vec<PortCandidates>,
     addresses: CandidateAddresses,
+    with_terminating: CandidateAddresses,
     /// Whether the Service's annotation allows ejection.
     is_enabled: bool,
 }
@@ -30,16 +31,54 @@ pub struct Candidates {
 /// The addresses of a Service's candidates, each with the number of ports and traffic policies that have it.
 pub type CandidateAddresses = PersistentMap<SocketAddr, u32>;
 
-/// The candidates of one port in one family. The set of a traffic policy that is not in use is empty.
+/// The candidates of one port in one family.
 ///
 /// `trafficDistribution` does not narrow them, because it falls back to the other endpoints.
 #[derive(Clone, Debug)]
 struct PortCandidates {
     port: ServicePort,
-    cluster: PersistentMap<SocketAddr, u32>,
-    local: PersistentMap<SocketAddr, u32>,
-    /// Whether the candidates are ready endpoints, as opposed to terminating ones that are the last resort.
-    are_ready: bool,
+    cluster: Policy,
+    local: Policy,
+    /// Whether external traffic uses the `Local` policy.
+    is_external_local: bool,
+}
+
+/// The endpoints of one traffic policy: the ready ones, and the terminating ones that are its last resort. Both are
+/// empty if the policy is not in use.
+#[derive(Clone, Debug, Default)]
+struct Policy([PersistentMap<SocketAddr, u32>; 2]);
+
+impl Policy {
+    fn len(&self) -> usize {
+        self.0.iter().map(PersistentMap::len).sum()
+    }
+
+    /// Returns the endpoints that the policy chooses from while none fails.
+    fn chosen(&self) -> &PersistentMap<SocketAddr, u32> {
+        &self.0[usize::from(self.0[0].is_empty())]
+    }
+
+    /// Returns the position of the first tier that has an endpoint that is not failing.
+    fn working_tier(&self, failing: &BTreeSet<SocketAddr>) -> Option<usize> {
+        self.0.iter().position(|tier| tier.keys().any(|address| !failing.contains(address)))
+    }
+
+    /// Returns whether `address` is in one of the tiers up to position `last`.
+    fn has(&self, address: SocketAddr, last: usize) -> bool {
+        self.0.iter().take(last + 1).any(|tier| tier.contains_key(&address))
+    }
+}
+
+/// What a Service does about its failing endpoints.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Selection {
+    /// The endpoints to leave out.
+    pub ejected: Vec<EjectedEndpoint>,
+    /// The failing endpoints for which a traffic policy has no ready replacement. Their recovery is urgent.
+    pub missed: Vec<SocketAddr>,
+    /// Whether external traffic has the `Local` policy, and all of this node's endpoints fail on some port.
+    pub fails_locally: bool,
 }
 
 /// An endpoint that one port of a Service leaves out.
@@ -48,7 +87,7 @@ pub struct EjectedEndpoint {
     /// The address to which this node would send its connections.
     pub address: SocketAddr,
     port: ServicePort,
-    /// Whether it is the only endpoint of the `Local` policy, which keeps it.
+    /// Whether the `Local` policy keeps it, because it has no endpoint that works.
     is_last_local: bool,
 }
 
@@ -74,39 +113,71 @@ impl Candidates {
             let is_external = has_external_address || node_port(&item, port).is_some();
             let uses_cluster = !item.internal_local || is_external;
             let uses_local = item.internal_local || (item.external_local && is_external);
+            let policy = |is_used: bool, tiers: [Tier; 2]| {
+                if is_used { Policy(tiers.map(|tier| endpoints.select(&[tier]).weights)) } else { Policy::default() }
+            };
             PortCandidates {
                 port: port.clone(),
-                cluster: endpoints.select(if uses_cluster { Tier::CLUSTER } else { &[] }).weights,
-                local: endpoints.select(if uses_local { Tier::LOCAL } else { &[] }).weights,
-                are_ready: !endpoints.select(&[Tier::Ready]).weights.is_empty(),
+                cluster: policy(uses_cluster, [Tier::Ready, Tier::Fallback]),
+                local: policy(uses_local, [Tier::ReadyOnNode, Tier::FallbackOnNode]),
+                is_external_local: item.external_local && is_external,
             }
         };
         let ports: Vec<PortCandidates> = tcp_ports.into_iter().map(port_candidates).collect();
         let is_enabled = item.annotations.get(annotations::OUTLIER_EJECTION).is_none_or(|value| value != "false");
-        Self { addresses: self.addresses_for(&ports), index, ports, is_enabled }
+        let addresses = self.recount(&self.addresses, &ports, Policy::chosen);
+        let with_ready = self.recount(&self.with_terminating, &ports, |policy| &policy.0[0]);
+        let with_terminating = self.recount(&with_ready, &ports, |policy| &policy.0[1]);
+        Self { index, ports, addresses, with_terminating, is_enabled }
     }
 
-    /// Returns the addresses of `ports`, by applying their differences from these candidates.
-    fn addresses_for(&self, ports: &[PortCandidates]) -> CandidateAddresses {
+    /// Returns `counts` after applying the differences between these candidates and `ports`, in one `list` of each
+    /// policy.
+    fn recount(
+        &self,
+        counts: &CandidateAddresses,
+        ports: &[PortCandidates],
+        list: fn(&Policy) -> &PersistentMap<SocketAddr, u32>,
+    ) -> CandidateAddresses {
         let lists = |port: Option<&PortCandidates>| {
-            port.map(|port| [port.cluster.clone(), port.local.clone()]).unwrap_or_default()
+            port.map(|port| [list(&port.cluster).clone(), list(&port.local).clone()]).unwrap_or_default()
         };
-        let mut addresses = self.addresses.clone();
+        let mut counts = counts.clone();
         for position in 0..ports.len().max(self.ports.len()) {
             for (new, old) in lists(ports.get(position)).iter().zip(&lists(self.ports.get(position))) {
                 for change in new.diff(old) {
                     let sign = i32::from(change.new.is_some()) - i32::from(change.old.is_some());
-                    addresses.add_to_count(*change.key, sign);
+                    counts.add_to_count(*change.key, sign);
                 }
             }
         }
-        addresses
+        counts
     }
 
-    /// Returns the addresses of all candidates.
+    /// Returns the addresses that the traffic policies choose from while none fails.
     #[must_use]
     pub fn addresses(&self) -> &CandidateAddresses {
         &self.addresses
+    }
+
+    /// Returns [`Self::addresses`], and those of the terminating endpoints that replace them if all fail.
+    #[must_use]
+    pub fn with_terminating(&self) -> &CandidateAddresses {
+        &self.with_terminating
+    }
+
+    /// Returns the endpoints that can replace each other: for each port and family, the ready and the terminating ones.
+    #[must_use]
+    pub fn alternatives(&self) -> Vec<[CandidateAddresses; 2]> {
+        // The `Cluster` policy, if it is in use, has all endpoints of the other.
+        let widest = |port: &PortCandidates| if port.cluster.len() > 0 { &port.cluster } else { &port.local }.0.clone();
+        self.ports.iter().map(widest).collect()
+    }
+
+    /// Returns whether the Service's annotation allows ejection.
+    #[must_use]
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Returns whether the Service could eject any endpoint.
@@ -115,24 +186,34 @@ impl Candidates {
         self.is_enabled && self.ports.iter().any(|port| port.cluster.len() > 1 || port.local.len() > 1)
     }
 
-    /// Selects the endpoints to eject among the `failing` ones, each of which comes with the time that it failed.
+    /// Selects the endpoints to eject among the `failing` ones. The time that comes with each makes no difference.
     #[must_use]
     pub fn select<T: Ord>(&self, failing: impl Iterator<Item = (T, SocketAddr)>) -> Vec<EjectedEndpoint> {
-        let failing: BTreeSet<(T, SocketAddr)> = failing.collect();
-        let mut ejected = Vec::new();
-        for PortCandidates { port, cluster, local, are_ready } in self.ports.iter().filter(|_| self.is_enabled) {
-            let (mut cluster_quota, mut local_quota) = (cluster.len() / 2, local.len() / 2);
-            for address in failing.iter().map(|(_, address)| *address) {
-                let (in_cluster, in_local) = (cluster.contains_key(&address), local.contains_key(&address));
-                let is_last_local = in_cluster && *are_ready && local.len() == 1 && in_local;
-                let costs = (usize::from(in_cluster), usize::from(in_local && !is_last_local));
-                if (in_cluster || in_local) && costs.0 <= cluster_quota && costs.1 <= local_quota {
-                    (cluster_quota, local_quota) = (cluster_quota - costs.0, local_quota - costs.1);
-                    ejected.push(EjectedEndpoint { address, port: port.clone(), is_last_local });
+        self.selection(&failing.map(|(_, address)| address).collect()).ejected
+    }
+
+    /// Decides what to do about the `failing` endpoints. Its cost follows their number.
+    #[must_use]
+    pub fn selection(&self, failing: &BTreeSet<SocketAddr>) -> Selection {
+        let mut selection = Selection::default();
+        for PortCandidates { port, cluster, local, is_external_local } in self.ports.iter().filter(|_| self.is_enabled)
+        {
+            let (cluster_tier, local_tier) = (cluster.working_tier(failing), local.working_tier(failing));
+            let policies = [(cluster, cluster_tier), (local, local_tier)];
+            selection.fails_locally |= *is_external_local && local.len() > 0 && local_tier.is_none();
+            for address in failing.iter().copied() {
+                if policies.iter().any(|(policy, tier)| tier.is_some_and(|tier| policy.has(address, tier))) {
+                    // The `Local` policy can keep it only as a terminating endpoint, which the other must not be using.
+                    let is_last_local = local_tier.is_none() && cluster_tier == Some(0) && local.has(address, 0);
+                    selection.ejected.push(EjectedEndpoint { address, port: port.clone(), is_last_local });
+                }
+                if policies.iter().any(|(policy, tier)| *tier != Some(0) && policy.has(address, tier.map_or(1, |_| 0)))
+                {
+                    selection.missed.push(address);
                 }
             }
         }
-        ejected
+        selection
     }
 }
 
@@ -243,35 +324,48 @@ mod tests {
     }
 
     #[test]
-    fn ejects_first_failures_up_to_half() {
-        for (count, failing, left) in [
-            (1, &[1][..], &[1][..]),
-            (2, &[2, 1], &[1]),
-            (3, &[3, 1, 2], &[1, 2]),
-            (4, &[4, 1, 2], &[2, 3]),
-            (5, &[1, 2, 3, 4, 5], &[3, 4, 5]),
-        ] {
+    fn ejects_every_failing_endpoint_unless_all_fail() {
+        for (count, failing, left) in
+            [(1, &[1][..], &[1][..]), (2, &[2, 1], &[1, 2]), (3, &[3, 1], &[2]), (9, &[1, 2, 3, 4, 6, 7, 8, 9], &[5])]
+        {
             assert_eq!(hosts(&plan(&service(count, 0, |_| {}), failing)[0].cluster), left, "{failing:?} of {count}");
         }
     }
 
     #[test]
-    fn unusable_endpoints_do_not_raise_the_limit() {
-        let mut service = service(4, 0, |_| {});
+    fn terminating_endpoints_are_the_last_resort() {
+        let mut service = service(5, 1, external_local);
         let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
         service.endpoints.insert(&Endpoint { ready: false, ..endpoints[1].clone() });
-        service.endpoints.insert(&Endpoint { ready: false, terminating: true, ..endpoints[2].clone() });
-        service.endpoints.insert(&Endpoint { weight: Some(0), ..endpoints[3].clone() });
-        assert!(!Candidates::new(&service, &facts()).allow_ejection());
-        assert_eq!(hosts(&plan(&service, &[1])[0].cluster), [1]);
+        service.endpoints.insert(&Endpoint { weight: Some(0), ..endpoints[2].clone() });
+        assert!(Candidates::new(&service, &facts()).allow_ejection());
+        for endpoint in &endpoints[3..] {
+            service.endpoints.insert(&Endpoint { ready: false, terminating: true, ..endpoint.clone() });
+        }
+        for (failing, left) in [(&[4][..], &[1][..]), (&[1], &[4, 5]), (&[1, 4], &[5]), (&[1, 4, 5], &[1])] {
+            assert_eq!(hosts(&plan(&service, failing)[0].cluster), left, "{failing:?}");
+        }
     }
 
     #[test]
-    fn local_policy_has_its_own_limit() {
-        let internal = plan(&service(6, 2, |item| item.internal_local = true), &[1, 2]);
-        assert_eq!(hosts(&internal[0].local), [2]);
+    fn local_policy_keeps_its_endpoints_only_if_all_fail() {
+        let internal = |failing| hosts(&plan(&service(6, 3, |item| item.internal_local = true), failing)[0].local);
+        assert_eq!((internal(&[1, 2]), internal(&[1, 2, 3])), (vec![3], vec![1, 2, 3]));
         let external = plan(&service(6, 2, external_local), &[1, 2, 3]);
-        assert_eq!((hosts(&external[0].local), hosts(&external[0].cluster)), (vec![2], vec![2, 4, 5, 6]));
+        assert_eq!((hosts(&external[0].local), hosts(&external[0].cluster)), (vec![1, 2], vec![4, 5, 6]));
+    }
+
+    #[test]
+    fn reports_when_external_traffic_has_no_working_local_endpoint() {
+        let select = |service: ServiceView, failing: &[u8]| {
+            let failing = failing.iter().copied().map(address).collect();
+            let selection = Candidates::new(&service, &facts()).selection(&failing);
+            (selection.fails_locally, selection.missed.len())
+        };
+        assert_eq!(select(service(3, 1, external_local), &[1]), (true, 1));
+        assert_eq!(select(service(3, 2, external_local), &[1, 3]), (false, 0));
+        assert_eq!(select(service(3, 0, external_local), &[1]), (false, 0));
+        assert_eq!(select(service(3, 2, |item| item.internal_local = true), &[1, 2]), (false, 2));
     }
 
     #[test]

@@ -48,9 +48,20 @@ impl Assignments {
         self.by_address.get(&ip)?.values().next().map(|(assignment, _)| assignment)
     }
 
-    /// Returns every address with the ports of all its Services.
-    pub fn ports(&self) -> impl Iterator<Item = (IpAddr, Ports)> {
+    /// Returns whether a Service has an address from a pool.
+    pub fn has_service(&self, name: &NamespacedName) -> bool {
+        self.by_service.contains_key(name)
+    }
+
+    /// Returns each address once for each of its Services.
+    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &NamespacedName, &AddressAssignment)> {
         let addresses = self.by_address.iter();
+        addresses.flat_map(|(ip, services)| services.iter().map(|(name, (assignment, _))| (*ip, name, assignment)))
+    }
+
+    /// Returns every address with the ports of all its Services, except those that may belong to another machine.
+    pub fn ports(&self) -> impl Iterator<Item = (IpAddr, Ports)> {
+        let addresses = self.by_address.iter().filter(|(ip, _)| self.get(**ip).is_some_and(|known| !known.probing));
         addresses.map(|(ip, services)| (*ip, services.values().flat_map(|(_, ports)| ports).copied().collect()))
     }
 
@@ -71,7 +82,7 @@ impl Assignments {
             let (services, new) = (self.by_address.entry(ip).or_default(), (assignment, ports.clone().collect()));
             let old = services.get(name);
             if old != Some(&new) {
-                changes.ports |= old.is_none_or(|(_, old_ports)| *old_ports != new.1);
+                changes.ports |= old.is_none_or(|(old, old_ports)| *old_ports != new.1 || old.probing != new.0.probing);
                 changes.addresses.insert(ip);
                 services.insert(name.clone(), new);
             }

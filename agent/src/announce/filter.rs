@@ -2,10 +2,13 @@
 
 use crate::announce::errors::ErrorLog;
 use crate::announce::filter_rules::{Inputs, Table, TableFamily};
+use crate::announce::handoff_chain::{self, HandoffChains};
+use crate::announce::handoff_rules::Handoffs;
 use crate::host::POOLS_TABLE;
 use crate::kernel::KernelError;
 use crate::kernel::linux::wire::{NetlinkSocket, Request, put_string};
 use crate::kernel::linux::{run, sysctl};
+use crate::plan::Family;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::io;
 use std::net::IpAddr;
@@ -26,10 +29,39 @@ enum Installed {
     #[default]
     Unknown,
     Absent,
-    /// The host lacks `nft` or the kernel lacks the family.
+    /// The host lacks `nft` or the kernel lacks what the table needs.
     Unsupported,
     /// The table, and the number of rules that the kernel listed after it was written.
     Present(Table, usize),
+}
+
+/// What is known about the kernel's rules.
+#[derive(Default)]
+struct Rules {
+    /// In the order of [`TableFamily::ALL`].
+    tables: [Installed; 4],
+    chains: HandoffChains,
+}
+
+impl Rules {
+    /// Blocks. One failure does not keep the other rules from being written.
+    fn sync(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
+        let results = TableFamily::ALL.into_iter().zip(&mut self.tables);
+        let result = results.map(|(family, state)| sync(family, inputs, state)).fold(Ok(()), Result::and);
+        let for_iptables =
+            |family| Handoffs::new(&inputs.handoffs, family).filter(|_| self.lacks(TableFamily::Single(family)));
+        let handoffs = Family::ALL.map(for_iptables);
+        result.and(self.chains.sync(handoffs))
+    }
+
+    fn lacks(&self, family: TableFamily) -> bool {
+        let mut tables = TableFamily::ALL.into_iter().zip(&self.tables);
+        tables.any(|(other, state)| other == family && matches!(state, Installed::Unsupported))
+    }
+
+    fn exist(&self) -> bool {
+        self.chains.is_in_use() || self.tables.iter().any(|state| matches!(state, Installed::Present(..)))
+    }
 }
 
 /// Follows `inputs`, which are `None` until there is a view. The tables stay in the kernel afterwards.
@@ -40,26 +72,23 @@ pub async fn maintain(
     needs_fallback: watch::Sender<Option<bool>>,
     installed: watch::Sender<Option<Arc<Inputs>>>,
 ) {
-    let attempted = installed;
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
-    let mut installed: [Installed; 2] = Default::default();
+    let mut rules = Rules::default();
     loop {
         let (wanted, mut pause) = (inputs.borrow_and_update().clone(), None);
         if let Some(wanted) = wanted {
             let wants_arp = wanted.has_local_routes && wanted.addresses.keys().any(IpAddr::is_ipv4);
             let current = Some(wanted.clone());
             let work = move || {
-                let results = TableFamily::ALL.into_iter().zip(&mut installed);
-                let result = results.map(|(family, state)| sync(family, &wanted, state)).fold(Ok(()), Result::and);
-                (installed, result)
+                let result = rules.sync(&wanted);
+                (rules, result)
             };
             let Ok((updated, result)) = tokio::task::spawn_blocking(work).await else { return };
-            installed = updated;
-            attempted.send_replace(current);
-            let lacks_arp = Some(wants_arp && matches!(installed, [_, Installed::Unsupported]));
+            rules = updated;
+            installed.send_replace(current);
+            let lacks_arp = Some(wants_arp && rules.lacks(TableFamily::Arp));
             needs_fallback.send_if_modified(|old| std::mem::replace(old, lacks_arp) != lacks_arp);
-            let has_table = installed.iter().any(|state| matches!(state, Installed::Present(..)));
-            pause = if errors.record(result) { has_table.then_some(CHECK_INTERVAL) } else { Some(RETRY_DELAY) };
+            pause = if errors.record(result) { rules.exist().then_some(CHECK_INTERVAL) } else { Some(RETRY_DELAY) };
         }
         tokio::select! {
             changed = inputs.changed() => if changed.is_err() { return },
@@ -68,9 +97,10 @@ pub async fn maintain(
     }
 }
 
-/// Deletes both tables. Blocks.
+/// Deletes the tables and the iptables chains. Blocks.
 pub fn remove_all() -> Result<(), KernelError> {
-    TableFamily::ALL.into_iter().try_for_each(remove)
+    TableFamily::ALL.into_iter().try_for_each(remove)?;
+    handoff_chain::remove_all()
 }
 
 fn sync(family: TableFamily, inputs: &Inputs, state: &mut Installed) -> Result<(), KernelError> {
@@ -99,11 +129,14 @@ fn sync(family: TableFamily, inputs: &Inputs, state: &mut Installed) -> Result<(
 }
 
 fn is_supported(family: TableFamily) -> Result<bool, KernelError> {
-    match run(None, "nft", &["--check", "--file", "-"], &family.removal()) {
+    match run(None, "nft", &["--check", "--file", "-"], &family.support_check()) {
         Ok(_) => return Ok(true),
         Err(error @ KernelError::Run { .. }) => return Err(error),
         Err(error) if family == TableFamily::Arp => {
             tracing::info!(%error, "nftables is unavailable, so LoadBalancer addresses need strict ARP settings");
+        }
+        Err(error) if family != TableFamily::Inet => {
+            tracing::info!(%error, "nftables cannot copy packets, so iptables hands off draining connections");
         }
         Err(error) => {
             tracing::warn!(%error, "nftables is unavailable, so other ports of LoadBalancer addresses are not refused");
@@ -130,8 +163,14 @@ fn count_rules(family: TableFamily) -> Result<usize, KernelError> {
 }
 
 fn table_selector(family: TableFamily) -> Vec<u8> {
-    // NFPROTO_INET and NFPROTO_ARP.
-    let mut body = vec![if family == TableFamily::Inet { 1 } else { 3 }, 0, 0, 0];
+    // The values of NFPROTO_*.
+    let protocol = match family {
+        TableFamily::Inet => 1,
+        TableFamily::Single(Family::V4) => 2,
+        TableFamily::Arp => 3,
+        TableFamily::Single(Family::V6) => 10,
+    };
+    let mut body = vec![protocol, 0, 0, 0];
     put_string(&mut body, 1, POOLS_TABLE);
     body
 }

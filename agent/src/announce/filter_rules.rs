@@ -2,10 +2,13 @@
 //!
 //! The `inet` table refuses what the data plane has not translated. The host would otherwise forward such a packet back
 //! onto the network that it came from. IPVS mode refuses it by itself, but makes the addresses local on every node. The
-//! `arp` table keeps the kernel from speaking for them.
+//! `arp` table keeps the kernel from speaking for them. The `ip` and `ip6` tables hold the `handoff_rules`, because the
+//! `inet` family cannot copy packets.
 
 use crate::announce::assignments::Ports;
+use crate::announce::handoff_rules::Handoffs;
 use crate::host::POOLS_TABLE;
+use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr};
@@ -17,14 +20,29 @@ pub enum TableFamily {
     Inet,
     /// ARP.
     Arp,
+    /// IPv4 or IPv6 alone.
+    Single(Family),
 }
 
 impl TableFamily {
-    /// Both families.
-    pub const ALL: [Self; 2] = [Self::Inet, Self::Arp];
+    /// All families. The `inet` table comes first, because it must let the others' copies pass.
+    pub const ALL: [Self; 4] = [Self::Inet, Self::Arp, Self::Single(Family::V4), Self::Single(Family::V6)];
 
     fn table(self) -> String {
-        format!("{} {POOLS_TABLE}", if self == Self::Inet { "inet" } else { "arp" })
+        let keyword = match self {
+            Self::Inet => "inet",
+            Self::Arp => "arp",
+            Self::Single(Family::V4) => "ip",
+            Self::Single(Family::V6) => "ip6",
+        };
+        format!("{keyword} {POOLS_TABLE}")
+    }
+
+    /// Returns a script for `nft --check` that fails if the kernel lacks what this family's table needs.
+    pub fn support_check(self) -> String {
+        let Self::Single(family) = self else { return self.removal() };
+        let loopback = if family == Family::V4 { "127.0.0.1" } else { "::1" };
+        format!("table {} {{\nchain check {{\ndup to {loopback} device \"lo\"\n}}\n}}\n", self.table())
     }
 
     /// Returns the script that deletes this family's table, whether or not it exists.
@@ -72,6 +90,17 @@ impl Inputs {
     /// ICMPv6 redirects without Fairlead.
     pub fn table(&self, family: TableFamily, is_ipv6_router: bool) -> Option<Table> {
         let mut elements = BTreeSet::new();
+        let body = match family {
+            TableFamily::Inet => inet_body(!is_ipv6_router && self.addresses.keys().any(IpAddr::is_ipv6)),
+            TableFamily::Arp => arp_body(&self.primary_addresses),
+            TableFamily::Single(single) => {
+                return Some(Table {
+                    family,
+                    body: Handoffs::new(&self.handoffs, single)?.nftables_chains(),
+                    elements,
+                });
+            }
+        };
         for (ip, ports) in &self.addresses {
             let (addresses, served) = if ip.is_ipv4() { ("addresses4", "served4") } else { ("addresses6", "served6") };
             match family {
@@ -79,6 +108,8 @@ impl Inputs {
                     elements.insert((addresses, ip.to_string()));
                     let frontends = ports.iter().map(|(protocol, port)| format!("{ip} . {} . {port}", protocol.name()));
                     elements.extend(frontends.map(|frontend| (served, frontend)));
+                    let handoffs = if ip.is_ipv4() { "handoffs4" } else { "handoffs6" };
+                    elements.extend(self.handoffs.contains_key(ip).then(|| (handoffs, ip.to_string())));
                 }
                 TableFamily::Arp if self.has_local_routes && ip.is_ipv4() => {
                     elements.insert((addresses, ip.to_string()));
@@ -86,10 +117,6 @@ impl Inputs {
                 _ => {}
             }
         }
-        let body = match family {
-            TableFamily::Inet => inet_body(!is_ipv6_router && self.addresses.keys().any(IpAddr::is_ipv6)),
-            TableFamily::Arp => arp_body(&self.primary_addresses),
-        };
         (!elements.is_empty()).then_some(Table { family, body, elements })
     }
 }
@@ -98,7 +125,7 @@ impl Inputs {
 /// untranslated is left to the data plane, which may want to drop it silently.
 ///
 /// With `br_netfilter`, a unicast solicitation passes prerouting before it reaches the packet socket. It is therefore
-/// dropped only once it has been routed.
+/// dropped only once it has been routed. The copies for a former owner pass the output hook, untracked.
 fn inet_body(drops_redirects: bool) -> String {
     // The kernel suppresses IPv4 redirects for translated connections, but not IPv6 redirects.
     let redirects = if drops_redirects { "icmpv6 type nd-redirect drop" } else { "" };
@@ -106,6 +133,8 @@ fn inet_body(drops_redirects: bool) -> String {
     format!(
         "set addresses4 {{ type ipv4_addr; }}
 set addresses6 {{ type ipv6_addr; }}
+set handoffs4 {{ type ipv4_addr; }}
+set handoffs6 {{ type ipv6_addr; }}
 set served4 {{ type ipv4_addr . inet_proto . inet_service; }}
 set served6 {{ type ipv6_addr . inet_proto . inet_service; }}
 chain refuse {{
@@ -128,6 +157,8 @@ chain forward {{
 }}
 chain output {{
   type filter hook output priority -80; policy accept;
+  ct state untracked ip daddr @handoffs4 accept
+  ct state untracked ip6 daddr @handoffs6 accept
   {dispatch}
   {redirects}
 }}
@@ -191,10 +222,10 @@ mod tests {
     fn tables_exist_only_when_needed() {
         let planned = |inputs: Inputs| TableFamily::ALL.map(|family| inputs.table(family, false).is_some());
         let ipvs = |inputs| Inputs { translates: false, has_local_routes: true, ..inputs };
-        assert_eq!(planned(inputs(&[])), [false, false]);
-        assert_eq!(planned(inputs(&[("192.0.2.200", 80)])), [true, false]);
-        assert_eq!(planned(ipvs(inputs(&[("192.0.2.200", 80)]))), [false, true]);
-        assert_eq!(planned(ipvs(inputs(&[("2001:db8::200", 80)]))), [false, false]);
+        assert_eq!(planned(inputs(&[])), [false, false, false, false]);
+        assert_eq!(planned(inputs(&[("192.0.2.200", 80)])), [true, false, false, false]);
+        assert_eq!(planned(ipvs(inputs(&[("192.0.2.200", 80)]))), [false, true, false, false]);
+        assert_eq!(planned(ipvs(inputs(&[("2001:db8::200", 80)]))), [false, false, false, false]);
     }
 
     #[test]

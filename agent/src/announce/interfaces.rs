@@ -29,6 +29,8 @@ pub struct Link {
     pub carrier_changes: u32,
     /// Its addresses, link-local ones included.
     pub addresses: Vec<IpNet>,
+    /// The default gateways that are reached through it, the preferred ones first.
+    pub gateways: Vec<IpAddr>,
 }
 
 /// An interface that an address is announced on. It differs from an earlier value if neighbors may have missed something.
@@ -128,6 +130,32 @@ impl Interfaces {
     /// Returns whether `mac` belongs to this host.
     pub fn is_own(&self, mac: Mac) -> bool {
         self.macs.contains(&mac)
+    }
+
+    /// Returns the Ethernet address of an interface that has a carrier.
+    pub fn mac(&self, index: u32) -> Option<Mac> {
+        self.external.get(&index).filter(|link| link.has_carrier)?.mac
+    }
+
+    /// Returns whether `ip` is in a subnet of an interface.
+    pub fn is_on_link(&self, index: u32, ip: IpAddr) -> bool {
+        self.external.get(&index).is_some_and(|link| link.subnets().any(|net| net.contains(&ip)))
+    }
+
+    /// Returns this host's address on an interface in the subnet of `ip`, or else its first one of that family.
+    pub fn source_for(&self, index: u32, ip: IpAddr) -> Option<IpAddr> {
+        let own = self.external.get(&index)?.routable().filter(|net| net.addr().is_ipv4() == ip.is_ipv4());
+        own.min_by_key(|net| !net.contains(&ip)).map(|net| net.addr())
+    }
+
+    /// Returns the preferred default gateway on an interface.
+    pub fn gateway(&self, index: u32, is_ipv6: bool) -> Option<IpAddr> {
+        self.external.get(&index)?.gateways.iter().copied().find(|gateway| gateway.is_ipv6() == is_ipv6)
+    }
+
+    /// Returns the name of an interface.
+    pub fn name(&self, index: u32) -> Option<&str> {
+        self.external.get(&index).map(|link| link.name.as_str())
     }
 
     /// Returns the IPv6 link-local address of an interface.

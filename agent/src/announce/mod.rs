@@ -1,25 +1,40 @@
 //! Attracts the traffic for the LoadBalancer addresses that the servers assign to this node.
 //!
-//! No interface has such an address; the data plane translates it on every node. For a Layer2 pool, the one owner
-//! answers ARP and NDP in user space (`ownership`, `responder`). For a Routed pool, each chosen node adds a route for a
-//! routing daemon to advertise (`routes`). Every node refuses the address's other ports (`filter_rules`).
+//! No interface has such an address; the data plane translates it on every node. For a Layer2 pool, one node answers
+//! ARP and NDP in user space, and its successors stand by to take over. For a Routed pool, each chosen node adds a route
+//! for a routing daemon to advertise (`routes`). Every node refuses the address's other ports (`filter_rules`).
 //!
-//! Invariants: a node attracts traffic only after its rules are programmed. It keeps answering without servers, but
-//! never announces an address while its view is in doubt.
+//! `announcer` does the IO around the pure `responder`. That has one `ownership` per address, which `takeover` advises
+//! from what `standby` and `segment` observe.
+//!
+//! Invariants: a node attracts traffic only after its rules are programmed and it has probed the address. It needs no
+//! server to keep an address or to take one over.
 
+mod addresses;
 mod announcer;
 mod assignments;
+mod draining;
 mod errors;
 mod fallback;
 mod filter;
 mod filter_rules;
+mod handoff_chain;
+mod handoff_rules;
 pub(crate) mod interfaces;
 mod links;
 mod ownership;
+mod pacer;
 pub(crate) mod packet;
+mod reports;
 mod responder;
+mod role;
 mod routes;
+mod segment;
+mod signature;
 pub(crate) mod sockets;
+mod standby;
+mod takeover;
+mod unserved;
 pub(crate) mod watched;
 
 use crate::kernel::KernelError;
@@ -27,7 +42,7 @@ use crate::kernel::linux::in_namespace;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
-use announcer::{Announcer, Outputs};
+use announcer::{Announcer, Outputs, Updates};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{FailoverSupport, HostReport};
 use fairlead_proto::view::NamespacedName;
@@ -36,9 +51,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use watched::AddressChannels;
+use watched::{AddressChannels, AddressFailure};
 
 /// What the announcer needs from the rest of the agent.
 pub struct Context {
@@ -62,6 +77,8 @@ pub struct Context {
 
 /// The default of [`Options::packets_per_second`]. Switches commonly limit ARP to 50 or 100 frames per second and port.
 pub(crate) const DEFAULT_PACKETS_PER_SECOND: u32 = 40;
+/// Number of failed path tests that wait for the announcer. The tests repeat what does not fit.
+const FAILURE_QUEUE_CAPACITY: usize = 256;
 
 /// The announcer's inputs besides the released [`Context`].
 pub(crate) struct Options {
@@ -101,21 +118,19 @@ pub(crate) fn start_with(
     let interfaces = interfaces.unwrap_or_default();
     let (support, receiver) = watch::channel(FailoverSupport {
         layer2: permission.is_ok(),
+        takeover: true,
         routed: routes::is_usable_table(context.export_table),
         interfaces: interfaces.report(),
         ..FailoverSupport::default()
     });
-    let channels = AddressChannels {
-        interfaces: watch::Sender::new(interfaces.clone()).subscribe(),
-        watched: watch::Sender::default().subscribe(),
-        failures: tokio::sync::mpsc::channel(1).0,
-    };
-    drop(options);
-    let cancel = cancel.clone();
+    let (watched, (failures, failure_queue)) = (watch::Sender::default(), mpsc::channel(FAILURE_QUEUE_CAPACITY));
+    let interfaces = watch::Sender::new(interfaces);
+    let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), failures };
+    let (outputs, cancel) = (Outputs { support, filter: watch::Sender::default(), watched }, cancel.clone());
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
     let work = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("announce").build()?;
-        runtime.block_on(run(context, interfaces, support, &cancel));
+        runtime.block_on(run(context, options, outputs, &interfaces, failure_queue, &cancel));
         io::Result::Ok(())
     };
     let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
@@ -123,14 +138,27 @@ pub(crate) fn start_with(
     (receiver, channels)
 }
 
-async fn run(context: Context, first: Interfaces, support: watch::Sender<FailoverSupport>, cancel: &CancellationToken) {
-    let (interfaces, (filter, filter_inputs)) = (watch::Sender::new(first.clone()), watch::channel(None));
-    let (needs_fallback, fallback_updates) = watch::channel(None);
-    let announcer = Announcer::new(context, first, Outputs { support, filter });
+async fn run(
+    context: Context,
+    options: Options,
+    outputs: Outputs,
+    interfaces: &watch::Sender<Interfaces>,
+    failures: mpsc::Receiver<AddressFailure>,
+    cancel: &CancellationToken,
+) {
+    let (filter_inputs, needs_fallback, installed) =
+        (outputs.filter.subscribe(), watch::Sender::default(), watch::Sender::default());
+    let updates = Updates {
+        interfaces: interfaces.subscribe(),
+        needs_fallback: needs_fallback.subscribe(),
+        installed: installed.subscribe(),
+        failures,
+    };
+    let announcer = Announcer::new(context, interfaces.borrow().clone(), options.packets_per_second, outputs);
     tokio::select! {
-        () = announcer.run(interfaces.subscribe(), fallback_updates, cancel) => {}
-        () = links::follow(&interfaces) => {}
-        () = filter::maintain(filter_inputs, needs_fallback) => {}
+        () = announcer.run(options, updates, cancel) => {}
+        () = links::follow(interfaces) => {}
+        () = filter::maintain(filter_inputs, needs_fallback, installed) => {}
     }
 }
 

@@ -1,331 +1,391 @@
 //! Decides whether this node answers for one address, and when it announces or probes. Pure.
 //!
-//! The view may be out of date, and another node may have taken over since. An announcement would then take the traffic
-//! away from it, so a node that is in doubt only probes. Times are durations since any fixed instant.
+//! The node that answers is the *holder*. That is the owner in the view, unless a successor has taken over and the view
+//! has yet to catch up. Times are durations since any fixed instant.
+//!
+//! Invariants:
+//! - A node probes the address before it answers, and is silent while a machine that is not a node answers.
+//! - Of two holders that hear each other, the one with the lower term stops at once.
 
+mod network;
+mod steps;
+
+use crate::announce::packet::Mac;
+use crate::announce::role::Role;
+use crate::announce::signature::{Fitness, Signature, Term};
+use crate::announce::takeover::{Cause, Claim, Holder};
 use std::time::Duration;
 
-/// Pauses between announcements. Frames get lost, and some neighbors ignore an update within a second of the last.
-const ANNOUNCEMENT_PAUSES_MS: [u64; 5] = [100, 200, 900, 1_200, 2_600];
-/// A silent node starts to answer after this many probes that nobody else has answered.
-const PROBES: usize = 3;
-/// Interval between the probes in [`State::Probing`].
-const FIRST_PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Number of probes in [`State::HandingOver`], and their interval. Together they limit the handover to 2 s.
-const HANDOVER_PROBES: (usize, Duration) = (8, Duration::from_millis(250));
-/// Minimum time between announcements that dispute another host's claim, since that host may dispute them in turn.
-const DEFENSE_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of replies per second for one address.
-const MAX_REPLIES: u32 = 500;
+/// How long a former holder answers while it waits for the new owner.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(2);
+/// An address that was found unused needs no further probe for this long.
+const PROBE_VALIDITY: Duration = Duration::from_secs(5);
+/// A foreign machine is reported once it has answered for this long. That excludes a node of an earlier release that
+/// is handing over. For a new address there is none, and [`NEW_CONFLICT_DELAY`] applies.
+const CONFLICT_DELAY: Duration = Duration::from_millis(2_500);
+const NEW_CONFLICT_DELAY: Duration = Duration::from_millis(500);
+/// Interval between the probes of a foreign machine: until it is reported or after a missed one, and otherwise.
+const CONFLICT_INTERVALS: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+/// A foreign machine is gone after this many unanswered probes.
+const CONFLICT_PROBES: usize = 3;
+/// A node that keeps losing an address waits before it displaces a live holder: at first, and at most.
+const BACK_OFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+/// Losses that are further apart than this do not lengthen the wait.
+const LOSS_MEMORY: Duration = Duration::from_secs(60);
 
 /// This node's relation to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Silent while it looks for a successor, after a start or after the link came up.
-    Probing,
-    /// Answers, and keeps looking for a successor because no server has confirmed the view.
-    Unconfirmed,
-    /// Answers and announces.
-    Owner,
-    /// Silent because another host has claimed the address.
-    Yielded,
-    /// No longer the owner, but answers until the successor does.
+    /// Silent, and watches the holder.
+    Standby,
+    /// Silent, and about to answer unless another host does.
+    Probing(Cause),
+    /// Waits for the servers to learn that the new address is unused.
+    Unused,
+    Holding,
+    /// No longer the owner, but answers until the new one does.
     HandingOver,
+    /// Silent because this foreign machine answers.
+    Conflict(Mac),
     /// Has nothing more to do with the address.
     Released,
 }
 
-impl State {
-    /// Returns whether the state ends when a server confirms the view.
-    pub fn needs_confirmation(self) -> bool {
-        matches!(self, Self::Probing | Self::Unconfirmed | Self::Yielded)
-    }
-}
-
-/// A packet that is due.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A packet that is due, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outgoing {
-    /// Asks whether another host answers for the address.
-    Probe,
-    /// Tells all neighbors that the address is here.
+    /// Tells all neighbors that the address has moved here.
     Announcement,
+    /// Asks who answers for an address that may have to move here.
+    Probe,
+    /// The same for an address that has no clients yet.
+    FirstProbe,
+    /// An announcement that may wait. `is_reply` selects the second form of ARP.
+    Repetition { is_reply: bool },
+    /// Looks for another holder, or for a foreign machine.
+    Search,
 }
 
-/// Limits the rate of replies.
-#[derive(Clone, Debug, Default)]
-pub struct ReplyLimit {
-    second: u64,
-    replies: u32,
+/// What the servers have yet to learn about an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Observation {
+    TakenOver,
+    Unused,
+    InUse(Mac),
 }
 
-impl ReplyLimit {
-    /// Returns whether another reply may be sent now, and counts it if so.
-    pub fn admit(&mut self, now: Duration) -> bool {
-        let earlier = if self.second == now.as_secs() { self.replies } else { 0 };
-        (self.second, self.replies) = (now.as_secs(), earlier.saturating_add(1));
-        earlier < MAX_REPLIES
-    }
+/// The circumstances of a step.
+#[derive(Clone, Copy, Debug)]
+pub struct Surroundings {
+    pub now: Duration,
+    pub fitness: Fitness,
+    /// Whether a neighbor on the address's interface has just responded.
+    pub is_connected: bool,
+    /// Interval between searches for another holder. It grows with the number of addresses.
+    pub search_interval: Duration,
 }
 
 /// The state machine of one address.
 #[derive(Clone, Debug)]
 pub struct Ownership {
+    role: Role,
+    is_ipv6: bool,
     state: State,
-    /// When [`Self::poll`] has work next.
+    entered_at: Duration,
+    /// When [`Self::step`] has work next.
     due: Option<Duration>,
     /// Probes or announcements sent in this state.
     sent: usize,
-    /// Only a confirmation that was requested at or after this time counts.
-    doubted_at: Duration,
-    /// Whether the next announcement disputes a claim.
-    is_defending: bool,
+    /// The other node that answers. Meaningful on standby and during a takeover.
+    holder: Holder,
+    /// The term that this node answers with, and the highest that it has heard from others.
+    term: Term,
+    heard_term: Option<Term>,
+    /// Set while a server should confirm the view. Only a request from that time or later counts.
+    doubted_at: Option<Duration>,
+    /// Set while a holder has yet to start its announcements. The value says whether it may.
+    owes_announcement: Option<bool>,
+    /// Whether neighbors may have another node in their cache.
+    has_moved: bool,
+    announce_after: Duration,
     defend_after: Duration,
-    replies: ReplyLimit,
+    /// When the foreign machine last answered.
+    conflict_heard_at: Duration,
+    assigned_at: Duration,
+    /// The number of recent losses, and the time before which no live holder is displaced.
+    losses: u32,
+    displace_after: Duration,
 }
 
+/// Queries.
 impl Ownership {
-    /// Takes an address. `is_fresh` says that a server has just assigned it, as opposed to a saved view.
-    pub fn new(now: Duration, is_fresh: bool) -> Self {
-        Self {
-            state: if is_fresh { State::Owner } else { State::Probing },
-            due: Some(now),
-            sent: 0,
-            doubted_at: now,
-            is_defending: false,
-            defend_after: now,
-            replies: ReplyLimit::default(),
-        }
-    }
-
-    /// Returns the current state.
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// Returns when [`Self::poll`] has to be called next.
-    pub fn due(&self) -> Option<Duration> {
-        self.due
+    pub fn role(&self) -> &Role {
+        &self.role
     }
 
-    /// Returns whether to answer a query now, and counts the reply if so.
-    pub fn admit_reply(&mut self, now: Duration) -> bool {
-        matches!(self.state, State::Owner | State::Unconfirmed | State::HandingOver) && self.replies.admit(now)
+    /// Returns the holder that this node watches.
+    pub fn watched(&self) -> Option<&Holder> {
+        let is_takeover = matches!(self.state, State::Probing(cause) if cause.takeover_label().is_some());
+        (self.state == State::Standby || is_takeover).then_some(&self.holder)
     }
 
-    /// Another host has claimed the address. `probe_interval` is as for [`Self::poll`].
-    pub fn claimed(&mut self, now: Duration, probe_interval: Duration) {
-        match self.state {
-            State::HandingOver | State::Released => self.enter(State::Released, None),
-            // Further claims must not postpone a confirmation forever.
-            State::Yielded => self.sent = 0,
-            _ => {
-                (self.doubted_at, self.is_defending) = (now, true);
-                self.enter(State::Yielded, Some(now + probe_interval));
+    /// Returns what this node signs its frames with, or `None` if it does not answer.
+    pub fn signature(&self, fitness: Fitness) -> Option<Signature> {
+        let fitness = match self.state {
+            State::Holding => fitness,
+            State::HandingOver => Fitness::HandingOver,
+            _ => return None,
+        };
+        Some(Signature { node: self.role.own, term: self.term, fitness })
+    }
+
+    /// Returns whether a server should confirm the view.
+    pub fn needs_confirmation(&self) -> bool {
+        self.doubted_at.is_some() && (self.role.is_owner() || self.state == State::Standby)
+    }
+
+    /// Returns whether this node holds the address as its confirmed owner.
+    pub fn is_settled(&self) -> bool {
+        self.state == State::Holding && self.role.is_owner() && self.doubted_at.is_none()
+    }
+
+    /// Returns what the servers should be told.
+    pub fn observation(&self) -> Option<Observation> {
+        let delay = if self.role.is_new { NEW_CONFLICT_DELAY } else { CONFLICT_DELAY };
+        match (self.state, self.role.is_owner()) {
+            (State::Holding, false) if self.term.generation >= self.role.generation => Some(Observation::TakenOver),
+            (State::Holding, true) if self.role.has_conflict => Some(Observation::Unused),
+            (State::Unused, true) => Some(Observation::Unused),
+            (State::Conflict(mac), true)
+                if !self.role.has_conflict && self.conflict_heard_at >= self.entered_at + delay =>
+            {
+                Some(Observation::InUse(mac))
             }
+            _ => None,
+        }
+    }
+
+    /// Returns when [`Self::step`] has to be called next, and the packet that it will return.
+    pub fn next(&self) -> Option<(Duration, Option<Outgoing>)> {
+        let outgoing = match self.state {
+            State::Probing(Cause::FirstUse) if self.sent < Cause::FirstUse.probes().0 => Some(Outgoing::FirstProbe),
+            State::Probing(cause) if self.sent < cause.probes().0 => Some(Outgoing::Probe),
+            State::Holding if self.owes_announcement != Some(true) => Some(Outgoing::Search),
+            State::Holding if self.sent == 0 && self.has_moved => Some(Outgoing::Announcement),
+            State::Holding => Some(Outgoing::Repetition { is_reply: !self.is_ipv6 && self.sent == 1 }),
+            State::Conflict(_) if self.sent < CONFLICT_PROBES => Some(Outgoing::Search),
+            State::Standby if self.sent == 0 => Some(Outgoing::Probe),
+            _ => None,
+        };
+        Some((self.due?, outgoing))
+    }
+}
+
+/// Events from the view and the servers.
+impl Ownership {
+    /// Takes up a role. `is_fresh` says that a server has just sent it, as opposed to a saved view.
+    pub fn new(now: Duration, role: Role, is_ipv6: bool, is_fresh: bool) -> Self {
+        let mut ownership = Self {
+            holder: Holder::new(role.owner, now),
+            term: Term::default(),
+            role,
+            is_ipv6,
+            state: State::Standby,
+            entered_at: now,
+            due: None,
+            sent: 0,
+            heard_term: None,
+            doubted_at: None,
+            owes_announcement: None,
+            has_moved: true,
+            announce_after: now,
+            defend_after: now,
+            conflict_heard_at: now,
+            assigned_at: now,
+            losses: 0,
+            displace_after: now,
+        };
+        if ownership.role.is_owner() {
+            ownership.start_as_owner(now, is_fresh);
+        }
+        ownership
+    }
+
+    /// The assignment has changed, and this node still has a role in it.
+    pub fn assigned(&mut self, now: Duration, role: Role, is_fresh: bool) {
+        let old = std::mem::replace(&mut self.role, role);
+        let is_move = (old.owner, old.generation) != (self.role.owner, self.role.generation);
+        if is_move {
+            self.assigned_at = now;
+        }
+        match (self.state, self.role.is_owner()) {
+            (_, true) if self.role.is_new && (is_move || !old.is_new) => self.start_as_owner(now, is_fresh),
+            (State::Holding, true) if is_move => {
+                (self.term, self.doubted_at) = (self.term.max(self.role.term()), (!is_fresh).then_some(now));
+                self.resume_holding(now);
+            }
+            (State::Unused, true) if !self.role.is_new && is_fresh && now < self.entered_at + PROBE_VALIDITY => {
+                (self.has_moved, self.doubted_at) = (false, None);
+                self.hold(now, true);
+            }
+            (State::Unused | State::HandingOver, true) if !self.role.is_new => self.start_as_owner(now, is_fresh),
+            (_, true) if is_move => self.start_as_owner(now, is_fresh),
+            (State::Standby, true) => self.dispute(now),
+            (_, true) => {}
+            // A node that has taken over keeps answering, because the new owner may be dead too.
+            (State::Holding, false) if old.is_owner() => self.hand_over(now),
+            (State::Holding | State::HandingOver, false) => {}
+            (_, false) if is_move => {
+                let is_newer = self.holder.signature().is_some_and(|theirs| theirs.term > self.role.term());
+                if self.watched().is_none() || (self.holder.node != self.role.owner && !is_newer) {
+                    self.holder = Holder::new(self.role.owner, now);
+                    self.stand_by(now);
+                }
+            }
+            (_, false) => {}
+        }
+    }
+
+    /// This node no longer has a role. `has_owner` says whether another node owns the address.
+    pub fn unassigned(&mut self, now: Duration, has_owner: bool) {
+        self.role.successors.clear();
+        let was_owner = std::mem::take(&mut self.role.owner) == self.role.own;
+        match self.state {
+            // The new owner is long established if the view was stale.
+            State::Holding if has_owner && !(was_owner && self.doubted_at.is_some()) => self.hand_over(now),
+            State::HandingOver if has_owner => {}
+            _ => self.enter(State::Released, now, None),
         }
     }
 
     /// The stream to the server has ended.
     pub fn disconnected(&mut self, now: Duration) {
-        if self.state == State::Owner {
-            self.doubted_at = now;
-            self.enter(State::Unconfirmed, Some(now));
+        if self.is_settled() {
+            self.doubted_at = Some(now);
+            self.resume_holding(now);
         }
     }
 
-    /// An interface for the address has appeared or regained its carrier, so a successor's claim may have been missed.
-    pub fn link_came_up(&mut self, now: Duration) {
-        if matches!(self.state, State::HandingOver | State::Released) {
-            return self.enter(State::Released, None);
-        }
-        self.doubted_at = now;
-        self.enter(State::Probing, Some(now));
-    }
-
-    /// A view that holds all changes up to `asked_at` still assigns the address to this node.
+    /// A view that holds all changes up to `asked_at` still gives this node its role.
     pub fn confirmed(&mut self, now: Duration, asked_at: Duration) {
-        if self.state.needs_confirmation() && asked_at >= self.doubted_at {
-            self.enter(State::Owner, Some(if self.is_defending { now.max(self.defend_after) } else { now }));
+        if !self.needs_confirmation() || self.doubted_at.take_if(|doubted_at| *doubted_at <= asked_at).is_none() {
+            return;
         }
-    }
-
-    /// The view no longer assigns the address to this node.
-    pub fn unassigned(&mut self, now: Duration, has_successor: bool) {
         match self.state {
-            State::Owner if has_successor => self.enter(State::HandingOver, Some(now)),
-            State::HandingOver if has_successor => {}
-            _ => self.enter(State::Released, None),
+            State::Holding if self.owes_announcement == Some(false) => self.announce(now),
+            State::Standby if self.is_disputed() => {
+                self.has_moved = true;
+                self.hold(now, true);
+            }
+            State::Standby => self.holder.is_confirmed = true,
+            _ => {}
+        }
+    }
+}
+
+/// Transitions.
+impl Ownership {
+    fn enter(&mut self, state: State, now: Duration, due: Option<Duration>) {
+        (self.state, self.entered_at, self.due, self.sent, self.owes_announcement) = (state, now, due, 0, None);
+    }
+
+    fn start_as_owner(&mut self, now: Duration, is_fresh: bool) {
+        (self.term, self.has_moved) = (self.term.max(self.role.term()), true);
+        self.doubted_at = (!is_fresh).then_some(now);
+        let cause = match is_fresh {
+            _ if self.role.is_new || self.role.has_conflict => Cause::FirstUse,
+            true => Cause::Assigned,
+            false => Cause::Doubt,
+        };
+        self.probe(cause, now, now);
+    }
+
+    fn probe(&mut self, cause: Cause, now: Duration, start: Duration) {
+        self.enter(State::Probing(cause), now, Some(start));
+    }
+
+    fn hold(&mut self, now: Duration, may_announce: bool) {
+        let displaced = self.watched().map(|_| self.role.term());
+        if let Some(highest) = self.heard_term.max(displaced).filter(|highest| *highest >= self.term) {
+            self.term = highest.next();
+        }
+        if matches!(self.state, State::Probing(_)) && displaced.is_some() {
+            (self.doubted_at, self.has_moved) = (Some(now), true);
+        }
+        self.enter(State::Holding, now, None);
+        self.owes_announcement = Some(false);
+        if may_announce { self.announce(now) } else { self.resume_holding(now) }
+    }
+
+    /// Starts a series of announcements.
+    fn announce(&mut self, now: Duration) {
+        (self.owes_announcement, self.sent, self.due) = (Some(true), 0, Some(now.max(self.announce_after)));
+    }
+
+    /// Schedules a search for another holder, unless announcements are due anyway or this node is settled.
+    fn resume_holding(&mut self, at: Duration) {
+        match self.owes_announcement {
+            Some(true) => {}
+            Some(false) if self.is_settled() => self.announce(at),
+            _ => self.due = (!self.is_settled()).then_some(at),
         }
     }
 
-    /// Advances the time, and returns the packet to send. `probe_interval` paces the probes that have no end.
-    pub fn poll(&mut self, now: Duration, probe_interval: Duration) -> Option<Outgoing> {
-        self.due.filter(|due| *due <= now)?;
-        let (outgoing, pause) = match self.state {
-            State::Owner => {
-                if std::mem::take(&mut self.is_defending) {
-                    self.defend_after = now + DEFENSE_INTERVAL;
-                }
-                (Outgoing::Announcement, ANNOUNCEMENT_PAUSES_MS.get(self.sent).copied().map(Duration::from_millis))
-            }
-            State::Probing if self.sent < PROBES => (Outgoing::Probe, Some(FIRST_PROBE_INTERVAL)),
-            State::Yielded if self.sent < PROBES => (Outgoing::Probe, Some(probe_interval)),
-            // Without this, an address would stay unanswered if its claimant vanished while there is no quorum.
-            State::Probing | State::Yielded => {
-                self.enter(State::Unconfirmed, Some(now + probe_interval));
-                return None;
-            }
-            State::Unconfirmed => (Outgoing::Probe, Some(probe_interval)),
-            State::HandingOver if self.sent < HANDOVER_PROBES.0 => (Outgoing::Probe, Some(HANDOVER_PROBES.1)),
-            State::HandingOver | State::Released => {
-                self.enter(State::Released, None);
-                return None;
-            }
-        };
-        (self.sent, self.due) = (self.sent.saturating_add(1), pause.map(|pause| now + pause));
-        Some(outgoing)
+    fn hand_over(&mut self, now: Duration) {
+        self.doubted_at = None;
+        self.enter(State::HandingOver, now, Some(now + HANDOVER_PERIOD));
     }
 
-    fn enter(&mut self, state: State, due: Option<Duration>) {
-        (self.state, self.due, self.sent) = (state, due, 0);
+    fn follow(&mut self, now: Duration, claim: Claim, theirs: Signature) {
+        if self.watched().is_none() || self.holder.node != theirs.node {
+            self.holder = Holder::new(theirs.node, now);
+        }
+        self.holder.hear(claim, now);
+        if self.state == State::Standby { self.dispute(now) } else { self.stand_by(now) }
+    }
+
+    fn stand_by_for_owner(&mut self, now: Duration) {
+        self.holder = Holder::new(self.role.owner, now);
+        self.stand_by(now);
+    }
+
+    fn stand_by(&mut self, now: Duration) {
+        let has_role = self.role.is_owner() || self.role.successors.contains(&self.role.own);
+        self.doubted_at = None;
+        self.enter(if has_role { State::Standby } else { State::Released }, now, None);
+        self.dispute(now);
+    }
+
+    /// Returns whether this node owns the address, while a node holds it that the servers will not make its owner.
+    fn is_disputed(&self) -> bool {
+        let has_taken_over = self.holder.signature().is_none_or(|theirs| theirs.term > self.role.term());
+        self.role.is_owner() && !(has_taken_over && self.role.successors.contains(&self.holder.node))
+    }
+
+    /// Asks for the confirmation with which the owner takes its address back.
+    fn dispute(&mut self, now: Duration) {
+        if self.state != State::Standby || !self.is_disputed() {
+            return;
+        }
+        if now >= self.displace_after {
+            // Further claims must not postpone the confirmation forever.
+            self.doubted_at.get_or_insert(now);
+        } else {
+            (self.sent, self.due) = (1, Some(self.displace_after));
+        }
+    }
+
+    fn count_loss(&mut self, now: Duration) {
+        let is_repeated = self.losses > 0 && now < self.displace_after + LOSS_MEMORY;
+        self.losses = if is_repeated { self.losses.saturating_add(1) } else { 1 };
+        let wait = self.losses.checked_sub(2).map(|count| BACK_OFF.0.saturating_mul(2_u32.saturating_pow(count)));
+        self.displace_after = now + wait.unwrap_or_default().min(BACK_OFF.1);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use Outgoing::{Announcement, Probe};
-    use proptest::prelude::*;
-
-    const INTERVAL: Duration = Duration::from_secs(1);
-
-    fn ms(count: u64) -> Duration {
-        Duration::from_millis(count)
-    }
-
-    /// Returns what is sent up to `until`, with the time in milliseconds.
-    fn run(ownership: &mut Ownership, until: u64) -> Vec<(u128, Outgoing)> {
-        let mut sent = Vec::new();
-        while let Some(due) = ownership.due().filter(|due| *due <= ms(until)) {
-            sent.extend(ownership.poll(due, INTERVAL).map(|outgoing| (due.as_millis(), outgoing)));
-        }
-        sent
-    }
-
-    fn settled_owner() -> Ownership {
-        let mut ownership = Ownership::new(ms(0), true);
-        run(&mut ownership, 10_000);
-        ownership
-    }
-
-    #[test]
-    fn new_owner_announces_for_five_seconds() {
-        let mut ownership = Ownership::new(ms(0), true);
-        assert_eq!(run(&mut ownership, 60_000), [0, 100, 300, 1_200, 2_400, 5_000].map(|at| (at, Announcement)));
-        assert_eq!(ownership.due(), None);
-    }
-
-    #[test]
-    fn saved_view_answers_after_probing_and_announces_once_confirmed() {
-        let mut ownership = Ownership::new(ms(0), false);
-        assert_eq!(run(&mut ownership, 299), [(0, Probe), (100, Probe), (200, Probe)]);
-        assert!(!ownership.admit_reply(ms(299)));
-        assert_eq!(run(&mut ownership, 2_500), [(1_300, Probe), (2_300, Probe)]);
-        assert!(ownership.admit_reply(ms(2_500)));
-        ownership.confirmed(ms(2_600), ms(2_500));
-        assert_eq!(run(&mut ownership, 2_600), [(2_600, Announcement)]);
-    }
-
-    #[test]
-    fn owner_keeps_answering_without_servers() {
-        let mut ownership = settled_owner();
-        ownership.disconnected(ms(10_000));
-        assert!(ownership.admit_reply(ms(10_000)));
-        assert!(run(&mut ownership, 100_000).iter().all(|(_, outgoing)| *outgoing == Probe));
-        assert!(ownership.admit_reply(ms(100_000)));
-    }
-
-    #[test]
-    fn only_confirmation_requested_after_claim_resumes() {
-        let mut ownership = settled_owner();
-        ownership.claimed(ms(10_000), INTERVAL);
-        ownership.confirmed(ms(10_010), ms(9_990));
-        assert!(!ownership.admit_reply(ms(10_010)));
-        ownership.claimed(ms(10_015), INTERVAL);
-        ownership.confirmed(ms(10_020), ms(10_010));
-        assert!(ownership.admit_reply(ms(10_020)));
-    }
-
-    #[test]
-    fn stays_silent_only_while_claimant_answers() {
-        let mut ownership = settled_owner();
-        for second in 10..30 {
-            run(&mut ownership, second * 1_000);
-            ownership.claimed(ms(second * 1_000), INTERVAL);
-            assert_eq!(ownership.state(), State::Yielded);
-        }
-        assert_eq!(run(&mut ownership, 33_000).len(), PROBES);
-        assert_eq!(ownership.state(), State::Unconfirmed);
-    }
-
-    #[test]
-    fn dispute_is_paced() {
-        let (mut ownership, mut sent) = (settled_owner(), Vec::new());
-        for now in (10_000..15_000).step_by(10) {
-            ownership.claimed(ms(now), INTERVAL);
-            ownership.confirmed(ms(now), ms(now));
-            sent.extend(run(&mut ownership, now));
-        }
-        assert_eq!(sent, [10_000, 12_000, 14_000].map(|at| (at, Announcement)));
-    }
-
-    #[test]
-    fn handover_ends_with_claim_or_after_two_seconds() {
-        let mut ownership = settled_owner();
-        ownership.unassigned(ms(10_000), true);
-        run(&mut ownership, 11_999);
-        assert!(ownership.admit_reply(ms(11_999)));
-        let mut claimed = ownership.clone();
-        claimed.claimed(ms(11_999), INTERVAL);
-        run(&mut ownership, 12_000);
-        assert_eq!((claimed.state(), ownership.state()), (State::Released, State::Released));
-    }
-
-    #[test]
-    fn no_handover_without_successor_or_from_stale_view() {
-        let (mut deleted, mut stale) = (settled_owner(), settled_owner());
-        deleted.unassigned(ms(10_000), false);
-        stale.disconnected(ms(10_000));
-        stale.unassigned(ms(20_000), true);
-        assert_eq!((deleted.state(), stale.state()), (State::Released, State::Released));
-    }
-
-    #[test]
-    fn replies_are_limited_per_second() {
-        let mut ownership = settled_owner();
-        assert_eq!((0..2_000).filter(|_| ownership.admit_reply(ms(10_500))).count(), MAX_REPLIES as usize);
-        assert!(ownership.admit_reply(ms(11_000)));
-    }
-
-    proptest! {
-        #[test]
-        fn never_announces_in_doubt(events in prop::collection::vec((0_u8..5, 0_u64..3_000), 0..40)) {
-            let (mut ownership, mut now) = (Ownership::new(ms(0), true), 0);
-            let (mut in_doubt, mut is_assigned) = (false, true);
-            for (event, pause) in events {
-                match event {
-                    0 => ownership.claimed(ms(now), INTERVAL),
-                    1 => ownership.disconnected(ms(now)),
-                    2 => ownership.link_came_up(ms(now)),
-                    3 => ownership.confirmed(ms(now), ms(now)),
-                    _ => ownership.unassigned(ms(now), true),
-                }
-                (in_doubt, is_assigned) = (event < 3 || (in_doubt && event != 3), is_assigned && event != 4);
-                prop_assert!(event != 0 || !ownership.admit_reply(ms(now)));
-                now += pause;
-                let has_announced = run(&mut ownership, now).iter().any(|(_, outgoing)| *outgoing == Announcement);
-                prop_assert!(!has_announced || (is_assigned && !in_doubt));
-            }
-        }
-    }
-}
+mod tests;

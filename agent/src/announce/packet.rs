@@ -1,5 +1,6 @@
 //! Encodes and parses the Ethernet frames of ARP (RFC 826, RFC 5227) and neighbor discovery (RFC 4861). Pure.
 
+use crate::announce::signature::{self, Signature};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// An Ethernet address.
@@ -30,6 +31,19 @@ const SOLICITED: u8 = 0x40;
 const OVERRIDE: u8 = 0x20;
 const SOURCE_MAC_OPTION: u8 = 1;
 const TARGET_MAC_OPTION: u8 = 2;
+/// An option type for experiments (RFC 4727). Hosts ignore options that they do not know.
+const SIGNATURE_OPTION: u8 = 253;
+
+/// A frame to send.
+#[derive(Debug)]
+pub struct Frame {
+    /// Index of the interface.
+    pub interface: u32,
+    /// `reply`, `announcement` or `probe`.
+    pub kind: &'static str,
+    /// The frame with its Ethernet header.
+    pub bytes: Vec<u8>,
+}
 
 /// What a received frame says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +54,10 @@ pub struct Message {
     pub claimed: Option<IpAddr>,
     /// The sender's question.
     pub query: Option<Query>,
+    /// Whether the frame answers a question of this host, which shows that both directions of the link work.
+    pub is_answer: bool,
+    /// Present if the sender is a node that answers for the address in question.
+    pub signature: Option<Signature>,
 }
 
 /// A question for the Ethernet address of `target`. `source` is unspecified in a probe for duplicate addresses.
@@ -52,6 +70,14 @@ pub enum Query {
 }
 
 impl Query {
+    /// Returns the address of the host that asks.
+    pub fn source(self) -> IpAddr {
+        match self {
+            Self::V4 { source, .. } => source.into(),
+            Self::V6 { source, .. } => source.into(),
+        }
+    }
+
     /// Returns the address that is asked for.
     pub fn target(self) -> IpAddr {
         match self {
@@ -63,9 +89,9 @@ impl Query {
 
 /// Parses a frame. Returns `None` for anything but valid ARP, neighbor solicitations and neighbor advertisements.
 pub fn parse(mut frame: &[u8]) -> Option<Message> {
-    let (_, source): (Mac, Mac) = (take(&mut frame)?, take(&mut frame)?);
+    let (destination, source): (Mac, Mac) = (take(&mut frame)?, take(&mut frame)?);
     let message = match u16::from_be_bytes(take(&mut frame)?) {
-        ETHERTYPE_ARP => parse_arp(frame)?,
+        ETHERTYPE_ARP => parse_arp(destination, frame)?,
         ETHERTYPE_IPV6 => parse_ndp(source, frame)?,
         _ => return None,
     };
@@ -73,7 +99,7 @@ pub fn parse(mut frame: &[u8]) -> Option<Message> {
     (message.sender[0] & 1 == 0).then_some(message)
 }
 
-fn parse_arp(mut bytes: &[u8]) -> Option<Message> {
+fn parse_arp(destination: Mac, mut bytes: &[u8]) -> Option<Message> {
     let (prefix, operation) = (take::<6>(&mut bytes)?, u16::from_be_bytes(take(&mut bytes)?));
     let (sender, source) = (take(&mut bytes)?, Ipv4Addr::from(take::<4>(&mut bytes)?));
     let (_, target) = (take::<6>(&mut bytes)?, Ipv4Addr::from(take::<4>(&mut bytes)?));
@@ -81,6 +107,8 @@ fn parse_arp(mut bytes: &[u8]) -> Option<Message> {
         sender,
         claimed: (!source.is_unspecified()).then_some(source.into()),
         query: (operation == ARP_REQUEST && source != target).then_some(Query::V4 { source, target }),
+        is_answer: operation == ARP_REPLY && destination != BROADCAST,
+        signature: Signature::decode(bytes),
     })
 }
 
@@ -97,27 +125,29 @@ fn parse_ndp(frame_source: Mac, mut bytes: &[u8]) -> Option<Message> {
     if code != 0 || target.is_multicast() || source.is_multicast() {
         return None;
     }
-    let option = find_mac_option(body, if kind == SOLICITATION { SOURCE_MAC_OPTION } else { TARGET_MAC_OPTION })?;
-    let sender = option.unwrap_or(frame_source);
+    let option = find_option(body, if kind == SOLICITATION { SOURCE_MAC_OPTION } else { TARGET_MAC_OPTION })?;
+    let sender = option.map_or(Ok(frame_source), Mac::try_from).ok()?;
+    let signature = find_option(body, SIGNATURE_OPTION)?.and_then(Signature::decode);
+    let message = Message { sender, claimed: None, query: None, is_answer: false, signature };
     match kind {
         SOLICITATION if !source.is_unspecified() || (option.is_none() && destination == solicited_node(target)) => {
-            Some(Message { sender, claimed: None, query: Some(Query::V6 { source, target }) })
+            Some(Message { query: Some(Query::V6 { source, target }), ..message })
         }
         ADVERTISEMENT if !destination.is_multicast() || flags & SOLICITED == 0 => {
-            Some(Message { sender, claimed: Some(target.into()), query: None })
+            Some(Message { claimed: Some(target.into()), is_answer: flags & SOLICITED != 0, ..message })
         }
         _ => None,
     }
 }
 
-/// Returns the Ethernet address in the option of type `wanted`, if there is one; `None` if any option is malformed.
-fn find_mac_option(mut options: &[u8], wanted: u8) -> Option<Option<Mac>> {
+/// Returns the content of the option of type `wanted`, if there is one; `None` if any option is malformed.
+fn find_option(mut options: &[u8], wanted: u8) -> Option<Option<&[u8]>> {
     let mut found = None;
     while !options.is_empty() {
         let length = usize::from(*options.get(1).filter(|units| **units > 0)?) * 8;
         let (option, rest) = options.split_at_checked(length)?;
         if option[0] == wanted {
-            found = Some(option[2..].try_into().ok()?);
+            found = Some(&option[2..]);
         }
         options = rest;
     }
@@ -142,14 +172,13 @@ pub fn reply(own: Mac, asker: Mac, query: Query) -> Vec<u8> {
     }
 }
 
-/// Returns the frames that make neighbors replace their cache entry for `ip`.
-pub fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
+/// Returns the frame that makes neighbors replace their cache entry for `ip`. Gratuitous ARP is a request, or with
+/// `is_reply` a reply.
+pub fn announcement(own: Mac, ip: IpAddr, is_reply: bool) -> Vec<u8> {
     match ip {
-        // Some devices accept only one of the two forms of gratuitous ARP.
-        IpAddr::V4(ip) => {
-            vec![arp(ARP_REQUEST, BROADCAST, (own, ip), ([0; 6], ip)), arp(ARP_REPLY, BROADCAST, (own, ip), (own, ip))]
-        }
-        IpAddr::V6(ip) => vec![unsolicited_advertisement(own, ip)],
+        IpAddr::V4(ip) if is_reply => arp(ARP_REPLY, BROADCAST, (own, ip), (own, ip)),
+        IpAddr::V4(ip) => arp(ARP_REQUEST, BROADCAST, (own, ip), ([0; 6], ip)),
+        IpAddr::V6(ip) => unsolicited_advertisement(own, ip),
     }
 }
 
@@ -165,6 +194,44 @@ pub fn probe(own: Mac, link_local: Option<Ipv6Addr>, ip: IpAddr) -> Vec<u8> {
             ndp(SOLICITATION, 0, (own, link_local.unwrap_or(derived)), (multicast_mac(group), group), ip)
         }
     }
+}
+
+/// Returns the probe for an address that may be another machine's: that of RFC 5227, or duplicate address detection
+/// (RFC 4862).
+pub fn first_probe(own: Mac, ip: IpAddr) -> Vec<u8> {
+    probe(own, Some(Ipv6Addr::UNSPECIFIED), ip)
+}
+
+/// Returns the frame that asks for the Ethernet address of the neighbor `target`, as the kernel would.
+///
+/// A probe would do too, but a neighbor that is just checking its own address would take it for a conflict.
+pub fn request(own: Mac, source: IpAddr, target: IpAddr) -> Vec<u8> {
+    match (source, target) {
+        (IpAddr::V4(source), IpAddr::V4(target)) => arp(ARP_REQUEST, BROADCAST, (own, source), ([0; 6], target)),
+        (IpAddr::V6(source), _) => probe(own, Some(source), target),
+        (IpAddr::V4(_), IpAddr::V6(_)) => probe(own, None, target),
+    }
+}
+
+/// Addresses a frame to one host only.
+pub fn unicast(mut frame: Vec<u8>, destination: Mac) -> Vec<u8> {
+    frame.splice(..destination.len(), destination);
+    frame
+}
+
+/// Adds a signature to a frame from this module: in the padding of ARP, or as an option of NDP.
+pub fn signed(mut frame: Vec<u8>, signature: Signature) -> Vec<u8> {
+    if frame[12..14] == ETHERTYPE_ARP.to_be_bytes() {
+        frame.splice(MIN_FRAME_BYTES - signature::LENGTH.., signature.encode());
+        return frame;
+    }
+    frame.extend([&[SIGNATURE_OPTION, 3][..], &signature.encode(), &[0; 4]].concat());
+    frame[19] += 24;
+    frame[56..58].fill(0);
+    let address = |at: usize| Ipv6Addr::from(take::<16>(&mut &frame[at..]).unwrap_or_default());
+    let sum = checksum(address(22), address(38), &frame[54..]);
+    frame[56..58].copy_from_slice(&sum.to_be_bytes());
+    frame
 }
 
 /// Returns the multicast group to which solicitations for `ip` are sent.
@@ -194,10 +261,12 @@ fn unsolicited_advertisement(own: Mac, ip: Ipv6Addr) -> Vec<u8> {
 
 fn ndp(kind: u8, flags: u8, from: (Mac, Ipv6Addr), to: (Mac, Ipv6Addr), target: Ipv6Addr) -> Vec<u8> {
     let option = if kind == SOLICITATION { SOURCE_MAC_OPTION } else { TARGET_MAC_OPTION };
-    let mut body = [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &[option, 1], &from.0].concat();
+    // Duplicate address detection must not name its sender.
+    let option = if from.1.is_unspecified() { Vec::new() } else { [&[option, 1][..], &from.0].concat() };
+    let mut body = [&[kind, 0, 0, 0, flags, 0, 0, 0][..], &target.octets(), &option].concat();
     let sum = checksum(from.1, to.1, &body);
     body[2..4].copy_from_slice(&sum.to_be_bytes());
-    let header = [0x60, 0, 0, 0, 0, 32, ICMPV6, HOP_LIMIT];
+    let header = [0x60, 0, 0, 0, 0, if option.is_empty() { 24 } else { 32 }, ICMPV6, HOP_LIMIT];
     [&to.0[..], &from.0, &ETHERTYPE_IPV6.to_be_bytes(), &header, &from.1.octets(), &to.1.octets(), &body].concat()
 }
 
@@ -241,7 +310,7 @@ mod tests {
 
     #[test]
     fn duplicate_address_detection_is_answered_to_all_nodes() {
-        let solicitation = edited(probe(OTHER, Some(Ipv6Addr::UNSPECIFIED), V6.into()), |frame| frame.truncate(78));
+        let solicitation = first_probe(OTHER, V6.into());
         assert_eq!(solicitation[..6], [0x33, 0x33, 0xff, 0x12, 2, 0]);
         let answer = reply(OWN, OTHER, parse(&solicitation).unwrap().query.unwrap());
         assert_eq!((&answer[..6], answer[21], answer[58]), (&[0x33, 0x33, 0, 0, 0, 1][..], 255, OVERRIDE));
@@ -260,7 +329,7 @@ mod tests {
         let mut corrupted = solicitation();
         corrupted[77] ^= 1;
         assert_eq!(parse(&corrupted), None);
-        assert_eq!(parse(&probe(OTHER, Some(Ipv6Addr::UNSPECIFIED), V6.into())), None, "an option without a source");
+        assert_eq!(parse(&edited(solicitation(), |frame| frame[22..38].fill(0))), None, "an option without a source");
         assert_eq!(parse(&edited(unsolicited_advertisement(OTHER, V6), |frame| frame[58] = SOLICITED)), None);
     }
 
@@ -276,14 +345,18 @@ mod tests {
             prop_assert_eq!((asked.sender, asked.claimed, asked.query.map(Query::target)), (OTHER, None, Some(ip)));
             let answer = reply(OWN, asked.sender, asked.query.unwrap());
             prop_assert_eq!(&answer[..6], &OTHER[..]);
-            prop_assert_eq!(parse(&answer), Some(Message { sender: OWN, claimed: Some(ip), query: None }));
+            let expected = Message { sender: OWN, claimed: Some(ip), query: None, is_answer: true, signature: None };
+            prop_assert_eq!(parse(&answer), Some(expected));
         }
 
         #[test]
-        fn announcement_claims_and_asks_nothing(ip in any_address()) {
-            for frame in announcements(OWN, ip) {
-                prop_assert_eq!(parse(&frame), Some(Message { sender: OWN, claimed: Some(ip), query: None }));
-            }
+        fn announcement_claims_and_asks_nothing(ip in any_address(), is_reply: bool, generation: u64, takeovers: u16) {
+            let frame = announcement(OWN, ip, is_reply);
+            let expected = Message { sender: OWN, claimed: Some(ip), query: None, is_answer: false, signature: None };
+            prop_assert_eq!(parse(&frame), Some(expected));
+            let (node, term) = (signature::NodeId::new("n1"), signature::Term { generation, takeovers });
+            let signature = Signature { node, term, fitness: signature::Fitness::Unfit };
+            prop_assert_eq!(parse(&signed(frame, signature)), Some(Message { signature: Some(signature), ..expected }));
         }
 
         #[test]

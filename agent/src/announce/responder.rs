@@ -1,27 +1,35 @@
-//! Turns received frames and the passing of time into frames to send, for all Layer2 addresses of this node. Pure.
+//! Turns received frames and the passing of time into frames to send, for all Layer2 addresses in which this node has a
+//! role. Pure.
 
+use crate::announce::addresses::{Address, Addresses, ReplyLimit, Transition};
 use crate::announce::interfaces::{Attachment, Interfaces};
-use crate::announce::ownership::{Outgoing, Ownership, ReplyLimit, State};
-use crate::announce::packet;
+use crate::announce::ownership::{Observation, Outgoing, Ownership, State, Surroundings};
+use crate::announce::pacer::Pacer;
+use crate::announce::packet::{self, Frame, Mac, Message, Query};
+use crate::announce::role::Role;
+use crate::announce::signature::{Fitness, NodeId};
+use crate::announce::standby::{Hosts, SegmentId, Standby};
+use crate::announce::takeover::Claim;
+use crate::announce::watched::WatchedAddress;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};
+use fairlead_proto::v1::AddressAssignment;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Minimum interval between the probes for one address while the view is unconfirmed.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval grows by this much per address, which limits such probes to 100 per second and interface.
-const PROBE_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(10);
+/// Minimum interval between an unconfirmed holder's searches for another.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval grows by this much per address, which limits searches to 20 per second.
+const SEARCH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(50);
+/// While there is anything to answer or watch, a longer time between two calls means that the process did not run.
+const STALL: Duration = Duration::from_millis(1_500);
 
-/// A frame to send.
-#[derive(Debug)]
-pub struct Frame {
-    /// Index of the interface.
-    pub interface: u32,
-    /// `reply`, `announcement` or `probe`.
-    pub kind: &'static str,
-    /// The frame with its Ethernet header.
-    pub bytes: Vec<u8>,
+/// The packets to send.
+#[derive(Debug, Default)]
+pub struct Output {
+    pub frames: Vec<Frame>,
+    /// The neighbors that get an echo request.
+    pub echoes: Vec<IpAddr>,
 }
 
 /// The addresses that the agent answers for in the kernel's place, and the interfaces on which it does, by index.
@@ -30,278 +38,416 @@ pub struct StandIn {
     /// IPv4 addresses that every node answers for.
     pub addresses: BTreeSet<IpAddr>,
     /// The Ethernet address of each interface.
-    pub interfaces: BTreeMap<u32, packet::Mac>,
+    pub interfaces: BTreeMap<u32, Mac>,
 }
 
-struct Address {
-    ownership: Ownership,
-    /// The interface names of its pool.
-    names: Vec<String>,
-    attachments: Vec<Attachment>,
-}
-
-/// The addresses that this node owns or is handing over.
-#[derive(Default)]
+/// The Layer2 addresses of one node.
 pub struct Responder {
-    addresses: BTreeMap<IpAddr, Address>,
+    node_name: String,
+    interfaces: Interfaces,
+    addresses: Addresses,
+    standby: Standby,
+    /// For IPv4 and IPv6.
+    pacers: [Pacer; 2],
+    /// The addresses that this node knows it cannot serve.
+    unserved: BTreeSet<IpAddr>,
+    isolated: BTreeSet<SegmentId>,
     stand_in: StandIn,
     stand_in_replies: ReplyLimit,
-    /// The due time of each address that has one.
-    schedule: BTreeSet<(Duration, IpAddr)>,
-    /// The number of addresses in each [`State`].
-    counts: [usize; State::Released as usize + 1],
-    /// Keeps two nodes that have yielded to each other from resuming in step.
-    jitter: Duration,
-    /// State changes that have not been taken.
-    transitions: Vec<(IpAddr, State)>,
-    /// Whether [`Self::attachments`] has changed since that was last taken.
-    attachments_changed: bool,
+    last_run: Duration,
+    /// Whether `standby` has to be told its work again.
+    is_outdated: bool,
+    /// Whether anything that the queries return has changed since that was last taken.
+    has_changed: bool,
 }
 
+/// Inputs from the view, the host and the servers.
 impl Responder {
-    /// Creates a responder without addresses. `jitter` should be random and below a second.
-    pub fn new(jitter: Duration) -> Self {
-        Self { jitter, ..Self::default() }
+    /// Creates a responder without addresses.
+    pub fn new(node_name: String, interfaces: Interfaces, packets_per_second: u32) -> Self {
+        Self {
+            node_name,
+            interfaces,
+            addresses: Addresses::default(),
+            standby: Standby::default(),
+            pacers: [(); 2].map(|()| Pacer::new(packets_per_second)),
+            unserved: BTreeSet::new(),
+            isolated: BTreeSet::new(),
+            stand_in: StandIn::default(),
+            stand_in_replies: ReplyLimit::default(),
+            last_run: Duration::ZERO,
+            is_outdated: false,
+            has_changed: false,
+        }
     }
 
-    /// Starts to own `ip`, or follows a change of its pool's interface `names`.
-    pub fn assign(&mut self, ip: IpAddr, ownership: Ownership, names: &[String], interfaces: &Interfaces) {
-        let attachments = interfaces.select(ip, names);
-        let old = self.addresses.get(&ip);
-        if old.is_some_and(|old| old.ownership.state() != State::HandingOver && old.attachments == attachments) {
-            self.addresses.entry(ip).and_modify(|old| old.names = names.to_vec());
+    /// Follows the assignment of `ip`, or its end. `is_fresh` says that a server has just sent it.
+    pub fn assign(&mut self, now: Duration, ip: IpAddr, assignment: Option<&AddressAssignment>, is_fresh: bool) {
+        let role = assignment.and_then(|assignment| Role::new(&self.node_name, assignment));
+        if self.never_yields(ip) && !role.as_ref().is_some_and(Role::is_owner) {
             return;
         }
-        if let Some(old) = self.addresses.remove(&ip) {
-            self.unindex(ip, &old.ownership);
+        let Some((role, assignment)) = role.zip(assignment) else {
+            let has_owner = assignment.is_some_and(|other| !other.routed && !other.probing && !other.nodes.is_empty());
+            self.addresses.modify(ip, |address| address.ownership.unassigned(now, has_owner));
+            return;
+        };
+        let (names, attachments) = (assignment.interfaces.clone(), self.interfaces.select(ip, &assignment.interfaces));
+        if self.addresses.get(ip).is_none() {
+            let ownership = Ownership::new(now, role, ip.is_ipv6(), is_fresh);
+            return self
+                .addresses
+                .insert(ip, Address { ownership, names, attachments, replies: ReplyLimit::default() });
         }
-        self.index(ip, &ownership);
-        self.transitions.push((ip, ownership.state()));
-        self.addresses.insert(ip, Address { ownership, names: names.to_vec(), attachments });
-        self.attachments_changed = true;
-    }
-
-    /// Stops owning `ip`, if this node did.
-    pub fn unassign(&mut self, now: Duration, ip: IpAddr, has_successor: bool) {
-        if !is_failover_on(FailoverMutant::OwnerNeverYields) {
-            self.modify(ip, |ownership| ownership.unassigned(now, has_successor));
-        }
-    }
-
-    /// Sets the addresses that this node answers for without owning them.
-    pub fn set_stand_in(&mut self, stand_in: StandIn) {
-        self.attachments_changed |= self.stand_in != stand_in;
-        self.stand_in = stand_in;
+        self.addresses.modify(ip, |address| {
+            address.names = names;
+            attach(address, attachments, now);
+            address.ownership.assigned(now, role, is_fresh);
+        });
+        self.is_outdated = true;
     }
 
     /// Applies an event to every address.
     pub fn modify_all(&mut self, event: impl Fn(&mut Ownership)) {
-        for ip in Vec::from_iter(self.addresses.keys().copied()) {
-            self.modify(ip, &event);
+        self.addresses.modify_all(|_, address| event(&mut address.ownership));
+    }
+
+    /// Sets the host's interfaces, and chooses those of every address again.
+    pub fn set_interfaces(&mut self, now: Duration, interfaces: Interfaces) {
+        self.addresses.modify_all(|ip, address| attach(address, interfaces.select(ip, &address.names), now));
+        self.standby.follow_interfaces(&interfaces);
+        (self.interfaces, self.is_outdated) = (interfaces, true);
+    }
+
+    /// Sets the cluster's other hosts.
+    pub fn set_hosts(&mut self, hosts: Hosts) {
+        self.standby.set_hosts(hosts);
+        self.standby.follow_interfaces(&self.interfaces);
+        self.is_outdated = true;
+    }
+
+    /// Sets the addresses that this node cannot serve.
+    pub fn set_unserved(&mut self, addresses: BTreeSet<IpAddr>) {
+        self.unserved = addresses;
+    }
+
+    /// Sets the addresses that this node answers for without owning them.
+    pub fn set_stand_in(&mut self, stand_in: StandIn) {
+        self.has_changed |= self.stand_in != stand_in;
+        self.stand_in = stand_in;
+    }
+
+    /// Stops probing isolated segments, because the cluster has no address that could return to them.
+    pub fn forget_segments(&mut self) {
+        if !self.isolated.is_empty() {
+            self.standby.clear();
+            self.is_outdated = true;
         }
     }
 
-    /// Chooses the interfaces of every address again.
-    pub fn follow_interfaces(&mut self, now: Duration, interfaces: &Interfaces) {
-        let mut came_up = Vec::new();
-        for (ip, address) in &mut self.addresses {
-            let attachments = interfaces.select(*ip, &address.names);
-            if attachments.iter().any(|attachment| !address.attachments.contains(attachment)) {
-                came_up.push(*ip);
+    /// Connections to `ip` through the node `holder` failed in a test at `tested_at`.
+    pub fn path_failed(&mut self, now: Duration, ip: IpAddr, holder: &str, tested_at: Duration) {
+        let fitness = self.fitness(ip, now);
+        self.addresses.modify(ip, |address| {
+            if address.ownership.watched().is_some_and(|watched| watched.node == NodeId::new(holder)) {
+                address.ownership.path_failed(now, tested_at, fitness);
             }
-            self.attachments_changed |= attachments != address.attachments;
-            address.attachments = attachments;
+        });
+    }
+}
+
+/// Packets and time.
+impl Responder {
+    /// Must be called first whenever the process wakes. If it has not run for a while, or was `suspended`, it stops
+    /// answering until it has probed again, and returns `true`.
+    pub fn wake(&mut self, now: Duration, suspended: bool) -> bool {
+        let was_stalled = now > std::mem::replace(&mut self.last_run, now) + STALL && self.standby.due().is_some();
+        if was_stalled || suspended {
+            self.modify_all(|ownership| ownership.interrupted(now));
+            self.standby.forget();
         }
-        for ip in came_up {
-            self.modify(ip, |ownership| ownership.link_came_up(now));
+        was_stalled || suspended
+    }
+
+    /// Takes the frames that have arrived, each with its interface, and returns the replies. A query is not answered if
+    /// a later frame shows that another node has taken over.
+    pub fn receive(&mut self, now: Duration, frames: &[(u32, Vec<u8>)]) -> Vec<Frame> {
+        let parsed = frames.iter().filter_map(|(interface, frame)| Some((*interface, packet::parse(frame)?)));
+        let messages: Vec<_> = parsed.filter(|(_, message)| !self.interfaces.is_own(message.sender)).collect();
+        let mut replies = Vec::new();
+        for (interface, message) in &messages {
+            // Another holder's search is answered even by the loser, so that the winner announces the address again.
+            replies.extend(message.signature.and_then(|_| self.reply(now, *interface, message)));
+            self.take_note(now, *interface, message);
+        }
+        let queries = messages.iter().filter(|(_, message)| message.signature.is_none());
+        replies.extend(queries.filter_map(|(interface, message)| self.reply(now, *interface, message)));
+        replies
+    }
+
+    /// Records an echo reply.
+    pub fn receive_echo(&mut self, now: Duration, address: IpAddr) {
+        let ids = Vec::from_iter(self.standby.segments().map(|(id, _)| id));
+        ids.into_iter().for_each(|id| self.hear(now, id, address, true));
+    }
+
+    fn hear(&mut self, now: Duration, id: SegmentId, neighbor: IpAddr, is_echo: bool) {
+        if self.standby.segment_mut(id).is_some_and(|segment| segment.hear(neighbor, is_echo, now)) {
+            self.addresses.modify_all(|ip, address| {
+                let is_affected = address.attachments.iter().any(|attached| (attached.index, ip.is_ipv6()) == id);
+                if is_affected && address.ownership.watched().is_none() {
+                    address.ownership.interrupted(now);
+                }
+            });
         }
     }
 
-    /// Takes note of a frame that arrived on `interface`, and returns the reply to it.
-    pub fn receive(&mut self, now: Duration, interface: u32, frame: &[u8], interfaces: &Interfaces) -> Option<Frame> {
-        let message = packet::parse(frame).filter(|message| !interfaces.is_own(message.sender))?;
-        if let Some(ip) = message.claimed
-            && self.attachment(ip, interface).is_some()
-            && !is_failover_on(FailoverMutant::OwnerNeverYields)
-        {
-            let interval = self.probe_interval();
-            self.modify(ip, |ownership| ownership.claimed(now, interval));
+    fn take_note(&mut self, now: Duration, interface: u32, message: &Message) {
+        let Message { sender: mac, signature, claimed, query, is_answer } = *message;
+        if let Some(neighbor) = claimed.filter(|_| is_answer) {
+            self.hear(now, (interface, neighbor.is_ipv6()), neighbor, false);
         }
-        let query = message.query?;
-        let (own, is_admitted) = match self.attachment(query.target(), interface).copied() {
-            Some(own) => (own.mac, self.addresses.get_mut(&query.target())?.ownership.admit_reply(now)),
-            None if self.stand_in.addresses.contains(&query.target()) => {
-                (*self.stand_in.interfaces.get(&interface)?, self.stand_in_replies.admit(now))
+        if let Some(client) = query.map(Query::source).filter(|source| self.interfaces.is_on_link(interface, *source))
+            && self.addresses.get(client).is_none()
+            && let Some(segment) = self.standby.segment_mut((interface, client.is_ipv6()))
+        {
+            segment.add_client(client);
+        }
+        let searched = signature.and(query).map(Query::target);
+        let Some(ip) = claimed.or(searched).filter(|ip| self.attachment(*ip, interface).is_some()) else { return };
+        if self.never_yields(ip) {
+            return;
+        }
+        let is_unfit = |ownership: &Ownership| ownership.watched().is_some_and(|holder| holder.is_unfit());
+        let became_unfit = self.addresses.modify(ip, |Address { ownership, .. }| {
+            let was_unfit = is_unfit(ownership);
+            ownership
+                .claimed(now, Claim { interface, mac, signature, is_announcement: claimed.is_some() && !is_answer });
+            is_unfit(ownership) && !was_unfit
+        });
+        let watch = signature.and_then(|theirs| self.standby.answered((interface, ip.is_ipv6()), theirs.node, ip, mac));
+        // The holder's other addresses are probably affected too, and their turn may be far off.
+        for other in watch.filter(|_| became_unfit == Some(true)).into_iter().flat_map(|watch| watch.addresses.keys()) {
+            self.addresses.modify(*other, |Address { ownership, .. }| {
+                if !is_unfit(ownership) {
+                    ownership.check_holder(now);
+                }
+            });
+        }
+    }
+
+    fn reply(&mut self, now: Duration, interface: u32, message: &Message) -> Option<Frame> {
+        let (query, asker) = (message.query?, message.sender);
+        let ip = query.target();
+        let bytes = match self.attachment(ip, interface) {
+            Some(own) => {
+                let signature = self.addresses.get(ip)?.ownership.signature(self.fitness(ip, now))?;
+                self.addresses.modify(ip, |address| address.replies.admit(now)).filter(|is_admitted| *is_admitted)?;
+                packet::signed(packet::reply(own.mac, asker, query), signature)
+            }
+            None if self.stand_in.addresses.contains(&ip) && self.stand_in_replies.admit(now) => {
+                packet::reply(*self.stand_in.interfaces.get(&interface)?, asker, query)
             }
             None => return None,
         };
-        is_admitted.then(|| Frame { interface, kind: "reply", bytes: packet::reply(own, message.sender, query) })
+        self.pacers[usize::from(ip.is_ipv6())].count(now);
+        Some(Frame { interface, kind: "reply", bytes })
     }
 
-    /// Returns the announcements and probes that are due.
-    pub fn poll(&mut self, now: Duration, interfaces: &Interfaces) -> Vec<Frame> {
-        let (mut frames, interval) = (Vec::new(), self.probe_interval());
-        while let Some((_, ip)) = self.schedule.first().copied().filter(|(due, _)| *due <= now) {
-            let Some(outgoing) = self.modify(ip, |ownership| ownership.poll(now, interval)).flatten() else { continue };
-            for Attachment { index, mac, .. } in self.addresses.get(&ip).into_iter().flat_map(|own| &own.attachments) {
-                let (kind, encoded) = match outgoing {
-                    Outgoing::Announcement => ("announcement", packet::announcements(*mac, ip)),
-                    Outgoing::Probe => ("probe", vec![packet::probe(*mac, interfaces.link_local(*index), ip)]),
-                };
-                frames.extend(encoded.into_iter().map(|bytes| Frame { interface: *index, kind, bytes }));
+    /// Returns the packets that are due. Pass the echo replies that have arrived first.
+    pub fn poll(&mut self, now: Duration) -> Output {
+        self.refresh(now);
+        let (mut output, tick) = (Output::default(), self.standby.tick(now));
+        for (interface, probe) in tick.probes {
+            output.echoes.push(probe.address);
+            let own = self.interfaces.mac(interface).zip(self.interfaces.source_for(interface, probe.address));
+            let request = own.filter(|_| probe.resolves).map(|(mac, ip)| packet::request(mac, ip, probe.address));
+            output.frames.extend(request.map(|bytes| self.unpaced_probe(now, interface, probe.address, bytes)));
+        }
+        for (interface, ip, holder) in tick.checks {
+            let Some(mac) = self.interfaces.mac(interface) else { continue };
+            let probe = packet::probe(mac, self.interfaces.link_local(interface), ip);
+            let bytes = holder.into_iter().fold(probe, packet::unicast);
+            output.frames.push(self.unpaced_probe(now, interface, ip, bytes));
+        }
+        for (ip, evidence) in tick.suspects {
+            let fitness = self.fitness(ip, now);
+            self.addresses.modify(ip, |address| address.ownership.observe(now, &evidence, fitness));
+        }
+        while let Some(ip) = self.addresses.next_step(now, [0, 1].map(|at| self.pacers[at].ready_at() <= now)) {
+            self.step(now, ip, &mut output.frames);
+        }
+        self.refresh(now);
+        output
+    }
+
+    fn unpaced_probe(&mut self, now: Duration, interface: u32, ip: IpAddr, bytes: Vec<u8>) -> Frame {
+        self.pacers[usize::from(ip.is_ipv6())].count(now);
+        Frame { interface, kind: "probe", bytes }
+    }
+
+    fn step(&mut self, now: Duration, ip: IpAddr, frames: &mut Vec<Frame>) {
+        let count = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
+        let (fitness, is_connected) = (self.fitness(ip, now), self.is_connected(ip, now));
+        let search_interval = SEARCH_INTERVAL.max(SEARCH_INTERVAL_PER_ADDRESS * count);
+        let surroundings = Surroundings { now, fitness, is_connected, search_interval };
+        let outgoing = self.addresses.modify(ip, |address| address.ownership.step(surroundings)).flatten();
+        let Some((outgoing, address)) = outgoing.zip(self.addresses.get(ip)) else { return };
+        self.pacers[usize::from(ip.is_ipv6())].spend(now);
+        for Attachment { index, mac, .. } in &address.attachments {
+            let (kind, bytes) = match outgoing {
+                Outgoing::Announcement => ("announcement", packet::announcement(*mac, ip, false)),
+                Outgoing::Repetition { is_reply } => ("announcement", packet::announcement(*mac, ip, is_reply)),
+                Outgoing::FirstProbe => ("probe", packet::first_probe(*mac, ip)),
+                Outgoing::Probe | Outgoing::Search => {
+                    ("probe", packet::probe(*mac, self.interfaces.link_local(*index), ip))
+                }
+            };
+            let bytes = address.ownership.signature(fitness).into_iter().fold(bytes, packet::signed);
+            frames.push(Frame { interface: *index, kind, bytes });
+        }
+    }
+
+    /// Derives the work of `standby` from the addresses, if they have changed.
+    fn refresh(&mut self, now: Duration) {
+        let isolated = self.standby.segments().filter(|(_, segment)| segment.is_isolated(now)).map(|(id, _)| id);
+        let isolated: BTreeSet<SegmentId> = isolated.collect();
+        let is_outdated = std::mem::take(&mut self.is_outdated) | self.addresses.take_changed();
+        if !is_outdated && isolated == self.isolated {
+            return;
+        }
+        let (mut held, mut watched) = (BTreeSet::new(), Vec::new());
+        for (ip, address) in self.addresses.iter() {
+            match address.summary().watched {
+                Some(holder) => watched.push((ip, holder)),
+                None => held.extend(address.attachments.iter().map(|attached| (attached.index, ip.is_ipv6()))),
             }
         }
-        frames
+        self.standby.set_work(now, held, watched.into_iter(), &self.interfaces);
+        (self.isolated, self.has_changed) = (isolated, true);
     }
 
     /// Returns when [`Self::poll`] has work next.
     pub fn next_due(&self) -> Option<Duration> {
-        self.schedule.first().map(|(due, _)| *due)
+        let paced =
+            |is_ipv6: bool| self.addresses.first_queued(is_ipv6).map(|_| self.pacers[usize::from(is_ipv6)].ready_at());
+        [self.addresses.next_due(), self.standby.due(), paced(false), paced(true)].into_iter().flatten().min()
+    }
+}
+
+/// Queries.
+impl Responder {
+    /// Returns whether the result of any other query may have changed since the last call.
+    pub fn take_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
-    /// Returns the number of addresses in a state.
-    pub fn count(&self, state: State) -> usize {
-        self.counts[state as usize]
+    /// Returns the changes of state since the last call.
+    pub fn take_transitions(&mut self) -> Vec<Transition> {
+        self.addresses.take_transitions()
     }
 
-    /// Returns whether any address waits for a server to confirm the view.
-    pub fn needs_confirmation(&self) -> bool {
-        [State::Probing, State::Unconfirmed, State::Yielded].into_iter().any(|state| self.count(state) > 0)
+    pub fn interfaces(&self) -> &Interfaces {
+        &self.interfaces
     }
 
-    /// Returns each address with each interface that it is answered on.
+    /// Returns whether this node has a role in `ip`, or is still handing it over.
+    pub fn has_role(&self, ip: IpAddr) -> bool {
+        self.addresses.get(ip).is_some()
+    }
+
+    pub fn ownerships(&self) -> impl Iterator<Item = &Ownership> {
+        self.addresses.iter().map(|(_, address)| &address.ownership)
+    }
+
+    /// Returns the segments on which no neighbor responds.
+    pub fn isolated(&self) -> &BTreeSet<SegmentId> {
+        &self.isolated
+    }
+
+    /// Returns what the servers have yet to learn, with the generation that it concerns. A node whose link has failed
+    /// does not ask for an address.
+    pub fn observations(&self, now: Duration) -> impl Iterator<Item = (IpAddr, u64, Observation)> {
+        self.addresses.iter().filter_map(move |(ip, Address { ownership, attachments, .. })| {
+            let is_sound = |seen: &Observation| match seen {
+                Observation::TakenOver => self.is_connected(ip, now),
+                Observation::Unused => !attachments.is_empty() && !self.is_isolated(ip),
+                Observation::InUse(_) => true,
+            };
+            Some((ip, ownership.role().generation, ownership.observation().filter(is_sound)?))
+        })
+    }
+
+    /// Returns the addresses whose holders' paths should be tested.
+    pub fn watched(&self) -> Vec<WatchedAddress> {
+        let mut watched = Vec::new();
+        for ((interface, _), node, watch) in self.standby.watches() {
+            let Some((holder, holder_mac)) = self.standby.name(node).zip(watch.mac) else { continue };
+            watched.extend(watch.addresses.iter().map(|(address, rank)| WatchedAddress {
+                address: *address,
+                holder: holder.to_owned(),
+                holder_mac,
+                interface,
+                rank: *rank as usize,
+            }));
+        }
+        watched
+    }
+
+    /// Returns each address to listen for, with an interface.
     pub fn attachments(&self) -> impl Iterator<Item = (IpAddr, u32)> {
         let StandIn { addresses, interfaces } = &self.stand_in;
         let unowned = addresses.iter().flat_map(move |ip| interfaces.keys().map(move |index| (*ip, *index)));
-        let owned = self.addresses.iter();
-        owned.flat_map(|(ip, own)| own.attachments.iter().map(move |attached| (*ip, attached.index))).chain(unowned)
+        // These keep the sockets open for the probes of neighbors.
+        let isolated = self.isolated.iter().filter_map(|(interface, is_ipv6)| {
+            let family = if *is_ipv6 { IpAddr::from([0; 16]) } else { IpAddr::from([0; 4]) };
+            Some((self.interfaces.source_for(*interface, family)?, *interface))
+        });
+        let own = self.addresses.iter();
+        let own = own.flat_map(|(ip, own)| own.attachments.iter().map(move |attached| (ip, attached.index)));
+        own.chain(unowned).chain(isolated)
     }
 
-    /// Returns whether [`Self::attachments`] has changed since the last call.
-    pub fn take_attachments_changed(&mut self) -> bool {
-        std::mem::take(&mut self.attachments_changed)
+    fn attachment(&self, ip: IpAddr, interface: u32) -> Option<Attachment> {
+        self.addresses.get(ip)?.attachments.iter().copied().find(|attachment| attachment.index == interface)
     }
 
-    /// Returns the states that addresses have entered since the last call.
-    pub fn take_transitions(&mut self) -> Vec<(IpAddr, State)> {
-        std::mem::take(&mut self.transitions)
+    fn segment_ids(&self, ip: IpAddr) -> impl Iterator<Item = SegmentId> {
+        let attachments = self.addresses.get(ip).into_iter().flat_map(|address| &address.attachments);
+        attachments.map(move |attachment| (attachment.index, ip.is_ipv6()))
     }
 
-    fn probe_interval(&self) -> Duration {
-        let count = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
-        PROBE_INTERVAL.max(PROBE_INTERVAL_PER_ADDRESS * count) + self.jitter
+    fn is_connected(&self, ip: IpAddr, now: Duration) -> bool {
+        self.segment_ids(ip).filter_map(|id| self.standby.segment(id)).any(|segment| segment.is_connected(now))
     }
 
-    fn attachment(&self, ip: IpAddr, interface: u32) -> Option<&Attachment> {
-        self.addresses.get(&ip)?.attachments.iter().find(|attachment| attachment.index == interface)
+    fn is_isolated(&self, ip: IpAddr) -> bool {
+        self.segment_ids(ip).all(|id| self.isolated.contains(&id))
     }
 
-    fn modify<T>(&mut self, ip: IpAddr, event: impl FnOnce(&mut Ownership) -> T) -> Option<T> {
-        let mut address = self.addresses.remove(&ip)?;
-        self.unindex(ip, &address.ownership);
-        let before = address.ownership.state();
-        let result = event(&mut address.ownership);
-        let after = address.ownership.state();
-        if after != before {
-            self.transitions.push((ip, after));
-        }
-        if after == State::Released {
-            self.attachments_changed = true;
-        } else {
-            self.index(ip, &address.ownership);
-            self.addresses.insert(ip, address);
-        }
-        Some(result)
-    }
-
-    fn index(&mut self, ip: IpAddr, ownership: &Ownership) {
-        self.counts[ownership.state() as usize] += 1;
-        self.schedule.extend(ownership.due().map(|due| (due, ip)));
-    }
-
-    fn unindex(&mut self, ip: IpAddr, ownership: &Ownership) {
-        self.counts[ownership.state() as usize] -= 1;
-        if let Some(due) = ownership.due() {
-            self.schedule.remove(&(due, ip));
+    fn fitness(&self, ip: IpAddr, now: Duration) -> Fitness {
+        let mut segments = self.segment_ids(ip).filter_map(|id| self.standby.segment(id));
+        match self.unserved.contains(&ip) {
+            true => Fitness::Unfit,
+            false if segments.any(|segment| segment.has_lost_gateway(now)) => Fitness::NoGateway,
+            false => Fitness::Fit,
         }
     }
+
+    /// The bug of [`FailoverMutant::OwnerNeverYields`].
+    fn never_yields(&self, ip: IpAddr) -> bool {
+        is_failover_on(FailoverMutant::OwnerNeverYields)
+            && self.addresses.get(ip).is_some_and(|address| address.ownership.state() == State::Holding)
+    }
+}
+
+/// Sets the interfaces of an address. On a new one, or after a loss of carrier, claims may have been missed.
+fn attach(address: &mut Address, attachments: Vec<Attachment>, now: Duration) {
+    if attachments.iter().any(|attachment| !address.attachments.contains(attachment)) {
+        address.ownership.interrupted(now);
+    }
+    address.attachments = attachments;
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::announce::interfaces::Link;
-    use crate::announce::interfaces::tests::{interfaces, link};
-
-    const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));
-    const CLIENT: packet::Mac = [2, 9, 9, 9, 9, 9];
-
-    /// A node whose interface 1 is in the subnet of [`IP`].
-    fn node(name: &str, is_fresh: bool, jitter_ms: u64) -> (Responder, Interfaces) {
-        let interfaces = interfaces(&[link(name, "", &["192.0.2.1/24"]), link("other", "", &["10.0.0.1/24"])]);
-        let mut responder = Responder::new(Duration::from_millis(jitter_ms));
-        responder.assign(IP, Ownership::new(Duration::ZERO, is_fresh), &[], &interfaces);
-        (responder, interfaces)
-    }
-
-    fn answers((responder, interfaces): &mut (Responder, Interfaces), interface: u32) -> bool {
-        responder.receive(Duration::ZERO, interface, &packet::probe(CLIENT, None, IP), interfaces).is_some()
-    }
-
-    #[test]
-    fn answers_and_yields_only_on_chosen_interface() {
-        let mut node = node("eth0", true, 0);
-        assert!(answers(&mut node, 1) && !answers(&mut node, 2));
-        let claim = &packet::announcements(CLIENT, IP)[0];
-        node.0.receive(Duration::ZERO, 2, claim, &node.1);
-        assert!(answers(&mut node, 1));
-        node.0.receive(Duration::ZERO, 1, claim, &node.1);
-        assert!(!answers(&mut node, 1) && node.0.needs_confirmation());
-    }
-
-    #[test]
-    fn own_announcement_is_no_claim() {
-        let mut node = node("eth0", true, 0);
-        for frame in node.0.poll(Duration::ZERO, &node.1) {
-            assert!(node.0.receive(Duration::ZERO, 1, &frame.bytes, &node.1).is_none());
-        }
-        assert_eq!(node.0.count(State::Owner), 1);
-    }
-
-    #[test]
-    fn probes_after_unnoticed_outage_but_not_after_unrelated_change() {
-        let (mut responder, _) = node("eth0", true, 0);
-        let eth0 = link("eth0", "", &["192.0.2.1/24", "192.0.2.9/24"]);
-        responder.follow_interfaces(Duration::ZERO, &interfaces(std::slice::from_ref(&eth0)));
-        assert_eq!(responder.count(State::Owner), 1);
-        responder.follow_interfaces(Duration::ZERO, &interfaces(&[Link { carrier_changes: 2, ..eth0 }]));
-        assert_eq!(responder.count(State::Probing), 1);
-    }
-
-    #[test]
-    fn released_address_leaves_nothing_behind() {
-        let (mut responder, _) = node("eth0", true, 0);
-        responder.unassign(Duration::ZERO, IP, false);
-        assert_eq!((responder.next_due(), responder.attachments().count(), responder.counts), (None, 0, [0; 6]));
-    }
-
-    #[test]
-    fn owners_that_yielded_to_each_other_settle_on_one() {
-        let mut nodes = [node("eth0", false, 30), node("eth1", false, 170)];
-        let mut in_flight: [Vec<Frame>; 2] = Default::default();
-        for (responder, interfaces) in &mut nodes {
-            responder.receive(Duration::ZERO, 1, &packet::announcements(CLIENT, IP)[0], interfaces);
-        }
-        for step in 0..2_000 {
-            let now = Duration::from_millis(step * 10);
-            let [to_second, to_first] = std::mem::take(&mut in_flight);
-            for (((responder, interfaces), arrived), sent) in
-                nodes.iter_mut().zip([to_first, to_second]).zip(&mut in_flight)
-            {
-                sent.extend(arrived.iter().filter_map(|frame| responder.receive(now, 1, &frame.bytes, interfaces)));
-                sent.extend(responder.poll(now, interfaces));
-            }
-        }
-        assert_eq!(nodes.iter_mut().map(|node| usize::from(answers(node, 1))).sum::<usize>(), 1);
-    }
-}
+mod tests;

@@ -4,8 +4,7 @@
 //! unicast solicitations with which neighbors refresh their cache, which the kernel would forward. One socket per family
 //! serves all interfaces.
 
-use crate::announce::packet::{self, ADVERTISEMENT, ETHERTYPE_ARP, ETHERTYPE_IPV6, ICMPV6, SOLICITATION};
-use crate::announce::responder::Frame;
+use crate::announce::packet::{self, ADVERTISEMENT, ETHERTYPE_ARP, ETHERTYPE_IPV6, Frame, ICMPV6, SOLICITATION};
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
@@ -160,19 +159,22 @@ async fn receive_from(socket: Option<&PacketSocket>) -> io::Result<(u32, Vec<u8>
     }
 }
 
-/// Delivers ARP whose sender or target is one of `addresses`.
+/// Delivers replies, and requests whose sender or target is one of `addresses`.
 fn arp_filter(addresses: &BTreeSet<u32>) -> Vec<SockFilter> {
-    [28, 38].into_iter().flat_map(|offset| deliver_if_among(offset, addresses)).chain([DROP]).collect()
+    let replies = [SockFilter::new(LOAD_BYTE, 0, 0, 21), SockFilter::new(JUMP_IF_EQUAL, 0, 1, 2), DELIVER];
+    let requests = [28, 38].into_iter().flat_map(|offset| deliver_if_among(offset, addresses));
+    replies.into_iter().chain(requests).chain([DROP]).collect()
 }
 
-/// Delivers solicitations and advertisements whose target ends in one of `suffixes`.
+/// Delivers advertisements, and solicitations whose target ends in one of `suffixes`.
 fn ndp_filter(suffixes: &BTreeSet<u32>) -> Vec<SockFilter> {
     let mut filter = vec![
         SockFilter::new(LOAD_BYTE, 0, 0, 20),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 3, ICMPV6.into()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 4, ICMPV6.into()),
         SockFilter::new(LOAD_BYTE, 0, 0, 54),
-        SockFilter::new(JUMP_IF_EQUAL, 2, 0, SOLICITATION.into()),
-        SockFilter::new(JUMP_IF_EQUAL, 1, 0, ADVERTISEMENT.into()),
+        SockFilter::new(JUMP_IF_EQUAL, 3, 0, SOLICITATION.into()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, ADVERTISEMENT.into()),
+        DELIVER,
         DROP,
     ];
     filter.extend(deliver_if_among(74, suffixes));

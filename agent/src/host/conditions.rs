@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 
 /// Maximum number of Services in a condition. This and the next three limits are documented in sync.proto.
-const MAX_SERVICES: usize = 100;
+pub(super) const MAX_SERVICES: usize = 100;
 pub(super) const MAX_TEXT_BYTES: usize = 1_024;
 const MAX_OVERLAPS: usize = 256;
 const MAX_ADDRESSES: usize = 32;
@@ -21,11 +21,13 @@ const MAX_LISTED_OVERLAPS: usize = 4;
 pub const FIREWALL: &str = "FirewallAllowsServices";
 /// The type of the condition of the node-local DNS address.
 pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
+/// The type of the condition of the path probes.
+pub(crate) const SERVICE_PATH: &str = "ServicePathAvailable";
 
-/// Whether the host has been examined. The DNS condition does not count, because it is known before the first sync.
+/// Whether the host has been examined. The DNS and path conditions do not count: they are known before the first sync.
 #[must_use]
 pub fn is_examined(report: &HostReport) -> bool {
-    report.conditions.iter().any(|condition| condition.r#type != NODE_LOCAL_DNS)
+    report.conditions.iter().any(|condition| condition.r#type != NODE_LOCAL_DNS && condition.r#type != SERVICE_PATH)
 }
 
 /// Publishes conditions. Clones share one report.
@@ -42,6 +44,11 @@ impl Reporter {
     /// Replaces the conditions of these types, and logs those that changed.
     pub fn set_conditions(&self, conditions: Vec<HostCondition>) {
         self.0.send_if_modified(|report| replace(report, conditions));
+    }
+
+    /// Removes the condition of this type.
+    pub(crate) fn remove_condition(&self, name: &str) {
+        self.0.send_modify(|report| report.conditions.retain(|condition| condition.r#type != name));
     }
 
     /// Like [`Self::set_conditions`], but also replaces the overlaps and the additional addresses in the same update.

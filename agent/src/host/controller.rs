@@ -3,6 +3,7 @@
 //! [`HostController`] turns host changes into new facts for rule planning, and applies the host settings once the rules
 //! are installed. Both happen before the loop acknowledges a revision.
 
+use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
 use crate::host::firewall::probes::Context;
 use crate::host::forwarding::Forwarding;
@@ -10,7 +11,7 @@ use crate::host::overlap::{self, Overlap};
 use crate::host::record::Record;
 use crate::host::settings::SettingsContext;
 use crate::host::usage::Usage;
-use crate::host::{Options, PublishedBySource, facts};
+use crate::host::{Options, PublishedBySource, facts, source_routes};
 use crate::kernel::linux::{RouteSocket, in_namespace};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
@@ -42,6 +43,10 @@ pub struct Outputs {
     pub reporter: Reporter,
     /// Input of the firewall check: the Services' requirements and, once rules are installed, the node's context.
     pub firewall: watch::Sender<(Usage, Option<Context>)>,
+    /// Input of the task that keeps the rules for bridges.
+    pub(super) bridges: watch::Sender<bridges::Inputs>,
+    /// Input of the task that marks connections for the host's source rules.
+    pub(super) uplinks: watch::Sender<source_routes::Applied>,
 }
 
 /// The rules that new facts invalidate.
@@ -209,6 +214,17 @@ impl HostController {
         if names.is_some_and(BTreeSet::is_empty) {
             return;
         }
+        self.outputs.bridges.send_if_modified(|inputs| {
+            let mut changed = names.is_none();
+            if changed {
+                inputs.clear_services();
+            }
+            let all = names.is_none().then(|| view.services.keys()).into_iter().flatten();
+            for name in names.into_iter().flatten().chain(all) {
+                changed |= inputs.record(name, view.services.get(name));
+            }
+            changed
+        });
         self.outputs.firewall.send_modify(|(usage, _)| match names {
             Some(names) => {
                 for name in names {
@@ -247,7 +263,12 @@ impl HostController {
         let applied = in_namespace(options.namespace.as_deref(), || settings.apply(record, &mut save));
         let mut host_conditions =
             applied.inspect_err(|error| tracing::error!(%error, "cannot apply host settings")).unwrap_or_default();
+        if let Ok(uplinks) = in_namespace(options.namespace.as_deref(), || settings.apply_source_routes(record)) {
+            let uplinks = Some(uplinks.map_err(|error| error.to_string()));
+            outputs.uplinks.send_if_modified(|old| std::mem::replace(old, uplinks.clone()) != uplinks);
+        }
         host_conditions.push(conditions::service_range(&self.overlaps, &usage.conflicts));
+        let forwarded = usage.forwarded.iter().take(conditions::MAX_SERVICES).cloned().collect();
         drop(shared);
 
         let is_assigned = |ip: &IpAddr| network.address(*ip).is_some();
@@ -267,5 +288,13 @@ impl HostController {
             is_ipvs: options.is_ipvs,
         };
         outputs.firewall.send_modify(|shared| shared.1 = Some(context));
+        let host = HostState {
+            network: network.clone(),
+            peers: self.peers.clone(),
+            families: self.families.clone(),
+            guards: facts.host.transit_guards.clone(),
+            forwarded,
+        };
+        outputs.bridges.send_modify(|inputs| inputs.host = Some(host));
     }
 }

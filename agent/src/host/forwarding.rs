@@ -137,7 +137,7 @@ fn set_ipv6(enabled: bool, network: &Network) -> io::Result<()> {
 }
 
 /// Returns whether an interface name can appear in a rule unquoted and contains no wildcard.
-fn is_rule_safe_name(name: &str) -> bool {
+pub(super) fn is_rule_safe_name(name: &str) -> bool {
     !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
 }
 

@@ -57,7 +57,8 @@ mod tests {
 
     /// The networks of a host with one interface, which has one port.
     fn networks(name: &str, kind: &str, port_kind: &str, address: &str) -> Vec<String> {
-        let link = |name: &str, kind: &str, master| Link { name: name.into(), kind: kind.into(), master };
+        let link =
+            |name: &str, kind: &str, master| Link { name: name.into(), kind: kind.into(), master, ..Link::default() };
         let links = BTreeMap::from([(2, link(name, kind, 0)), (3, link("port", port_kind, 2))]);
         let address = Address { net: address.parse().unwrap(), interface: 2, is_stable: true };
         select(&links, &[address]).iter().map(ToString::to_string).collect()

@@ -2,29 +2,35 @@
 //!
 //! `watch` monitors the network, and [`HostController`] derives the facts for rule planning from it and applies
 //! `settings`. `firewall` keeps Service traffic accepted and finds the rules that still block it. [`DnsAddress`] keeps
-//! the node-local DNS address. All three publish `conditions`.
+//! the node-local DNS address, `bridges` the rules that Linux bridges need, and `source_routes` those for policy
+//! routing. All of them publish `conditions`.
 //!
 //! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
 //! change.
 
+mod bridges;
 pub mod conditions;
 mod controller;
 mod dns_address;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
+mod inet_table;
 mod local_networks;
 pub mod overlap;
 mod record;
 pub mod routes;
 pub mod ruleset;
 mod settings;
+mod source_routes;
 mod strict_arp;
 pub mod usage;
 mod watch;
 
+pub(crate) use bridges::CHAIN_PREFIX as BRIDGE_CHAIN_PREFIX;
 pub use controller::{HostController, Invalidated};
 pub use dns_address::{Backend as DnsBackend, DnsAddress};
+pub(crate) use firewall::programs::tables as iptables_tables;
 pub(crate) use local_networks::is_engine_bridge_name;
 pub use local_networks::local_networks;
 pub(crate) use strict_arp::StrictArp;
@@ -51,6 +57,8 @@ use watch::ServerNames;
 
 /// The name of the nftables tables for the addresses of pools.
 pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
+/// Name of the iptables mangle chain that passes connections on to an address's former owner. No data plane owns it.
+pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
 
 /// Published ports by container engine.
 pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
@@ -130,8 +138,14 @@ impl Host {
             discovered: discovered.subscribe(),
         };
         let reporter = Reporter::default();
-        let outputs =
-            Outputs { node_ip: channel::Sender::new(node_ip), reporter, firewall: channel::Sender::default() };
+        let (bridges, bridge_inputs) = channel::channel(bridges::Inputs::default());
+        let maintain_bridges = bridges::maintain(options.clone(), bridge_inputs, reporter.clone(), cancel.clone());
+        tasks.spawn_infallible("bridges", maintain_bridges);
+        let (uplinks, applied) = channel::channel(None);
+        let mark = source_routes::maintain(options.namespace.clone(), applied, reporter.clone(), cancel.clone());
+        tasks.spawn_infallible("source routes", mark);
+        let (node_ip, firewall) = (channel::Sender::new(node_ip), channel::Sender::default());
+        let outputs = Outputs { node_ip, reporter, firewall, bridges, uplinks };
         let firewall = Firewall::open(options.clone(), outputs.reporter.clone(), discovered).await;
         tasks.spawn_infallible("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
         tasks.spawn_infallible("server names", names.run(cancel.clone()));
@@ -163,8 +177,8 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
     }
 }
 
-/// Undoes the host settings, and removes the node-local DNS address and the accept chain. Blocks. Call it before the
-/// transit guard is removed.
+/// Undoes the host settings, and removes the node-local DNS address, the accept chain, and the rules for bridges and
+/// uplinks. Blocks. Call it before the transit guard is removed.
 ///
 /// # Errors
 /// The first change that fails.
@@ -173,6 +187,8 @@ pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
     let undone = undone.and_then(|()| StrictArp::load(state_dir).apply(&BTreeSet::new()));
     undone.map_err(|source| netlink_error("restoring host settings", source))?;
     dns_address::remove_all()?;
+    bridges::remove_all()?;
+    inet_table::TableKeeper::default().sync(source_routes::TABLE, None)?;
     firewall::remove_accept_chains()
 }
 

@@ -31,6 +31,8 @@ pub struct Record {
     pub ipvs_sysctls: BTreeMap<String, i64>,
     /// Indexes of the bridge ports on which the agent enabled hairpin mode.
     pub hairpin_ports: BTreeSet<u32>,
+    /// The interfaces on which the agent set `src_valid_mark`.
+    pub src_valid_mark: BTreeSet<String>,
     /// Published ports by container engine. With them, a restarted agent leaves its rules unchanged.
     pub published: BTreeMap<String, Vec<PublishedPort>>,
     /// Published ports that were found in the host's NAT rules.

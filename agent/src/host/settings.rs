@@ -4,9 +4,9 @@
 use crate::host::conditions;
 use crate::host::forwarding::{EnabledForwarding, Forwarding};
 use crate::host::record::Record;
-use crate::host::routes;
 use crate::host::usage::Usage;
 use crate::host::watch::{BRIDGE_NETFILTER, CONNTRACK_LIBERAL};
+use crate::host::{routes, source_routes};
 use crate::kernel::linux::{RouteSocket, sysctl};
 use crate::kernel::network::Network;
 use crate::plan::{Family, NodeFacts};
@@ -90,6 +90,14 @@ impl SettingsContext<'_> {
             (*net, format!("ip route replace {net} dev {}", shlex::try_quote(name.unwrap_or("")).unwrap_or_default()))
         });
         conditions::route(missing, error.as_ref())
+    }
+
+    /// Adds the routing rules that make Service connections follow the host's source rules, and returns its uplinks.
+    pub fn apply_source_routes(&self, record: &mut Record) -> io::Result<Vec<source_routes::Uplink>> {
+        let addresses = self.facts.node_ips.iter().chain(self.usage.external_ips.values().flatten()).copied();
+        let addresses = addresses.filter(|ip| self.families.contains(&Family::from_ip(*ip)));
+        let addresses = if self.may_change && !self.has_own_routes { addresses.collect() } else { Vec::new() };
+        source_routes::apply(self.network, &addresses, &mut record.src_valid_mark)
     }
 
     /// Conntrack does not translate a segment that it considers invalid. The host that receives it replies with a
@@ -176,6 +184,7 @@ pub fn undo(mut record: Record) -> io::Result<()> {
     Forwarding::read(&network).release(&mut record.forwarding, &network);
     EnabledForwarding::default().apply(&record.forwarding, &network)?;
     set_routes(&network, &BTreeMap::new())?;
+    source_routes::apply(&network, &[], &mut record.src_valid_mark)?;
     if record.conntrack_liberal {
         sysctl::write(CONNTRACK_LIBERAL, 0)?;
     }

@@ -1,25 +1,36 @@
 //! Notices within a fraction of a second that another node's host has died.
 //!
 //! `ring` decides which hosts to ping over `icmp`. Their kernels reply, so a stopped or overloaded agent looks alive.
+//! `host` holds what is known about each, and `blocked` recognizes those that are up but drop echo requests.
 //! [`check_host`] gives the leader this node's opinion of a suspected host.
 //!
 //! Invariant: a suspicion removes nothing. Only the leader's check can, so a node whose own link is down does no harm.
 
+mod blocked;
 mod check;
+mod host;
 mod icmp;
 mod ring;
+mod server_ping;
+#[cfg(test)]
+mod simulation;
 
 pub use check::check_host;
+pub(crate) use icmp::EchoSockets;
+pub(crate) use ring::{Echo, MAX_SUCCESSORS};
+pub(crate) use server_ping::ServerPing;
 
+use crate::host::conditions::{Reporter, is_examined};
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
-use icmp::EchoSockets;
-use ring::{Ring, Tick};
+use host::Connection;
+use ring::{Ring, Successor, Tick};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 /// The addresses of the watched hosts that have stopped responding.
@@ -33,6 +44,18 @@ pub fn start(
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<SilentHosts> {
+    start_with_conditions(node_name, shared, link, Reporter::default(), tasks, cancel)
+}
+
+/// Like [`start`], and reports blocked echo requests to `conditions`.
+pub(crate) fn start_with_conditions(
+    node_name: String,
+    shared: Arc<SharedView>,
+    link: ServerLink,
+    conditions: Reporter,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> Option<SilentHosts> {
     if let Err(error) = EchoSockets::check_permission() {
         tracing::warn!(
             %error,
@@ -42,7 +65,7 @@ pub fn start(
         return None;
     }
     let (silent, receiver) = watch::channel(BTreeSet::new());
-    let (monitor, cancel) = (Monitor { node_name, shared, link, silent }, cancel.clone());
+    let (monitor, cancel) = (Monitor { node_name, shared, link, conditions, silent }, cancel.clone());
     tasks.spawn_infallible("host monitor", async move {
         cancel.run_until_cancelled(monitor.run()).await;
     });
@@ -53,6 +76,7 @@ struct Monitor {
     node_name: String,
     shared: Arc<SharedView>,
     link: ServerLink,
+    conditions: Reporter,
     silent: watch::Sender<BTreeSet<IpAddr>>,
 }
 
@@ -61,6 +85,7 @@ impl Monitor {
         let (mut ring, mut sockets, mut nodes) = (Ring::default(), EchoSockets::new(), self.shared.subscribe_nodes());
         let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
         metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
+        let (mut connections, report, mut published) = (JoinSet::new(), self.conditions.subscribe(), None);
         nodes.mark_changed();
         loop {
             if nodes.has_changed().unwrap_or(false) {
@@ -71,6 +96,9 @@ impl Monitor {
                     .with_view(|view| (view.revision > 0).then(|| ring::successors(&view.nodes, &self.node_name)));
                 successors.into_iter().for_each(|successors| ring.set_successors(successors));
             }
+            while let Some(Ok((successor, result))) = connections.try_join_next() {
+                ring.finish_connection(&successor, result);
+            }
             let tick = ring.tick(&sockets.receive());
             for probe in &tick.probes {
                 // A host that cannot be sent to is as useless to this node as one that does not reply.
@@ -79,8 +107,26 @@ impl Monitor {
             let silent = ring.silent_addresses();
             self.silent.send_if_modified(|old| std::mem::replace(old, silent.clone()) != silent);
             self.report(&tick);
+            for successor in tick.connections {
+                connections.spawn(self.connect(successor));
+            }
+            let condition = blocked::condition(&ring.blocked());
+            // A report with only this condition would replace the last run's before the host has been examined.
+            if published.as_ref() != Some(&condition) && is_examined(&report.borrow()) {
+                self.conditions.set_conditions(vec![published.insert(condition).clone()]);
+            }
             responding.set(u32::try_from(ring.responding()).unwrap_or(u32::MAX));
             tokio::time::sleep(tick.delay).await;
+        }
+    }
+
+    fn connect(&self, successor: Successor) -> impl Future<Output = (Successor, Connection)> + use<> {
+        let endpoints = self.shared.with_view(|view| {
+            blocked::endpoints_at(view.services.values().map(|service| &service.endpoints), &successor.addresses)
+        });
+        async move {
+            let result = blocked::connect(successor.primary, endpoints).await;
+            (successor, result)
         }
     }
 

@@ -1,44 +1,29 @@
 //! Decides which hosts to ping, and when their silence is suspicious.
 //!
 //! Nodes form a ring in the order of their names, and each watches its next successors, so a node sends and receives
-//! the same number of probes in a cluster of any size.
+//! the same number of probes in a cluster of any size. Neighbours in the ring often share a rack, so when several in a row
+//! fail, it probes many more at once. A slow survey of those has shown which of them answer echo requests.
 //!
 //! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
 //! host is suspected only after several probes to it have gone unanswered.
 
+use super::host::{Connection, Host, INTERVAL, RETRY_INTERVAL};
 use fairlead_proto::v1::NodeItem;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
 
-/// Number of responding successors that a node watches.
+/// Number of live successors that a node watches.
 const WATCHED: usize = 2;
-/// Maximum number of successors that are passed over because they do not respond.
-const MAX_SKIPPED: usize = 8;
-/// Interval between probes to a watched host. Replies are read once per tick, so it is also the shortest round-trip
-/// time that is reported.
-const INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between probes while a reply is overdue, so that packet loss has to hit four in a row.
-const OVERDUE_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between probes to a host that has never responded, or not for [`REPORT_PERIOD`].
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a reply may be overdue.
-const PATIENCE: Duration = Duration::from_millis(150);
-const MAX_RTT: Duration = Duration::from_secs(1);
-/// Maximum number of unanswered probes that are remembered per host. They must cover the longest timeout.
-const MAX_IN_FLIGHT: usize = 64;
-/// How long a suspicion is repeated, because it is lost while the servers have no leader.
-const REPORT_PERIOD: Duration = Duration::from_secs(15);
-/// Interval between repetitions for the duration of a leader election, and afterwards.
-const REPORT_INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
-const ELECTION_PERIOD: Duration = Duration::from_secs(4);
-/// A silence that ends within this time was a false alarm.
-const BRIEF_SILENCE: Duration = Duration::from_millis(1_500);
-/// After this many false alarms, each within [`FALSE_ALARM_MEMORY`] of the last, brief silences are tolerated. A
-/// firewall that limits the rate of echo requests causes them all the time.
-const MAX_FALSE_ALARMS: u32 = 3;
-const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(60);
+/// Maximum number of successors that a node knows, and so the longest run of dead hosts that it can report.
+pub(crate) const MAX_SUCCESSORS: usize = 64;
+/// After a run of at least [`WATCHED`] failed hosts, this many times as many are probed at once.
+const LOOKAHEAD: usize = 6;
+/// Maximum number of hosts that are being connected to.
+const MAX_CONNECTIONS: usize = 16;
+/// Average time between two repeated suspicions. A server drops those that come more often than every 40 ms.
+const REPORT_SPACING: Duration = Duration::from_millis(50);
 
 /// An echo request, or the reply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,10 +36,10 @@ pub struct Echo {
 /// A node whose host may be watched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Successor {
-    name: String,
+    pub name: String,
     /// The address that is pinged.
-    primary: IpAddr,
-    addresses: Vec<IpAddr>,
+    pub primary: IpAddr,
+    pub addresses: Vec<IpAddr>,
 }
 
 /// Returns the nodes that follow `own_name` in the ring, as far as they can be watched.
@@ -65,7 +50,7 @@ pub fn successors(nodes: &BTreeMap<String, NodeItem>, own_name: &str) -> Vec<Suc
         let addresses: Vec<IpAddr> = node.addresses.iter().filter_map(|address| address.parse().ok()).collect();
         Some(Successor { name: name.clone(), primary: *addresses.first()?, addresses })
     };
-    after.chain(before).filter_map(successor).take(WATCHED + MAX_SKIPPED).collect()
+    after.chain(before).filter_map(successor).take(MAX_SUCCESSORS).collect()
 }
 
 /// A host that has stopped responding.
@@ -82,35 +67,13 @@ pub struct Suspicion {
 #[derive(Debug, Default)]
 pub struct Tick {
     pub probes: Vec<Echo>,
+    /// The hosts to connect to. The caller passes each result to [`Ring::finish_connection`].
+    pub connections: Vec<Successor>,
     pub suspicions: Vec<Suspicion>,
     /// The nodes whose silence has ended.
     pub recovered: Vec<String>,
     /// The time until the next tick.
     pub delay: Duration,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    /// It has never responded. A firewall may drop the probes, so its silence means nothing.
-    #[default]
-    Unknown,
-    Responding,
-    Silent {
-        since: Duration,
-        next_report: Duration,
-    },
-}
-
-/// What is known about one successor's host.
-#[derive(Default)]
-struct Host {
-    state: State,
-    /// The probes after the last one that was answered, with the times at which they were sent.
-    in_flight: VecDeque<(u16, Duration)>,
-    last_probe: Option<Duration>,
-    rtt: Duration,
-    false_alarms: u32,
-    last_false_alarm: Duration,
 }
 
 /// The state of one node's part of the ring.
@@ -133,31 +96,51 @@ impl Ring {
 
     /// Takes the replies that have arrived since the last tick.
     pub fn tick(&mut self, replies: &[Echo]) -> Tick {
-        let (now, mut responding) = (self.now, 0);
-        let mut tick = Tick { delay: RETRY_INTERVAL, ..Tick::default() };
-        for (index, (successor, host)) in self.hosts.iter_mut().enumerate() {
-            if responding == WATCHED || index - responding > MAX_SKIPPED {
-                *host = Host::default();
-                continue;
-            }
-            let was_silent = host.is_silent();
-            if host.receive(replies, successor.primary, now) && was_silent {
+        let now = self.now;
+        let mut tick = Tick { delay: if self.hosts.is_empty() { RETRY_INTERVAL } else { INTERVAL }, ..Tick::default() };
+        let reported = self.hosts.iter().filter(|(_, host)| host.is_reported(now)).count();
+        let spacing = REPORT_SPACING * u32::try_from(reported).unwrap_or(u32::MAX);
+        let mut connecting = self.hosts.iter().filter(|(_, host)| host.is_connecting()).count();
+        let (mut range, mut has_surveyed) = (Range::default(), false);
+        for (position, (successor, host)) in self.hosts.iter_mut().enumerate() {
+            if host.receive(replies, successor.primary, now) {
                 tick.recovered.push(successor.name.clone());
             }
-            if let Some(is_new) = host.suspect(now) {
-                tick.suspicions.push(Suspicion { node: successor.name.clone(), rtt: host.rtt, is_new });
+            host.set_watched(range.includes(host));
+            if host.is_watched() {
+                if let Some(is_new) = host.suspect(now, spacing) {
+                    tick.suspicions.push(Suspicion { node: successor.name.clone(), rtt: host.rtt(), is_new });
+                }
+                if connecting < MAX_CONNECTIONS && host.start_connection(now, position < WATCHED) {
+                    connecting += 1;
+                    tick.connections.push(successor.clone());
+                }
+                range.add(host, now);
             }
-            responding += usize::from(host.state == State::Responding);
-            let interval = host.interval(now);
-            if host.last_probe.is_none_or(|last| now - last >= interval) {
+            let interval = host.interval(now, position);
+            // One at a time, because each may need a neighbour lookup, which is a broadcast.
+            if host.is_probe_due(now, interval) && (host.is_watched() || !std::mem::replace(&mut has_surveyed, true)) {
                 self.sequence = self.sequence.wrapping_add(1);
                 host.record_probe(self.sequence, now);
                 tick.probes.push(Echo { address: successor.primary, sequence: self.sequence });
             }
-            tick.delay = tick.delay.min(interval).min(INTERVAL);
+            tick.delay = tick.delay.min(interval);
         }
         self.now += tick.delay;
         tick
+    }
+
+    /// Records the result of a connection that a [`Tick`] asked for.
+    pub(super) fn finish_connection(&mut self, successor: &Successor, result: Connection) {
+        if let Some((_, host)) = self.hosts.iter_mut().find(|(known, _)| known == successor) {
+            host.finish_connection(result, self.now);
+        }
+    }
+
+    /// Returns the names and addresses of the watched hosts that are up but do not answer echo requests.
+    pub fn blocked(&self) -> Vec<(&str, IpAddr)> {
+        let blocked = self.hosts.iter().filter(|(_, host)| host.is_blocked());
+        blocked.map(|(successor, _)| (successor.name.as_str(), successor.primary)).collect()
     }
 
     /// Returns the addresses of the hosts that used to respond and no longer do.
@@ -168,74 +151,39 @@ impl Ring {
 
     /// Returns the number of watched hosts that respond.
     pub fn responding(&self) -> usize {
-        self.hosts.iter().filter(|(_, host)| host.state == State::Responding).count()
+        self.hosts.iter().filter(|(_, host)| host.is_responding()).count()
     }
 }
 
-impl Host {
-    fn is_silent(&self) -> bool {
-        matches!(self.state, State::Silent { .. })
+/// Decides how far to watch, from the watched hosts so far.
+#[derive(Default)]
+struct Range {
+    up: usize,
+    awaited: usize,
+    /// The number of failed hosts since the last one that is up.
+    failed: usize,
+}
+
+impl Range {
+    fn includes(&self, next: &Host) -> bool {
+        let lookahead = if self.failed < WATCHED { 0 } else { LOOKAHEAD * self.failed };
+        self.up < WATCHED && (next.is_watched() || self.up + self.awaited < WATCHED + lookahead)
     }
 
-    /// Returns the age of the oldest unanswered probe.
-    fn waited(&self, now: Duration) -> Duration {
-        self.in_flight.front().map_or(Duration::ZERO, |(_, sent)| now - *sent)
-    }
-
-    /// Returns whether any of `replies` answers a probe to this host.
-    fn receive(&mut self, replies: &[Echo], address: IpAddr, now: Duration) -> bool {
-        let is_answered = |&(sequence, _): &(u16, Duration)| replies.contains(&Echo { address, sequence });
-        let Some(newest) = self.in_flight.iter().rposition(is_answered) else { return false };
-        if self.state != State::Unknown && (self.rtt + PATIENCE < self.waited(now)) && self.waited(now) < BRIEF_SILENCE
-        {
-            self.false_alarms = self.recent_false_alarms(now).saturating_add(1);
-            self.last_false_alarm = now;
+    fn add(&mut self, host: &Host, now: Duration) {
+        if host.is_up() {
+            (self.up, self.failed) = (self.up + 1, 0);
+        } else if host.is_awaited(now) {
+            self.awaited += 1;
+        } else {
+            self.failed += 1;
         }
-        let sample = now - self.in_flight[newest].1;
-        // It rises at once and falls slowly, which allows for jitter.
-        self.rtt = sample.max(self.rtt * 7 / 8).clamp(INTERVAL, MAX_RTT);
-        self.in_flight.drain(..=newest);
-        self.state = State::Responding;
-        true
-    }
-
-    fn recent_false_alarms(&self, now: Duration) -> u32 {
-        if now - self.last_false_alarm < FALSE_ALARM_MEMORY { self.false_alarms } else { 0 }
-    }
-
-    /// Returns `Some` if a suspicion is due, and whether it is the first.
-    fn suspect(&mut self, now: Duration) -> Option<bool> {
-        let patience = if self.recent_false_alarms(now) < MAX_FALSE_ALARMS { PATIENCE } else { BRIEF_SILENCE };
-        let since = match self.state {
-            State::Responding if self.waited(now) >= self.rtt + patience => now,
-            State::Silent { since, next_report } if now >= next_report && now - since < REPORT_PERIOD => since,
-            _ => return None,
-        };
-        let interval = if now - since < ELECTION_PERIOD { REPORT_INTERVALS.0 } else { REPORT_INTERVALS.1 };
-        self.state = State::Silent { since, next_report: now + interval };
-        Some(since == now)
-    }
-
-    fn interval(&self, now: Duration) -> Duration {
-        match self.state {
-            State::Responding if (self.rtt..self.rtt + PATIENCE).contains(&self.waited(now)) => OVERDUE_INTERVAL,
-            State::Responding => INTERVAL,
-            State::Silent { since, .. } if now - since < REPORT_PERIOD => INTERVAL,
-            State::Silent { .. } | State::Unknown => RETRY_INTERVAL,
-        }
-    }
-
-    fn record_probe(&mut self, sequence: u16, now: Duration) {
-        if self.in_flight.len() == MAX_IN_FLIGHT {
-            self.in_flight.pop_front();
-        }
-        self.in_flight.push_back((sequence, now));
-        self.last_probe = Some(now);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::host::REPORT_PERIOD;
     use super::*;
     use rand::{Rng as _, SeedableRng as _};
 
@@ -304,9 +252,11 @@ mod tests {
     fn traffic_does_not_grow_with_the_cluster() {
         for count in [3, 500] {
             let mut network = Network::new(count);
-            network.run(SECOND, |_, _| LAN);
-            let observed = network.run(SECOND * 10, |_, _| LAN);
-            assert_eq!(observed.probes, [(address(1), 100), (address(2), 100)].into());
+            assert!(network.run(SECOND, |_, _| LAN).probes.values().sum::<usize>() <= 30);
+            network.run(SECOND * 9, |_, _| LAN);
+            let observed = network.run(SECOND * 120, |_, _| LAN);
+            assert_eq!([1, 2].map(|index| observed.probes[&address(index)]), [1_200; 2]);
+            assert!(observed.probes.values().sum::<usize>() <= 2_400 + MAX_SUCCESSORS);
             assert!(observed.suspicions.is_empty());
         }
     }
@@ -333,9 +283,10 @@ mod tests {
 
     #[test]
     fn hosts_that_never_responded_are_not_suspected() {
-        let observed = Network::new(500).run(SECOND * 10, |_, _| None);
-        assert!(observed.suspicions.is_empty());
-        assert!(observed.probes.len() == MAX_SKIPPED + 1 && observed.probes.values().all(|count| *count == 10));
+        let mut network = Network::new(500);
+        assert!(network.run(SECOND * 10, |_, _| None).suspicions.is_empty());
+        let observed = network.run(SECOND * 80, |_, _| None);
+        assert!(observed.probes.len() == MAX_SUCCESSORS && observed.probes.values().sum::<usize>() <= 15 * 80);
     }
 
     #[test]

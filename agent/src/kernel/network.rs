@@ -32,8 +32,8 @@ pub struct Interface {
     pub port: Option<BridgePort>,
 }
 
-/// The name and type of a network interface.
-#[derive(Clone, Debug)]
+/// The link-layer properties of a network interface.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Link {
     /// Interface name.
     pub(crate) name: String,
@@ -41,6 +41,14 @@ pub(crate) struct Link {
     pub(crate) kind: String,
     /// Index of the bridge or bond that the interface belongs to; 0 if there is none.
     pub(crate) master: u32,
+    /// Index of the interface that a VLAN is on.
+    pub(crate) parent: u32,
+    /// The Ethernet address, if it has one.
+    pub(crate) mac: Option<[u8; 6]>,
+    /// Whether the administrator has set promiscuous mode.
+    pub(crate) is_promiscuous: bool,
+    /// A bridge's options `nf_call_iptables` and `nf_call_ip6tables`.
+    pub(crate) calls_netfilter: [bool; 2],
 }
 
 /// An interface's role in a bridge.
@@ -84,6 +92,35 @@ pub struct Route {
     pub source: Option<IpAddr>,
     /// The lower metric wins among routes to the same destination.
     pub metric: u32,
+}
+
+/// A policy routing rule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RoutingRule {
+    pub(crate) family: Family,
+    pub(crate) priority: u32,
+    pub(crate) selector: RuleSelector,
+    pub(crate) action: RuleAction,
+}
+
+/// The packets that a routing rule applies to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RuleSelector {
+    /// Those from a network. Only other programs add such rules.
+    Source(IpNet),
+    /// Those with a packet mark, from any interface or from one. Fairlead's rules are of this kind.
+    Mark { value: u32, mask: u32, interface: Option<String> },
+}
+
+/// What a routing rule does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RuleAction {
+    /// Uses a table.
+    Lookup(u32),
+    /// Uses a table, except for its default route.
+    LookupWithoutDefault(u32),
+    /// Continues at the rule with this priority.
+    Goto(u32),
 }
 
 impl Interface {

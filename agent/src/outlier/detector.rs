@@ -1,8 +1,4 @@
-//! Tracks which endpoints are failing: suspicion, confirmation, back-off and readmission. Pure; callers pass the time.
-//!
-//! Invariants:
-//! - An endpoint starts to fail only when a probe has confirmed it.
-//! - An endpoint has at most one probe in flight, and the rate of probes is limited.
+//! Remembers what probes have found about each endpoint, and when it may be probed again. Pure; callers pass the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,10 +19,9 @@ const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::
 /// A silent endpoint gets connections again after this long, in case only the agent's probes are dropped. If it is
 /// still silent, those connections are rescued.
 const MAX_TIMEOUT_EJECTION: Duration = Duration::from_secs(600);
-/// Maximum number of confirmations per second, and in flight.
-const MAX_CONFIRMATIONS: (u32, usize) = (100, 64);
-/// Maximum number of readmission probes per second.
-const MAX_READMISSION_PROBES: u32 = 20;
+/// Interval between the probes of an endpoint that nothing replaces: at first, and after [`LONG_OUTAGE`].
+const OUTAGE_PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+const LONG_OUTAGE: Duration = Duration::from_secs(60);
 /// Maximum number of failing endpoints. Further ones are not probed.
 const MAX_FAILING: usize = 1_000;
 /// Maximum number of endpoints with a [`History`]. The least recently probed one is dropped.
@@ -53,13 +48,13 @@ impl Reason {
     }
 }
 
-/// The result of a probe.
+/// The response to a connection attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// The endpoint completed a handshake, which took this long.
     Accepted(Duration),
     Failed(Reason),
-    /// The probe says nothing about the endpoint, for example because it reaches no other endpoint either.
+    /// The attempt says nothing about the endpoint, for example because this node is out of sockets.
     Inconclusive,
 }
 
@@ -68,8 +63,19 @@ pub(super) enum Outcome {
 pub(super) struct Failure {
     pub(super) reason: Reason,
     pub(super) since: Instant,
+    pub(super) probed_at: Instant,
     next_probe_at: Instant,
-    failed_probes: u32,
+    /// The number of probes that were made when they were due.
+    probes: u32,
+    /// When a silent endpoint gets connections again although it has accepted no probe.
+    release_at: Option<Instant>,
+}
+
+impl Failure {
+    /// Returns whether the last probe is old enough to be repeated because other endpoints fail.
+    pub(super) fn may_be_probed_early(&self, now: Instant) -> bool {
+        now >= self.probed_at + OUTAGE_PROBE_INTERVAL.0
+    }
 }
 
 /// What earlier probes of an endpoint found.
@@ -77,23 +83,11 @@ pub(super) struct Failure {
 struct History {
     probed_at: Instant,
     rtt: Duration,
-    false_alarms: u32,
+    /// The number of false alarms in quick succession, and when the last one ended.
+    false_alarms: (u32, Instant),
     quiet_until: Instant,
     /// The number of failures in quick succession, and when the last one ended.
     recovered: Option<(u32, Instant)>,
-}
-
-/// Counts events in periods of one second.
-#[derive(Debug, Default)]
-struct RateLimit(Option<(Instant, u32)>);
-
-impl RateLimit {
-    fn admit(&mut self, limit: u32, now: Instant) -> bool {
-        let current = self.0.filter(|(start, _)| now < *start + Duration::from_secs(1));
-        let (start, count) = current.unwrap_or((now, 0));
-        self.0 = Some((start, limit.min(count + 1)));
-        count < limit
-    }
 }
 
 /// The health of the endpoints that were ever suspected.
@@ -101,10 +95,6 @@ impl RateLimit {
 pub(super) struct Detector {
     failing: BTreeMap<SocketAddr, Failure>,
     histories: BTreeMap<SocketAddr, History>,
-    confirming: BTreeSet<SocketAddr>,
-    readmitting: BTreeSet<SocketAddr>,
-    confirmation_rate: RateLimit,
-    readmission_rate: RateLimit,
 }
 
 impl Detector {
@@ -117,109 +107,150 @@ impl Detector {
         self.failing.keys().copied()
     }
 
-    /// Returns the duration of the endpoint's last successful probe, or zero if there was none.
+    /// Returns the duration of the endpoint's last successful probe, or zero if none is remembered.
     pub(super) fn rtt(&self, endpoint: SocketAddr) -> Duration {
         self.histories.get(&endpoint).map_or(Duration::ZERO, |history| history.rtt)
     }
 
-    /// Returns whether an endpoint that has left a SYN unanswered for `silence` should be probed.
-    pub(super) fn is_suspect(&self, endpoint: SocketAddr, silence: Duration) -> bool {
-        silence >= (self.rtt(endpoint) * 2).clamp(SUSPICION_DELAY.0, SUSPICION_DELAY.1)
-    }
-
-    /// Returns whether a confirmation may start now. If so, the caller must pass its outcome to
-    /// [`Self::finish_confirmation`].
-    pub(super) fn start_confirmation(&mut self, endpoint: SocketAddr, now: Instant) -> bool {
-        !self.failing.contains_key(&endpoint)
-            && !self.confirming.contains(&endpoint)
-            && !self.readmitting.contains(&endpoint)
-            && self.histories.get(&endpoint).is_none_or(|history| now >= history.quiet_until)
-            && self.confirming.len() < MAX_CONFIRMATIONS.1
-            && self.failing.len() + self.confirming.len() < MAX_FAILING
-            && self.confirmation_rate.admit(MAX_CONFIRMATIONS.0, now)
-            && self.confirming.insert(endpoint)
-    }
-
-    /// Records the outcome of a confirmation. `was_suspected` is `false` for an active check, whose success is no false
-    /// alarm.
-    pub(super) fn finish_confirmation(
-        &mut self,
-        endpoint: SocketAddr,
-        outcome: Outcome,
-        was_suspected: bool,
+    /// Returns those of the `unanswered` endpoints that have been silent for too long, the least recently probed first.
+    pub(super) fn suspects(
+        &self,
+        unanswered: &BTreeMap<SocketAddr, Instant>,
         now: Instant,
-    ) {
-        self.confirming.remove(&endpoint);
-        if !was_suspected && matches!(outcome, Outcome::Accepted(rtt) if rtt * 2 < SUSPICION_DELAY.0) {
-            return;
-        }
-        let history = self.record_probe(endpoint, outcome, now);
-        if let Outcome::Failed(reason) = outcome {
-            let recent = history.recovered.filter(|(_, at)| now < *at + FAILURE_MEMORY);
-            let repeats = recent.map_or(0, |(count, _)| count);
-            (history.recovered, history.false_alarms) = (Some((repeats + 1, now)), 0);
-            let next_probe_at = now + back_off(HOLD_TIME, repeats);
-            self.failing.insert(endpoint, Failure { reason, since: now, next_probe_at, failed_probes: 0 });
-        } else {
-            if now >= history.quiet_until + FALSE_ALARM_MEMORY {
-                history.false_alarms = 0;
-            }
-            history.quiet_until = now + back_off(FALSE_ALARM_PAUSE, history.false_alarms);
-            history.false_alarms = history.false_alarms.saturating_add(1);
-        }
-    }
-
-    /// Returns the failing endpoints to probe now, the most overdue first. The caller must pass each outcome to
-    /// [`Self::finish_readmission_probe`].
-    pub(super) fn start_readmission_probes(&mut self, now: Instant) -> Vec<SocketAddr> {
-        let is_due = |(endpoint, failure): &(&SocketAddr, &Failure)| {
-            failure.next_probe_at <= now && !self.readmitting.contains(*endpoint)
+    ) -> Vec<(SocketAddr, Instant)> {
+        let is_suspect = |(endpoint, since): &(SocketAddr, Instant)| {
+            self.may_confirm(*endpoint, now)
+                && now >= *since + (self.rtt(*endpoint) * 2).clamp(SUSPICION_DELAY.0, SUSPICION_DELAY.1)
         };
-        let due: BTreeSet<_> =
-            self.failing.iter().filter(is_due).map(|(endpoint, failure)| (failure.next_probe_at, *endpoint)).collect();
-        let admitted = due.into_iter().take_while(|_| self.readmission_rate.admit(MAX_READMISSION_PROBES, now));
-        let started: Vec<SocketAddr> = admitted.map(|(_, endpoint)| endpoint).collect();
-        self.readmitting.extend(&started);
-        started
+        let mut suspects: Vec<_> = unanswered.iter().map(|(at, since)| (*at, *since)).filter(is_suspect).collect();
+        suspects.sort_by_cached_key(|(endpoint, _)| self.histories.get(endpoint).map(|history| history.probed_at));
+        suspects
     }
 
-    /// Records the outcome of a readmission probe, and returns whether the endpoint has stopped failing.
-    pub(super) fn finish_readmission_probe(&mut self, endpoint: SocketAddr, outcome: Outcome, now: Instant) -> bool {
-        self.readmitting.remove(&endpoint);
-        let Some(failure) = self.failing.get_mut(&endpoint) else { return false };
-        let is_overdue = outcome != Outcome::Failed(Reason::Refused)
-            && failure.reason == Reason::Timeout
-            && now >= failure.since + MAX_TIMEOUT_EJECTION;
-        if !matches!(outcome, Outcome::Accepted(_)) && !is_overdue {
-            failure.next_probe_at = now + back_off(PROBE_INTERVAL, failure.failed_probes);
-            failure.failed_probes = failure.failed_probes.saturating_add(1);
+    /// Returns whether a confirmation of the endpoint may start.
+    pub(super) fn may_confirm(&self, endpoint: SocketAddr, now: Instant) -> bool {
+        !self.failing.contains_key(&endpoint)
+            && self.failing.len() < MAX_FAILING
+            && self.histories.get(&endpoint).is_none_or(|history| now >= history.quiet_until)
+    }
+
+    /// Records that a confirmation has started, so that other suspects go first next time.
+    pub(super) fn mark_suspected(&mut self, endpoint: SocketAddr, now: Instant) {
+        self.history(endpoint, now);
+    }
+
+    /// Records that the suspicion about a SYN from `unanswered_since` was not confirmed.
+    pub(super) fn record_false_alarm(&mut self, endpoint: SocketAddr, unanswered_since: Instant, now: Instant) {
+        let history = self.history(endpoint, now);
+        let (count, last_at) = history.false_alarms;
+        let count = if now >= history.quiet_until + FALSE_ALARM_MEMORY { 0 } else { count };
+        // The kernel keeps reporting one SYN until a client is answered. That must not delay the next real failure.
+        let count = if count == 0 || unanswered_since > last_at { count.saturating_add(1) } else { count };
+        history.false_alarms = (count, now);
+        history.quiet_until = now + back_off(FALSE_ALARM_PAUSE, count - 1);
+    }
+
+    /// Records a confirmed failure. Returns `false` if there is no room for it.
+    pub(super) fn record_failure(&mut self, endpoint: SocketAddr, reason: Reason, now: Instant) -> bool {
+        if self.failing.len() >= MAX_FAILING {
             return false;
         }
-        self.failing.remove(&endpoint);
-        let history = self.record_probe(endpoint, outcome, now);
-        history.recovered = Some((history.recovered.map_or(1, |(count, _)| count), now));
+        let history = self.history(endpoint, now);
+        let repeats = history.recovered.filter(|(_, at)| now < *at + FAILURE_MEMORY).map_or(0, |(count, _)| count);
+        (history.recovered, history.false_alarms) = (Some((repeats.saturating_add(1), now)), (0, now));
+        let next_probe_at = now + back_off(HOLD_TIME, repeats);
+        let release_at = (reason == Reason::Timeout).then_some(now + MAX_TIMEOUT_EJECTION);
+        let failure = Failure { reason, since: now, probed_at: now, next_probe_at, probes: 0, release_at };
+        self.failing.insert(endpoint, failure);
         true
     }
 
-    /// Forgets an endpoint that is no longer watched. A probe in flight still has to be finished.
+    /// Records a completed handshake, and returns whether the endpoint was failing.
+    pub(super) fn record_acceptance(&mut self, endpoint: SocketAddr, rtt: Duration, now: Instant) -> bool {
+        let was_failing = self.end_failure(endpoint, now);
+        // Active checks visit every endpoint, and most have nothing worth remembering.
+        if rtt * 2 >= SUSPICION_DELAY.0 || self.histories.contains_key(&endpoint) {
+            self.history(endpoint, now).rtt = rtt;
+        }
+        was_failing
+    }
+
+    /// Records that a probe has failed, if the endpoint is failing.
+    pub(super) fn record_failed_probe(&mut self, endpoint: SocketAddr, reason: Reason, now: Instant) {
+        // A refusal shows that the probes are not dropped.
+        if let Some(failure) = self.failing.get_mut(&endpoint).filter(|_| reason == Reason::Refused) {
+            failure.release_at = failure.release_at.map(|_| now + MAX_TIMEOUT_EJECTION);
+        }
+    }
+
+    /// Ends the failures of the endpoints that have been silent for [`MAX_TIMEOUT_EJECTION`], and returns them.
+    pub(super) fn release_silent(&mut self, now: Instant) -> Vec<SocketAddr> {
+        let overdue = self.failing.iter().filter(|(_, failure)| failure.release_at.is_some_and(|at| at <= now));
+        let mut overdue: Vec<SocketAddr> = overdue.map(|(endpoint, _)| *endpoint).collect();
+        overdue.retain(|endpoint| self.end_failure(*endpoint, now));
+        overdue
+    }
+
+    /// Returns the failing endpoints to probe now, the most overdue first, and whether each is among the `missed` ones.
+    /// Those do not wait for their hold time.
+    pub(super) fn due_probes(&self, missed: &BTreeSet<SocketAddr>, now: Instant) -> Vec<(SocketAddr, bool)> {
+        let with_time = |(endpoint, failure): (&SocketAddr, &Failure)| {
+            let is_missed = missed.contains(endpoint);
+            let early = is_missed.then(|| failure.probed_at + outage_probe_interval(failure.since, now));
+            (early.map_or(failure.next_probe_at, |at| at.min(failure.next_probe_at)), *endpoint, is_missed)
+        };
+        let due: BTreeSet<_> = self.failing.iter().map(with_time).filter(|(at, ..)| *at <= now).collect();
+        due.into_iter().map(|(_, endpoint, is_missed)| (endpoint, is_missed)).collect()
+    }
+
+    /// Records that an attempt has started, if the endpoint is failing.
+    pub(super) fn mark_probed(&mut self, endpoint: SocketAddr, now: Instant) {
+        let Some(failure) = self.failing.get_mut(&endpoint) else { return };
+        failure.probed_at = now;
+        if failure.next_probe_at <= now {
+            failure.next_probe_at = now + back_off(PROBE_INTERVAL, failure.probes);
+            failure.probes = failure.probes.saturating_add(1);
+        }
+    }
+
+    /// Drops the hold time and back-off of an endpoint, because there is reason to think that it has recovered.
+    pub(super) fn probe_soon(&mut self, endpoint: SocketAddr) {
+        if let Some(failure) = self.failing.get_mut(&endpoint) {
+            (failure.next_probe_at, failure.probes) = (failure.since, 0);
+        }
+    }
+
     pub(super) fn forget(&mut self, endpoint: SocketAddr) {
         self.failing.remove(&endpoint);
         self.histories.remove(&endpoint);
     }
 
-    fn record_probe(&mut self, endpoint: SocketAddr, outcome: Outcome, now: Instant) -> &mut History {
+    fn end_failure(&mut self, endpoint: SocketAddr, now: Instant) -> bool {
+        let was_failing = self.failing.remove(&endpoint).is_some();
+        if was_failing {
+            let history = self.history(endpoint, now);
+            history.recovered = Some((history.recovered.map_or(1, |(count, _)| count), now));
+        }
+        was_failing
+    }
+
+    /// Returns the history of an endpoint that is being probed.
+    fn history(&mut self, endpoint: SocketAddr, now: Instant) -> &mut History {
         if self.histories.len() >= MAX_HISTORIES && !self.histories.contains_key(&endpoint) {
             let oldest = self.histories.iter().min_by_key(|(_, history)| history.probed_at).map(|(oldest, _)| *oldest);
             self.histories.retain(|other, _| Some(*other) != oldest);
         }
-        let new = History { probed_at: now, rtt: Duration::ZERO, false_alarms: 0, quiet_until: now, recovered: None };
+        let new =
+            History { probed_at: now, rtt: Duration::ZERO, false_alarms: (0, now), quiet_until: now, recovered: None };
         let history = self.histories.entry(endpoint).or_insert(new);
         history.probed_at = now;
-        if let Outcome::Accepted(rtt) = outcome {
-            history.rtt = rtt;
-        }
         history
     }
+}
+
+/// Returns the interval between probes while clients have had no working endpoint `since` some time.
+pub(super) fn outage_probe_interval(since: Instant, now: Instant) -> Duration {
+    if now < since + LONG_OUTAGE { OUTAGE_PROBE_INTERVAL.0 } else { OUTAGE_PROBE_INTERVAL.1 }
 }
 
 /// Doubles the first duration `count` times, up to the second.
@@ -232,64 +263,64 @@ mod tests {
     use super::*;
 
     const STEP: Duration = Duration::from_millis(50);
-    const FAST: Outcome = Outcome::Accepted(Duration::from_millis(1));
-    const TIMEOUT: Outcome = Outcome::Failed(Reason::Timeout);
+    const FAST: Duration = Duration::from_millis(1);
 
     fn endpoint(port: u16) -> SocketAddr {
         ([10, 0, 0, 1], port).into()
     }
 
-    /// Waits until a confirmation of endpoint 1 may start and finishes it. Returns the wait in milliseconds.
-    fn confirm(detector: &mut Detector, now: &mut Instant, outcome: Outcome) -> u128 {
+    /// Advances the time until `is_over` holds. Returns the wait in milliseconds.
+    fn wait(now: &mut Instant, is_over: impl Fn(Instant) -> bool) -> u128 {
         let start = *now;
-        while !detector.start_confirmation(endpoint(1), *now) {
+        while !is_over(*now) {
             *now += STEP;
         }
-        detector.finish_confirmation(endpoint(1), outcome, true, *now);
         (*now - start).as_millis()
     }
 
-    /// Waits for the next readmission probe of endpoint 1 and finishes it. Returns the wait in seconds.
-    fn reprobe(detector: &mut Detector, now: &mut Instant, outcome: Outcome) -> u64 {
-        let start = *now;
-        while detector.start_readmission_probes(*now).is_empty() {
-            *now += STEP;
-        }
-        assert!(detector.start_readmission_probes(*now).is_empty(), "one probe at a time");
-        detector.finish_readmission_probe(endpoint(1), outcome, *now);
-        (*now - start).as_secs()
+    /// Waits for the next readmission probe of endpoint 1, and returns the wait in milliseconds.
+    fn reprobe(detector: &mut Detector, now: &mut Instant, is_missed: bool) -> u128 {
+        let missed = is_missed.then_some(endpoint(1)).into_iter().collect();
+        let waited = wait(now, |now| !detector.due_probes(&missed, now).is_empty());
+        detector.mark_probed(endpoint(1), *now);
+        waited
     }
 
     #[test]
-    fn unconfirmed_suspicions_back_off_and_eject_nothing() {
-        let (mut detector, mut now) = (Detector::default(), Instant::now());
-        let waits = [FAST, Outcome::Inconclusive, FAST, FAST, FAST, FAST].map(|o| confirm(&mut detector, &mut now, o));
-        assert_eq!(waits, [0, 250, 500, 1_000, 2_000, 2_000]);
-        assert!(detector.failure(endpoint(1)).is_none());
-        now += Duration::from_secs(10);
-        assert_eq!([FAST; 2].map(|outcome| confirm(&mut detector, &mut now, outcome)), [0, 250]);
+    fn only_new_false_alarms_lengthen_the_pause() {
+        let (mut detector, start) = (Detector::default(), Instant::now());
+        let mut now = start;
+        let mut pause = |(idle, is_new): (u64, bool)| {
+            now += Duration::from_secs(idle);
+            detector.record_false_alarm(endpoint(1), if is_new { now } else { start }, now);
+            wait(&mut now, |now| detector.may_confirm(endpoint(1), now))
+        };
+        assert_eq!([(0, false); 3].map(&mut pause), [250; 3]);
+        assert_eq!([(0, true); 4].map(&mut pause), [500, 1_000, 2_000, 2_000]);
+        assert_eq!(pause((10, true)), 250);
     }
 
     #[test]
     fn distant_endpoint_gets_more_time() {
-        let (mut detector, mut now) = (Detector::default(), Instant::now());
-        let suspected = |detector: &Detector| {
-            [99, 100, 399, 400].map(|silence| detector.is_suspect(endpoint(1), Duration::from_millis(silence)))
+        let (mut detector, start) = (Detector::default(), Instant::now());
+        let delay = |detector: &Detector| {
+            wait(&mut start.clone(), |now| !detector.suspects(&[(endpoint(1), start)].into(), now).is_empty())
         };
-        assert_eq!(suspected(&detector), [false, true, true, true]);
-        confirm(&mut detector, &mut now, Outcome::Accepted(Duration::from_millis(200)));
-        assert_eq!(suspected(&detector), [false, false, false, true]);
+        assert_eq!(delay(&detector), 100);
+        detector.record_acceptance(endpoint(1), Duration::from_millis(200), start);
+        assert_eq!(delay(&detector), 400);
     }
 
     #[test]
-    fn readmission_probes_back_off_until_one_succeeds() {
+    fn readmission_probes_back_off_unless_the_endpoint_is_missed() {
         let (mut detector, mut now) = (Detector::default(), Instant::now());
-        confirm(&mut detector, &mut now, TIMEOUT);
-        assert!(!detector.start_confirmation(endpoint(1), now));
-        assert_eq!([TIMEOUT; 6].map(|outcome| reprobe(&mut detector, &mut now, outcome)), [1, 1, 2, 4, 8, 8]);
-        assert!(detector.failure(endpoint(1)).is_some());
-        reprobe(&mut detector, &mut now, FAST);
-        assert!(detector.failure(endpoint(1)).is_none());
+        detector.record_failure(endpoint(1), Reason::Timeout, now);
+        assert!(!detector.may_confirm(endpoint(1), now));
+        assert_eq!([(); 6].map(|()| reprobe(&mut detector, &mut now, false) / 1_000), [1, 1, 2, 4, 8, 8]);
+        assert_eq!([(); 2].map(|()| reprobe(&mut detector, &mut now, true)), [250; 2]);
+        detector.probe_soon(endpoint(1));
+        assert_eq!([(); 2].map(|()| reprobe(&mut detector, &mut now, false)), [0, 1_000]);
+        assert!(detector.record_acceptance(endpoint(1), FAST, now) && detector.failure(endpoint(1)).is_none());
     }
 
     #[test]
@@ -297,8 +328,10 @@ mod tests {
         let (mut detector, mut now) = (Detector::default(), Instant::now());
         let mut flap = |pause: Duration| {
             now += pause;
-            confirm(&mut detector, &mut now, TIMEOUT);
-            reprobe(&mut detector, &mut now, FAST)
+            detector.record_failure(endpoint(1), Reason::Timeout, now);
+            let held = reprobe(&mut detector, &mut now, false) / 1_000;
+            detector.record_acceptance(endpoint(1), FAST, now);
+            held
         };
         assert_eq!([STEP; 7].map(&mut flap), [1, 2, 4, 8, 16, 30, 30]);
         assert_eq!(flap(FAILURE_MEMORY), 1);
@@ -306,36 +339,21 @@ mod tests {
 
     #[test]
     fn only_silent_endpoint_is_readmitted_without_successful_probe() {
-        for (reason, is_readmitted) in [(Reason::Timeout, true), (Reason::Refused, false)] {
-            let (mut detector, mut now) = (Detector::default(), Instant::now());
-            confirm(&mut detector, &mut now, Outcome::Failed(reason));
-            now += MAX_TIMEOUT_EJECTION;
-            reprobe(&mut detector, &mut now, Outcome::Failed(reason));
-            assert_eq!(detector.failure(endpoint(1)).is_none(), is_readmitted, "{reason:?}");
+        let (mut detector, now) = (Detector::default(), Instant::now());
+        for (port, reason) in [(1, Reason::Timeout), (2, Reason::Refused), (3, Reason::Timeout)] {
+            detector.record_failure(endpoint(port), reason, now);
         }
+        detector.record_failed_probe(endpoint(3), Reason::Refused, now + STEP);
+        assert_eq!(detector.release_silent(now + MAX_TIMEOUT_EJECTION), [endpoint(1)]);
     }
 
     #[test]
-    fn probes_and_memory_are_bounded() {
-        let (mut detector, mut now) = (Detector::default(), Instant::now());
-        let in_flight = (0..500).filter(|port| detector.start_confirmation(endpoint(*port), now)).count();
-        assert_eq!(in_flight, MAX_CONFIRMATIONS.1);
-        for (outcome, failing) in [(FAST, 0), (TIMEOUT, MAX_FAILING)] {
-            let mut detector = Detector::default();
-            for second in 0..50 {
-                now += Duration::from_secs(1);
-                let mut started = 0;
-                for endpoint in (second * 200..(second + 1) * 200).map(endpoint) {
-                    if detector.start_confirmation(endpoint, now) {
-                        detector.finish_confirmation(endpoint, outcome, true, now);
-                        started += 1;
-                    }
-                }
-                assert!(started <= MAX_CONFIRMATIONS.0);
-            }
-            assert!(detector.histories.len() <= MAX_HISTORIES);
-            assert_eq!(detector.failing.len(), failing);
-            assert_eq!(detector.start_readmission_probes(now).len(), failing.min(MAX_READMISSION_PROBES as usize));
+    fn memory_is_bounded() {
+        let (mut detector, now) = (Detector::default(), Instant::now());
+        for endpoint in (0..4_200).map(endpoint) {
+            detector.mark_suspected(endpoint, now);
+            detector.record_failure(endpoint, Reason::Timeout, now);
         }
+        assert_eq!((detector.histories.len(), detector.failing.len()), (MAX_HISTORIES, MAX_FAILING));
     }
 }

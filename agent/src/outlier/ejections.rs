@@ -87,7 +87,13 @@ impl Ejections {
 
     /// Records that the kernel holds everything that was planned.
     pub(crate) fn mark_programmed(&self) {
-        let changes = lock(&self.0.state).mark_programmed(Instant::now());
+        let changes = {
+            let mut state = lock(&self.0.state);
+            if *self.0.failing_locally.borrow() != state.failing_locally {
+                self.0.failing_locally.send_replace(state.failing_locally.clone());
+            }
+            state.mark_programmed(Instant::now())
+        };
         if changes.is_empty() {
             return;
         }

@@ -2,9 +2,10 @@
 //!
 //! 1. The kernel records the endpoints that leave a SYN unanswered (`signal`). Where it cannot, endpoints are checked
 //!    in turn (`active`).
-//! 2. The agent connects to a suspect itself (`probe`), and `detector` tracks which endpoints are failing.
-//! 3. The reconciler leaves those out of the rules, within the limits of [`crate::plan::ejection`]. [`Ejections`] is the
-//!    state that it shares with this module.
+//! 2. The agent connects to a suspect itself (`confirmation`), and to other endpoints until one accepts (`search`).
+//!    `prober` runs both, and `detector` remembers which endpoints are failing.
+//! 3. The reconciler leaves those out of the rules, as [`crate::plan::ejection`] selects. [`Ejections`] is the state
+//!    that it shares with this module.
 //! 4. Once the rules have changed, connections that still wait for the endpoint are released (`rescue`).
 //!
 //! Invariants:
@@ -13,12 +14,19 @@
 //! - The number of probes per second has a fixed limit.
 
 mod active;
+mod attempts;
+mod confirmation;
 mod detector;
 mod ejections;
 mod index;
 mod probe;
+mod prober;
+mod rate;
 mod rescue;
+mod search;
 mod signal;
+#[cfg(test)]
+mod simulation;
 mod state;
 mod task;
 

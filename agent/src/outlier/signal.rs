@@ -79,9 +79,9 @@ impl Signal {
         self.families.iter().filter(|(_, signal)| signal.failures > 0).map(|(family, _)| *family).collect()
     }
 
-    /// Returns the endpoints that have left a SYN unanswered, and for how long at the last reading.
-    pub(super) fn silences(&self) -> impl Iterator<Item = (SocketAddr, Duration)> {
-        self.unanswered.iter().map(|(endpoint, since)| (*endpoint, self.read_at.saturating_duration_since(*since)))
+    /// Returns since when each endpoint has left a SYN unanswered, as of the last reading.
+    pub(super) fn unanswered(&self) -> &BTreeMap<SocketAddr, Instant> {
+        &self.unanswered
     }
 
     /// Returns since when `endpoint` has left a SYN unanswered, if it has.

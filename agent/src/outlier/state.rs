@@ -3,8 +3,9 @@
 //!
 //! Invariant: an ejection is listed, reported and rescued only after the kernel has accepted it.
 
-use crate::outlier::detector::{Detector, Outcome, Reason};
-use crate::outlier::index::EndpointIndex;
+use crate::outlier::detector::Reason;
+use crate::outlier::index::{EndpointIndex, Entry};
+use crate::outlier::prober::{Observations, Prober, Step};
 use crate::outlier::rescue::Rescues;
 use crate::plan::ejection::{Candidates, EjectedEndpoint};
 use crate::plan::service::is_large;
@@ -29,7 +30,7 @@ pub(super) enum Change {
 #[derive(Debug, Default)]
 pub(super) struct State {
     pub(super) index: EndpointIndex,
-    pub(super) detector: Detector,
+    pub(super) prober: Prober,
     pub(super) rescues: Rescues,
     /// The Services with an endpoint that has started or stopped failing since they were planned.
     pub(super) outdated: BTreeSet<NamespacedName>,
@@ -37,6 +38,10 @@ pub(super) struct State {
     pub(super) families: Vec<Family>,
     /// The name of this node, once a Service has been planned.
     pub(super) node_name: String,
+    /// The Services whose external traffic can reach only failing endpoints on this node, on some port.
+    pub(super) failing_locally: BTreeSet<NamespacedName>,
+    /// The failing endpoints for which a traffic policy has no ready replacement.
+    missed: BTreeMap<NamespacedName, Vec<SocketAddr>>,
     /// The candidates of the large Services, kept so that a change visits only the endpoints that changed.
     large: BTreeMap<NamespacedName, Candidates>,
     /// The ejections in the desired rules, with their reasons.
@@ -55,28 +60,57 @@ impl State {
         self.node_name.clone_from(&facts.node_name);
         let previous = self.large.remove(name).unwrap_or_default();
         let candidates = service.map(|service| previous.updated(service, facts)).unwrap_or_default();
-        let removed = self.index.update(name, candidates.addresses().clone(), candidates.allow_ejection());
-        removed.unwatched.into_iter().for_each(|endpoint| self.detector.forget(endpoint));
-        if service.is_some() {
-            let room = MAX_DEPARTED.saturating_sub(self.departed.len());
-            self.departed.extend(removed.departed.into_iter().take(room));
-        }
-        let with_time = |endpoint: SocketAddr| Some((self.detector.failure(endpoint)?.since, endpoint));
-        let ejected = if service.is_some_and(is_large) {
-            let ejected = candidates.select(self.detector.failing().filter_map(with_time));
-            self.large.insert(name.clone(), candidates);
-            ejected
+        let is_large = service.is_some_and(is_large);
+        let (detector, all) = (&self.prober.detector, candidates.with_terminating());
+        let failing: BTreeSet<SocketAddr> = if is_large {
+            detector.failing().filter(|endpoint| all.contains_key(endpoint)).collect()
         } else {
-            candidates.select(candidates.addresses().keys().copied().filter_map(with_time))
+            all.keys().copied().filter(|endpoint| detector.failure(*endpoint).is_some()).collect()
         };
-        if self.planned.remove(name).is_some() || !ejected.is_empty() {
+        // A failure is remembered while its endpoint is the only one, since the others may return.
+        let is_watched = candidates.allow_ejection() || (candidates.is_enabled() && !failing.is_empty());
+        let mut entry = Entry { chosen: candidates.addresses().clone(), ..Entry::default() };
+        if is_watched {
+            (entry.watched, entry.groups) = (all.clone(), candidates.alternatives());
+        }
+        self.follow_endpoints(name, service.is_some(), entry);
+        self.select(name, &candidates, &failing);
+        if is_large {
+            self.large.insert(name.clone(), candidates);
+        }
+    }
+
+    fn follow_endpoints(&mut self, name: &NamespacedName, exists: bool, entry: Entry) {
+        let mut changes = self.index.update(name, entry);
+        changes.arrived.into_iter().for_each(|endpoint| self.prober.detector.probe_soon(endpoint));
+        changes.unwatched.iter().for_each(|endpoint| self.prober.forget(*endpoint));
+        // Terminating endpoints may have stood in for the ready ones.
+        if self.missed.contains_key(name) {
+            changes.departed.append(&mut changes.unwatched);
+        }
+        if exists {
+            let room = MAX_DEPARTED.saturating_sub(self.departed.len());
+            self.departed.extend(changes.departed.into_iter().take(room));
+        }
+    }
+
+    fn select(&mut self, name: &NamespacedName, candidates: &Candidates, failing: &BTreeSet<SocketAddr>) {
+        let selection = candidates.selection(failing);
+        self.failing_locally.remove(name);
+        self.failing_locally.extend(selection.fails_locally.then(|| name.clone()));
+        self.missed.remove(name);
+        if !selection.missed.is_empty() {
+            self.missed.insert(name.clone(), selection.missed);
+        }
+        if self.planned.remove(name).is_some() || !selection.ejected.is_empty() {
             self.unprogrammed.insert(name.clone());
         }
-        if !ejected.is_empty() {
-            let with_reason =
-                |endpoint: &EjectedEndpoint| Some((endpoint.address, self.detector.failure(endpoint.address)?.reason));
-            let reasons = ejected.iter().filter_map(with_reason).collect();
-            self.planned.insert(name.clone(), (ejected, reasons));
+        if !selection.ejected.is_empty() {
+            let with_reason = |endpoint: &EjectedEndpoint| {
+                Some((endpoint.address, self.prober.detector.failure(endpoint.address)?.reason))
+            };
+            let reasons = selection.ejected.iter().filter_map(with_reason).collect();
+            self.planned.insert(name.clone(), (selection.ejected, reasons));
         }
     }
 
@@ -109,7 +143,7 @@ impl State {
                 });
                 new.insert(*endpoint, entry);
             }
-            let readmitted = old.into_iter().filter(|(endpoint, _)| self.index.contains(&name, *endpoint));
+            let readmitted = old.into_iter().filter(|(endpoint, _)| self.may_get_connections(&name, *endpoint));
             changes
                 .extend(readmitted.map(|(endpoint, entry)| Change::Readmitted(to_wire(&name, endpoint, entry, now))));
             if !new.is_empty() {
@@ -131,28 +165,24 @@ impl State {
         self.programmed.values().map(BTreeMap::len).sum()
     }
 
-    /// Records the outcome of a confirmation, and returns the reason if the endpoint is now failing.
-    pub(super) fn finish_confirmation(
-        &mut self,
-        endpoint: SocketAddr,
-        outcome: Outcome,
-        was_suspected: bool,
-        now: Instant,
-    ) -> Option<Reason> {
-        self.detector.finish_confirmation(endpoint, outcome, was_suspected, now);
-        if !self.index.is_watched(endpoint) {
-            self.detector.forget(endpoint);
+    /// Runs the prober, and marks the Services whose failing endpoints have changed as outdated.
+    pub(super) fn step(&mut self, mut observed: Observations<'_>, now: Instant) -> Step {
+        // A draining endpoint is promised no new connections.
+        observed
+            .checks
+            .retain(|endpoint| self.index.services_of(*endpoint).any(|name| self.may_get_connections(name, *endpoint)));
+        let missed = self.missed.values().flatten().copied().collect();
+        let step = self.prober.step(&self.index, &missed, observed, now);
+        for endpoint in step.failed.iter().map(|(endpoint, _)| endpoint).chain(&step.recovered) {
+            self.outdated.extend(self.index.services_of(*endpoint).cloned());
         }
-        let failure = self.detector.failure(endpoint)?;
-        self.outdated.extend(self.index.services_of(endpoint).cloned());
-        Some(failure.reason)
+        step
     }
 
-    /// Records the outcome of a readmission probe.
-    pub(super) fn finish_readmission_probe(&mut self, endpoint: SocketAddr, outcome: Outcome, now: Instant) {
-        if self.detector.finish_readmission_probe(endpoint, outcome, now) {
-            self.outdated.extend(self.index.services_of(endpoint).cloned());
-        }
+    /// Returns whether a Service chooses from the endpoint, or has fallen back to it.
+    fn may_get_connections(&self, name: &NamespacedName, endpoint: SocketAddr) -> bool {
+        self.index.is_chosen_by(name, endpoint)
+            || (self.missed.contains_key(name) && self.index.services_of(endpoint).any(|other| other == name))
     }
 }
 
@@ -208,9 +238,8 @@ mod tests {
             self.state.mark_programmed(self.now).into_iter().map(describe).collect()
         }
 
-        fn fail(&mut self, host: u8) -> Option<Reason> {
-            self.now += Duration::from_millis(1);
-            self.state.finish_confirmation(endpoint(host), Outcome::Failed(Reason::Refused), true, self.now)
+        fn fail(&mut self, host: u8) {
+            self.state.prober.detector.record_failure(endpoint(host), Reason::Refused, self.now);
         }
     }
 
@@ -219,7 +248,6 @@ mod tests {
         let mut node = Node::new();
         node.program(&[1, 2]);
         node.fail(1);
-        assert_eq!(node.state.outdated.len(), 1);
         node.plan(&[1, 2]);
         assert!(node.state.count() == 0 && node.state.rescues.take_due(node.now, |_, _| true).is_empty());
         assert_eq!(node.program(&[1, 2]), ["-10.0.0.1:80"]);
@@ -230,17 +258,14 @@ mod tests {
     }
 
     #[test]
-    fn limit_follows_the_endpoints() {
+    fn failure_is_remembered_while_its_endpoint_is_the_last() {
         let mut node = Node::new();
         node.program(&[1, 2, 3]);
         node.fail(2);
         node.fail(1);
-        assert_eq!(node.program(&[1, 2, 3]), ["-10.0.0.2:80"]);
-        assert_eq!(node.program(&[1, 2, 3, 4]), ["-10.0.0.1:80"]);
-        assert_eq!(node.program(&[1, 2, 3]), ["+10.0.0.1:80"]);
-        node.state.finish_readmission_probe(endpoint(2), Outcome::Accepted(Duration::ZERO), node.now);
-        assert_eq!(node.program(&[1, 2, 3]), ["-10.0.0.1:80", "+10.0.0.2:80"]);
+        assert_eq!(node.program(&[1, 2, 3]), ["-10.0.0.1:80", "-10.0.0.2:80"]);
         assert_eq!(node.program(&[1]), ["+10.0.0.1:80"], "the last endpoint");
+        assert_eq!(node.program(&[1, 3]), ["-10.0.0.1:80"]);
     }
 
     #[test]
@@ -250,7 +275,6 @@ mod tests {
         node.fail(1);
         node.program(&[1, 2, 3]);
         assert!(node.program(&[2, 3]).is_empty(), "leaving is no readmission");
-        assert_eq!(node.fail(1), None, "a probe that was in flight");
         assert!(node.program(&[1, 2]).is_empty() && node.state.count() == 0, "the address may be a new pod's");
         assert!(node.state.rescues.take_due(node.now, |_, _| true).contains(&endpoint(3)));
     }

@@ -3,20 +3,20 @@
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::outlier::active::ActiveChecks;
+use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason, SUSPICION_DELAY};
+use crate::outlier::prober::{Observations, Step};
 use crate::outlier::signal::Signal;
 use crate::outlier::state::State;
 use crate::outlier::{Context, probe};
 use fairlead_proto::v1::agent_message::Kind;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// Longest time between two steps of the loop.
-const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that rescues may take in a burst. Beyond it, each is followed by a pause of [`RESCUE_PAUSE_FACTOR`] times its
 /// duration, up to [`MAX_RESCUE_PAUSE`].
 const RESCUE_BURST: Duration = Duration::from_secs(1);
@@ -29,16 +29,6 @@ const SURVEY_INTERVAL: (Duration, Duration) = (Duration::from_secs(2), Duration:
 /// Maximum number of endpoints that count as in use.
 const MAX_IN_USE: usize = 1_000;
 
-/// Why an endpoint is probed.
-#[derive(Clone, Copy)]
-enum Purpose {
-    /// A SYN was unanswered at this time.
-    Suspicion(Instant),
-    ActiveCheck,
-    Readmission,
-}
-
-type Probed = (SocketAddr, Purpose, Outcome);
 /// The result of a conntrack scan, and its duration.
 type Scanned<T> = (io::Result<T>, Duration);
 
@@ -46,9 +36,11 @@ struct Detection {
     context: Context,
     signal: Signal,
     active: ActiveChecks,
-    probes: JoinSet<Probed>,
-    /// Finished probes that wait for the next reading of the signal.
-    finished: Vec<Probed>,
+    attempts: JoinSet<(AttemptId, Outcome)>,
+    in_flight: BTreeMap<AttemptId, AbortHandle>,
+    /// Responses that wait for the next reading of the signal.
+    responses: Vec<(AttemptId, Outcome)>,
+    next_step_at: Instant,
     /// At most one scan of each kind.
     rescue: JoinSet<Scanned<usize>>,
     survey: JoinSet<Scanned<BTreeSet<SocketAddr>>>,
@@ -69,8 +61,10 @@ pub(super) async fn run(context: Context, cancel: CancellationToken) {
         signal: Signal::new(context.mode == "ipvs"),
         context,
         active: ActiveChecks::new(now),
-        probes: JoinSet::new(),
-        finished: Vec::new(),
+        attempts: JoinSet::new(),
+        in_flight: BTreeMap::new(),
+        responses: Vec::new(),
+        next_step_at: now,
         rescue: JoinSet::new(),
         survey: JoinSet::new(),
         rescue_budget: TimeBudget::new(RESCUE_PAUSE_FACTOR, RESCUE_BURST, now),
@@ -81,10 +75,9 @@ pub(super) async fn run(context: Context, cancel: CancellationToken) {
         detection.step();
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = tokio::time::sleep(STEP_INTERVAL) => {}
-            () = tokio::time::sleep_until(detection.signal.next_read_at().into()), if !detection.finished.is_empty() => {}
+            () = tokio::time::sleep_until(detection.next_step_at.into()) => {}
             () = ejections.programmed() => {}
-            Some(Ok(probed)) = detection.probes.join_next() => detection.finished.push(probed),
+            Some(finished) = detection.attempts.join_next() => detection.responses.extend(finished),
             Some(Ok(scanned)) = detection.rescue.join_next() => detection.finish_rescue(scanned),
             Some(Ok(scanned)) = detection.survey.join_next() => detection.finish_survey(scanned),
         }
@@ -94,17 +87,17 @@ pub(super) async fn run(context: Context, cancel: CancellationToken) {
 impl Detection {
     fn step(&mut self) {
         let ejections = self.context.ejections.clone();
+        self.responses.extend(std::iter::from_fn(|| self.attempts.try_join_next()).flatten());
         if self.signal.refresh(&ejections.update(|state| state.families.clone())) {
-            for (endpoint, purpose, outcome) in std::mem::take(&mut self.finished) {
-                self.finish_probe(endpoint, purpose, outcome);
-            }
-            ejections.update(|state| self.probe_suspects(state));
+            let step = ejections.update(|state| self.probe(state));
+            metrics::counter!("fairlead_agent_outlier_probes_total").increment(step.probes);
+            self.next_step_at = step.next_at.max(self.signal.next_read_at());
+            let silent = step.failed.iter().filter(|(_, reason)| *reason != Reason::Refused);
+            silent.for_each(|(endpoint, _)| self.suspect_host(*endpoint));
+        } else if !self.responses.is_empty() {
+            self.next_step_at = self.signal.next_read_at();
         }
         let count = ejections.update(|state| {
-            self.check_actively(state);
-            for endpoint in state.detector.start_readmission_probes(Instant::now()) {
-                self.spawn_probe(endpoint, Purpose::Readmission, probe::check_recovery(endpoint));
-            }
             self.start_rescue(state);
             state.count()
         });
@@ -112,70 +105,51 @@ impl Detection {
         ejections.report(|report| self.context.link.send(Kind::Ejections(report)));
     }
 
-    fn probe_suspects(&mut self, state: &mut State) {
-        let silent =
-            self.signal.silences().filter(|(endpoint, silence)| state.detector.is_suspect(*endpoint, *silence));
-        for endpoint in silent.map(|(endpoint, _)| endpoint).collect::<Vec<_>>() {
-            self.start_confirmation(state, endpoint, Purpose::Suspicion(Instant::now()));
+    /// Steps the prober, closes the attempts that it no longer waits for, and makes the new ones.
+    fn probe(&mut self, state: &mut State) -> Step {
+        let (checks, now) = (self.due_checks(state), Instant::now());
+        let observed = Observations {
+            unanswered: self.signal.unanswered(),
+            responses: std::mem::take(&mut self.responses),
+            checks,
+            lateness: now.saturating_duration_since(self.next_step_at),
+        };
+        let step = state.step(observed, now);
+        self.in_flight.retain(|id, attempt| {
+            let is_awaited = state.prober.attempts.is_in_flight(*id);
+            if !is_awaited {
+                attempt.abort();
+            }
+            is_awaited
+        });
+        for (id, endpoint) in step.attempts.iter().copied() {
+            self.in_flight.insert(id, self.attempts.spawn(async move { (id, probe::connect(endpoint).await) }));
         }
+        step
     }
 
-    fn check_actively(&mut self, state: &mut State) {
+    fn due_checks(&mut self, state: &State) -> Vec<SocketAddr> {
         let (families, now) = (self.signal.unavailable_families(), Instant::now());
         metrics::gauge!("fairlead_agent_outlier_active_checks").set(u8::from(!families.is_empty()));
         if families.is_empty() {
-            return;
-        }
-        for endpoint in self.active.take_due(now, |previous| state.index.next_watched(previous)) {
-            if !self.signal.covers(endpoint) {
-                self.start_confirmation(state, endpoint, Purpose::ActiveCheck);
-            }
+            return Vec::new();
         }
         if self.survey.is_empty() && now >= self.next_survey_at {
             self.survey.spawn_blocking(scan(&self.context, move |table| table.endpoints_in_use(&families, MAX_IN_USE)));
         }
-    }
-
-    fn start_confirmation(&mut self, state: &mut State, endpoint: SocketAddr, purpose: Purpose) {
-        if state.index.is_watched(endpoint) && state.detector.start_confirmation(endpoint, Instant::now()) {
-            let mut siblings = state.index.siblings(endpoint, |sibling| state.detector.failure(sibling).is_none());
-            siblings.truncate(probe::ATTEMPTS as usize);
-            self.spawn_probe(endpoint, purpose, probe::confirm(endpoint, siblings, state.detector.rtt(endpoint)));
-        }
-    }
-
-    fn spawn_probe(
-        &mut self,
-        endpoint: SocketAddr,
-        purpose: Purpose,
-        probe: impl Future<Output = Outcome> + Send + 'static,
-    ) {
-        metrics::counter!("fairlead_agent_outlier_probes_total").increment(1);
-        self.probes.spawn(async move { (endpoint, purpose, probe.await) });
-    }
-
-    fn finish_probe(&self, endpoint: SocketAddr, purpose: Purpose, mut outcome: Outcome) {
-        let (ejections, now) = (&self.context.ejections, Instant::now());
-        if let Purpose::Readmission = purpose {
-            return ejections.update(|state| state.finish_readmission_probe(endpoint, outcome, now));
-        }
-        // An endpoint that has answered a client in the meantime is overloaded, or drops only the probes.
-        if let (Purpose::Suspicion(at), Outcome::Failed(_)) = (purpose, outcome)
-            && self.signal.unanswered_since(endpoint).is_none_or(|since| since > at)
-        {
-            outcome = Outcome::Inconclusive;
-        }
-        let was_suspected = matches!(purpose, Purpose::Suspicion(_));
-        let reason = ejections.update(|state| state.finish_confirmation(endpoint, outcome, was_suspected, now));
-        if matches!(reason, Some(Reason::Timeout | Reason::Unreachable)) {
-            self.suspect_host(endpoint);
-        }
+        let mut due = self.active.take_due(now, |previous| state.index.next_watched(previous));
+        due.retain(|endpoint| !self.signal.covers(*endpoint));
+        due
     }
 
     /// Asks the servers to check the host of an endpoint on another node.
     fn suspect_host(&self, endpoint: SocketAddr) {
         let (service, this_node, rtt) = self.context.ejections.update(|state| {
-            (state.index.services_of(endpoint).next().cloned(), state.node_name.clone(), state.detector.rtt(endpoint))
+            (
+                state.index.services_of(endpoint).next().cloned(),
+                state.node_name.clone(),
+                state.prober.detector.rtt(endpoint),
+            )
         });
         let node = self.context.shared.with_view(|view| {
             let endpoints = view.services.get(&service?)?.endpoints.with_ip(endpoint.ip());

@@ -1,21 +1,25 @@
-//! Starts the tasks of fast failover: outlier ejection, address announcement and host monitoring.
+//! Starts the tasks of fast failover: outlier ejection, address announcement, path probes and host monitoring.
 
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
+use crate::host::conditions::Reporter;
 use crate::sync::Failover;
-use crate::{announce, host_monitor, outlier};
+use crate::{announce, host_monitor, outlier, path};
 use fairlead_proto::tasks::Tasks;
+use std::ops::RangeInclusive;
 use tokio_util::sync::CancellationToken;
 
 /// The routing tables that the kernel itself uses: unspecified, compat, default, main and local.
 const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
+const ANNOUNCE_RATES: RangeInclusive<u32> = 5..=10_000;
 
 /// Starts the tasks, except in dry-run mode, and returns their connections to the sync stream.
 pub(super) fn start(
     config: &Config,
     options: &RunOptions,
     dataplane: &DataplaneQueries,
+    conditions: &Reporter,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Failover {
@@ -25,6 +29,7 @@ pub(super) fn start(
     metrics::gauge!("fairlead_agent_monitored_hosts").set(0);
     metrics::gauge!("fairlead_agent_ejected_endpoints").set(0);
     metrics::gauge!("fairlead_agent_outlier_active_checks").set(0);
+    path::register_metrics();
     if *mode == "dry-run" {
         return failover;
     }
@@ -46,11 +51,30 @@ pub(super) fn start(
         link: failover.link.clone(),
         export_table: options.export_table,
     };
-    failover.support = Some(announce::start(context, tasks, cancel));
+    let announce_options = announce::Options {
+        host: conditions.subscribe(),
+        failing_locally: failover.ejections.failing_locally(),
+        packets_per_second: options.announce_rate,
+    };
+    let (support, addresses) = announce::start_with(context, announce_options, tasks, cancel);
+    failover.support = Some(support);
+    let context = path::Context {
+        facts: dataplane.facts.clone(),
+        namespace: namespace.clone(),
+        state_dir: config.state_dir.clone(),
+        shared: shared.clone(),
+        progress: progress.clone(),
+        link: failover.link.clone(),
+        reporter: conditions.clone(),
+        addresses,
+        is_enabled: options.probe_paths,
+    };
+    failover.paths = Some(path::start(context, tasks, cancel));
     // A node in a namespace of its own is not a host that other nodes could check.
     if options.monitor_hosts && namespace.is_none() {
         let (node_name, link) = (config.node_name.clone(), failover.link.clone());
-        failover.silent_hosts = host_monitor::start(node_name, shared.clone(), link, tasks, cancel);
+        failover.silent_hosts =
+            host_monitor::start_with_conditions(node_name, shared.clone(), link, conditions.clone(), tasks, cancel);
     }
     failover
 }
@@ -65,9 +89,23 @@ pub(super) fn validate_export_table(table: u32) -> Result<(), AgentError> {
     Ok(())
 }
 
+pub(super) fn validate_announce_rate(rate: u32) -> Result<(), AgentError> {
+    if !ANNOUNCE_RATES.contains(&rate) {
+        let (low, high) = ANNOUNCE_RATES.into_inner();
+        return Err(AgentError::Config(format!("--announce-rate {rate} is out of range; choose {low} to {high}")));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn announce_rate_has_limits() {
+        let rates = [4, 5, RunOptions::default().announce_rate, 10_000, 10_001];
+        assert_eq!(rates.map(|rate| validate_announce_rate(rate).is_ok()), [false, true, true, true, false]);
+    }
 
     #[test]
     fn main_table_cannot_be_the_export_table() {

@@ -80,6 +80,7 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
     let names = ChainNames::new(&config.chain_prefix)?;
     validate_config(&config)?;
     failover::validate_export_table(options.export_table)?;
+    failover::validate_announce_rate(options.announce_rate)?;
     if mutant::is_on(Mutant::FlushOnStart) {
         mutant::flush();
     }
@@ -187,7 +188,7 @@ impl Startup {
         if let Some(address) = dns.node_local {
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
         }
-        let failover = failover::start(&config, &options, &dataplane, &mut tasks, &cancel);
+        let failover = failover::start(&config, &options, &dataplane, &host.reporter(), &mut tasks, &cancel);
         let (link, ejections) = (failover.link.clone(), failover.ejections.clone());
         let sync =
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
@@ -202,14 +203,14 @@ impl Startup {
             .with_node_ip_updates(host.node_ip);
         let reconcile = Reconciler::new(shared, kernel, facts, progress)
             .with_diagnostics(read_rx, drift_reports)
-            .with_ejections(ejections)
+            .with_ejections(ejections.clone())
             .with_status(status);
         tasks.spawn_on_thread("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
         tasks.spawn_infallible("sync", sync.run(cancel.clone()));
         tasks.spawn_infallible("certificate", certificate.run(cancel.clone()));
         tasks.spawn_infallible("probe", probes.run(namespace.clone(), cancel.clone()));
         let checks = HealthChecks::new(health_view, node_name, progress_rx.clone(), namespace.clone());
-        tasks.spawn_infallible("health", checks.run(cancel.clone()));
+        tasks.spawn_infallible("health", checks.with_failing_locally(ejections.failing_locally()).run(cancel.clone()));
         tasks.spawn_infallible(
             "switch",
             modes::clean_previous_modes(mode, namespace, names, prefix_history, progress_rx, cancel.clone()),

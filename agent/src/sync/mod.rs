@@ -19,6 +19,7 @@ mod updates;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::SilentHosts;
 use crate::outlier::Ejections;
+use crate::path::Paths;
 use crate::probe::pending_reports::PendingReports;
 use crate::reconcile::status::AgentStatus;
 use crate::reconcile::status::Progress;
@@ -111,6 +112,8 @@ pub(crate) struct Failover {
     pub support: Option<watch::Receiver<FailoverSupport>>,
     /// `None` if host monitoring is off.
     pub silent_hosts: Option<SilentHosts>,
+    /// `None` in dry-run mode.
+    pub paths: Option<Paths>,
 }
 
 /// The task that maintains the sync stream.

@@ -1,18 +1,27 @@
-//! Runs the queries of one stream. Host checks have their own limit, so that they never wait for slow diagnostics.
+//! Runs the queries of one stream. Host checks and path tests have their own limits, so that they never wait for slow
+//! diagnostics.
 
+use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::check_host;
 use crate::outlier::Ejections;
+use crate::path::Paths;
 use fairlead_proto::simulation::spawn_blocking;
-use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostCheckAnswer, HostCheckQuery};
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostCheckAnswer, HostCheckQuery, PathQuery};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// Maximum number of diagnostic queries in flight.
 const MAX_DIAGNOSTICS: usize = 2;
 /// Maximum number of host checks in flight.
 const MAX_HOST_CHECKS: usize = 8;
+/// Maximum number of path queries in flight.
+const MAX_PATH_QUERIES: usize = 16;
+/// Reports about this node are ignored for this long on a new stream. They may describe the time when it was away.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 
 /// The queries in flight. Dropping it cancels the host checks.
 pub(super) struct Queries {
@@ -21,12 +30,23 @@ pub(super) struct Queries {
     checks_hosts: bool,
     diagnostics: (mpsc::Sender<DataplaneAnswer>, mpsc::Receiver<DataplaneAnswer>),
     host_checks: JoinSet<DataplaneAnswer>,
+    paths: Option<Paths>,
+    path_queries: JoinSet<DataplaneAnswer>,
+    opened_at: Instant,
 }
 
 impl Queries {
-    pub(super) fn new(dataplane: Arc<DataplaneQueries>, ejections: Ejections, checks_hosts: bool) -> Self {
-        let (diagnostics, host_checks) = (mpsc::channel(MAX_DIAGNOSTICS), JoinSet::new());
-        Self { dataplane, ejections, checks_hosts, diagnostics, host_checks }
+    pub(super) fn new(dataplane: Arc<DataplaneQueries>, failover: &Failover) -> Self {
+        Self {
+            dataplane,
+            ejections: failover.ejections.clone(),
+            checks_hosts: failover.silent_hosts.is_some(),
+            diagnostics: mpsc::channel(MAX_DIAGNOSTICS),
+            host_checks: JoinSet::new(),
+            paths: failover.paths.clone(),
+            path_queries: JoinSet::new(),
+            opened_at: Instant::now(),
+        }
     }
 
     /// Starts a query. Returns its answer if that is known at once.
@@ -34,10 +54,17 @@ impl Queries {
         if let Some(check) = query.host_check {
             return self.start_host_check(query.query_id, check);
         }
+        if let Some(report) = query.path_report {
+            if let Some(paths) = self.paths.as_ref().filter(|_| self.opened_at.elapsed() >= REPORT_DELAY) {
+                paths.report(report);
+            }
+            return Some(DataplaneAnswer { query_id: query.query_id, ..DataplaneAnswer::default() });
+        }
+        if let Some(paths) = query.paths {
+            return self.start_path_query(query.query_id, paths);
+        }
         if query.only_ejections {
-            let (mode, revision) = (self.dataplane.mode.to_owned(), self.dataplane.progress.borrow().applied);
-            let (query_id, ejections) = (query.query_id, self.ejections.list());
-            return Some(DataplaneAnswer { query_id, mode, revision, ejections, ..DataplaneAnswer::default() });
+            return Some(DataplaneAnswer { ejections: self.ejections.list(), ..self.empty_answer(query.query_id) });
         }
         // If too many queries are in flight, drop this one and let it time out.
         let permit = self.diagnostics.0.clone().try_reserve_owned().ok()?;
@@ -51,9 +78,29 @@ impl Queries {
         tokio::select! {
             biased;
             Some(Ok(answer)) = self.host_checks.join_next() => answer,
+            Some(Ok(answer)) = self.path_queries.join_next() => answer,
             Some(answer) = self.diagnostics.1.recv() => answer,
             else => std::future::pending().await,
         }
+    }
+
+    fn empty_answer(&self, query_id: u64) -> DataplaneAnswer {
+        let (mode, revision) = (self.dataplane.mode.to_owned(), self.dataplane.progress.borrow().applied);
+        DataplaneAnswer { query_id, mode, revision, ..DataplaneAnswer::default() }
+    }
+
+    fn start_path_query(&mut self, query_id: u64, query: PathQuery) -> Option<DataplaneAnswer> {
+        let empty = self.empty_answer(query_id);
+        let Some(paths) = self.paths.clone() else { return Some(empty) };
+        let answer = move |paths: Option<_>| {
+            let error = if paths.is_some() { "" } else { "too many path queries are in flight" };
+            DataplaneAnswer { paths, error: error.to_owned(), ..empty }
+        };
+        if self.path_queries.len() >= MAX_PATH_QUERIES {
+            return Some(answer(None));
+        }
+        self.path_queries.spawn(async move { answer(paths.test(query).await) });
+        None
     }
 
     /// A check that does not run is answered as not conclusive, which still shows that this agent is alive.

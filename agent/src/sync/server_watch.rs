@@ -1,6 +1,6 @@
 //! Notices that a server's host has died, or that the network is back, seconds before the connection would.
 
-use crate::host_monitor::SilentHosts;
+use crate::host_monitor::{ServerPing, SilentHosts};
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::v1::{FailoverSupport, HostSuspicion};
 use futures::future::BoxFuture;
@@ -15,7 +15,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest window of a check of the server.
 const CHECK_WINDOW: Duration = Duration::from_millis(400);
-/// Minimum time between the starts of two checks of the server.
+/// The window of a check after a missed echo reply. The round-trip time is unknown, so it is longer.
+const PING_CHECK_WINDOW: Duration = Duration::from_millis(600);
+/// Minimum time between the start of a check of the server and one that a suspicion causes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A reason not to wait for a timeout.
@@ -39,6 +41,7 @@ pub(super) struct ServerWatch {
     addresses: BTreeMap<String, (Vec<SocketAddr>, Instant)>,
     /// The server in use, if there is another one to move to.
     current: Option<String>,
+    ping: Option<ServerPing>,
     /// The server that failed a check, until the next stream is accepted.
     failed: Option<String>,
     /// Resolves to whether the current server is silent.
@@ -55,6 +58,7 @@ impl ServerWatch {
             support,
             addresses: BTreeMap::new(),
             current: None,
+            ping: None,
             failed: None,
             check: None,
             next_check: Instant::now(),
@@ -84,6 +88,8 @@ impl ServerWatch {
     /// Sets the server whose silence interrupts.
     pub(super) fn set_current(&mut self, server: Option<&str>) {
         (self.current, self.check) = (server.map(str::to_owned), None);
+        let address = server.and_then(|server| self.addresses.get(server)?.0.first());
+        self.ping = address.map(|address| ServerPing::new(address.ip()));
     }
 
     /// Records that a server has accepted a stream, which ends the failover.
@@ -94,12 +100,17 @@ impl ServerWatch {
     /// Checks that the current server still responds. The suspected host may be that server under another address, or
     /// in a network that drops echo requests.
     pub(super) fn on_suspicion(&mut self, suspicion: &HostSuspicion) {
+        if Instant::now() >= self.next_check {
+            self.start_check(CHECK_WINDOW.max(Duration::from_millis(suspicion.rtt_ms.into()) * 3));
+        }
+    }
+
+    fn start_check(&mut self, window: Duration) {
         let Some((addresses, _)) = self.current.as_ref().and_then(|server| self.addresses.get(server)) else { return };
-        if self.check.is_some() || Instant::now() < self.next_check {
+        if self.check.is_some() {
             return;
         }
         self.next_check = Instant::now() + CHECK_INTERVAL;
-        let window = CHECK_WINDOW.max(Duration::from_millis(suspicion.rtt_ms.into()) * 3);
         let addresses = addresses.clone();
         self.check = Some(Box::pin(async move {
             let answer = connect_to_endpoints(&addresses, window, false).await;
@@ -132,6 +143,9 @@ impl ServerWatch {
                     if !self.interfaces.is_subset(&old) {
                         return Interruption::NetworkRestored;
                     }
+                }
+                Some(()) = async { self.ping.as_mut()?.missed_reply().await; Some(()) } => {
+                    self.start_check(PING_CHECK_WINDOW);
                 }
                 is_silent = finish(&mut self.check) => if is_silent {
                     self.failed.clone_from(&self.current);
@@ -186,11 +200,11 @@ mod tests {
     async fn only_changes_interrupt() {
         let (silent, support) = (watch::Sender::default(), watch::Sender::default());
         let mut watch = ServerWatch::new(Some(silent.subscribe()), Some(support.subscribe()));
-        let servers = ["192.0.2.1:7400", "https://192.0.2.2:7400"].map(str::to_owned);
+        let servers = ["127.0.0.1:7400", "https://127.0.0.2:7400"].map(str::to_owned);
         watch.resolve(&servers).await;
         watch.set_current(Some(&servers[1]));
         let after = |watch: &mut ServerWatch, hosts: &[u8]| {
-            silent.send_replace(hosts.iter().map(|host| IpAddr::from([192, 0, 2, *host])).collect());
+            silent.send_replace(hosts.iter().map(|host| IpAddr::from([127, 0, 0, *host])).collect());
             watch.interruption().now_or_never()
         };
         assert_eq!(after(&mut watch, &[1]), None);

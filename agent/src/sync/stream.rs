@@ -75,8 +75,7 @@ impl SyncClient {
         self.channel.send_replace(Some(channel));
         self.progress.mark_changed();
         self.host.mark_changed();
-        let checks_hosts = self.failover.silent_hosts.is_some();
-        let queries = Queries::new(self.dataplane.clone(), self.failover.ejections.clone(), checks_hosts);
+        let queries = Queries::new(self.dataplane.clone(), &self.failover);
         self.serve(Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None })
             .await
     }

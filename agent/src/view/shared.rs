@@ -41,6 +41,8 @@ struct Inner {
     for_checks: ViewChanges,
     /// Changes that the announcer has not consumed.
     for_announcer: ViewChanges,
+    /// Changes that the path probes have not consumed.
+    for_paths: ViewChanges,
     /// Changes that the workload controller has not consumed.
     for_workloads: ViewChanges,
     /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
@@ -82,6 +84,7 @@ impl SharedView {
             for_rules: all.clone(),
             for_probes: all.clone(),
             for_announcer: all.clone(),
+            for_paths: all.clone(),
             for_workloads: all.clone(),
             for_checks: all,
             unpublished: false,
@@ -225,6 +228,15 @@ impl SharedView {
         Some(read(&inner.view, touched))
     }
 
+    /// Like [`SharedView::take_for_announcer`], but for the path probes.
+    pub(crate) fn take_for_paths(&self, read: impl FnOnce(&NodeView, ViewChanges)) {
+        let mut inner = self.lock();
+        if inner.view.revision > 0 {
+            let touched = std::mem::take(&mut inner.for_paths);
+            read(&inner.view, touched);
+        }
+    }
+
     /// Like [`SharedView::take_for_checks`], but for the workload controller.
     pub fn take_for_workloads<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
         let mut inner = self.lock();
@@ -266,6 +278,7 @@ impl Inner {
             (&mut self.for_rules, &touched),
             (&mut self.for_checks, &touched),
             (&mut self.for_announcer, &services),
+            (&mut self.for_paths, &services),
             (&mut self.for_probes, &pods),
             (&mut self.for_workloads, &pods),
         ] {

@@ -13,8 +13,8 @@ use fairlead_agent::{Config, Mode, RunOptions, run_with};
 use fairlead_proto::model::assignment;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{
-    AddressAssignment, DataplaneQuery, Goodbye, HostCheckAnswer, HostCheckQuery, Leave, NodeDelta, NodeItem,
-    ViewConfirmed, server_message,
+    AddressAssignment, DataplaneQuery, Goodbye, HostCheckAnswer, HostCheckQuery, HostCondition, HostConditionState,
+    Leave, NodeDelta, NodeItem, ViewConfirmed, server_message,
 };
 use fairlead_testkit::bus::Daemon;
 use nix::sched::{CloneFlags, setns};
@@ -145,6 +145,13 @@ async fn reports_host_checks(stream: &mut AgentStream) -> bool {
     stream.find(|message| if let Kind::Host(report) = message { report.failover } else { None }).await.host_checks
 }
 
+/// Waits until the condition `EchoRequestsAnswered` has this state.
+async fn echo_condition(stream: &mut AgentStream, state: HostConditionState) -> HostCondition {
+    let is_match = |condition: &HostCondition| condition.r#type == "EchoRequestsAnswered" && condition.state() == state;
+    let conditions = |message| if let Kind::Host(report) = message { report.conditions } else { Vec::new() };
+    stream.find(|message| conditions(message).into_iter().find(is_match)).await
+}
+
 async fn check(
     stream: &mut AgentStream,
     addresses: &[&str],
@@ -180,6 +187,8 @@ async fn leaves_a_silent_server_and_reports_its_host_to_the_other() {
     // Once for each IP family. The streams stay intact, so no timeout of theirs can be the cause.
     for _ in 0..2 {
         cluster.wait_until_monitored().await;
+        // A refused connection would show that the host is up.
+        cluster.add_fault(host, "tcp dport 9 drop");
         cluster.drop_echoes(host);
         let (other, mut next) = cluster.accept(view_with_hosts()).await;
         assert_ne!(other, host);
@@ -205,6 +214,37 @@ async fn suspicion_of_another_address_checks_the_server() {
     cluster.drop_echoes(1 - host);
     expect_suspicion(&mut stream, 1 - host).await;
     assert_eq!(cluster.accept(view_with_hosts()).await.0, 1 - host);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn leaves_a_dead_server_whose_host_it_does_not_watch() {
+    let mut cluster = Cluster::start(RunOptions::default(), Bus::Off);
+    let (host, _stream) = cluster.accept(full_delta(1, &[])).await;
+    let before = cluster.echoes(host);
+    assert_within("the server is pinged", Duration::from_secs(30), || cluster.echoes(host) >= before + 3).await;
+    // The stream stays intact, so no timeout of its own can be the cause.
+    cluster.add_fault(host, "tcp flags == syn drop");
+    cluster.drop_echoes(host);
+    assert_eq!(cluster.accept(full_delta(1, &[])).await.0, 1 - host);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn host_that_never_answered_echo_is_reported_as_blocked_and_suspected_once_it_is_dead() {
+    let mut cluster = Cluster::start(RunOptions::default(), Bus::Off);
+    (0..2).for_each(|host| cluster.drop_echoes(host));
+    let endpoints = HOSTS.map(|(node, addresses)| endpoint(addresses[addresses.len() - 1], node, &["8080/TCP"]));
+    let mut view = full_delta(1, &[(service("web", "10.96.0.10", &["80/TCP"]), endpoints.into())]);
+    view.upsert_nodes = view_with_hosts().upsert_nodes;
+    let (host, mut stream) = cluster.accept(view).await;
+    let mut message = String::new();
+    while !HOSTS.iter().all(|(node, _)| message.contains(node)) {
+        message = echo_condition(&mut stream, HostConditionState::Warning).await.message;
+    }
+    assert!(message.contains("ICMP echo"), "{message}");
+    cluster.add_fault(1 - host, "meta l4proto tcp drop");
+    expect_suspicion(&mut stream, 1 - host).await;
+    cluster.nft(host, "flush chain inet test faults");
+    echo_condition(&mut stream, HostConditionState::Ok).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -295,6 +295,54 @@ async fn check_refusing_endpoint(node: &mut Node, is_passive: bool) {
     assert_eq!(node.responders("out", WEB), ["refused"], "the last endpoint is not ejected");
 }
 
+/// Three of four endpoints are dead at any time. The fourth is first one pod, and then the other, which was ejected.
+async fn check_only_working_endpoint_is_found(node: &mut Node) {
+    let mut web = web();
+    web.1.extend(["10.244.1.2", "10.244.2.2"].map(|address| Endpoint {
+        pod_name: format!("dead-{address}"),
+        ..endpoint(address, "node1", &["http:8082/TCP"])
+    }));
+    for pod in ["pod1", "pod2"] {
+        node.fail(pod, 8082, DROP);
+    }
+    node.program(web).await;
+    node.fail("pod2", 8080, DROP);
+    assert_eq!(node.responders("out", WEB), ["pod1"]);
+    node.expect_ejection("10.244.2.2:8080").await;
+    node.run("pod2", "iptables -D INPUT -p tcp --syn --dport 8080 -j DROP");
+    node.fail("pod1", 8080, DROP);
+    assert_eq!(node.responders("out", WEB), ["pod2"]);
+    for pod in ["pod1", "pod2"] {
+        node.heal(pod);
+    }
+    node.program(self::web()).await;
+    node.settle().await;
+}
+
+/// pod1 is the node's only endpoint.
+async fn check_health_check_follows_local_endpoint(node: &mut Node) {
+    let mut web = web();
+    (web.0.external_local, web.0.health_check_node_port) = (true, 31_000);
+    node.program(web).await;
+    let net = node.net.clone();
+    let has_status = |status: &str| {
+        let request = || {
+            let mut stream = TcpStream::connect("192.0.2.1:31000")?;
+            stream.set_read_timeout(Some(PATIENCE))?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+            std::io::read_to_string(stream)
+        };
+        net.inside("out", request).is_ok_and(|response| response.split(' ').nth(1) == Some(status))
+    };
+    assert_within("the check passes", PATIENCE, || has_status("200")).await;
+    node.fail("pod1", 8080, REFUSE);
+    let fails = || distinct_results(node.connect("out", "192.0.2.1:30080", 1)) == ["refused"] && has_status("503");
+    assert_within("the check fails", PATIENCE, fails).await;
+    node.heal("pod1");
+    assert_within("the check passes again", PATIENCE, || has_status("200")).await;
+    node.settle().await;
+}
+
 async fn check_mode(mode: Mode) {
     let mut node = Node::start(Arc::new(Net::build("o")), mode).await;
     node.program(web()).await;
@@ -307,6 +355,8 @@ async fn check_mode(mode: Mode) {
     check_established_connections_and_drift(&mut node).await;
     check_rescue_after_cluster_wide_removal(&mut node).await;
     check_sticky_clients(&mut node, mode).await;
+    check_only_working_endpoint_is_found(&mut node).await;
+    check_health_check_follows_local_endpoint(&mut node).await;
     check_refusing_endpoint(&mut node, is_passive).await;
     assert!(!node.received.iter().any(|message| matches!(message, Kind::Drift(_))), "{:?}", node.received);
     node.stop().await;
@@ -358,7 +408,7 @@ async fn ejects_nothing_if_its_own_probes_are_blocked() {
     node.wait_for_handshake_tables().await;
     node.run("node", &format!("iptables -A OUTPUT -p tcp --syn -d 10.244.0.0/16 -j {REFUSE}"));
     node.fail("pod2", 8080, REFUSE);
-    // A confirmation makes five attempts here, so more than ten show that two have ended without an ejection.
+    // With a witness, a confirmation would end after three attempts.
     let started = Instant::now();
     loop {
         node.connect_until_refused("out");

@@ -72,6 +72,13 @@ pub struct AgentArgs {
     /// Ping two other nodes' hosts, so that the cluster detects a dead host within a second [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_MONITOR")]
     host_monitor: Option<HostMonitor>,
+    /// Test Service paths through this and other nodes with TCP handshakes that no application sees [default: on]
+    #[arg(long, env = "FAIRLEAD_PATH_PROBES")]
+    path_probes: Option<PathProbes>,
+    /// ARP or NDP frames per second and interface that announce or probe LoadBalancer addresses, from 5 to 10000
+    /// [default: 40]
+    #[arg(long, env = "FAIRLEAD_ANNOUNCE_RATE", value_name = "NUMBER")]
+    announce_rate: Option<u32>,
     /// Kernel routing table to which the addresses of Routed pools are exported, for a routing daemon such as BIRD
     /// [default: 7453]
     #[arg(long, env = "FAIRLEAD_EXPORT_TABLE", value_name = "NUMBER")]
@@ -171,6 +178,16 @@ enum HostMonitor {
     /// Monitor other hosts if the agent has CAP_NET_RAW
     Auto,
     /// Send no probes. This host is not checked either, so it counts as failed only when its lease expires
+    Off,
+}
+
+/// Whether the agent tests Service paths.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum PathProbes {
+    /// Probe continuously, and for `fairlead check` and `fairlead why`
+    On,
+    /// Send no probes. `check` and `why` report this node's tests as not made
     Off,
 }
 
@@ -312,6 +329,8 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
     options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
     options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
     options.monitor_hosts = args.host_monitor.or(file.host_monitor) != Some(HostMonitor::Off);
+    options.probe_paths = args.path_probes.or(file.path_probes) != Some(PathProbes::Off);
+    options.announce_rate = args.announce_rate.or(file.announce_rate).unwrap_or(options.announce_rate);
     options.export_table = args.export_table.or(file.export_table).unwrap_or(options.export_table);
     options.dns = Some(DnsOptions {
         listen,

@@ -6,7 +6,7 @@
 
 pub mod accept;
 pub mod probes;
-mod programs;
+pub(super) mod programs;
 
 use crate::host::Options;
 use crate::host::conditions::{self, FIREWALL, Reporter};

@@ -11,7 +11,8 @@ use std::path::Path;
 /// An iptables table that exists on the host. The nft and legacy backends have separate tables, and both apply.
 #[derive(Clone, Copy, Debug)]
 pub struct Table {
-    family: Family,
+    /// Its address family.
+    pub family: Family,
     is_legacy: bool,
     name: &'static str,
 }
@@ -59,7 +60,8 @@ fn is_legacy_the_default() -> bool {
 }
 
 impl Table {
-    fn program(self) -> String {
+    /// The name of the program that manages the table.
+    pub fn program(self) -> String {
         let base = if self.family == Family::V4 { "iptables" } else { "ip6tables" };
         format!("{base}-{}", if self.is_legacy { "legacy" } else { "nft" })
     }

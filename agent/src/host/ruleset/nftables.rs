@@ -10,11 +10,13 @@ use super::model::{Action, Base, Chain, Condition, Dnat, DnatPort, Family, Origi
 /// The kernel's limit on the names of tables and chains, in bytes.
 const MAX_NAME: usize = 255;
 /// Fairlead's tables, which are not evaluated.
-const OWN_TABLES: [&str; 4] = [
+const OWN_TABLES: [&str; 6] = [
     crate::plan::nftables::structure::TABLE,
     crate::plan::host::DNS_TABLE,
     crate::plan::host::OUTLIER_TABLE,
     crate::host::POOLS_TABLE,
+    crate::host::bridges::TABLE,
+    crate::host::source_routes::TABLE,
 ];
 
 /// The foreign `ip`, `ip6` and `inet` tables of a ruleset.

@@ -8,6 +8,7 @@ mod ipvs;
 mod network;
 mod nftables;
 mod program;
+pub(crate) mod routing_rules;
 mod save;
 pub mod sysctl;
 pub(crate) mod wire;

@@ -5,6 +5,7 @@ use crate::kernel::linux::wire::{
     parse_string, parse_u32, put_attribute, put_nested, put_string,
 };
 use crate::kernel::network::{Address, BridgePort, Interface, Link, Network, Route};
+use crate::plan::Family;
 use crate::plan::ipvs::DEVICE;
 use ipnet::IpNet;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
@@ -28,24 +29,30 @@ const RTM_GETADDR: u16 = 22;
 const RTM_NEWROUTE: u16 = 24;
 const RTM_DELROUTE: u16 = 25;
 const RTM_GETROUTE: u16 = 26;
-const AF_INET: u8 = 2;
+pub(super) const AF_INET: u8 = 2;
 const AF_BRIDGE: u8 = 7;
-const AF_INET6: u8 = 10;
+pub(super) const AF_INET6: u8 = 10;
 const LINK_HEADER: usize = 16;
 const ADDRESS_HEADER: usize = 8;
 const ROUTE_HEADER: usize = 12;
 /// The index of `lo` in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
+const IFF_PROMISC: u32 = 0x100;
+const IFLA_ADDRESS: u16 = 1;
 const IFLA_IFNAME: u16 = 3;
+const IFLA_LINK: u16 = 5;
 const IFLA_MASTER: u16 = 10;
 const IFLA_PROTINFO: u16 = 12;
 const IFLA_LINKINFO: u16 = 18;
 const IFLA_LINK_NETNSID: u16 = 37;
 const IFLA_INFO_KIND: u16 = 1;
+const IFLA_INFO_DATA: u16 = 2;
 const IFLA_INFO_SLAVE_KIND: u16 = 4;
 const IFLA_INFO_SLAVE_DATA: u16 = 5;
 const IFLA_BRPORT_MODE: u16 = 4;
+/// IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES.
+const IFLA_BR_NF_CALL: [u16; 2] = [36, 37];
 
 const IFA_ADDRESS: u16 = 1;
 const IFA_LOCAL: u16 = 2;
@@ -59,7 +66,13 @@ const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RTA_PRIORITY: u16 = 6;
 const RTA_PREFSRC: u16 = 7;
+const RTA_METRICS: u16 = 8;
 const RTA_MULTIPATH: u16 = 9;
+const RTA_TABLE: u16 = 15;
+const RTAX_LOCK: u16 = 1;
+const RTAX_MTU: u16 = 2;
+/// The largest MTU that a route can have.
+const MAX_MTU: u32 = 65_520;
 const RT_TABLE_MAIN: u8 = 254;
 const RT_SCOPE_LINK: u8 = 253;
 const RT_SCOPE_HOST: u8 = 254;
@@ -70,8 +83,8 @@ const RTN_LOCAL: u8 = 2;
 /// RTN_BLACKHOLE, RTN_UNREACHABLE, RTN_PROHIBIT and RTN_THROW.
 const NOT_DELIVERING: std::ops::RangeInclusive<u8> = 6..=9;
 
-/// RTNLGRP_LINK, then IFADDR, ROUTE and NETCONF of IPv4 and of IPv6.
-const GROUPS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
+/// RTNLGRP_LINK, then IFADDR, ROUTE, RULE and NETCONF of IPv4 and of IPv6.
+const GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 /// Maximum number of notifications read in one call.
 const MAX_NOTIFICATIONS: usize = 1_000;
 
@@ -165,6 +178,30 @@ impl RouteSocket {
         self.change(&Request { kind: RTM_DELROUTE, flags: 0, body }, Errno::ESRCH)
     }
 
+    /// Adds a default route for packets of any size to a table. An existing route is not an error.
+    pub(crate) fn add_default_route(&mut self, family: Family, table: u32, device: &str) -> io::Result<()> {
+        let mut query = vec![0; LINK_HEADER];
+        put_string(&mut query, IFLA_IFNAME, device);
+        let links = self.0.request(&Request { kind: RTM_GETLINK, flags: 0, body: query })?;
+        let (index, _) = links.first().and_then(|(_, body)| parse_link(body)).ok_or(Errno::ENODEV)?;
+        let mut body = encode_default_route(family, table);
+        put_attribute(&mut body, RTA_OIF, &index.to_ne_bytes());
+        put_nested(&mut body, RTA_METRICS, |out| {
+            put_attribute(out, RTAX_LOCK, &(1_u32 << RTAX_MTU).to_ne_bytes());
+            put_attribute(out, RTAX_MTU, &MAX_MTU.to_ne_bytes());
+        });
+        self.change(&Request { kind: RTM_NEWROUTE, flags: CREATE | EXCLUSIVE, body }, Errno::EEXIST)
+    }
+
+    /// Undoes [`Self::add_default_route`]. It is not an error if the kernel has no such route, table or family.
+    pub(crate) fn delete_default_route(&mut self, family: Family, table: u32) -> io::Result<()> {
+        let request = Request { kind: RTM_DELROUTE, flags: 0, body: encode_default_route(family, table) };
+        match self.change(&request, Errno::ESRCH) {
+            Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(()),
+            deleted => deleted,
+        }
+    }
+
     /// Sets the hairpin mode of a bridge port. A missing port is not an error.
     ///
     /// # Errors
@@ -185,7 +222,7 @@ impl RouteSocket {
     }
 }
 
-/// Receives notifications about interfaces, addresses, routes and forwarding settings.
+/// Receives notifications about interfaces, addresses, routes, routing rules and forwarding settings.
 pub struct NetworkWatch(Socket);
 
 impl NetworkWatch {
@@ -225,8 +262,19 @@ impl NetworkWatch {
     }
 }
 
+fn encode_default_route(family: Family, table: u32) -> Vec<u8> {
+    let mut body = vec![address_family(family), 0, 0, 0, 0, ROUTE_PROTOCOL, RT_SCOPE_LINK, RTN_UNICAST];
+    body.resize(ROUTE_HEADER, 0);
+    put_attribute(&mut body, RTA_TABLE, &table.to_ne_bytes());
+    body
+}
+
+pub(super) fn address_family(family: Family) -> u8 {
+    if family == Family::V4 { AF_INET } else { AF_INET6 }
+}
+
 fn encode_route(destination: IpNet, scope: u8) -> Vec<u8> {
-    let family = if destination.addr().is_ipv4() { AF_INET } else { AF_INET6 };
+    let family = address_family(Family::from_ip(destination.addr()));
     let mut body = vec![family, destination.prefix_len(), 0, 0, RT_TABLE_MAIN, ROUTE_PROTOCOL, scope, RTN_UNICAST];
     body.resize(ROUTE_HEADER, 0);
     put_attribute(&mut body, RTA_DST, &octets(destination.network()));
@@ -245,10 +293,17 @@ fn encode_loopback_address(ip: Ipv4Addr, label: &str) -> Vec<u8> {
 
 fn parse_link(body: &[u8]) -> Option<(u32, Link)> {
     let (header, fields) = body.split_at_checked(LINK_HEADER)?;
+    let info = find_attribute(fields, IFLA_LINKINFO);
+    let kind = parse_string(find_attribute(info, IFLA_INFO_KIND));
+    let is_set = |option| kind == "bridge" && find_attribute(find_attribute(info, IFLA_INFO_DATA), option) == [1];
     let link = Link {
         name: parse_string(find_attribute(fields, IFLA_IFNAME)),
-        kind: parse_string(find_attribute(find_attribute(fields, IFLA_LINKINFO), IFLA_INFO_KIND)),
         master: parse_u32(find_attribute(fields, IFLA_MASTER)),
+        parent: parse_u32(find_attribute(fields, IFLA_LINK)),
+        mac: find_attribute(fields, IFLA_ADDRESS).try_into().ok(),
+        is_promiscuous: parse_u32(&header[8..]) & IFF_PROMISC != 0,
+        calls_netfilter: IFLA_BR_NF_CALL.map(is_set),
+        kind,
     };
     Some((parse_u32(&header[4..]), link))
 }

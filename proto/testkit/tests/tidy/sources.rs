@@ -8,9 +8,13 @@ use std::path::Path;
 const PURE: &[&str] = &[
     "agent/plan/src",
     "agent/src/announce/assignments.rs",
+    "agent/src/announce/draining.rs",
     "agent/src/announce/filter_rules.rs",
     "agent/src/announce/interfaces.rs",
     "agent/src/announce/packet.rs",
+    "agent/src/announce/role.rs",
+    "agent/src/announce/signature.rs",
+    "agent/src/announce/unserved.rs",
     "agent/src/diagnostics/connectivity/dns.rs",
     "agent/src/diagnostics/connectivity/evaluate.rs",
     "agent/src/diagnostics/connectivity/plan.rs",

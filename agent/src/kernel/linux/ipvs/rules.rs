@@ -6,6 +6,8 @@
 //!
 //! Invariant: a result that was read before a write is never used after it.
 
+use crate::host::BRIDGE_CHAIN_PREFIX;
+use crate::host::HANDOFF_CHAIN;
 use crate::kernel::KernelError;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
@@ -218,10 +220,10 @@ fn parse_save_output(text: &str) -> (Lines, Lines) {
     (chains, jumps)
 }
 
-/// Returns whether `chain` belongs to IPVS mode. The accept chain and the DNS chain have the same prefix, but are
-/// managed separately.
+/// Returns whether `chain` belongs to IPVS mode. The accept chain, the DNS chain and the chains for bridges have the
+/// same prefix, but are managed separately.
 fn is_ours(chain: &str) -> bool {
-    chain.starts_with(PREFIX) && chain != ACCEPT_CHAIN && chain != DNS_CHAIN
+    chain.starts_with(PREFIX) && ![ACCEPT_CHAIN, DNS_CHAIN, HANDOFF_CHAIN].contains(&chain) && !chain.starts_with(BRIDGE_CHAIN_PREFIX)
 }
 
 fn is_built_in(chain: &str) -> bool {

@@ -20,8 +20,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long an endpoint stays in `unanswered` if it never answers.
-const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long SYNs are ignored after a SYN-ACK.
 const ANSWERED_TIMEOUT: Duration = Duration::from_millis(50);
 /// Sizes of the two sets. Removed elements count until the kernel collects them, once a second.
@@ -38,6 +36,9 @@ pub(crate) struct HandshakeTable {
 }
 
 impl HandshakeTable {
+    /// How long an endpoint stays in `unanswered` if it never answers.
+    pub(crate) const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(3);
+
     /// Creates or replaces the table.
     pub(crate) fn install(family: Family, is_ipvs: bool) -> Result<Self, KernelError> {
         program::run(None, "nft", &["-f", "-"], &render(family, is_ipvs))?;
@@ -56,7 +57,7 @@ impl HandshakeTable {
     pub(crate) fn unanswered(&mut self) -> io::Result<Vec<(SocketAddr, Duration)>> {
         let elements = self.socket.dump_expiring(self.family, OUTLIER_TABLE, "unanswered")?;
         let parse = |(key, remaining): &(Vec<u8>, Duration)| {
-            Some((parse_key(key)?, UNANSWERED_TIMEOUT.saturating_sub(*remaining)))
+            Some((parse_key(key)?, Self::UNANSWERED_TIMEOUT.saturating_sub(*remaining)))
         };
         Ok(elements.iter().filter_map(parse).collect())
     }
@@ -91,7 +92,7 @@ fn render(family: Family, is_ipvs: bool) -> String {
     let chain = HANDSHAKE_CHAIN.0;
     let mut lines = vec![
         format!("add {table}\ndelete {table}\n{table} {{"),
-        set("unanswered", MAX_UNANSWERED, UNANSWERED_TIMEOUT),
+        set("unanswered", MAX_UNANSWERED, HandshakeTable::UNANSWERED_TIMEOUT),
         set("answered", MAX_ANSWERED, ANSWERED_TIMEOUT),
         format!("chain {chain} {{"),
         format!("meta l4proto tcp ct direction original {endpoint} != @answered add @unanswered {{ {endpoint} }}"),

@@ -1,0 +1,154 @@
+use super::*;
+use crate::announce::signature::NodeId;
+use Outgoing::{Announcement, FirstProbe, Probe, Repetition, Search};
+
+const FOREIGN: Mac = [2, 9, 9, 9, 9, 9];
+
+fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// The role of `own`, for an address that n1 owns with the successors n2 and n3.
+fn role(own: &str) -> Role {
+    let (own, owner, successors) = (NodeId::new(own), NodeId::new("n1"), ["n2", "n3"].map(NodeId::new).into());
+    Role { own, owner, successors, generation: 5, is_new: false, has_conflict: false }
+}
+
+fn claim(node: &str, generation: u64, takeovers: u16) -> Claim {
+    let signature = Signature { node: NodeId::new(node), term: Term { generation, takeovers }, fitness: Fitness::Fit };
+    Claim { interface: 1, mac: [2; 6], signature: Some(signature), is_announcement: true }
+}
+
+fn foreign_claim() -> Claim {
+    Claim { interface: 1, mac: FOREIGN, signature: None, is_announcement: false }
+}
+
+/// Returns what is sent up to `until`, with the time in milliseconds.
+fn run(ownership: &mut Ownership, until: u64) -> Vec<(u128, Outgoing)> {
+    let mut sent = Vec::new();
+    while let Some((now, _)) = ownership.next().filter(|(due, _)| *due <= ms(until)) {
+        let surroundings = Surroundings { now, fitness: Fitness::Fit, is_connected: true, search_interval: ms(1_000) };
+        sent.extend(ownership.step(surroundings).map(|outgoing| (now.as_millis(), outgoing)));
+    }
+    sent
+}
+
+fn settled_owner() -> Ownership {
+    let mut ownership = Ownership::new(ms(0), role("n1"), false, true);
+    run(&mut ownership, 10_000);
+    assert!(ownership.is_settled());
+    ownership
+}
+
+#[test]
+fn announcements_follow_rfc_5227_and_rfc_4861() {
+    let sent = |is_ipv6| run(&mut Ownership::new(ms(0), role("n1"), is_ipv6, true), 60_000);
+    let [request, reply] = [false, true].map(|is_reply| Repetition { is_reply });
+    assert_eq!(sent(false), [(0, Probe), (50, Announcement), (50, reply), (2_050, request)]);
+    assert_eq!(sent(true), [(0, Probe), (50, Announcement), (1_100, request), (2_150, request)]);
+}
+
+#[test]
+fn new_address_is_probed_and_answered_only_after_the_servers_know() {
+    let mut ownership = Ownership::new(ms(0), Role { is_new: true, ..role("n1") }, false, true);
+    assert_eq!(run(&mut ownership, 3_000), [(0, FirstProbe), (333, FirstProbe), (666, FirstProbe)]);
+    assert_eq!((ownership.observation(), ownership.signature(Fitness::Fit)), (Some(Observation::Unused), None));
+    ownership.assigned(ms(3_000), role("n1"), true);
+    assert!(ownership.is_settled() && ownership.observation().is_none());
+    assert_eq!(run(&mut ownership, 60_000).len(), 3);
+}
+
+#[test]
+fn foreign_machine_is_reported_if_it_keeps_answering_and_never_disturbed() {
+    let mut ownership = settled_owner();
+    for now in (10_000..20_000).step_by(250) {
+        assert!(run(&mut ownership, now).iter().all(|(_, outgoing)| *outgoing == Search));
+        ownership.claimed(ms(now), foreign_claim());
+        assert_eq!(ownership.signature(Fitness::Fit), None);
+        assert_eq!(ownership.observation(), (now >= 12_500).then_some(Observation::InUse(FOREIGN)));
+    }
+    ownership.assigned(ms(20_000), Role { has_conflict: true, ..role("n1") }, true);
+    assert_eq!(ownership.observation(), None);
+    run(&mut ownership, 25_000);
+    assert_eq!((ownership.state(), ownership.observation()), (State::Holding, Some(Observation::Unused)));
+}
+
+#[test]
+fn machine_that_claims_but_ignores_probes_is_contested_every_ten_seconds() {
+    let (mut ownership, mut announced) = (settled_owner(), Vec::new());
+    for now in (10_000..40_000).step_by(1_000) {
+        announced.extend(run(&mut ownership, now).into_iter().filter(|(_, outgoing)| *outgoing == Announcement));
+        ownership.claimed(ms(now), foreign_claim());
+    }
+    assert!(announced.windows(2).all(|pair| pair[1].0 - pair[0].0 >= 10_000), "{announced:?}");
+}
+
+#[test]
+fn saved_view_answers_after_probing_and_announces_once_confirmed() {
+    let mut ownership = Ownership::new(ms(0), role("n1"), false, false);
+    assert_eq!(run(&mut ownership, 299), [(0, Probe), (100, Probe), (200, Probe)]);
+    assert_eq!(ownership.signature(Fitness::Fit), None);
+    assert_eq!(run(&mut ownership, 2_500), [(300, Search), (1_300, Search), (2_300, Search)]);
+    ownership.confirmed(ms(2_600), ms(2_500));
+    assert_eq!(run(&mut ownership, 2_600)[0], (2_600, Announcement));
+}
+
+#[test]
+fn higher_term_wins_and_the_winner_announces_again() {
+    let mut ownership = settled_owner();
+    ownership.claimed(ms(10_000), claim("n2", 4, 9));
+    assert_eq!(run(&mut ownership, 10_000)[0], (10_000, Announcement));
+    ownership.claimed(ms(10_001), claim("n2", 5, 1));
+    assert_eq!((ownership.state(), ownership.needs_confirmation()), (State::Standby, false));
+}
+
+#[test]
+fn owner_takes_its_address_back_from_other_nodes_only_when_confirmed_and_ever_more_rarely() {
+    let (mut ownership, mut regained) = (settled_owner(), Vec::new());
+    ownership.claimed(ms(10_000), claim("n9", 5, 1));
+    ownership.confirmed(ms(10_010), ms(9_990));
+    assert_eq!(ownership.state(), State::Standby);
+    for (takeovers, now) in (2..).step_by(2).zip((10_100..45_000).step_by(100)) {
+        run(&mut ownership, now);
+        ownership.confirmed(ms(now), ms(now));
+        if ownership.state() == State::Holding {
+            regained.push(now);
+            ownership.claimed(ms(now), claim("n9", 5, takeovers + 1));
+        }
+    }
+    assert_eq!(regained, [10_100, 12_100, 16_100, 24_100, 40_100]);
+}
+
+#[test]
+fn handover_ends_with_claim_or_after_two_seconds() {
+    let mut ownership = settled_owner();
+    ownership.unassigned(ms(10_000), true);
+    run(&mut ownership, 11_999);
+    assert_eq!(ownership.signature(Fitness::Fit).map(|own| own.fitness), Some(Fitness::HandingOver));
+    let mut claimed = ownership.clone();
+    claimed.claimed(ms(11_999), claim("n2", 6, 0));
+    run(&mut ownership, 12_000);
+    assert_eq!((claimed.state(), ownership.state()), (State::Released, State::Released));
+}
+
+#[test]
+fn no_handover_without_owner_or_from_stale_view() {
+    let (mut deleted, mut stale) = (settled_owner(), settled_owner());
+    deleted.unassigned(ms(10_000), false);
+    stale.disconnected(ms(10_000));
+    stale.unassigned(ms(20_000), true);
+    assert_eq!((deleted.state(), stale.state()), (State::Released, State::Released));
+}
+
+#[test]
+fn test_of_an_earlier_holder_displaces_nobody() {
+    let mut ownership = Ownership::new(ms(0), role("n2"), false, true);
+    ownership.claimed(ms(5_000), claim("n3", 5, 1));
+    ownership.path_failed(ms(5_100), ms(4_900), Fitness::Fit);
+    ownership.path_failed(ms(5_200), ms(5_100), Fitness::Unfit);
+    assert_eq!(ownership.state(), State::Standby);
+    ownership.path_failed(ms(6_000), ms(5_900), Fitness::Fit);
+    run(&mut ownership, 6_050);
+    assert_eq!(ownership.signature(Fitness::Fit).map(|own| own.term), Some(Term { generation: 5, takeovers: 2 }));
+    assert_eq!(ownership.observation(), Some(Observation::TakenOver));
+}

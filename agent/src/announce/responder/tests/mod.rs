@@ -1,0 +1,145 @@
+//! Tests the responders of several nodes together.
+
+mod lan;
+mod random_faults;
+
+use super::*;
+use crate::announce::interfaces::Link;
+use crate::announce::interfaces::tests::{interfaces, link};
+use lan::{Faults, GATEWAY, Lan, ms};
+
+const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));
+const CLIENT: Mac = [2, 9, 9, 9, 9, 9];
+
+/// An owner whose interface 1 is in the subnet of [`IP`], 100 ms after the assignment.
+fn owner() -> Responder {
+    let links = [link("eth0", "", &["192.0.2.1/24"]), link("other", "", &["10.0.0.1/24"])];
+    let mut responder = Responder::new("n1".into(), interfaces(&links), 40);
+    responder.assign(ms(0), IP, Some(&AddressAssignment { nodes: vec!["n1".into()], ..Default::default() }), true);
+    for now in [0, 50, 100].map(ms) {
+        let own_frames = responder.poll(now).frames.into_iter().map(|frame| (1, frame.bytes));
+        assert!(responder.receive(now, &Vec::from_iter(own_frames)).is_empty());
+    }
+    responder
+}
+
+fn answers(responder: &mut Responder, interface: u32) -> bool {
+    !responder.receive(ms(100), &[(interface, packet::probe(CLIENT, None, IP))]).is_empty()
+}
+
+/// Three nodes and an address that n1 has held for a while.
+fn three_nodes(is_ipv6: bool) -> (Lan, IpAddr) {
+    let mut lan = Lan::new(3, is_ipv6, 1);
+    let ip = lan.add_address(&[1, 2, 3]);
+    lan.run_for(ms(5_030));
+    assert_eq!((lan.holders(ip), lan.cache[&ip]), (vec![1], 1));
+    (lan, ip)
+}
+
+fn dead() -> Faults {
+    Faults { is_deaf: true, is_mute: true, has_no_server: true, ..Faults::default() }
+}
+
+#[test]
+fn answers_and_yields_only_on_chosen_interface() {
+    let mut responder = owner();
+    assert!(answers(&mut responder, 1) && !answers(&mut responder, 2));
+    let claim = packet::announcement(CLIENT, IP, false);
+    responder.receive(ms(100), &[(2, claim.clone())]);
+    assert!(answers(&mut responder, 1));
+    let query_and_claim = [(1, packet::probe(CLIENT, None, IP)), (1, claim)];
+    assert!(responder.receive(ms(100), &query_and_claim).is_empty());
+}
+
+#[test]
+fn probes_after_unnoticed_outage_or_stall_but_not_after_unrelated_change() {
+    let (mut responder, mut stalled) = (owner(), owner());
+    let eth0 = link("eth0", "", &["192.0.2.1/24", "192.0.2.9/24"]);
+    responder.set_interfaces(ms(100), interfaces(std::slice::from_ref(&eth0)));
+    assert!(answers(&mut responder, 1));
+    responder.set_interfaces(ms(100), interfaces(&[Link { carrier_changes: 2, ..eth0 }]));
+    assert!(stalled.wake(ms(5_000), false));
+    assert!(!answers(&mut responder, 1) && !answers(&mut stalled, 1));
+}
+
+#[test]
+fn replies_are_limited_per_second() {
+    let mut responder = owner();
+    assert_eq!((0..2_000).filter(|_| answers(&mut responder, 1)).count(), 500);
+}
+
+#[test]
+fn released_address_leaves_nothing_behind() {
+    let mut responder = owner();
+    responder.assign(ms(100), IP, None, true);
+    responder.poll(ms(100));
+    assert_eq!((responder.next_due(), responder.attachments().count()), (None, 0));
+}
+
+#[test]
+fn successor_takes_over_without_servers_and_the_state_catches_up() {
+    for (is_ipv6, drops_echo) in [(false, false), (true, false), (false, true), (true, true)] {
+        let (mut lan, ip) = three_nodes(is_ipv6);
+        lan.faults.fill(Faults { drops_echo, ..Faults::default() });
+        lan.run_for(ms(2_000));
+        (lan.has_quorum, lan.faults[1]) = (false, dead());
+        lan.run_for(ms(400));
+        assert_eq!((lan.cache[&ip], lan.owner(ip)), (2, 1));
+        lan.faults[1] = Faults::default();
+        lan.run_for(ms(3_000));
+        assert_eq!(lan.holders(ip), [2]);
+        lan.has_quorum = true;
+        lan.run_for(ms(3_000));
+        assert_eq!((lan.holders(ip), lan.owner(ip), lan.moves), (vec![2], 2, 1));
+    }
+}
+
+#[test]
+fn successor_that_never_heard_the_owner_takes_over_only_without_servers() {
+    for has_quorum in [false, true] {
+        let (mut lan, ip) = three_nodes(false);
+        (lan.has_quorum, lan.faults[1].cut_from) = (has_quorum, [2, 3].into());
+        lan.restart(2);
+        lan.restart(3);
+        lan.run_for(ms(6_000));
+        assert_eq!(lan.cache[&ip], if has_quorum { 1 } else { 2 });
+    }
+}
+
+#[test]
+fn address_follows_the_gateway_only_to_a_node_that_reaches_it() {
+    let (mut lan, ip) = three_nodes(false);
+    lan.faults[GATEWAY] = dead();
+    lan.run_for(ms(10_000));
+    lan.faults[GATEWAY] = Faults::default();
+    lan.run_for(ms(10_000));
+    assert_eq!(lan.owner(ip), 1);
+    lan.faults[GATEWAY].cut_from = [1].into();
+    lan.run_for(ms(3_000));
+    assert_eq!((lan.owner(ip), lan.cache[&ip]), (2, 2));
+}
+
+#[test]
+fn many_addresses_move_within_the_limit_of_a_switch() {
+    let mut lan = Lan::new(2, false, 1);
+    let addresses: Vec<IpAddr> = (0..75).map(|_| lan.add_address(&[1, 2])).collect();
+    lan.run_for(ms(15_000));
+    (lan.has_quorum, lan.faults[1]) = (false, dead());
+    lan.run_for(ms(5_000));
+    assert!(addresses.iter().all(|ip| lan.cache[ip] == 2));
+    lan.run_for(ms(10_000));
+    let times: Vec<Duration> = lan.sent.iter().filter(|(_, host)| *host == 2).map(|(at, _)| *at).collect();
+    let shortest = times.windows(51).map(|frames| frames[50] - frames[0]).min().unwrap();
+    assert!(shortest >= ms(1_000), "51 frames in {shortest:?}");
+}
+
+#[test]
+fn cost_of_standing_by_is_bounded() {
+    let mut lan = Lan::new(100, false, 1);
+    (2..=100).for_each(|owner| _ = lan.add_address(&[owner, 1]));
+    lan.run_for(ms(5_000));
+    lan.sent.clear();
+    lan.run_for(ms(20_000));
+    assert!(lan.sent.iter().filter(|(_, host)| *host == 1).count() <= 20 * 13);
+    assert_eq!(lan.moves, 0);
+}

@@ -1,0 +1,123 @@
+//! Plans the iptables rules for bridges in IPVS mode, which must work without nftables. Pure.
+//!
+//! IPVS translates a request after the bridge has passed it up, so only a masqueraded reply changes its destination in
+//! prerouting. Such a reply gets [`MARK`], and a routing rule sends it to the IPVS device. That is not the bridge, so
+//! `br_netfilter` leaves the packet to the router. In the forward hook the mark is cleared, and IPVS routes the packet
+//! again after restoring its source. No packet ever reaches the device.
+
+use crate::host::bridges::CHAIN_PREFIX;
+use crate::host::bridges::select::Bridge;
+use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
+use crate::plan::Family;
+use crate::plan::host::SERVICE_FLOW_MARK;
+use crate::plan::iptables::rule::service_flow_match;
+use std::fmt::Write as _;
+
+/// The packet mark of a reply, next to those that select virtual servers. A whole byte, so that no other program's
+/// packets have it by chance.
+const MARK: u32 = u32::from_be_bytes([MARK_BYTE, 0, 0, 0]);
+pub const MARK_BYTE: u8 = 0x7e;
+const MASK: u32 = 0xff00_0000;
+/// The table with the route to the IPVS device.
+pub const ROUTING_TABLE: u32 = 17_400;
+
+/// The built-in chains of the `mangle` table that jump to ours, and the end of that chain's name.
+const HOOKS: [(&str, &str); 2] = [("PREROUTING", "IN"), ("FORWARD", "FWD")];
+
+/// The rules of one family.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Detour {
+    /// The rules for each of [`HOOKS`].
+    rules: [Vec<String>; 2],
+}
+
+/// Returns the rules of a family, or `None` if it needs none. The guard needs the `physdev` match, which would load
+/// `br_netfilter` and so turn it on; it is left out unless that module `is_loaded`.
+pub fn plan(family: Family, bridges: &[Bridge], is_loaded: bool) -> Option<Detour> {
+    let (mut prerouting, mut forward) = (Vec::new(), Vec::new());
+    for Bridge { name, rerouted, guarded, .. } in bridges {
+        if rerouted.contains(&family) {
+            let reply = format!("-m conntrack --ctstate SNAT --ctdir REPLY {}", service_flow_match());
+            prerouting.push(format!("-i {name} {reply} -j MARK --set-xmark {MARK:#x}/{MASK:#x}"));
+        }
+        if guarded.contains(&family) && is_loaded {
+            forward.push(format!(
+                "-i {name} -o {name} -m physdev ! --physdev-is-bridged -m conntrack ! --ctstate RELATED,ESTABLISHED \
+                 -m connmark ! --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x} -j DROP"
+            ));
+        }
+    }
+    if !prerouting.is_empty() {
+        forward.push(format!("-m mark --mark {MARK:#x}/{MASK:#x} -j MARK --set-xmark 0x0/{MASK:#x}"));
+    }
+    (!forward.is_empty()).then_some(Detour { rules: [prerouting, forward] })
+}
+
+/// Returns the routing rule for [`MARK`]. Only local addresses take precedence.
+pub fn routing_rule(family: Family) -> RoutingRule {
+    let selector = RuleSelector::Mark { value: MARK, mask: MASK, interface: None };
+    RoutingRule { family, priority: 1, selector, action: RuleAction::Lookup(ROUTING_TABLE) }
+}
+
+impl Detour {
+    /// Whether the rules set [`MARK`].
+    pub fn needs_route(&self) -> bool {
+        !self.rules[0].is_empty()
+    }
+}
+
+/// Returns Fairlead's lines in the output of `iptables -t mangle -S`.
+pub fn own_lines(listed: &str) -> Vec<String> {
+    listed.lines().filter(|line| line.contains(CHAIN_PREFIX)).map(str::to_owned).collect()
+}
+
+/// Returns the input for `iptables-restore --noflush` that replaces `own_lines` with `wanted`.
+pub fn restore_input(own_lines: &[String], wanted: Option<&Detour>) -> String {
+    let (mut declarations, mut changes) = (String::new(), String::new());
+    for (position, (built_in, suffix)) in HOOKS.into_iter().enumerate() {
+        let (chain, head) = (format!("{CHAIN_PREFIX}{suffix}"), format!("-A {built_in} "));
+        // Declaring a chain empties it. Writing to a String cannot fail.
+        let _ = writeln!(declarations, ":{chain} - [0:0]");
+        for jump in own_lines.iter().filter_map(|line| line.strip_prefix(&head)) {
+            let _ = writeln!(changes, "-D {built_in} {jump}");
+        }
+        let _ = match wanted {
+            Some(detour) => {
+                detour.rules[position].iter().for_each(|rule| changes.extend(["-A ", &chain, " ", rule, "\n"]));
+                writeln!(changes, "-I {built_in} -j {chain}")
+            }
+            None => writeln!(changes, "-X {chain}"),
+        };
+    }
+    format!("*mangle\n{declarations}{changes}COMMIT\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::bridges::select::tests::lan_bridge;
+
+    #[test]
+    fn mark_selects_no_virtual_server() {
+        let marks = crate::plan::ipvs::server::MARKS;
+        assert!(!marks.contains(&MARK) && !marks.contains(&(MARK | !MASK)));
+    }
+
+    #[test]
+    fn guard_never_loads_br_netfilter() {
+        let guarded = [Bridge { rerouted: Vec::new(), guarded: vec![Family::V6], ..lan_bridge() }];
+        assert_eq!(plan(Family::V6, &guarded, false), None);
+        assert!(!plan(Family::V6, &guarded, true).unwrap().needs_route());
+        assert_eq!(plan(Family::V4, &guarded, true), None);
+    }
+
+    #[test]
+    fn removal_preserves_foreign_rules() {
+        let listed = "-N FAIRLEAD-BRIDGES-IN\n-A PREROUTING -j FAIRLEAD-BRIDGES-IN\n-A PREROUTING -j LIBVIRT_PRT\n";
+        assert_eq!(
+            restore_input(&own_lines(listed), None),
+            "*mangle\n:FAIRLEAD-BRIDGES-IN - [0:0]\n:FAIRLEAD-BRIDGES-FWD - [0:0]\n\
+             -D PREROUTING -j FAIRLEAD-BRIDGES-IN\n-X FAIRLEAD-BRIDGES-IN\n-X FAIRLEAD-BRIDGES-FWD\nCOMMIT\n"
+        );
+    }
+}

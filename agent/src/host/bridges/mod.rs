@@ -1,0 +1,273 @@
+//! Makes Services work on a host whose network is behind a Linux bridge with `br_netfilter`.
+//!
+//! `br_netfilter` runs the prerouting hook while a frame is still on the bridge. If that changes the destination, and
+//! the new one is routed through the same bridge, the frame is bridged there instead of being routed. A bridge never
+//! sends a frame back out of the port that it came from, so a connection from the LAN to an endpoint on the LAN is lost.
+//! So is a reply when masquerading is undone.
+//!
+//! `select` finds the bridges. `table` plans the remedy for nftables and iptables mode, and `detour` that for IPVS mode.
+//! `install` writes them, and the task in this module keeps them in place.
+
+mod detour;
+mod install;
+mod select;
+mod table;
+
+pub(super) use install::remove_all;
+
+use crate::host::Options;
+use crate::host::conditions::{self, Reporter};
+use crate::host::inet_table::has_nftables_data_plane;
+use crate::kernel::KernelError;
+use crate::kernel::linux::{RouteSocket, in_namespace, sysctl};
+use crate::kernel::network::{Link, Network};
+use crate::plan::Family;
+use crate::plan::host::TransitGuard;
+use crate::plan::service::Protocol;
+use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::v1::{HostCondition, HostConditionState};
+use fairlead_proto::view::{NamespacedName, ServiceView};
+use install::Installer;
+use select::{Bridge, Sysctls};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Name of the nftables table, in the `inet` family.
+pub(crate) const TABLE: &str = "fairlead-bridges";
+/// Name prefix of the iptables chains, in the `mangle` table.
+pub(crate) const CHAIN_PREFIX: &str = "FAIRLEAD-BRIDGES-";
+
+const CONDITION: &str = "BridgesForwardServices";
+/// Interval for checking the sysctls and the rules, neither of which announces all its changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A sync is followed by a pause this many times as long as it took, up to [`CHECK_INTERVAL`].
+const PAUSE_FACTOR: u32 = 5;
+/// Delay after a failed installation.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// An external or load balancer address with a port of its Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Frontend {
+    address: SocketAddr,
+    protocol: Protocol,
+    /// Whether a node may drop its connections, because of source ranges or the policy Local.
+    is_restricted: bool,
+}
+
+/// What the rules are planned from, besides the bridges themselves.
+#[derive(Default)]
+pub(super) struct Inputs {
+    /// `None` until the data plane has installed its first rules.
+    pub(super) host: Option<HostState>,
+    frontends: BTreeMap<NamespacedName, Vec<Frontend>>,
+}
+
+/// The host as the data plane's rules were planned for it.
+#[derive(Clone, Default)]
+pub(super) struct HostState {
+    pub(super) network: Arc<Network>,
+    /// The other nodes' addresses.
+    pub(super) peers: BTreeSet<IpAddr>,
+    /// The families that have rules.
+    pub(super) families: Vec<Family>,
+    pub(super) guards: Vec<TransitGuard>,
+    /// The Services that a failure would affect.
+    pub(super) forwarded: Vec<NamespacedName>,
+}
+
+impl Inputs {
+    /// Records the external frontends of a Service, or its removal. Returns whether they changed.
+    pub(super) fn record(&mut self, name: &NamespacedName, service: Option<&ServiceView>) -> bool {
+        let item = service.map(ServiceView::item).unwrap_or_default();
+        let ips = item.external_ips.iter().chain(&item.load_balancer_ips).filter_map(|ip| ip.parse::<IpAddr>().ok());
+        let is_restricted = item.external_local || !item.load_balancer_source_ranges.is_empty();
+        let on_each_port = |ip| {
+            item.ports.iter().filter_map(move |port| {
+                let address = SocketAddr::new(ip, port.port.try_into().ok()?);
+                Some(Frontend { address, protocol: Protocol::from_kubernetes(&port.protocol)?, is_restricted })
+            })
+        };
+        let frontends: Vec<Frontend> = ips.flat_map(on_each_port).collect();
+        if frontends.is_empty() {
+            return self.frontends.remove(name).is_some();
+        }
+        self.frontends.insert(name.clone(), frontends.clone()) != Some(frontends)
+    }
+
+    /// Forgets all Services.
+    pub(super) fn clear_services(&mut self) {
+        self.frontends.clear();
+    }
+}
+
+/// Keeps the rules for the host's bridges in place until cancelled, and leaves them there.
+pub(super) async fn maintain(
+    options: Options,
+    mut inputs: watch::Receiver<Inputs>,
+    reporter: Reporter,
+    cancel: CancellationToken,
+) {
+    let mut state = Some(State::default());
+    let mut has_changed = cancel.run_until_cancelled(inputs.wait_for(|inputs| inputs.host.is_some())).await.is_some();
+    while !cancel.is_cancelled() {
+        let (started, mut current) = (Instant::now(), state.take().unwrap_or_default());
+        if std::mem::take(&mut has_changed) {
+            current.read_inputs(&inputs.borrow_and_update());
+        }
+        let options = options.clone();
+        let sync = move || in_namespace(options.namespace.as_deref(), || (current.sync(&options), current));
+        // Not cancelled, so that no change outlives this task.
+        if let Ok(Ok((condition, current))) = spawn_blocking(sync).await {
+            reporter.set_conditions(Vec::from_iter(condition));
+            state = Some(current);
+        }
+        let is_idle = state.as_ref().is_some_and(State::is_idle);
+        let wait = async {
+            tokio::time::sleep(CHECK_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
+            tokio::select! {
+                Ok(()) = inputs.changed() => true,
+                () = tokio::time::sleep(CHECK_INTERVAL), if !is_idle => false,
+                else => std::future::pending().await,
+            }
+        };
+        has_changed = cancel.run_until_cancelled(wait).await == Some(true) || state.is_none();
+    }
+}
+
+#[derive(Default)]
+struct State {
+    host: HostState,
+    frontends: BTreeSet<Frontend>,
+    /// The interfaces; `None` if they have to be read again.
+    links: Option<BTreeMap<u32, Link>>,
+    /// The bridges at the last sync; `None` if the inputs have changed since.
+    bridges: Option<Vec<Bridge>>,
+    /// Whether the data plane was iptables at the last sync.
+    is_iptables: bool,
+    installer: Installer,
+    /// The last installation's error, and its time.
+    failure: Option<(String, Instant)>,
+    /// A host that never had such a bridge does not report the condition.
+    has_reported: bool,
+}
+
+impl State {
+    fn read_inputs(&mut self, inputs: &Inputs) {
+        self.host = inputs.host.clone().unwrap_or_default();
+        let frontends = inputs.frontends.values().flatten().copied();
+        self.frontends = if self.has_bridges() { frontends.collect() } else { BTreeSet::new() };
+        (self.links, self.bridges) = (None, None);
+    }
+
+    fn has_bridges(&self) -> bool {
+        self.host.network.interfaces.values().any(select::is_candidate)
+    }
+
+    fn is_idle(&self) -> bool {
+        !self.has_bridges() && self.failure.is_none()
+    }
+
+    /// Brings the rules up to date, and returns the condition. Blocks.
+    fn sync(&mut self, options: &Options) -> Option<HostCondition> {
+        if self.failure.as_ref().is_none_or(|(_, at)| at.elapsed() >= RETRY_DELAY) {
+            let error = self.install(options).err().map(|error| error.to_string());
+            if error.is_some() && error.as_ref() != self.failure.as_ref().map(|(old, _)| old) {
+                tracing::warn!(error, "cannot install the rules for the host's bridges; retrying");
+            }
+            self.failure = error.map(|error| (error, Instant::now()));
+        }
+        let bridges = self.bridges.as_ref()?;
+        self.has_reported |= bridges.iter().any(|bridge| !bridge.rerouted.is_empty());
+        let obstacle = match &self.failure {
+            _ if !options.manage_network => Some(Obstacle::Unmanaged),
+            Some((error, _)) => Some(Obstacle::Error(error)),
+            None => None,
+        };
+        self.has_reported.then(|| condition(bridges, obstacle, &self.host.forwarded))
+    }
+
+    fn install(&mut self, options: &Options) -> Result<(), KernelError> {
+        if self.links.is_none() && self.has_bridges() {
+            let links = RouteSocket::open().and_then(|mut socket| socket.links());
+            self.links = Some(links.map_err(|source| crate::host::netlink_error("reading interfaces", source))?);
+        }
+        let none = BTreeMap::new();
+        let links = self.links.as_ref().unwrap_or(&none);
+        let bridges = select::bridges(links, read_sysctls(), &self.host);
+        let is_iptables = !options.is_ipvs && !bridges.is_empty() && !has_nftables_data_plane();
+        if self.bridges.as_ref() != Some(&bridges) || self.is_iptables != is_iptables {
+            let managed = if options.manage_network { &bridges[..] } else { &[] };
+            if options.is_ipvs {
+                self.installer.want_detours(managed, read_sysctls().is_loaded);
+            } else {
+                let own_macs = select::own_macs(links);
+                self.installer.want_table(table::plan(managed, &own_macs, &self.frontends, is_iptables));
+            }
+            (self.bridges, self.is_iptables) = (Some(bridges), is_iptables);
+        }
+        self.installer.sync()
+    }
+}
+
+fn read_sysctls() -> Sysctls {
+    let is_on = |name: &str| sysctl::is_on(&format!("bridge/bridge-nf-{name}"));
+    let ipv4 = sysctl::read(super::watch::BRIDGE_NETFILTER);
+    Sysctls {
+        is_loaded: ipv4.is_some(),
+        calls: [ipv4.is_some_and(|value| value != 0), is_on("call-ip6tables")],
+        includes_vlans: is_on("filter-vlan-tagged") && is_on("pass-vlan-input-dev"),
+    }
+}
+
+/// Why the rules are not installed.
+#[derive(Clone, Copy)]
+enum Obstacle<'a> {
+    Unmanaged,
+    Error(&'a str),
+}
+
+fn condition(bridges: &[Bridge], obstacle: Option<Obstacle<'_>>, forwarded: &[NamespacedName]) -> HostCondition {
+    // A bridge in promiscuous mode also passes the frame to the host, which routes it.
+    let affected = bridges.iter().find(|bridge| !bridge.rerouted.is_empty() && !bridge.is_promiscuous);
+    let Some((bridge, obstacle)) = affected.zip(obstacle) else {
+        let message = "Service traffic can leave a bridge by the port that it came from";
+        return conditions::without_fix(CONDITION, HostConditionState::Ok, "Forwarding", message);
+    };
+    let problem = format!(
+        "br_netfilter is active on bridge {}, which drops Service traffic between two other hosts",
+        bridge.name
+    );
+    let (reason, message, fix) = match obstacle {
+        Obstacle::Unmanaged => ("BridgeNetfilter", problem, "run the agent without --host-network off"),
+        Obstacle::Error(error) => ("InstallFailed", format!("{problem} ({error})"), "correct the error"),
+    };
+    let fix = format!(
+        "{fix}, or if nothing needs br_netfilter: sysctl -w net.bridge.bridge-nf-call-iptables=0 \
+         net.bridge.bridge-nf-call-ip6tables=0; ip link set {} type bridge nf_call_iptables 0 nf_call_ip6tables 0",
+        bridge.name
+    );
+    conditions::affecting(conditions::failing(CONDITION, reason, &message, &fix), forwarded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use select::tests::lan_bridge;
+
+    #[test]
+    fn condition_fails_only_if_an_affected_bridge_has_no_rules() {
+        let services = [NamespacedName::new("shop", "web")];
+        let state = |bridge, obstacle| condition(&[bridge], obstacle, &services).state();
+        let unmanaged = Some(Obstacle::Unmanaged);
+        assert_eq!(state(lan_bridge(), None), HostConditionState::Ok);
+        assert_eq!(state(lan_bridge(), unmanaged), HostConditionState::Failing);
+        assert_eq!(state(Bridge { rerouted: Vec::new(), ..lan_bridge() }, unmanaged), HostConditionState::Ok);
+        assert_eq!(state(Bridge { is_promiscuous: true, ..lan_bridge() }, unmanaged), HostConditionState::Ok);
+        let failed = condition(&[lan_bridge()], Some(Obstacle::Error("nft is not installed")), &services);
+        assert!(failed.message.contains("br0") && failed.message.contains("nft is not installed"), "{failed:?}");
+    }
+}

@@ -1,0 +1,103 @@
+//! Tells a host that drops echo requests from a dead one with TCP connections, and reports it as a node condition.
+
+use super::host::Connection;
+use crate::host::conditions::{affecting, failing, without_fix};
+use fairlead_proto::host_check::connect_to_endpoints;
+use fairlead_proto::v1::{HostCondition, HostConditionState};
+use fairlead_proto::view::EndpointList;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+const CONDITION: &str = "EchoRequestsAnswered";
+/// The discard port. It is normally closed, so a host without a firewall for TCP refuses the connection.
+const CLOSED_PORT: u16 = 9;
+/// Maximum number of endpoints that one check connects to.
+const MAX_ENDPOINTS: usize = 2;
+const WINDOW: Duration = Duration::from_millis(400);
+
+/// Returns some of the ready TCP endpoints at a host's own addresses.
+pub(super) fn endpoints_at<'a>(
+    services: impl Iterator<Item = &'a EndpointList>,
+    addresses: &[IpAddr],
+) -> Vec<SocketAddr> {
+    let mut found = Vec::new();
+    for endpoints in services {
+        for &address in addresses.iter().filter(|address| may_connect(**address)) {
+            let ports = endpoints.with_ip(address).into_iter().filter(|one| one.ready).flat_map(|one| one.ports);
+            let ports = ports.filter(|port| port.protocol == "TCP").filter_map(|port| u16::try_from(port.port).ok());
+            for endpoint in ports.map(|port| SocketAddr::new(address, port)) {
+                if !found.contains(&endpoint) {
+                    found.push(endpoint);
+                }
+                if found.len() == MAX_ENDPOINTS {
+                    return found;
+                }
+            }
+        }
+    }
+    found
+}
+
+/// A node can claim any address, and these name another machine here than on that node.
+fn may_connect(address: IpAddr) -> bool {
+    let is_link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
+    };
+    !is_link_local && !address.is_loopback()
+}
+
+/// Connects to a closed port of the host at `address`, and to its `endpoints`.
+pub(super) async fn connect(address: IpAddr, endpoints: Vec<SocketAddr>) -> Connection {
+    let closed = may_connect(address).then_some(SocketAddr::new(address, CLOSED_PORT));
+    let targets: Vec<SocketAddr> = closed.into_iter().chain(endpoints.iter().copied()).collect();
+    let answer = connect_to_endpoints(&targets, WINDOW, false).await;
+    if answer.host_responded {
+        Connection::Answered
+    } else if !answer.conclusive {
+        Connection::Inconclusive
+    } else if endpoints.is_empty() {
+        Connection::Silent
+    } else {
+        Connection::EndpointsSilent
+    }
+}
+
+/// Returns the condition of a node whose echo requests do not reach the `blocked` nodes.
+pub(super) fn condition(blocked: &[(&str, IpAddr)]) -> HostCondition {
+    if blocked.is_empty() {
+        let message = "no watched host is known to drop echo requests";
+        return without_fix(CONDITION, HostConditionState::Ok, "NotBlocked", message);
+    }
+    let hosts: Vec<String> = blocked.iter().map(|(node, address)| format!("{node} ({address})")).collect();
+    let message = format!(
+        "ICMP echo requests to {} get no reply, although TCP connections do; a failure there is noticed seconds later",
+        hosts.join(" and ")
+    );
+    let fix = "allow ICMP and ICMPv6 echo requests and replies between the nodes, on the hosts and in the network";
+    affecting(failing(CONDITION, "EchoBlocked", &message, fix), [])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{Endpoint, EndpointPort};
+
+    #[test]
+    fn only_ready_tcp_endpoints_at_the_hosts_own_addresses_are_used() {
+        let mut list = EndpointList::default();
+        for (address, port, protocol, ready) in [
+            ("192.0.2.1", 1, "UDP", true),
+            ("192.0.2.1", 2, "TCP", false),
+            ("192.0.2.1", 3, "TCP", true),
+            ("192.0.2.2", 4, "TCP", true),
+            ("169.254.0.9", 5, "TCP", true),
+        ] {
+            let ports = vec![EndpointPort { port, protocol: protocol.into(), ..EndpointPort::default() }];
+            let (address, pod_name) = (address.into(), port.to_string());
+            list.insert(&Endpoint { address, pod_name, ready, ports, ..Endpoint::default() });
+        }
+        let addresses = [IpAddr::from([169, 254, 0, 9]), IpAddr::from([192, 0, 2, 1])];
+        assert_eq!(endpoints_at([&list, &list].into_iter(), &addresses), [SocketAddr::new(addresses[1], 3)]);
+    }
+}

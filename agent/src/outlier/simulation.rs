@@ -1,0 +1,393 @@
+//! A seeded simulation of outlier ejection on one node: the real prober, state and planner, with modelled backends,
+//! clients and kernel. What must hold follows from the injected faults alone.
+//!
+//! Times are milliseconds since the start of a run.
+
+use crate::kernel::linux::HandshakeTable;
+use crate::outlier::active::ActiveChecks;
+use crate::outlier::attempts::AttemptId;
+use crate::outlier::detector::{Outcome, Reason};
+use crate::outlier::prober::Observations;
+use crate::outlier::state::State;
+use crate::plan::ejection::eject;
+use crate::plan::service::plan_ports;
+use crate::plan::{Family, NodeFacts};
+use fairlead_proto::v1::{Endpoint, EndpointPort, ServiceItem, ServicePort};
+use fairlead_proto::view::{NamespacedName, ServiceView};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+const SEEDS: u64 = 2_000;
+/// Every fault is over by then.
+const FAULTS_END: u64 = 12_000;
+/// Each endpoint that the rules choose gets a client's SYN at this interval.
+const TRAFFIC_INTERVAL: u64 = 100;
+const MAX_ATTEMPTS_PER_SECOND: usize = 1_000;
+
+type Period = Range<u64>;
+
+fn overlaps(period: &Period, other: &Period) -> bool {
+    period.start < other.end && other.start < period.end
+}
+
+/// Returns the period of this `length` that ends with `now`.
+fn last(length: u64, now: u64) -> Period {
+    now.saturating_sub(length)..now + 1
+}
+
+#[derive(Debug)]
+struct Backend {
+    address: SocketAddr,
+    is_local: bool,
+    is_terminating: bool,
+    rtt: u64,
+    outages: Vec<(Period, Reason)>,
+    /// When the servers have it as not ready.
+    unlisted: Vec<Period>,
+}
+
+impl Backend {
+    fn outage(&self, period: &Period) -> Option<Reason> {
+        self.outages.iter().find(|(outage, _)| overlaps(outage, period)).map(|(_, reason)| *reason)
+    }
+
+    fn is_listed(&self, period: &Period) -> bool {
+        !self.unlisted.iter().any(|unlisted| overlaps(unlisted, period))
+    }
+
+    fn works(&self, period: &Period) -> bool {
+        self.outage(period).is_none() && self.is_listed(period)
+    }
+
+    fn is_dead(&self, period: &Period) -> bool {
+        self.outages.iter().any(|(outage, _)| outage.start <= period.start && period.end <= outage.end)
+    }
+}
+
+#[derive(Debug)]
+struct Scenario {
+    backends: Vec<Backend>,
+    internal_local: bool,
+    external_local: bool,
+    /// Whether the kernel observes handshakes.
+    is_passive: bool,
+    /// When the agent does not run. Responses that arrive then may be lost.
+    pause: Period,
+    /// When all packets of the node are lost.
+    blackout: Period,
+}
+
+impl Scenario {
+    fn random(rng: &mut StdRng) -> Self {
+        let count: u8 = match rng.random_range(0..200) {
+            0 => 100,
+            1 => rng.random_range(13..100),
+            2..12 => rng.random_range(5..13),
+            _ => rng.random_range(2..5),
+        };
+        let (is_ipv6, max_rtt) = (rng.random_bool(0.5), if rng.random_bool(0.2) { 80 } else { 3 });
+        let backend = |host: u8| {
+            let ipv6 = IpAddr::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host.into()));
+            Backend {
+                address: (if is_ipv6 { ipv6 } else { [10, 0, 0, host].into() }, 80).into(),
+                is_local: rng.random_bool(0.4),
+                is_terminating: rng.random_bool(0.1),
+                rtt: rng.random_range(0..max_rtt),
+                outages: Vec::new(),
+                unlisted: Vec::new(),
+            }
+        };
+        let mut backends: Vec<Backend> = (1..=count).map(backend).collect();
+        (0..rng.random_range(1..3)).for_each(|_| inject(&mut backends, rng));
+        let mut sometimes = || {
+            let start = rng.random_range(0..9_000);
+            if rng.random_bool(0.25) { start..start + rng.random_range(50..3_000) } else { 0..0 }
+        };
+        let (pause, blackout) = (sometimes(), sometimes());
+        let [internal_local, external_local, is_passive] = [0.2, 0.3, 0.8].map(|chance| rng.random_bool(chance));
+        Self { backends, internal_local, external_local, is_passive, pause, blackout }
+    }
+
+    fn service(&self, now: u64) -> ServiceView {
+        let item = ServiceItem {
+            cluster_ips: vec![if self.family() == Family::V4 { "10.96.0.1" } else { "fd96::1" }.into()],
+            external_ips: vec![if self.family() == Family::V4 { "192.0.2.1" } else { "2001:db8::1" }.into()],
+            ports: vec![ServicePort { port: 80, protocol: "TCP".into(), ..ServicePort::default() }],
+            internal_local: self.internal_local,
+            external_local: self.external_local,
+            ..ServiceItem::default()
+        };
+        let endpoint = |backend: &Backend| Endpoint {
+            address: backend.address.ip().to_string(),
+            node_name: if backend.is_local { "here" } else { "there" }.into(),
+            ready: backend.is_listed(&last(0, now)) && !backend.is_terminating,
+            serving: backend.is_listed(&last(0, now)),
+            terminating: backend.is_terminating,
+            ports: vec![EndpointPort { port: 80, protocol: "TCP".into(), ..EndpointPort::default() }],
+            ..Endpoint::default()
+        };
+        ServiceView::new(&item, self.backends.iter().map(endpoint).collect())
+    }
+
+    fn family(&self) -> Family {
+        Family::from_ip(self.backends[0].address.ip())
+    }
+
+    fn backend(&self, address: SocketAddr) -> &Backend {
+        &self.backends[self.backends.binary_search_by_key(&address, |backend| backend.address).unwrap()]
+    }
+
+    /// Returns what a SYN that is sent at `time` meets, or `None` if it is accepted.
+    fn fault(&self, address: SocketAddr, time: u64) -> Option<Reason> {
+        self.blackout.contains(&time).then_some(Reason::Timeout).or(self.backend(address).outage(&last(0, time)))
+    }
+
+    fn is_disturbed(&self, period: &Period) -> bool {
+        overlaps(&self.pause, period) || overlaps(&self.blackout, period)
+    }
+
+    /// Returns how long a dead endpoint may stay in the rules while another works.
+    fn bound(&self) -> u64 {
+        let count = self.backends.len() as u64;
+        1_500 + count * 25 + if self.is_passive { 0 } else { 500 + count * 50 }
+    }
+}
+
+/// Adds a rolling restart, the death of all backends but a few, flapping, or unrelated outages.
+fn inject(backends: &mut [Backend], rng: &mut StdRng) {
+    let (kind, count) = (rng.random_range(0..4), backends.len() as u64);
+    let (start, length, gap) = (rng.random_range(0..3_000), rng.random_range(300..6_000), rng.random_range(0..900));
+    let survivor = rng.random_range(0..count);
+    let readiness_lag = rng.random_bool(0.4).then(|| rng.random_range(1..8) * 500);
+    for (position, backend) in (0..).zip(backends) {
+        let at = rng.random_range(0..9_000);
+        let outages: Vec<(u64, u64)> = match kind {
+            0 => vec![(start + position * (length + gap) / count.div_ceil(4), length)],
+            1 if position == survivor => vec![(0, start * 2)],
+            1 => vec![(start, FAULTS_END)],
+            2 if position == survivor => (0..4).map(|turn| (start + turn * (1_500 + gap), 700)).collect(),
+            _ => rng.random_bool(0.6).then_some((at, length)).into_iter().collect(),
+        };
+        for (from, length) in outages.into_iter().filter(|(from, length)| *from < FAULTS_END && *length > 0) {
+            let outage = from..FAULTS_END.min(from + length);
+            let lagging = readiness_lag.map(|lag| outage.start + lag..outage.end + lag / 2);
+            backend.unlisted.extend(lagging.filter(|period| period.start < outage.end));
+            backend.outages.push((outage, Reason::ALL[rng.random_range(0..3)]));
+        }
+    }
+}
+
+struct Node<'a> {
+    scenario: &'a Scenario,
+    epoch: Instant,
+    state: State,
+    active: ActiveChecks,
+    /// The endpoints in the kernel's rules for the `Cluster` and the `Local` policy, and since when.
+    chosen: [BTreeMap<SocketAddr, u64>; 2],
+    unanswered: BTreeMap<SocketAddr, Instant>,
+    /// The responses that are on their way, by time of arrival.
+    responses: BTreeMap<(u64, AttemptId), Outcome>,
+    attempt_times: Vec<u64>,
+    step_at: u64,
+    ejections: usize,
+}
+
+impl<'a> Node<'a> {
+    fn new(scenario: &'a Scenario) -> Self {
+        let epoch = Instant::now();
+        Self {
+            scenario,
+            epoch,
+            state: State::default(),
+            active: ActiveChecks::new(epoch),
+            chosen: Default::default(),
+            unanswered: BTreeMap::new(),
+            responses: BTreeMap::new(),
+            attempt_times: Vec::new(),
+            step_at: 0,
+            ejections: 0,
+        }
+    }
+
+    fn instant(&self, time: u64) -> Instant {
+        self.epoch + Duration::from_millis(time)
+    }
+
+    /// Does what the reconciler does.
+    fn program(&mut self, service: &ServiceView, now: u64) -> Result<(), String> {
+        let name = NamespacedName::new("default", "web");
+        let facts = NodeFacts { node_name: "here".into(), ..NodeFacts::default() };
+        self.state.outdated.clear();
+        self.state.plan(&name, Some(service), &facts);
+        self.state.mark_programmed(self.instant(now));
+        let adjusted = eject(service, self.state.planned(&name), &facts);
+        let plan = plan_ports(&adjusted, &facts, "", self.scenario.family()).remove(0);
+        for (chosen, backends) in self.chosen.iter_mut().zip([plan.cluster, plan.local]) {
+            let since = |address| (address, chosen.get(&address).copied().unwrap_or(now));
+            *chosen = backends.iter().map(|backend| since(backend.address)).collect();
+        }
+        self.active.set_in_use(self.chosen.iter().flat_map(BTreeMap::keys).copied().collect());
+        let is_failing = |address| self.state.prober.detector.failure(address).is_some();
+        let is_usable = |backend: &Backend| backend.is_listed(&last(0, now)) && !is_failing(backend.address);
+        self.check_choice(is_usable, |address, _| is_failing(address)).map_err(|error| format!("confirmed {error}"))
+    }
+
+    /// Fails if a policy chooses a bad endpoint although it has a good one.
+    fn check_choice(
+        &self,
+        is_good: impl Fn(&Backend) -> bool,
+        is_bad: impl Fn(SocketAddr, u64) -> bool,
+    ) -> Result<(), String> {
+        for (chosen, only_local) in self.chosen.iter().zip([false, true]) {
+            let Some((bad, _)) = chosen.iter().find(|(address, since)| is_bad(**address, **since)) else { continue };
+            let mut eligible = self.scenario.backends.iter().filter(|backend| backend.is_local || !only_local);
+            if let Some(good) = eligible.find(|backend| is_good(backend)) {
+                return Err(format!("dead {bad} is chosen although {} works", good.address));
+            }
+        }
+        Ok(())
+    }
+
+    /// Does what the clients and the handshake table do.
+    fn send_traffic(&mut self, now: u64) {
+        let instant = self.instant(now);
+        self.unanswered.retain(|_, since| instant < *since + HandshakeTable::UNANSWERED_TIMEOUT);
+        for address in self.chosen.iter().flat_map(BTreeMap::keys) {
+            if self.scenario.fault(*address, now).is_some() {
+                self.unanswered.entry(*address).or_insert(instant);
+            } else {
+                self.unanswered.remove(address);
+            }
+        }
+    }
+
+    /// Does what the loop of outlier detection does.
+    fn step(&mut self, now: u64) -> Result<(), String> {
+        let (scenario, instant) = (self.scenario, self.instant(now));
+        let later = self.responses.split_off(&(now + 1, 0));
+        let arrived = std::mem::replace(&mut self.responses, later).into_iter();
+        let responses = arrived.map(|((_, id), outcome)| (id, outcome)).collect();
+        let next_after = |previous| self.state.index.next_watched(previous);
+        let checks = if scenario.is_passive { Vec::new() } else { self.active.take_due(instant, next_after) };
+        let lateness = Duration::from_millis(now.saturating_sub(self.step_at));
+        let step = self.state.step(Observations { unanswered: &self.unanswered, responses, checks, lateness }, instant);
+        self.step_at = (now + 1).max(u64::try_from((step.next_at - self.epoch).as_millis()).unwrap());
+        step.attempts.into_iter().for_each(|(id, address)| self.connect(id, address, now));
+        self.ejections += step.failed.len();
+        // A confirmation that a fault of the node interrupts may rest on older attempts, but never on a long stall's.
+        let window = last(if scenario.is_disturbed(&last(1_000, now)) { 4_500 } else { 1_000 }, now);
+        let is_stale = now == scenario.pause.end && scenario.pause.end - scenario.pause.start > 600;
+        match step.failed.iter().find(|(address, _)| is_stale || scenario.backend(*address).outage(&window).is_none()) {
+            Some((address, reason)) => Err(format!("{address} is ejected for {reason:?} without evidence")),
+            None => Ok(()),
+        }
+    }
+
+    fn connect(&mut self, id: AttemptId, address: SocketAddr, now: u64) {
+        self.attempt_times.push(now);
+        let Scenario { pause, .. } = self.scenario;
+        // The kernel repeats a SYN after a second.
+        let answered = [0, 1_000].into_iter().find_map(|delay| {
+            let took = delay + self.scenario.backend(address).rtt;
+            match self.scenario.fault(address, now + delay) {
+                None => Some((now + took, Outcome::Accepted(Duration::from_millis(took)))),
+                Some(Reason::Timeout) => None,
+                Some(reason) => Some((now + took, Outcome::Failed(reason))),
+            }
+        });
+        let is_lost = |at: &u64| pause.contains(at) && pause.start.is_multiple_of(2);
+        self.responses.extend(answered.filter(|(at, _)| !is_lost(at)).map(|(at, outcome)| ((at, id), outcome)));
+    }
+
+    fn check(&self, now: u64) -> Result<(), String> {
+        let (scenario, period) = (self.scenario, last(self.scenario.bound(), now));
+        if now < scenario.bound() || scenario.is_disturbed(&period) {
+            return Ok(());
+        }
+        let is_bad = |address, since| since <= period.start && scenario.backend(address).is_dead(&period);
+        self.check_choice(|backend| backend.works(&period), is_bad)?;
+        let local = || scenario.backends.iter().filter(|backend| backend.is_local);
+        let is_reported = !self.state.failing_locally.is_empty();
+        if is_reported && (!scenario.external_local || local().any(|backend| backend.works(&period))) {
+            return Err("a working local endpoint is reported as failing".into());
+        }
+        let is_hopeless = |backend: &Backend| {
+            self.chosen[1].get(&backend.address).is_some_and(|since| is_bad(backend.address, *since))
+        };
+        let must_move = scenario.external_local && local().count() > 0 && local().all(is_hopeless);
+        if must_move && !is_reported && scenario.backends.iter().any(|backend| backend.works(&period)) {
+            return Err("the dead local endpoints are not reported".into());
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number of ejections.
+fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<usize, String> {
+    let mut node = Node::new(scenario);
+    let unlisted = scenario.backends.iter().flat_map(|backend| &backend.unlisted);
+    let mut view_changes: Vec<u64> = unlisted.flat_map(|period| [period.start, period.end]).chain([0]).collect();
+    view_changes.sort_unstable_by(|a, b| b.cmp(a));
+    let (mut now, mut traffic_at, mut program_at, mut service) = (0, 0, u64::MAX, scenario.service(0));
+    while now < FAULTS_END || node.state.prober.detector.failing().next().is_some() {
+        let at = |error| format!("at {now} ms: {error}");
+        if now >= traffic_at {
+            traffic_at += TRAFFIC_INTERVAL;
+            if scenario.is_passive {
+                node.send_traffic(now);
+            }
+            node.check(now).map_err(at)?;
+        }
+        let response_at = |node: &Node<'_>| node.responses.keys().next().map_or(u64::MAX, |(at, _)| *at);
+        if !scenario.pause.contains(&now) {
+            let has_changed = std::iter::from_fn(|| view_changes.pop_if(|at| *at <= now)).count() > 0;
+            if has_changed {
+                service = scenario.service(now);
+            }
+            if has_changed || now >= program_at {
+                program_at = u64::MAX;
+                node.program(&service, now).map_err(at)?;
+            }
+            if now >= node.step_at.min(response_at(&node)) {
+                node.step(now).map_err(at)?;
+            }
+            if !node.state.outdated.is_empty() && program_at == u64::MAX {
+                program_at = now + rng.random_range(1..60);
+            }
+        }
+        if now > FAULTS_END + 32_000 {
+            return Err(at("an endpoint is not readmitted".into()));
+        }
+        let due = [node.step_at, response_at(&node), program_at, view_changes.last().copied().unwrap_or(u64::MAX)];
+        let due = due.into_iter().min().unwrap().max(now + 1);
+        let is_paused = scenario.pause.contains(&due) || scenario.pause.contains(&now);
+        now = traffic_at.min(if is_paused { scenario.pause.end } else { due });
+    }
+    match node
+        .attempt_times
+        .windows(MAX_ATTEMPTS_PER_SECOND + 1)
+        .find(|times| times[times.len() - 1] < times[0] + 1_000)
+    {
+        Some(times) => Err(format!("too many attempts from {} ms", times[0])),
+        None => Ok(node.ejections),
+    }
+}
+
+#[test]
+fn traffic_follows_the_working_endpoints() {
+    let (mut ejections, mut failures) = (0, Vec::new());
+    for seed in 0..SEEDS {
+        let mut rng = StdRng::seed_from_u64(seed);
+        let scenario = Scenario::random(&mut rng);
+        match run(&scenario, &mut rng) {
+            Ok(count) => ejections += count as u64,
+            Err(error) => failures.push(format!("seed {seed}: {error}\n{:.1500}", format!("{scenario:?}"))),
+        }
+    }
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
+    assert!(ejections > SEEDS, "only {ejections} ejections");
+}

@@ -1,0 +1,102 @@
+//! Path probes: tests Services with real TCP handshakes, so that a fault is found whatever its cause.
+//!
+//! 1. `target` lists what can be probed for a Service, and `catalog` and `takeover` choose what is probed next.
+//! 2. `handshake` sends SYNs through the host's stack, or as frames (`wire`) to the host that answers for a
+//!    LoadBalancer address (`neighbor`).
+//! 3. `prober` confirms a failure with a burst and with controls that go straight to the endpoints (`verdict`).
+//! 4. `monitor` keeps testing what is `failing`, and turns it into reports, takeovers and the node's `condition`.
+//!    `query` tests on demand.
+//!
+//! Invariants:
+//! - No handshake is completed, so no backend's application sees a probe.
+//! - The rate of probes has a fixed limit, whatever the number of nodes and Services.
+//! - A probe that could not be sent, or not on time, is no evidence.
+
+mod catalog;
+mod condition;
+mod failing;
+#[cfg(test)]
+mod fixtures;
+mod handshake;
+mod monitor;
+mod neighbor;
+mod prober;
+mod query;
+mod segment;
+mod takeover;
+mod target;
+mod verdict;
+mod wire;
+
+use crate::announce::watched::AddressChannels;
+use crate::host::conditions::Reporter;
+use crate::kernel::linux::in_namespace;
+use crate::plan::NodeFacts;
+use crate::reconcile::status::Progress;
+use crate::server_link::ServerLink;
+use crate::view::shared::SharedView;
+use fairlead_proto::tasks::Tasks;
+use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
+pub(crate) use prober::register_metrics;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::LocalSet;
+use tokio_util::sync::CancellationToken;
+
+/// Capacity of the queue behind [`Paths`].
+const REQUEST_CAPACITY: usize = 64;
+
+/// What the path probes need from the rest of the agent.
+pub(crate) struct Context {
+    /// The node's facts at startup.
+    pub(crate) facts: NodeFacts,
+    /// Network namespace of the rules, or `None` for the process's own.
+    pub(crate) namespace: Option<PathBuf>,
+    pub(crate) state_dir: PathBuf,
+    pub(crate) shared: Arc<SharedView>,
+    pub(crate) progress: watch::Receiver<Progress>,
+    pub(crate) link: ServerLink,
+    pub(crate) reporter: Reporter,
+    pub(crate) addresses: AddressChannels,
+    /// If `false`, this node sends no probes. It still takes other nodes' reports.
+    pub(crate) is_enabled: bool,
+}
+
+enum Request {
+    Query(PathQuery, oneshot::Sender<PathAnswer>),
+    Report(PathReport),
+}
+
+/// The sync stream's handle to the path probes.
+#[derive(Clone)]
+pub(crate) struct Paths(mpsc::Sender<Request>);
+
+impl Paths {
+    /// Tests paths now, within 3 s. Returns `None` if the probes have stopped or are overloaded.
+    pub(crate) async fn test(&self, query: PathQuery) -> Option<PathAnswer> {
+        let (reply, answer) = oneshot::channel();
+        self.0.try_send(Request::Query(query, reply)).ok()?;
+        answer.await.ok()
+    }
+
+    /// Takes another node's report about this one. It may be dropped, because its sender repeats it.
+    pub(crate) fn report(&self, report: PathReport) {
+        let _ = self.0.try_send(Request::Report(report));
+    }
+}
+
+/// Starts the probes. They have their own thread, because they are timed and belong in the rules' network namespace.
+pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> Paths {
+    let (sender, requests) = mpsc::channel(REQUEST_CAPACITY);
+    let (namespace, cancel) = (context.namespace.clone(), cancel.clone());
+    let work = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("path").build()?;
+        LocalSet::new().block_on(&runtime, cancel.run_until_cancelled(monitor::run(context, requests)));
+        io::Result::Ok(())
+    };
+    let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
+    tasks.spawn("path", async move { tokio::task::spawn_blocking(on_thread).await? });
+    Paths(sender)
+}

@@ -1,0 +1,197 @@
+//! Decides what a burst of probes through a path means, given the controls that went straight to the endpoints. Pure.
+
+use crate::announce::packet::Mac;
+use std::ops::Add;
+
+/// How a probe failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Failure {
+    /// With a TCP reset.
+    Refused,
+    /// With an ICMP error, or for lack of a route.
+    Rejected,
+    Timeout,
+}
+
+/// The results of several probes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tally {
+    pub accepted: usize,
+    pub failed: usize,
+    /// The greatest of the failures.
+    pub failure: Option<Failure>,
+}
+
+/// What a verdict depends on besides the probes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Backends {
+    /// The number of endpoints that the path may lead to.
+    pub count: usize,
+    /// Whether nodes stop choosing a failing endpoint.
+    pub are_ejected: bool,
+    /// Whether session affinity sends a whole burst to one endpoint.
+    pub are_sticky: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    PathFailed,
+    /// Failing endpoints may explain it, but not for long.
+    Suspected,
+    /// Failing endpoints explain it.
+    EndpointsFailed,
+    /// No endpoint answers this node at all, so the fault may be the node's.
+    EndpointsUnreachable,
+}
+
+/// A burst in which probes failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Fault {
+    pub verdict: Verdict,
+    /// Whether every probe failed.
+    pub is_total: bool,
+    /// Whether any control failed.
+    pub has_failing_endpoint: bool,
+    /// How it fails. It has no counts, because each change of a condition is a write.
+    pub message: String,
+}
+
+/// The result of a test.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Finding {
+    Passed,
+    Failed(Fault),
+    /// There is no evidence, for this reason.
+    NotTested(String),
+}
+
+impl Tally {
+    #[cfg(test)]
+    pub fn accepted(accepted: usize) -> Self {
+        Self { accepted, ..Self::default() }
+    }
+
+    pub fn failed(failed: usize, failure: Failure) -> Self {
+        Self { accepted: 0, failed, failure: Some(failure) }
+    }
+}
+
+impl Add for Tally {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        let failure = self.failure.max(other.failure);
+        Self { accepted: self.accepted + other.accepted, failed: self.failed + other.failed, failure }
+    }
+}
+
+impl Backends {
+    /// Returns the size of a burst that is very likely to reach each of a few endpoints.
+    pub fn burst_size(self) -> usize {
+        if self.count <= 1 || self.are_sticky { 4 } else { 16 }
+    }
+}
+
+impl Failure {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::Refused => "are refused",
+            Self::Rejected => "are rejected or have no route",
+            Self::Timeout => "time out",
+        }
+    }
+}
+
+/// Judges a burst that was sent after ejection has had time to act.
+pub(super) fn judge(path: Tally, controls: Tally, backends: Backends) -> Finding {
+    let Some(failure) = path.failure else { return Finding::Passed };
+    let (share, how) = (if path.accepted == 0 { "connections" } else { "some connections" }, failure.describe());
+    let direct = match controls.failure {
+        None => "although the endpoints accept direct ones".to_owned(),
+        Some(failure) if controls.accepted == 0 => format!("and direct ones to the endpoints {}", failure.describe()),
+        Some(failure) => format!("and direct ones to some endpoints {}", failure.describe()),
+    };
+    Finding::Failed(Fault {
+        verdict: blame(path, controls, backends),
+        is_total: path.accepted == 0,
+        has_failing_endpoint: controls.failed > 0,
+        message: format!("{share} {how}, {direct}"),
+    })
+}
+
+fn blame(path: Tally, controls: Tally, backends: Backends) -> Verdict {
+    let is_spread = !backends.are_sticky;
+    let were_all_controlled = controls.accepted >= backends.count;
+    // The failing endpoints are unlikely to have got every probe.
+    let exceeds_endpoints = is_spread && path.accepted == 0 && controls.accepted >= controls.failed;
+    match controls.failure {
+        Some(Failure::Refused) if controls.accepted == 0 => Verdict::EndpointsFailed,
+        Some(_) if controls.accepted == 0 => Verdict::EndpointsUnreachable,
+        None if were_all_controlled || (is_spread && path.failed > path.accepted) => Verdict::PathFailed,
+        _ if exceeds_endpoints && backends.are_ejected => Verdict::PathFailed,
+        _ if exceeds_endpoints || backends.are_ejected => Verdict::Suspected,
+        _ => Verdict::EndpointsFailed,
+    }
+}
+
+impl Fault {
+    /// No host answers ARP or NDP for the address.
+    pub fn unanswered() -> Self {
+        Self::of_address("no host answers ARP or NDP for the address".to_owned())
+    }
+
+    /// Two hosts answer for the address.
+    pub fn contested(first: Mac, second: Mac) -> Self {
+        let [first, second] = [first, second].map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":"));
+        Self::of_address(format!("two hosts answer for the address: {first} and {second}"))
+    }
+
+    fn of_address(message: String) -> Self {
+        Self { verdict: Verdict::PathFailed, is_total: true, has_failing_endpoint: false, message }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tally((accepted, failed): (usize, usize), failure: Failure) -> Tally {
+        Tally { accepted, failed, failure: (failed > 0).then_some(failure) }
+    }
+
+    #[test]
+    fn blames_the_path_only_for_what_endpoints_do_not_explain() {
+        use Verdict::{EndpointsFailed, EndpointsUnreachable, PathFailed, Suspected};
+        let usual = |count| Backends { count, are_ejected: true, are_sticky: false };
+        let kept = |count| Backends { are_ejected: false, ..usual(count) };
+        let sticky = |count| Backends { are_sticky: true, ..usual(count) };
+        for (path, controls, backends, expected) in [
+            ((0, 16), (2, 0), usual(2), PathFailed),
+            ((15, 1), (2, 0), kept(2), PathFailed),
+            ((0, 16), (1, 1), usual(2), PathFailed),
+            ((0, 16), (0, 2), usual(2), EndpointsUnreachable),
+            ((8, 8), (1, 1), usual(2), Suspected),
+            ((8, 8), (1, 1), kept(2), EndpointsFailed),
+            ((0, 16), (1, 1), kept(2), Suspected),
+            ((0, 16), (1, 7), usual(8), Suspected),
+            ((0, 16), (1, 7), kept(8), EndpointsFailed),
+            ((0, 4), (1, 1), sticky(2), Suspected),
+            ((15, 1), (8, 0), usual(20), Suspected),
+            ((15, 1), (8, 0), kept(20), EndpointsFailed),
+            ((1, 15), (8, 0), kept(20), PathFailed),
+        ] {
+            let verdict = blame(tally(path, Failure::Timeout), tally(controls, Failure::Timeout), backends);
+            assert_eq!(verdict, expected, "{path:?} {controls:?} {backends:?}");
+        }
+        let refused = tally((0, 1), Failure::Refused);
+        assert_eq!(blame(refused, refused, usual(1)), EndpointsFailed);
+        assert_eq!(judge(Tally::accepted(4), refused, usual(1)), Finding::Passed);
+    }
+
+    #[test]
+    fn message_does_not_change_with_the_counts() {
+        let backends = Backends { count: 2, are_ejected: true, are_sticky: false };
+        let finding = |path| judge(tally(path, Failure::Timeout), Tally::accepted(2), backends);
+        assert_eq!(finding((3, 13)), finding((9, 7)));
+    }
+}
