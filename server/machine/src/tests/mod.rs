@@ -1,6 +1,7 @@
 //! Tests of the state machine, by topic.
 
 mod access;
+mod address_conflicts;
 mod clock;
 mod derivation_upgrade;
 mod dual_stack;
@@ -16,6 +17,7 @@ mod record_kinds;
 mod requests;
 mod services;
 mod slices;
+mod successors;
 
 use super::*;
 use crate::fixtures::*;
