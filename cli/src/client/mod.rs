@@ -19,6 +19,7 @@ mod fuzz;
 mod jsonpath;
 mod kinds;
 mod output;
+mod paths;
 mod programmed;
 mod progress;
 mod retry;

@@ -1,9 +1,10 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
 //! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
-//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes and DNS, in that order.
+//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes, traffic and DNS, in that order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
+//! The condition `ServicePathAvailable` counts last, because the findings on traffic say more.
 
 mod addresses;
 mod dns;
@@ -14,7 +15,9 @@ pub mod nodes;
 pub mod pods;
 mod replicas;
 
+use crate::client::check::topic;
 use crate::client::findings::{Finding, Level};
+use crate::client::paths::PathTests;
 use fairlead_proto::v1::{
     DataplaneAnswer, Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, WaitProgrammedResponse,
     int_or_string,
@@ -59,6 +62,8 @@ pub struct ServiceFacts {
     pub drift: BTreeMap<String, u64>,
     /// The responses of the nodes by node name, which include how they resolve the Service's name.
     pub responses: BTreeMap<String, DataplaneAnswer>,
+    /// The results of the nodes' test connections, if the nodes were asked.
+    pub paths: Option<Arc<PathTests>>,
     /// The endpoints of a headless Service after the nodes resolved its name.
     pub later_endpoints: Option<Endpoints>,
     /// The cluster's DNS domain. Empty if unknown.
@@ -81,6 +86,11 @@ impl ServiceFacts {
         let count = (response.nodes as usize).saturating_sub(behind);
         self.hidden_nodes = Some(HiddenNodes { count, acknowledged: response.revision });
         self.nodes = response.laggards;
+    }
+
+    /// Returns the Service's `namespace/name`.
+    pub fn path(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
     }
 
     /// Returns the revision of the latest change to the Service or its endpoints.
@@ -110,9 +120,11 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     let mut findings = check_backends(facts);
     if checks.spec.r#type != "ExternalName" {
         findings.extend(check_dataplanes(facts, facts.revision()));
+        findings.extend(check_traffic(facts));
     }
     findings.extend(check_name_resolution(facts));
-    let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong);
+    let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);
+    let first_failure = failures.min_by_key(|finding| finding.topic == topic::SERVICE_PATH_AVAILABLE);
     let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
     Diagnosis { findings, next_command: next }
 }
@@ -145,7 +157,8 @@ pub fn check_backends(facts: &ServiceFacts) -> Vec<Finding> {
 pub fn check_dataplanes(facts: &ServiceFacts, revision: u64) -> Vec<Finding> {
     let mut findings = Vec::new();
     if facts.hidden_nodes.is_some() {
-        let text = "ejections, host conditions, drift and DNS were not examined: that needs a cluster-wide role";
+        let text = "traffic was not tested, and ejections, host conditions, drift and DNS were not examined: that \
+                    needs a cluster-wide role";
         findings.push(Finding::unexamined(text, "fairlead auth can-i read -A"));
     } else {
         findings.extend(ejections::check_ejections(facts));
@@ -153,6 +166,24 @@ pub fn check_dataplanes(facts: &ServiceFacts, revision: u64) -> Vec<Finding> {
     }
     findings.push(nodes::check_nodes(facts, revision));
     findings
+}
+
+/// Reports which test connections to the Service failed and passed, and what was not tested.
+#[must_use]
+pub fn check_traffic(facts: &ServiceFacts) -> Vec<Finding> {
+    let inputs = facts.paths.as_ref().zip(facts.service.as_ref());
+    inputs.map(|(tests, service)| tests.evaluate_service(service, &facts.nodes)).unwrap_or_default()
+}
+
+/// Reports that the servers have no quorum, so that the Service cannot even be read.
+#[must_use]
+pub fn diagnose_missing_quorum(reason: &str) -> Diagnosis {
+    let (text, next) = (format!("the servers have no quorum: {reason}"), "fairlead check");
+    let effect = "traffic was not tested; the nodes keep their rules, but the Service's endpoints are not updated";
+    Diagnosis {
+        findings: vec![Finding::wrong(text, next).with_details(vec![effect.into()])],
+        next_command: next.into(),
+    }
 }
 
 /// Checks how the nodes in [`ServiceFacts::responses`] resolve the Service's name.
@@ -464,7 +495,8 @@ impl<'a> ServiceChecks<'a> {
     }
 }
 
-fn format_selector(map: &BTreeMap<String, String>) -> String {
+/// Formats a selector as `-l` takes it.
+pub fn format_selector(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 

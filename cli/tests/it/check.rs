@@ -73,7 +73,8 @@ fn checks_servers_certificates_tokens_and_nodes() {
     assert_finding(&found, "node w1: [ok]", "the node has programmed revision");
     let problems: Vec<_> =
         found.iter().filter(|finding| finding.contains("[warn]") || finding.contains("[wrong]")).collect();
-    assert!(problems.is_empty(), "{problems:#?}");
+    // The agent runs in mode dry-run, so no connection can pass.
+    assert!(matches!(&problems[..], [only] if only.starts_with("traffic: [warn] no test connection")), "{problems:#?}");
 
     // A viewer cannot see everything, and the report notes what is hidden.
     let viewer = cluster.dir.path().join("bob.yaml");
@@ -94,7 +95,7 @@ fn checks_servers_certificates_tokens_and_nodes() {
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert!(text(&output.stdout).contains("[warn]  token "), "{}", combined_output(&output));
     assert!(text(&output.stdout).contains("(CHECKS.md#tokens)"), "{}", combined_output(&output));
-    assert!(text(&output.stdout).ends_with("All is well, with 1 warning.\n"), "{}", combined_output(&output));
+    assert!(text(&output.stdout).ends_with("but 1 could not be completed.\n"), "{}", combined_output(&output));
 
     // The host check compares clocks with the servers. Its exit code is ignored: the servers occupy ports on this host,
     // and other checks may fail too.

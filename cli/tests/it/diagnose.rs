@@ -1,7 +1,7 @@
 //! Runs `trace`, `why`, `check` and `dataplane diff` against mock servers. Covers the requests sent, the output, exit
 //! codes and one-line error messages.
 
-use crate::mock::{Mock, fairlead};
+use crate::mock::{Mock, Reaction, fairlead};
 use fairlead_proto::v1::*;
 use serde_json::{Value, json};
 
@@ -42,6 +42,18 @@ fn dataplane_response(change: impl FnOnce(&mut DataplaneAnswer)) -> DataplaneRes
     DataplaneResponse { nodes: vec![NodeDataplane { node: "n1".into(), answer: Some(answer) }] }
 }
 
+fn path_answer(outcome: PathOutcome) -> PathAnswer {
+    let result = PathResult {
+        service: "default/web".into(),
+        kind: PathKind::ClusterIp.into(),
+        address: "10.96.0.10:80".into(),
+        node: "n1".into(),
+        outcome: outcome.into(),
+        message: "connections time out".into(),
+    };
+    PathAnswer { results: vec![result], left_out: 0 }
+}
+
 fn diff_response(count: u64) -> DataplaneResponse {
     let names = (0..count).map(|n| format!("element missing in ip frontends: {n}")).collect();
     let lookup = |resolver: LookupResolver| NameLookup {
@@ -53,6 +65,7 @@ fn diff_response(count: u64) -> DataplaneResponse {
     };
     dataplane_response(|answer| {
         answer.diff = Some(DataplaneDiff { names, count, revision: 41, settings: Vec::new() });
+        answer.paths = Some(path_answer(PathOutcome::Passed));
         answer.resolve =
             Some(ResolveAnswer { lookups: [LookupResolver::NodeLocal, LookupResolver::Host].map(lookup).into() });
     })
@@ -223,6 +236,53 @@ async fn check_reports_failures_with_hints() {
         "{report:#}"
     );
     assert_eq!(finding["see"], "CHECKS.md#leader");
+}
+
+#[tokio::test]
+async fn check_and_why_follow_the_test_connections() {
+    let mock = start_mock(None).await;
+    for (outcome, code, summary, is_tested) in [
+        (Some(PathOutcome::Passed), 0, "All is well.\n", true),
+        (Some(PathOutcome::PathFailed), 1, "Something is wrong.\n", true),
+        (Some(PathOutcome::EndpointsFailed), 1, "Something is wrong.\n", true),
+        (Some(PathOutcome::NotTested), 0, "could not be completed.\n", false),
+        (None, 0, "could not be completed.\n", false),
+    ] {
+        let mut response = diff_response(0);
+        response.nodes[0].answer.as_mut().unwrap().paths = outcome.map(path_answer);
+        mock.state.lock().unwrap().dataplane = Some(response);
+        let output = fairlead(&[&mock], &["check"], "").await;
+        assert!(output.code == code && output.stdout.ends_with(summary), "{outcome:?}: {output:?}");
+        let tolerant = fairlead(&[&mock], &["check", "--tolerate-service-faults"], "").await;
+        assert_eq!(tolerant.code, i32::from(outcome == Some(PathOutcome::PathFailed)), "{tolerant:?}");
+        let output = fairlead(&[&mock], &["why", "web", "-o", "json"], "").await;
+        let report: Value = serde_json::from_str(&output.stdout).unwrap();
+        let verdict = (output.code, report["works"].as_bool(), report["trafficTested"].as_bool());
+        assert_eq!(verdict, (code, Some(code == 0), Some(is_tested)), "{report:#}");
+    }
+    let requests = std::mem::take(&mut mock.state.lock().unwrap().dataplane_requests);
+    let queries: Vec<_> = requests.into_iter().filter_map(|request| Some(request.paths?.services.join(","))).collect();
+    assert_eq!(queries[..3], ["", "", "default/web"]);
+}
+
+#[tokio::test]
+async fn check_reports_a_service_without_endpoints_and_fails_if_it_selects_a_pod() {
+    let mock = start_mock(Some(diff_response(0))).await;
+    for (removed, code, summary) in [(Kind::Endpoints, 1, "is wrong.\n"), (Kind::Pod, 0, "could not be completed.\n")] {
+        mock.state.lock().unwrap().objects.retain(|key, _| key.kind != removed);
+        let output = fairlead(&[&mock], &["check"], "").await;
+        assert!(output.code == code && output.stdout.ends_with(summary), "{output:?}");
+        assert!(output.stdout.contains("no ready endpoint") && output.stdout.contains(" default/web\n"), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn why_fails_without_waiting_for_a_read_that_needs_the_lost_quorum() {
+    let mock = start_mock(None).await;
+    mock.state.lock().unwrap().read_reactions.push_back(Reaction::Hang);
+    mock.state.lock().unwrap().status.members[0].leader = false;
+    let output = fairlead(&[&mock], &["why", "web"], "").await;
+    assert!(output.code == 1 && output.stdout.contains("[wrong] the servers have no quorum"), "{output:?}");
 }
 
 #[tokio::test]

@@ -53,6 +53,7 @@ impl AgentStream {
                         query_id: query.query_id,
                         diff: Some(DataplaneDiff::default()),
                         resolve: Some(ResolveAnswer::default()),
+                        paths: query.paths.map(|_| passed_paths()),
                         ..DataplaneAnswer::default()
                     }),
                     _ => continue,
@@ -70,6 +71,12 @@ impl AgentStream {
     fn is_closed(&self) -> bool {
         self.addresses.has_changed().is_err()
     }
+}
+
+fn passed_paths() -> PathAnswer {
+    let mut result = PathResult { service: "default/web".into(), node: "w1".into(), ..PathResult::default() };
+    result.set_outcome(PathOutcome::Passed);
+    PathAnswer { results: vec![result], left_out: 0 }
 }
 
 fn forwarding_report(state: HostConditionState, message: &str) -> HostReport {

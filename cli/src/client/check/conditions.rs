@@ -46,6 +46,7 @@ pub fn condition_finding(node: &str, condition: &HostCondition) -> Finding {
     };
     // A newer agent may send a type that has no section.
     let section = topic::ALL.iter().copied().find(|anchor| anchor.eq_ignore_ascii_case(r#type));
+    let section = if condition.reason == "EndpointsUnreachable" { Some(topic::ENDPOINTS) } else { section };
     finding
         .with_details(describe_affected_services(&condition.services).into_iter().collect())
         .with_topic(section.unwrap_or(topic::HOST_CONDITIONS))

@@ -1,19 +1,21 @@
 //! The checks of `fairlead check`.
 //!
-//! Three modules collect facts: from this host, the servers and the agents. Pure functions in the others turn the
-//! facts into findings. Each finding with a hint names a section of CHECKS.md.
+//! Four modules collect facts: from this host, the servers, the Services and the agents. Pure functions in the
+//! others turn the facts into findings. Each finding with a hint names a section of CHECKS.md.
 
 pub mod addresses;
 pub mod clocks;
 pub mod cluster;
 pub mod cluster_facts;
 pub mod conditions;
+pub mod endpoints;
 pub mod host;
 pub mod host_facts;
 pub mod node_facts;
 pub mod nodes;
 pub mod overlaps;
 pub mod resolution;
+pub mod service_facts;
 pub mod timing;
 
 use crate::client::findings::{Finding, Level};
@@ -41,6 +43,7 @@ topics! {
     DISK = "disk",
     DNS = "dns",
     DRIFT = "drift",
+    ENDPOINTS = "endpoints",
     FILES = "open-files",
     FORWARDING = "forwarding",
     FSYNC = "fsync",
@@ -58,16 +61,19 @@ topics! {
     SERVICE_RANGE = "service-range",
     TIMING = "timing",
     TOKENS = "tokens",
+    TRAFFIC = "traffic",
     VERSIONS = "versions",
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
     // One for each type of host condition.
     CONNTRACK_LIBERAL = "conntrackliberal",
     CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
+    ECHO_REQUESTS_ANSWERED = "echorequestsanswered",
     FIREWALL_ALLOWS_SERVICES = "firewallallowsservices",
     FORWARDING_ENABLED = "forwardingenabled",
     NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
     NODE_LOCAL_DNS_AVAILABLE = "nodelocaldnsavailable",
+    SERVICE_PATH_AVAILABLE = "servicepathavailable",
     SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
     SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
 }
@@ -90,6 +96,15 @@ impl Section {
     /// Returns the section as `-o json` prints it.
     pub fn to_json(&self) -> Value {
         json!({"name": self.name, "findings": self.findings.iter().map(Finding::to_json).collect::<Vec<_>>()})
+    }
+}
+
+/// Turns the failures that lie in single Services, and not in the cluster, into incomplete checks.
+pub fn tolerate_service_faults(sections: &mut [Section]) {
+    for finding in sections.iter_mut().flat_map(|section| &mut section.findings) {
+        if finding.level == Level::Wrong && [topic::ENDPOINTS, topic::LOAD_BALANCERS].contains(&finding.topic) {
+            (finding.level, finding.incomplete) = (Level::Warn, true);
+        }
     }
 }
 
@@ -130,6 +145,15 @@ mod tests {
         let sections: BTreeSet<String> = document.lines().filter_map(anchor).collect();
         let topics: BTreeSet<String> = topic::ALL.iter().map(|name| (*name).to_owned()).collect();
         assert_eq!(sections, topics);
+    }
+
+    #[test]
+    fn only_faults_of_single_services_are_tolerated() {
+        let findings = [topic::ENDPOINTS, topic::LOAD_BALANCERS, topic::TRAFFIC, topic::NODES];
+        let mut sections = [Section::new("all", findings.map(|name| Finding::wrong("a", "b").with_topic(name)).into())];
+        tolerate_service_faults(&mut sections);
+        let incomplete: Vec<bool> = sections[0].findings.iter().map(|finding| finding.incomplete).collect();
+        assert_eq!((incomplete, count_findings(&sections, Level::Wrong)), (vec![true, true, false, false], 2));
     }
 
     #[test]

@@ -1,8 +1,10 @@
-//! Collects the facts for `check` from the agents: the drift of their kernel rules, and how they resolve a name.
+//! Collects the facts for `check` from the agents: the drift of their kernel rules, how they resolve a name, and
+//! whether their test connections pass.
 
 use crate::client::check::resolution::Expected;
 use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
+use crate::client::paths::{self, PathTests};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, Object, ResolveQuery};
 use std::net::IpAddr;
@@ -25,6 +27,12 @@ pub async fn inspect(servers: &ServerPool) -> Result<(Vec<NodeDataplane>, Option
         Err(failure) if failure.is_not_found() => Ok((servers.dataplane(request).await?.nodes, None)),
         result => Ok((result?.nodes, expected)),
     }
+}
+
+/// Makes the connected nodes send test connections to `service`, which is `namespace/name`, or to a sample of all.
+pub async fn test_paths(servers: &ServerPool, service: Option<String>) -> PathTests {
+    let response = servers.dataplane(paths::request(service)).await;
+    PathTests::new(response.map(|response| response.nodes).map_err(|failure| failure.text()))
 }
 
 /// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.

@@ -3,6 +3,7 @@
 use crate::client::check::resolution::{self, Expected};
 use crate::client::check::{Section, conditions, topic};
 use crate::client::findings::{Finding, any_wrong};
+use crate::client::paths::PathTests;
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{Ejection, NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
@@ -73,6 +74,13 @@ pub fn add_resolution(evaluated: &mut [NodeFindings], expected: Option<&Expected
             Some(expected) => resolution::evaluate(expected, response),
             None => vec![Finding::note("name resolution was not examined: found no Service with a ClusterIP")],
         });
+    }
+}
+
+/// Fails each node through which test connections failed. The section on traffic has the details.
+pub fn add_path_failures(evaluated: &mut [NodeFindings], tests: &PathTests) {
+    for entry in evaluated {
+        entry.findings.extend(tests.node_failure(&entry.node).map(|failure| failure.with_details(Vec::new())));
     }
 }
 

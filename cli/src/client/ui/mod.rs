@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! - Nothing is shown as healthy unless a quorum has just confirmed that the model is current.
+//! - No Service or node is shown as healthy until test connections have passed.
 //! - Secrets and ConfigMaps are never requested.
 
 mod access;

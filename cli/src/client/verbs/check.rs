@@ -3,23 +3,21 @@
 use crate::client::check::host::Roles;
 use crate::client::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::check::{
-    Section, addresses, cluster, cluster_facts, count_findings, host, host_facts, nodes, overlaps, render_sections,
+    Section, addresses, cluster, cluster_facts, count_findings, endpoints, host, host_facts, nodes, overlaps,
+    render_sections, service_facts, tolerate_service_faults,
 };
-use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
 use crate::client::findings::{Level, TextOrJson};
 use crate::client::output::print;
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
+use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
-use fairlead_proto::v1::{Kind, ListRequest, Object, StatusResponse};
+use fairlead_proto::v1::StatusResponse;
 use fairlead_server::machine::ranges::Cidrs;
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-
-/// Number of LoadBalancer Services fetched per request.
-const PAGE_SIZE: u32 = 500;
 
 /// The role that `--pre` checks a host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,6 +44,9 @@ pub struct CheckArgs {
     /// else the one in this host's server settings, else 10.96.0.0/12]
     #[arg(long, requires = "pre", value_name = "CIDR[,CIDR]")]
     service_cidr: Option<Cidrs>,
+    /// Only warn about faults of single Services, such as backends that are not ready or an address in conflict
+    #[arg(long, env = "FAIRLEAD_TOLERATE_SERVICE_FAULTS", value_parser = FalseyValueParser::new())]
+    tolerate_service_faults: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
@@ -62,7 +63,10 @@ pub async fn run(global: &GlobalOptions, args: &CheckArgs) -> Result<(), Failure
     } else {
         check_cluster(global).await
     };
-    let (sections, nodes) = result.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
+    let (mut sections, nodes) = result.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
+    if args.tolerate_service_faults {
+        tolerate_service_faults(&mut sections);
+    }
     let ok = count_findings(&sections, Level::Wrong) == 0;
     print(&args.output.render_with(|| render_sections(&sections), || to_json(&sections, nodes))?)?;
     if ok { Ok(()) } else { Err(Failure::Silent) }
@@ -124,32 +128,26 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let initial_status = servers.status().await?;
     let revision = initial_status.revision;
     let mut sections = cluster::evaluate(&cluster_facts::collect(global, &servers, initial_status).await?);
-    // Ignore a timeout or a missing leader: the node checks below report any remaining lag.
-    let _ = servers.wait_programmed(revision, PROGRAMMED_TIMEOUT).await;
     // The checks must also run without a quorum.
     let servers = servers.with_stale_reads();
-    sections.extend(addresses::evaluate(&list_load_balancers(&servers).await));
-    let (dataplanes, expected) = node_facts::inspect(&servers).await?;
-    let mut node_results = nodes::evaluate(&servers.status().await?, revision, &dataplanes);
+    service_facts::wait_for_addresses(&servers).await;
+    let listed = service_facts::list_services(&servers).await;
+    let services = listed.as_deref().unwrap_or_default();
+    // The test connections need the rules of the Services as they were just listed.
+    let listed_revision = services.iter().filter_map(|service| Some(service.metadata.as_ref()?.revision)).max();
+    // Ignore a timeout or a missing leader: the node checks below report any remaining lag.
+    let _ = servers.wait_programmed(revision.max(listed_revision.unwrap_or(0)), PROGRAMMED_TIMEOUT).await;
+    let backends = async { service_facts::collect_backends(&servers, listed.as_ref()?).await };
+    let (inspection, tests, backends) =
+        tokio::join!(node_facts::inspect(&servers), node_facts::test_paths(&servers, None), backends);
+    let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
+    sections.extend(endpoints::evaluate(services, &backends));
+    sections.extend(addresses::evaluate(services.iter()));
+    let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &status.nodes);
+    sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
+    let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
+    nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));
     Ok((sections, nodes::to_json(&node_results)))
-}
-
-async fn list_load_balancers(servers: &ServerPool) -> Result<Vec<Object>, String> {
-    let mut request = ListRequest {
-        kind: Kind::Service.into(),
-        field_selector: "spec.type=LoadBalancer".to_owned(),
-        limit: PAGE_SIZE,
-        ..ListRequest::default()
-    };
-    let mut services = Vec::new();
-    loop {
-        let page = servers.list(request.clone()).await.map_err(|failure| failure.text())?;
-        services.extend(page.items);
-        if page.continue_token.is_empty() {
-            return Ok(services);
-        }
-        request.continue_token = page.continue_token;
-    }
 }

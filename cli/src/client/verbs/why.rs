@@ -1,21 +1,28 @@
 //! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
 use crate::client::Session;
-use crate::client::check::node_facts::PROGRAMMED_TIMEOUT;
+use crate::client::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
+use crate::client::check::node_facts::{PROGRAMMED_TIMEOUT, test_paths};
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::findings::{TextOrJson, any_wrong};
 use crate::client::kinds::{Resource, SERVICES};
 use crate::client::output::print;
+use crate::client::verbs::status::describe_missing_quorum;
 use crate::client::why::nodes::outage;
-use crate::client::why::{Diagnosis, ServiceFacts, diagnose_service};
+use crate::client::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery};
+use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery, Service};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long the first read may take before a lost quorum counts as its cause. An election takes less.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Flags of `why`.
 #[derive(Args, Debug)]
@@ -35,16 +42,51 @@ pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> 
     let session = global.session()?;
     let path = args.service.trim_start_matches("service/").trim_start_matches("svc/");
     let (namespace, name) = path.split_once('/').unwrap_or((session.namespace.as_str(), path));
-    let facts = collect_facts(&session, namespace, name).await?;
-    let diagnosis = diagnose_service(&facts);
+    let mut facts = ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() };
+    let service = tokio::select! {
+        service = get_settled_service(&session, namespace, name) => Ok(service?),
+        reason = wait_for_missing_quorum(&session) => Err(reason),
+    };
+    let diagnosis = match service {
+        Ok(service) => {
+            facts = collect_facts(&session, ServiceFacts { service, ..facts }).await?;
+            diagnose_service(&facts)
+        }
+        Err(reason) => diagnose_missing_quorum(&reason),
+    };
     print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
     if any_wrong(diagnosis.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
 }
 
-async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result<ServiceFacts, Failure> {
-    let mut facts = ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() };
-    let service = none_if_not_found(session.get_object(&Key::new(Kind::Service, namespace, name)).await)?;
-    facts.service = service.as_ref().and_then(Object::as_service).cloned();
+/// Gets the Service, after a short wait if its LoadBalancer address is still being probed.
+async fn get_settled_service(session: &Session, namespace: &str, name: &str) -> Result<Option<Service>, Failure> {
+    let deadline = Instant::now() + PROBING_TIMEOUT;
+    loop {
+        let object = none_if_not_found(session.get_object(&Key::new(Kind::Service, namespace, name)).await)?;
+        let service = object.as_ref().and_then(Object::as_service);
+        if !service.is_some_and(is_probing) || Instant::now() >= deadline {
+            return Ok(service.cloned());
+        }
+        sleep(PROBING_POLL_INTERVAL).await;
+    }
+}
+
+/// Returns why the servers have no quorum, once that is known. Otherwise a read would wait for its whole timeout.
+async fn wait_for_missing_quorum(session: &Session) -> String {
+    loop {
+        sleep(QUORUM_TIMEOUT).await;
+        match session.servers.status().await.map(|status| describe_missing_quorum(&status)) {
+            Ok(Some(reason)) => return reason,
+            // Servers write every denied request to their audit log.
+            Err(failure) if failure.is_forbidden() => std::future::pending::<()>().await,
+            _ => {}
+        }
+    }
+}
+
+/// Completes `facts`, which have the name and the Service.
+async fn collect_facts(session: &Session, mut facts: ServiceFacts) -> Result<ServiceFacts, Failure> {
+    let (namespace, name) = (&*facts.namespace.clone(), &*facts.name.clone());
     if facts.service.is_none() {
         let services = match session.list_stored(&SERVICES, &unfiltered("")).await {
             Err(failure) if failure.is_forbidden() => session.list_stored(&SERVICES, &unfiltered(namespace)).await?,
@@ -68,9 +110,11 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
         Ok(object.as_ref().and_then(Object::as_endpoints).cloned())
     };
     facts.endpoints = get_endpoints().await?;
+    // Test connections need the Service's rules. A node that is still behind afterwards is a finding.
+    let progress = session.servers.wait_programmed(facts.revision(), PROGRAMMED_TIMEOUT).await;
     let status = match session.servers.status().await {
         Err(failure) if failure.is_forbidden() => {
-            facts.set_laggards(session.servers.wait_programmed(facts.revision(), PROGRAMMED_TIMEOUT).await?);
+            facts.set_laggards(progress?);
             return Ok(facts);
         }
         result => result?,
@@ -83,8 +127,12 @@ async fn collect_facts(session: &Session, namespace: &str, name: &str) -> Result
     }
     let resolve = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
     let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
+    let is_alias = facts.service.iter().flat_map(|service| &service.spec).any(|spec| spec.r#type == "ExternalName");
+    let tests = async { if is_alias { None } else { Some(test_paths(&session.servers, Some(facts.path())).await) } };
+    let (responses, tests) = tokio::join!(session.servers.dataplane(request), tests);
+    facts.paths = tests.map(Arc::new);
     // The drift of a node that returns no diff stays unknown. Its progress in `facts.nodes` shows the problem.
-    for node in session.servers.dataplane(request).await?.nodes {
+    for node in responses?.nodes {
         let Some(response) = node.answer else { continue };
         facts.drift.extend(response.diff.as_ref().map(|diff| (node.node.clone(), diff.count)));
         facts.responses.insert(node.node, response);
@@ -123,6 +171,7 @@ fn to_json(facts: &ServiceFacts, diagnosis: &Diagnosis) -> Value {
         "namespace": facts.namespace,
         "service": facts.name,
         "works": !any_wrong(diagnosis.findings.iter()),
+        "trafficTested": facts.paths.as_ref().is_some_and(|tests| tests.was_tested(&facts.path())),
         "findings": diagnosis.findings.iter().map(|finding| finding.to_json()).collect::<Vec<_>>(),
         "next": diagnosis.next_command,
     })

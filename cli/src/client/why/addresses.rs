@@ -2,8 +2,8 @@
 
 use super::ServiceFacts;
 use crate::client::findings::Finding;
-use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED};
-use fairlead_proto::v1::{Condition, Service};
+use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED, reason};
+use fairlead_proto::v1::{Condition, Service, ServiceSpec};
 
 const DESCRIBE_POOLS: &str = "fairlead describe addresspools";
 
@@ -21,7 +21,7 @@ pub(super) fn check_addresses(facts: &ServiceFacts, service: &Service) -> Vec<Fi
         }
         Some(Condition { reason, message, .. }) => {
             let text = format!("the LoadBalancer address is pending ({reason}): {message}");
-            findings.push(Finding::wrong(text, DESCRIBE_POOLS));
+            findings.push(Finding::wrong(text, DESCRIBE_POOLS).with_details(explain(facts, spec, reason)));
         }
         None if status.load_balancer.as_ref().is_none_or(|balancer| balancer.ingress.is_empty()) => {
             let class = spec.load_balancer_class.as_ref().map(|class| format!("loadBalancerClass {class}"));
@@ -37,21 +37,40 @@ pub(super) fn check_addresses(facts: &ServiceFacts, service: &Service) -> Vec<Fi
     }
     match condition(ADDRESS_ANNOUNCED) {
         Some(announced) if announced.status == "True" => {
-            findings.push(Finding::ok(format!("LoadBalancer address announced: {}", announced.message)));
+            // The condition says which node should announce the address. Whether it does is measured.
+            let fails = facts.paths.as_ref().is_some_and(|tests| tests.has_failing_address(service, &facts.nodes));
+            findings.push(if fails {
+                Finding::note(format!("LoadBalancer address should be announced: {}", announced.message))
+            } else {
+                Finding::ok(format!("LoadBalancer address announced: {}", announced.message))
+            });
         }
         Some(Condition { reason, message, .. }) => {
-            let mut details = vec![
-                "a node must be ready and not drained, match the pool's nodeSelector and have one of its interfaces"
-                    .to_owned(),
-            ];
-            if spec.external_traffic_policy == "Local" {
-                let name = &facts.name;
-                details.push(format!("externalTrafficPolicy is Local, so it also needs a ready endpoint of {name}"));
-            }
             let text = format!("the LoadBalancer address is not announced ({reason}): {message}");
-            findings.push(Finding::wrong(text, DESCRIBE_POOLS).with_details(details));
+            findings.push(Finding::wrong(text, DESCRIBE_POOLS).with_details(explain(facts, spec, reason)));
         }
         None => {}
     }
     findings
+}
+
+/// Returns what the reason of a failed condition means, or how to fix it.
+fn explain(facts: &ServiceFacts, spec: &ServiceSpec, cause: &str) -> Vec<String> {
+    let line = match cause {
+        reason::ADDRESS_CONFLICT => {
+            "fix: free the address on the other machine, or request another with spec.loadBalancerIP and remove this \
+             one from the pool"
+        }
+        reason::ADDRESS_PROBING => {
+            "its owner first checks that no other machine uses it; if that takes more than a few seconds, check the \
+             owner's agent and link"
+        }
+        reason::NO_ELIGIBLE_NODE => {
+            "a node must be ready and not drained, match the pool's nodeSelector and have one of its interfaces"
+        }
+        _ => return Vec::new(),
+    };
+    let needs_endpoint = cause == reason::NO_ELIGIBLE_NODE && spec.external_traffic_policy == "Local";
+    let local = format!("externalTrafficPolicy is Local, so it also needs a ready endpoint of {}", facts.name);
+    [line.to_owned()].into_iter().chain(needs_endpoint.then_some(local)).collect()
 }

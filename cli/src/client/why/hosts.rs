@@ -2,13 +2,14 @@
 
 use super::{MAX_LISTED, ServiceFacts};
 use crate::client::check::conditions::{condition_finding, is_unreported};
+use crate::client::check::topic;
 use crate::client::findings::Finding;
 use fairlead_proto::model::host::affects;
-use fairlead_proto::v1::{HostConditionState, NodeProgress};
+use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 
 /// Returns the failing conditions, and a warning about hosts that were not fully examined.
 pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
-    let service = format!("{}/{}", facts.namespace, facts.name);
+    let service = facts.path();
     let (mut failing, mut unexamined) = (Vec::new(), Vec::new());
     for node in facts.nodes.iter().filter(|node| node.live) {
         let applicable = || node.host_conditions.iter().filter(|condition| affects(condition, &service));
@@ -18,15 +19,20 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
             unexamined.push(node);
         }
     }
-    let with_fix = |host_finding: Finding| {
-        let fix = format!("fix: {}", host_finding.hint);
-        host_finding.with_details(vec![fix])
+    // Failing test connections are the effect of the other conditions, which have a fix.
+    let is_effect = |condition: &HostCondition| condition.r#type.eq_ignore_ascii_case(topic::SERVICE_PATH_AVAILABLE);
+    failing.sort_by_key(|(_, condition)| is_effect(condition));
+    let to_finding = |(node, condition): &(&NodeProgress, &HostCondition)| {
+        let finding = condition_finding(&node.name, condition);
+        if is_effect(condition) {
+            // Its own fix is to run `why`.
+            let hint = format!("fairlead describe node {}", node.name);
+            return Finding::wrong(finding.text, hint).with_topic(topic::SERVICE_PATH_AVAILABLE);
+        }
+        let fix = format!("fix: {}", finding.hint);
+        finding.with_details(vec![fix])
     };
-    let mut findings: Vec<Finding> = failing
-        .iter()
-        .take(MAX_LISTED)
-        .map(|(node, condition)| with_fix(condition_finding(&node.name, condition)))
-        .collect();
+    let mut findings: Vec<Finding> = failing.iter().take(MAX_LISTED).map(to_finding).collect();
     if failing.len() > MAX_LISTED {
         findings.push(Finding::wrong(
             format!("{} more host condition(s) are failing", failing.len() - MAX_LISTED),

@@ -47,7 +47,7 @@ pub fn count_programmed(facts: &ServiceFacts, revision: u64) -> usize {
 
 /// Returns true if some node has neither a problem nor a failing host condition that affects the Service.
 pub fn has_working_node(facts: &ServiceFacts, revision: u64) -> bool {
-    let service = format!("{}/{}", facts.namespace, facts.name);
+    let service = facts.path();
     let works = |node: &NodeProgress| {
         let mut conditions = node.host_conditions.iter();
         describe_problem(facts, node, revision).is_none()

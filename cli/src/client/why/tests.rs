@@ -447,6 +447,35 @@ fn explains_load_balancer_address() {
 }
 
 #[test]
+fn an_address_in_conflict_or_still_probed_fails_with_its_own_advice() {
+    for (reason, advice) in [("AddressConflict", "fix: free the address"), ("AddressProbing", "its owner first")] {
+        let condition = json!({"type": "AddressAnnounced", "status": "False", "reason": reason});
+        let (text, details, _) = first_failure(&load_balancer(json!({"conditions": [condition]})));
+        assert!(text.contains(reason) && details.starts_with(advice), "{text}: {details}");
+    }
+}
+
+#[test]
+fn a_known_cause_comes_before_failed_connections_and_those_before_their_condition() {
+    use crate::client::paths::tests::{answer, result};
+    use fairlead_proto::v1::{PathKind, PathOutcome, PathResult};
+    let failing = |name: &str| HostCondition {
+        r#type: name.into(),
+        state: HostConditionState::Failing.into(),
+        fix: format!("fix {name}"),
+        ..HostCondition::default()
+    };
+    let mut facts = facts_with(|facts| facts.nodes[0].host_conditions = vec![failing("ServicePathAvailable")]);
+    assert_eq!(first_failure(&facts).2, "fairlead describe node n1");
+    let failure = result(PathKind::ClusterIp, "10.96.0.10:80", "n1", PathOutcome::PathFailed);
+    let answers = vec![answer("n1", vec![PathResult { service: facts.path(), ..failure }], 0)];
+    facts.paths = Some(Arc::new(PathTests::new(Ok(answers))));
+    assert_eq!(first_failure(&facts).2, "fairlead trace n1 10.96.0.10:80/tcp --node n1");
+    facts.nodes[0].host_conditions.push(failing("ServiceRouteAvailable"));
+    assert_eq!(first_failure(&facts).2, "fix ServiceRouteAvailable");
+}
+
+#[test]
 fn warns_about_ejected_endpoints_of_this_service() {
     let ejection = |service: &str, endpoint: &str| fairlead_proto::v1::Ejection {
         service: service.into(),

@@ -214,7 +214,7 @@ def viewer(lab, page):
     lab.cli("auth", "bind", "user:alice", "--role", "viewer", "-n", "monitoring")
     page.expect("a new role takes effect", {"#addresses": grafana}, ["#forbidden"])
     page.open("/services?namespace=monitoring")
-    page.expect("the second namespace can be listed", {service_row("monitoring/grafana"): "Healthy"})
+    page.expect("the second namespace can be listed", {service_row("monitoring/grafana"): "Not checked"})
 
     card = endpoint(lab.nodes[1], "postgres")
     page.open("/services/shop/postgres")

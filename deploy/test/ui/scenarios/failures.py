@@ -10,17 +10,18 @@ from page import NODE_ROWS, by_id, endpoint, service_row
 from system import freeze
 
 # The other sections of `check` are on the nodes' pages.
-SERVER_SECTIONS = "(?!node ).*"
+SERVER_SECTIONS = "(?!node |traffic|endpoints).*"
 LAG_COLUMN = ":nth-child(5)"
 
 
-@scenario("failures", "a killed backend, an ejection, drift, a host condition, and a frozen, stopped and lost node")
+@scenario("failures", "a killed backend, an ejection, dropped packets, drift, a host condition, and failing nodes")
 def failures(lab, page):
     shop.create(lab)
     lab.start_ui()
     killed_backend(lab, page)
     hosts_without_cluster_dns(lab, page)
     ejection(lab, page)
+    unknown_fault(lab, page)
     drift(lab, page)
     host_condition(lab, page)
     lagging_node(lab, page)
@@ -99,6 +100,22 @@ def ejection(lab, page):
     page.open("/services/shop/cache")
     lab.backends["cache-node3"].start()
     page.expect("the endpoint is readmitted", {f"{card} .badge.ok": "Ready", "#health .badge": "Healthy"})
+
+
+def unknown_fault(lab, page):
+    """Drops a NodePort where no host condition looks, so that only test connections notice."""
+    node = lab.nodes[0]
+    port = lab.cluster.api("/api/v1/namespaces/monitoring/services/grafana")["spec"]["ports"][0]["nodePort"]
+    chain = f"chain in {{ type filter hook ingress device eth0 priority 0; tcp dport {port} drop; }}"
+    page.open("/services/monitoring/grafana")
+    page.expect("test connections pass", {"#health .badge": "Healthy", "#findings": "test connections passed"})
+    node.host.run("nft", f"table netdev fault {{ {chain}; }}")
+    failure = f"test connections through node {node.name} fail"
+    page.expect("dropped packets degrade the Service", {"#health .badge": "Degraded", "#findings": failure})
+    page.open("/")
+    page.expect("the overview shows them", {"#problems": [node.name, "grafana"], "#traffic": failure})
+    node.host.run("nft", "delete table netdev fault")
+    page.expect("the overview recovers", {"#traffic": "test connections passed"}, ["#problems .badge.wrong"])
 
 
 def drift(lab, page):

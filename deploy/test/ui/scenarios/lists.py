@@ -57,7 +57,7 @@ def search_and_filters(lab, page):
         f"q={cluster_ip}&namespace=shop": ["shop/cache"],
         "type=LoadBalancer": ["shop/storefront"],
         "health=failing": ["monitoring/prometheus"],
-        "health=not+checked": ["shop/payments"],
+        "health=not+checked": ["shop/payments", "shop/postgres"],
         "health=degraded": ["shop/storefront"],
         "health=healthy&namespace=monitoring": ["monitoring/grafana"],
     }.items():
@@ -129,7 +129,8 @@ def large_service(lab, page):
     )
     inspect(page, "service-large")
     lab.cli("delete", "pod", f"worker-{last}", "-n", "shop", "--grace-period=0", "--force")
-    page.expect("a deleted pod leaves", {"#health .badge": "Healthy"}, [by_id(card(last))])
+    page.expect("a deleted pod leaves", {"#findings": f"{last} of {last} selected pods"}, [by_id(card(last))])
+    page.expect("ready pods that accept no connection are not healthy", {"#health .badge": "Failing"})
     page.keys(f"/worker-{POD_COUNT}")
     page.expect_ids("no endpoint matches a future pod", ".endpoint", [])
     lab.cluster.apply([pod(POD_COUNT)])

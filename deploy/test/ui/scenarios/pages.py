@@ -76,7 +76,7 @@ def service_page(lab, page):
         {
             "#health .badge": "Healthy",
             "#dns-name": "storefront.shop.svc.cluster.local",
-            "#addresses": [*addresses, f"announced by {owner}"],
+            "#addresses": [*addresses, f"announced by {owner}", "successors: node"],
             **{f"#group-{node.name} {endpoint(node, 'storefront')} .badge": "Ready" for node in lab.nodes},
             endpoint(first, "storefront"): "weight 3",
             "#labels": ["tier", "frontend"],

@@ -1,8 +1,10 @@
 //! Reduces the findings of `why` and `check` to one word per Service or node.
 
 use crate::client::findings::{Finding, Level, any_wrong};
+use crate::client::paths::{PathTests, service_path};
 use crate::client::why::ServiceFacts;
 use crate::client::why::nodes::has_working_node;
+use fairlead_proto::v1::{NodeProgress, Service};
 
 /// The state of a Service or node, ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,9 +14,9 @@ pub enum Health {
     Failing,
     /// Some endpoints or some nodes do not serve the Service.
     Degraded,
-    /// No check failed, but a node's agent has not been queried or an ExternalName has not been looked up.
+    /// No check failed, but no test connection has passed, or an ExternalName has not been looked up.
     Unchecked,
-    /// No check failed.
+    /// No check failed, and test connections passed.
     Healthy,
 }
 
@@ -61,6 +63,20 @@ impl Health {
         match Self::of_backends(findings) {
             Self::Failing if has_working_node(facts, revision) => Self::Degraded,
             health => health,
+        }
+    }
+
+    /// Rates a Service by the test connections to it, given the `findings` on them.
+    pub fn of_traffic(findings: &[Finding], tests: &PathTests, service: &Service, nodes: &[NodeProgress]) -> Self {
+        let path = service_path(service);
+        if tests.is_unreachable(&path) || tests.has_unanswered_address(service, nodes) {
+            Self::Failing
+        } else if any_wrong(findings.iter()) {
+            Self::Degraded
+        } else if tests.has_passed(&path) && tests.is_complete(nodes) {
+            Self::Healthy
+        } else {
+            Self::Unchecked
         }
     }
 }

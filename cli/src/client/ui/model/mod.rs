@@ -14,6 +14,7 @@ use super::route::Page;
 use crate::client::check::resolution::Expected;
 use crate::client::check::{Section, cluster};
 use crate::client::findings::Finding;
+use crate::client::paths::PathTests;
 use crate::client::revisions::Revision;
 use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, WaitProgrammedResponse};
@@ -21,6 +22,7 @@ use freshness::{Connection, Freshness};
 use objects::Objects;
 use scope::Scope;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// How long a status counts as current. A server needs two seconds to respond while other members hang.
 const STATUS_LIFETIME_MS: i64 = 6_000;
@@ -59,6 +61,10 @@ pub struct Details {
     pub agents: Option<BTreeMap<String, Option<NodeDataplane>>>,
     /// The last comparison of the nodes' kernel rules with the desired state.
     pub inspection: Option<Inspection>,
+    /// The last test connections to a sample of all Services.
+    pub sample: Option<PathTests>,
+    /// The last test connections to the Service of each open page.
+    pub service_tests: BTreeMap<Page, Arc<PathTests>>,
     /// The last run of the checks that query each server.
     pub server_checks: Option<ServerChecks>,
     /// The recent revisions of the Service of each open page, newest first, or the error from fetching them.
@@ -145,7 +151,7 @@ impl Model {
 
     /// Returns true once the quick queries for a page have returned.
     pub fn has_details(&self, page: &Page) -> bool {
-        (self.status.is_none() || self.details.agents.is_some())
+        (self.status.is_none() || (self.details.agents.is_some() && self.details.sample.is_some()))
             && (!matches!(page, Page::Service(..)) || self.details.histories.contains_key(page))
     }
 

@@ -57,7 +57,13 @@ impl Model {
         if let Some((expected, response)) = inspection.and_then(|it| it.expected.as_ref()).zip(inspected) {
             findings.extend(resolution::evaluate(expected, response));
         }
-        let health = Health::of_node(&findings).min(if agent.is_some() { Health::Healthy } else { Health::Unchecked });
+        let sample = self.details.sample.as_ref();
+        findings.extend(match sample {
+            Some(tests) => tests.node_failure(&node.name).or_else(|| tests.untested_nodes(std::slice::from_ref(node))),
+            None => Some(Finding::note("traffic has not been tested yet")),
+        });
+        let is_tested = agent.is_some() && sample.is_some_and(|tests| tests.proves_node(&node.name));
+        let health = Health::of_node(&findings).min(if is_tested { Health::Healthy } else { Health::Unchecked });
         NodeReport { progress: node, is_reporting, inspected, health, findings }
     }
 }

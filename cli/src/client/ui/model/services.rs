@@ -5,9 +5,11 @@ use super::health::{Health, first_problem};
 use super::objects::ServiceEntry;
 use crate::client::check::{Section, addresses};
 use crate::client::findings::{Finding, Level};
+use crate::client::paths::{is_testable, service_path};
 use crate::client::ui::route::Page;
 use crate::client::why::nodes::outage;
-use crate::client::why::{ServiceFacts, check_backends, check_dataplanes, diagnose_service};
+use crate::client::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
+use fairlead_proto::v1::Service;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -19,12 +21,14 @@ pub struct ServiceRow<'a> {
     pub name: &'a str,
     /// The Service and its summary.
     pub entry: &'a ServiceEntry,
-    /// The health of the backends and the nodes together.
+    /// The health of the backends, the nodes and the traffic together.
     pub health: Health,
     /// The problem is not one that all Services have because of a node.
     pub has_own_problem: bool,
     /// The findings on the nodes.
     node_findings: Rc<[Finding]>,
+    /// The first failure of its test connections, unless something else is worse.
+    traffic_failure: Option<Finding>,
 }
 
 /// The diagnosis on the page of a Service.
@@ -59,6 +63,7 @@ impl Model {
     pub fn service_facts(&self, namespace: &str, name: &str) -> Option<ServiceFacts> {
         let contents = self.objects.namespaces.get(namespace).filter(|it| it.services.contains_key(name))?;
         let mut facts = contents.backend_facts(namespace, name, self.node_facts());
+        facts.paths = self.details.service_tests.get(&Page::service(namespace, name)).cloned();
         if facts.pods.is_empty() {
             // The diagnosis then names the pods that almost match.
             (facts.pods, facts.omitted_pods) = (contents.pods.iter().map(|(_, pod)| pod.clone()).collect(), 0);
@@ -76,6 +81,14 @@ impl Model {
             let node_findings = check_dataplanes(&facts, facts.revision());
             health = health.min(Health::of_dataplanes(&node_findings, &facts, facts.revision()));
             findings.extend(node_findings);
+            let traffic = check_traffic(&facts);
+            let tested = facts.paths.as_ref().zip(facts.service.as_ref());
+            let rating = tested.map(|(tests, service)| Health::of_traffic(&traffic, tests, service, &facts.nodes));
+            health = health.min(rating.unwrap_or(Health::Unchecked));
+            findings.extend(traffic);
+            if rating.is_none() && self.status.is_some() {
+                findings.push(Finding::note("traffic has not been tested yet"));
+            }
         }
         let resolution = self.details.resolutions.get(&Page::service(namespace, name));
         let resolution = resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings);
@@ -109,14 +122,13 @@ impl Model {
 
     /// Returns the findings of `check` on the addresses of LoadBalancer Services, if there are any.
     pub fn load_balancer_section(&self) -> Option<Section> {
-        let all = self.objects.namespaces.values().flat_map(|contents| contents.services.values());
-        let balanced = all.filter(|entry| entry.spec().r#type == "LoadBalancer");
-        addresses::evaluate(&Ok(balanced.map(|entry| entry.service.clone().into()).collect()))
+        addresses::evaluate(self.services())
     }
 
     /// Returns all Services: the worst first, and among equals those with a problem of their own.
     pub fn service_rows(&self) -> Vec<ServiceRow<'_>> {
         let mut checks = NodeChecks::new(self.node_facts(), self.due_revision);
+        let is_passed_sample = self.details.sample.iter().any(|tests| tests.is_passed_sample(&checks.facts.nodes));
         let mut rows = Vec::new();
         for (namespace, contents) in &self.objects.namespaces {
             for (name, entry) in &contents.services {
@@ -125,18 +137,57 @@ impl Model {
                     true => checks.evaluate(is_named.then_some((namespace, name)), entry.summary.revision),
                     false => (Health::Unchecked, Rc::default()),
                 };
-                let health = entry.summary.health.min(node_health);
-                let has_own_problem =
-                    entry.summary.health != Health::Healthy || (is_named && health != Health::Healthy);
-                rows.push(ServiceRow { namespace, name, entry, health, has_own_problem, node_findings });
+                let (traffic_health, failure) = self.rate_in_sample(&entry.service, is_passed_sample);
+                let health = entry.summary.health.min(node_health).min(traffic_health);
+                let traffic_failure =
+                    failure.filter(|_| traffic_health < entry.summary.health && traffic_health == health);
+                let has_own_problem = entry.summary.health != Health::Healthy
+                    || (is_named && node_health < Health::Unchecked)
+                    || (traffic_failure.is_some() && (traffic_health < node_health || is_named));
+                rows.push(ServiceRow {
+                    namespace,
+                    name,
+                    entry,
+                    health,
+                    has_own_problem,
+                    node_findings,
+                    traffic_failure,
+                });
             }
         }
         rows.sort_by_key(|row| (row.health.min(Health::Unchecked), !row.has_own_problem));
         rows
     }
 
+    /// Rates the traffic of a Service by the sample, and returns its first failure. A Service that the sample left out
+    /// rests on the others, if `is_passed_sample`.
+    fn rate_in_sample(&self, service: &Service, is_passed_sample: bool) -> (Health, Option<Finding>) {
+        let (Some(tests), Some(status)) = (&self.details.sample, &self.status) else {
+            return (Health::Unchecked, None);
+        };
+        let failures = tests.service_failures(service, &status.nodes);
+        let rests_on_others = is_passed_sample && is_testable(service) && !tests.includes(&service_path(service));
+        match Health::of_traffic(&failures, tests, service, &status.nodes) {
+            Health::Unchecked if rests_on_others => (Health::Healthy, None),
+            health => (health, failures.into_iter().next()),
+        }
+    }
+
+    /// Returns the findings of `check` on the test connections, once the nodes have responded.
+    pub fn traffic_findings(&self) -> Option<Vec<Finding>> {
+        let services: Vec<&Service> = self.services().collect();
+        Some(self.details.sample.as_ref()?.evaluate_cluster(&services, &self.status.as_ref()?.nodes))
+    }
+
+    fn services(&self) -> impl Iterator<Item = &Service> {
+        self.objects.namespaces.values().flat_map(|contents| contents.services.values()).map(|entry| &entry.service)
+    }
+
     /// Returns the finding that explains a row's health, or `None` if the Service is healthy.
     pub fn service_problem(&self, row: &ServiceRow<'_>) -> Option<Finding> {
+        if row.traffic_failure.is_some() {
+            return row.traffic_failure.clone();
+        }
         if row.health == Health::Healthy || row.health < row.entry.summary.health {
             return first_problem(&row.node_findings).cloned();
         }
@@ -146,7 +197,8 @@ impl Model {
     }
 }
 
-fn has_rules(entry: &ServiceEntry) -> bool {
+/// Returns false for an ExternalName, which the nodes do not program.
+pub fn has_rules(entry: &ServiceEntry) -> bool {
     entry.spec().r#type != "ExternalName"
 }
 

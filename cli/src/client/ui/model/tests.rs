@@ -3,12 +3,13 @@
 use super::health::Health;
 use super::scope::Permissions;
 use super::*;
+use crate::client::paths::tests::{answer, result};
 use crate::client::why::{ServiceFacts, check_backends, diagnose_service};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
     DataplaneAnswer, Ejection, Endpoint, EndpointPort, Endpoints, HostCondition, HostConditionState, Kind,
-    MemberStatus, NodeProgress, Object, ObjectMeta,
+    MemberStatus, NodeProgress, Object, ObjectMeta, PathKind, PathOutcome, PathResult,
 };
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -84,7 +85,24 @@ pub fn cluster() -> Model {
         let record = endpoints(name, vec![endpoint(name, "n1", true)]);
         store(&mut model, [service(name, labels.clone()), pod(name, labels, ""), record]);
     }
+    test_paths(&mut model, [PathOutcome::Passed; 2], 0);
     model
+}
+
+/// Sets the results of all test connections. Those to `api` pass, and n1 and n2 see `web_outcomes`.
+pub fn test_paths(model: &mut Model, web_outcomes: [PathOutcome; 2], left_out: u32) {
+    let respond = |(node, outcome)| {
+        let own = |outcome| result(PathKind::ClusterIp, "10.96.0.9:80", node, outcome);
+        answer(
+            node,
+            vec![own(outcome), PathResult { service: "shop/api".into(), ..own(PathOutcome::Passed) }],
+            left_out,
+        )
+    };
+    let tests = PathTests::new(Ok(["n1", "n2"].into_iter().zip(web_outcomes).map(respond).collect()));
+    let own_test = |name| (Page::service("shop", name), Arc::new(tests.clone()));
+    model.details.service_tests = ["api", "web"].map(own_test).into();
+    model.details.sample = Some(tests);
 }
 
 /// Makes n2 eject the endpoints of `web`.
@@ -101,7 +119,8 @@ fn nodes(model: &mut Model) -> &mut Vec<NodeProgress> {
 
 #[test]
 fn the_list_and_the_page_agree_with_why() {
-    use Health::{Degraded, Failing, Healthy};
+    use Health::{Degraded, Failing, Healthy, Unchecked};
+    use PathOutcome::{EndpointsFailed, NotTested, Passed, PathFailed};
     fn block_web(node: &mut NodeProgress) {
         node.host_conditions[0].set_state(HostConditionState::Failing);
         node.host_conditions[0].services = vec!["shop/web".into()];
@@ -111,7 +130,10 @@ fn the_list_and_the_page_agree_with_why() {
         store(model, [pod("web", json!({"app": "web"}), "refused"), record]);
     };
     type Case = (fn(&mut Model), [Health; 2], &'static str);
-    let cases: [Case; 10] = [
+    let cases: [Case; 13] = [
+        (|model| test_paths(model, [Passed, PathFailed], 0), [Healthy, Degraded], "through node n2 fail"),
+        (|model| test_paths(model, [EndpointsFailed; 2], 0), [Healthy, Failing], "because of its endpoints"),
+        (|model| test_paths(model, [NotTested; 2], 0), [Healthy, Unchecked], ""),
         (|_| {}, [Healthy, Healthy], ""),
         (kill_backend, [Healthy, Failing], "none is ready"),
         (|model| store(model, [pod("b", json!({"app": "web"}), "refused")]), [Healthy, Degraded], "1 of 2 selected"),
@@ -175,6 +197,21 @@ fn what_was_not_examined_is_not_healthy() {
     );
     assert_eq!(model.service_rows()[0].health, Health::Unchecked);
     assert_eq!(model.service_report("shop", "alias").unwrap().health, Health::Unchecked);
+}
+
+#[test]
+fn a_service_outside_the_sample_rests_on_a_sample_that_passed_but_its_page_does_not() {
+    use PathOutcome::{Passed, PathFailed};
+    let mut model = cluster();
+    let labels = json!({"app": "db"});
+    let record = endpoints("db", vec![endpoint("db", "n1", true)]);
+    store(&mut model, [service("db", labels.clone()), pod("db", labels, ""), record]);
+    let cases = [(Passed, 0, Health::Unchecked), (Passed, 1, Health::Healthy), (PathFailed, 1, Health::Unchecked)];
+    for (outcome, left_out, expected) in cases {
+        test_paths(&mut model, [Passed, outcome], left_out);
+        assert_eq!(model.service_rows().iter().find(|row| row.name == "db").unwrap().health, expected);
+        assert_eq!(model.service_report("shop", "db").unwrap().health, Health::Unchecked);
+    }
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Runs the queries that only open pages need: ejections, drift, the checks of each server, history and DNS.
+//! Runs the queries that only open pages need: ejections, test connections, drift, the checks of each server,
+//! history and DNS.
 //!
 //! A query that fails leaves no result, so that the page does not show an old one.
 
@@ -6,6 +7,7 @@ use super::Link;
 use crate::client::check::{cluster, cluster_facts, node_facts};
 use crate::client::findings::Finding;
 use crate::client::revisions::{describe_revisions, split_baseline};
+use crate::client::ui::model::services::has_rules;
 use crate::client::ui::model::{Details, Inspection, Model, Resolution, ServerChecks};
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
@@ -14,6 +16,7 @@ use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,7 +28,7 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(10);
 const INSPECTION_PAUSE_FACTOR: u32 = 20;
 /// The longest such pause.
 const MAX_INSPECTION_PAUSE: Duration = Duration::from_secs(60);
-/// The minimum time between two look-ups of a Service's name on every node.
+/// The minimum time between two look-ups of a Service's name, or two tests of its paths, on every node.
 const MIN_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two tests of whether a query is due.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(20);
@@ -42,7 +45,11 @@ impl Link<'_> {
         let checks =
             self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
         let lookups = self.poll_services(lookup_input, Self::resolve_name, MIN_LOOKUP_INTERVAL);
+        let samples = self.poll(any_page, sample_input, Self::test_sample, |details| details.sample = None);
+        let tests = self.poll_services(test_input, Self::test_service, MIN_LOOKUP_INTERVAL);
         tokio::select! {
+            never = samples, if has_cluster_role => never,
+            never = tests, if has_cluster_role => never,
             never = self.poll_services(history_input, Self::fetch_history, Duration::ZERO) => never,
             never = lookups, if has_cluster_role => never,
             never = ejections, if has_cluster_role => never,
@@ -93,6 +100,7 @@ impl Link<'_> {
             last_runs.retain(|page, _| pages.contains(page));
             self.shared.model().details.histories.retain(|page, _| pages.contains(page));
             self.shared.model().details.resolutions.retain(|page, _| pages.contains(page));
+            self.shared.model().details.service_tests.retain(|page, _| pages.contains(page));
             for page in &pages {
                 let Page::Service(namespace, name) = page else { continue };
                 let Some(current) = input(&self.shared.model(), namespace, name) else { continue };
@@ -141,6 +149,23 @@ impl Link<'_> {
             model.details.agents.iter().flat_map(BTreeMap::values).flatten().any(|it| it.answer.is_none());
         let work = if has_hung_agent { Duration::ZERO } else { started.elapsed() };
         (work * INSPECTION_PAUSE_FACTOR).clamp(QUERY_INTERVAL, MAX_INSPECTION_PAUSE)
+    }
+
+    async fn test_sample(&self) -> Duration {
+        let tests = node_facts::test_paths(&self.server, None).await;
+        self.shared.update(|model| model.details.sample = Some(tests));
+        QUERY_INTERVAL
+    }
+
+    async fn test_service(&self, namespace: &str, name: &str) {
+        let page = Page::service(namespace, name);
+        let has_rules = self.shared.model().objects.service(namespace, name).is_some_and(has_rules);
+        if has_rules {
+            let tests = node_facts::test_paths(&self.server, Some(format!("{namespace}/{name}"))).await;
+            self.shared.update(|model| drop(model.details.service_tests.insert(page, Arc::new(tests))));
+        } else {
+            self.shared.model().details.service_tests.remove(&page);
+        }
     }
 
     async fn check_servers(&self) -> Duration {
@@ -195,6 +220,18 @@ fn by_node(nodes: Vec<NodeDataplane>) -> BTreeMap<String, NodeDataplane> {
 /// Returns the nodes that can be inspected, once those are known.
 fn inspection_input(model: &Model) -> Option<Vec<String>> {
     model.details.agents.as_ref().map(|_| model.responding_agents())
+}
+
+/// Returns the nodes that can send test connections and the revisions that they have programmed, once those are known.
+fn sample_input(model: &Model) -> Option<(Vec<String>, Vec<u64>)> {
+    Some((inspection_input(model)?, model.status.as_ref()?.nodes.iter().map(|node| node.acknowledged).collect()))
+}
+
+/// Like [`sample_input`] for one Service, so without the revisions after its latest change.
+fn test_input(model: &Model, namespace: &str, name: &str) -> Option<(Vec<String>, Vec<u64>)> {
+    let revision = model.objects.service(namespace, name).map_or(0, |entry| entry.summary.revision);
+    let (agents, programmed) = sample_input(model)?;
+    Some((agents, programmed.into_iter().map(|acknowledged| acknowledged.min(revision)).collect()))
 }
 
 /// Returns each member's ID and whether it is reachable.

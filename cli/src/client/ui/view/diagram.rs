@@ -87,6 +87,7 @@ fn owner(context: &Context<'_>, assignment: &AddressAssignment) -> Markup {
             @if context.model.status.is_some() { (node_link(node)) } @else { (node) }
         }
         span .muted { " (pool " (assignment.pool) ")" }
+        @if !assignment.successors.is_empty() { div .muted { "successors: " (assignment.successors.join(", ")) } }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The overview: problems, a summary, the members, the nodes and all findings of `check`.
+//! The overview: problems, a summary, the members, the nodes, test connections and all findings of `check`.
 
 use super::components::{PAGE_SIZE, card, format_time, node_link, restricted, table, unknown_badge};
 use super::services::{first_service_guide, namespace_notice};
@@ -32,6 +32,7 @@ pub fn render(context: &Context<'_>) -> Markup {
         @if let Some(status) = &model.status {
             (card("members", "Members", &members(context, status)))
             @if !nodes.is_empty() { (card("node-summary", "Nodes", &node_summary(context, &nodes))) }
+            @if !nodes.is_empty() { (card("traffic", "Test connections", &traffic(context))) }
             (checks(context, &sections))
         } @else if model.scope.permissions.is_some() {
             (restricted())
@@ -128,6 +129,13 @@ fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Markup {
             }
             @if nodes.len() > PAGE_SIZE { li { a href=(Page::Nodes.path()) { (nodes.len() - PAGE_SIZE) " more" } } }
         }
+    }
+}
+
+fn traffic(context: &Context<'_>) -> Markup {
+    match context.model.traffic_findings() {
+        Some(findings) => context.findings(&findings),
+        None => html! { p .muted { "Traffic has not been tested yet." } },
     }
 }
 

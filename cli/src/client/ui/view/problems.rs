@@ -36,10 +36,12 @@ pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport],
         (unknown_badge(), "The current state is not known.")
     } else if context.model.scope.permissions.iter().all(|permissions| permissions.watched().is_empty()) {
         (unknown_badge(), "No namespace has been checked.")
+    } else if context.model.status.is_none() {
+        (context.badge(Level::Note, "Not checked"), "No check has found a problem, but traffic was not tested.")
     } else if nodes.iter().any(|node| node.health == Health::Unchecked) {
         (context.badge(Level::Note, "Checking"), "The agents have not responded yet.")
     } else {
-        (context.badge(Level::Ok, "None"), "No check has found a problem.")
+        (context.badge(Level::Ok, "None"), "No check has found a problem, and test connections pass on every node.")
     };
     html! {
         ul .findings {

@@ -53,6 +53,15 @@ pub fn render(context: &Context<'_>) -> Markup {
                 p { "No Service matches. " a href=(Page::Services.path()) { "Clear the filters" } }
             }
             (pager)
+            p #legend .muted.footnote {
+                @if context.model.status.is_some() {
+                    "The nodes send test connections to a sample of the Services. One that the sample leaves out is "
+                    "shown as healthy if its objects pass their checks and the sample passed on every node. Its own "
+                    "page tests it."
+                } @else {
+                    "Test connections need a cluster-wide role, so no Service is shown as healthy."
+                }
+            }
         }
     }
 }

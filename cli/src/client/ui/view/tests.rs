@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::client::ui::model::Inspection;
-use crate::client::ui::model::tests::{NOW, cluster, eject, endpoint, endpoints, pod, service, store};
-use fairlead_proto::v1::{DataplaneAnswer, DataplaneDiff, NodeDataplane};
+use crate::client::ui::model::tests::{NOW, cluster, eject, endpoint, endpoints, pod, service, store, test_paths};
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneDiff, NodeDataplane, PathOutcome};
 use serde_json::json;
 
 const PATHS: [&str; 5] = ["/", "/services", "/services/shop/web", "/nodes", "/nodes/n1"];
@@ -30,6 +30,20 @@ fn nothing_looks_healthy_unless_the_model_is_current() {
             assert!(html.contains("role=\"alert\"><p><strong>"), "{path}: {html}");
         }
     }
+}
+
+#[test]
+fn nothing_is_healthy_before_test_connections_have_passed() {
+    let mut model = cluster();
+    assert!(page(&model, "/", "", NOW).contains("test connections pass on every node"));
+    (model.details.sample, model.details.service_tests) = Default::default();
+    for path in PATHS {
+        let html = page(&model, path, "", NOW);
+        assert!(!html.contains(">Healthy</span>") && !html.contains("pass on every node."), "{path}: {html}");
+    }
+    test_paths(&mut model, [PathOutcome::Passed, PathOutcome::PathFailed], 0);
+    let html = page(&model, "/", "", NOW);
+    assert!(html.contains("problem-node-n2") && html.contains("problem-service-shop/web"), "{html}");
 }
 
 #[test]

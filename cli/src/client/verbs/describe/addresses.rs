@@ -6,8 +6,9 @@ use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::SERVICES;
 use crate::client::output::{array_at, i64_at, join_labels, str_at};
 use crate::client::table::Description;
+use fairlead_proto::model::Key;
 use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED, LAYER2};
-use fairlead_proto::v1::Object;
+use fairlead_proto::v1::{AddressAssignment, Kind, Object};
 use serde_json::Value;
 
 /// Adds where a Service's LoadBalancer addresses come from and who announces them, or why not.
@@ -24,6 +25,24 @@ pub fn add_address_conditions(service: &Value, description: &mut Description) {
             description.field(label, format!("{failure} ({}: {message})", str_at(condition, "/reason")));
         }
     }
+}
+
+/// Adds the nodes that would take over each LoadBalancer address of a Service. Its manifest does not have them.
+pub async fn add_successors(session: &Session, service: &Value, description: &mut Description) {
+    if !array_at(service, "/status/conditions").iter().any(|it| str_at(it, "/type") == ADDRESS_ANNOUNCED) {
+        return;
+    }
+    let key = Key::new(Kind::Service, str_at(service, "/metadata/namespace"), str_at(service, "/metadata/name"));
+    let text = match session.get_object(&key).await {
+        Ok(object) => object.as_service().map(|stored| format_successors(&stored.assignments)).unwrap_or_default(),
+        Err(_) => "<unknown>".to_owned(),
+    };
+    add_if_set(description, "Address Successors", &text);
+}
+
+fn format_successors(assignments: &[AddressAssignment]) -> String {
+    let format = |it: &AddressAssignment| format!("{} for {}", or_none(&it.successors.join(",")), it.ip);
+    assignments.iter().filter(|it| !it.routed).map(format).collect::<Vec<_>>().join("; ")
 }
 
 /// Adds the fields of an AddressPool and the Services that use it.
@@ -71,7 +90,7 @@ fn add_services(pool: &str, services: &[Object], description: &mut Description) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{AddressAssignment, ObjectMeta, Service};
+    use fairlead_proto::v1::{ObjectMeta, Service};
     use serde_json::json;
 
     #[test]
@@ -107,6 +126,17 @@ Services:
   default    web   192.0.2.200  n1
 "
         );
+    }
+
+    #[test]
+    fn lists_the_successors_of_layer2_addresses_in_order() {
+        let assignment = |ip: &str, successors: &[&str], routed| {
+            let successors = successors.iter().map(|name| (*name).to_owned()).collect();
+            AddressAssignment { ip: ip.into(), successors, routed, ..AddressAssignment::default() }
+        };
+        let all =
+            [assignment("192.0.2.9", &["n3", "n2"], false), assignment("fd::9", &[], false), assignment("", &[], true)];
+        assert_eq!(format_successors(&all), "n3,n2 for 192.0.2.9; <none> for fd::9");
     }
 
     #[test]

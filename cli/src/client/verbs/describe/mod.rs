@@ -186,6 +186,7 @@ async fn describe_service(
     };
     let slices: Vec<Value> = session.list(&SLICES, &filter).await?.into_iter().map(|slice| slice.value).collect();
     add_service_fields(value, &slices, description);
+    addresses::add_successors(session, value, description).await;
     // A derived EndpointSlice has the revision of the Endpoints that it is rendered from.
     let revision = |value: &Value| str_at(value, "/metadata/resourceVersion").parse::<u64>().unwrap_or(0);
     let revision = slices.iter().map(revision).max().unwrap_or(0).max(revision(value));
