@@ -275,6 +275,23 @@ fn two_of_three_dead_hosts_raise_the_alarm() {
 }
 
 #[test]
+fn mass_failure_keeps_endpoints_but_moves_the_address() {
+    let cluster = start(1, &[]);
+    let owner = Agent::join(&cluster, 0, 0, LONG);
+    cluster.ok(&["create", "addresspool", "lan", "--addresses", "192.0.2.200"], "");
+    cluster.ok(&["apply", "-f", "-"], &format!("{}  type: LoadBalancer\n", crate::common::service("front")));
+    create_udp_service(&cluster, "logs", &owner);
+    let agents = [owner, Agent::join(&cluster, 0, 1, LONG), Agent::join(&cluster, 0, 2, LONG)];
+    (0..2).for_each(|index| kill_host(&agents, index));
+    suspect_until(&agents[2], &agents[1], "the move", || {
+        agents[2].suspect(&agents[0]);
+        cluster.ok(&["get", "service", "front", "-o", "json"], "").contains("192.0.2.200 from node w2")
+    });
+    assert_eq!(agents[0].reason(&cluster).unwrap(), "AgentNotResponding");
+    assert!(is_served(&cluster, "logs"));
+}
+
+#[test]
 fn suspicion_that_is_sent_without_a_leader_reaches_the_next_one() {
     // An election that outlasts the streams shows nothing, because their agents would repeat the suspicion.
     let is_expired = (0..3).any(|_| {

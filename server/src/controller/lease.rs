@@ -91,7 +91,8 @@ pub async fn expire_leases(
     alarms: Arc<alarms::Alarms>,
     cancel: CancellationToken,
 ) {
-    FailureDetection { consensus, proposer, progress, alarms, checker: None, keep_endpoints: Duration::ZERO }
+    let (checker, keep_endpoints) = (None, Duration::ZERO);
+    FailureDetection { consensus, proposer, progress, alarms, checker, keep_endpoints, is_single_host: true }
         .run(cancel)
         .await;
 }

@@ -222,6 +222,7 @@ fn failure_detection(
     // Only agents on this host can connect to a loopback address.
     let checker = Checker { sessions: sessions.clone(), is_single_host: config.listen_grpc.ip().is_loopback() };
     FailureDetection {
+        is_single_host: checker.is_single_host,
         consensus: sessions.consensus.clone(),
         proposer: sessions.writer.clone(),
         progress: nodes.cluster.clone(),

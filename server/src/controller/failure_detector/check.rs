@@ -6,8 +6,11 @@
 use fairlead_proto::v1::HostCheckAnswer;
 use std::time::Duration;
 
-/// Maximum number of other nodes that take part in a check.
-pub(super) const MAX_OBSERVERS: usize = 3;
+/// Maximum number of other nodes that take part in a check. Two must answer, even if a part of the cluster has just
+/// died and nobody has noticed yet.
+pub(super) const MAX_OBSERVERS: usize = 5;
+/// The leader's own connections count as an observer's if fewer nodes than this take part.
+const ENOUGH_OBSERVERS: usize = 3;
 /// Time that a check allows, besides its window, for queries to travel and for observers to reconnect.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(600);
 
@@ -68,7 +71,11 @@ pub(super) enum Verdict {
     InService,
     HostResponded,
     Unreachable,
+    /// Only one observer found the host silent, and no other could tell.
+    Unconfirmed,
     Inconclusive,
+    /// There is no observer, and no endpoint that the leader could connect to.
+    Uncheckable,
 }
 
 impl Verdict {
@@ -80,7 +87,7 @@ impl Verdict {
             Self::InService => "in-service",
             Self::HostResponded => "host-responded",
             Self::Unreachable => "unreachable",
-            Self::Inconclusive => "inconclusive",
+            Self::Unconfirmed | Self::Inconclusive | Self::Uncheckable => "inconclusive",
         }
     }
 }
@@ -178,13 +185,15 @@ impl Tally {
             Purpose::Endpoints if is_in_service => Verdict::InService,
             _ if self.host_responded => Verdict::HostResponded,
             _ if self.has_quorum && self.has_enough_observers() => Verdict::Unreachable,
+            _ if self.has_quorum && self.conclusive_witnesses > 0 => Verdict::Unconfirmed,
+            _ if self.has_quorum && self.check.observers.is_empty() && !self.has_endpoints => Verdict::Uncheckable,
             _ => Verdict::Inconclusive,
         }
     }
 
     fn has_enough_observers(&self) -> bool {
         // The leader often shares its host, and so its link, with an observer. It counts only where nodes are scarce.
-        let leader_counts = self.has_endpoints && self.check.observers.len() < MAX_OBSERVERS;
+        let leader_counts = self.has_endpoints && self.check.observers.len() < ENOUGH_OBSERVERS;
         let required = (self.check.observers.len() + usize::from(leader_counts)).clamp(1, 2);
         self.conclusive_witnesses + usize::from(leader_counts && self.leader == Some(true)) >= required
     }
@@ -223,16 +232,18 @@ mod tests {
         let suspicion = |observers, has_endpoints, observations: &[Observation]| {
             run(start(Purpose::Suspicion, observers, has_endpoints), observations)
         };
-        let (unreachable, undecided) = ((Verdict::Unreachable, true), (Verdict::Inconclusive, false));
+        let (unreachable, undecided) = ((Verdict::Unreachable, true), (Verdict::Unconfirmed, false));
         assert_eq!(suspicion(3, true, &[Quorum, node(0, SILENCE), node(2, SILENCE)]), unreachable);
         assert_eq!(suspicion(3, true, &[Quorum, node(0, SILENCE), Leader(SILENCE)]), undecided);
         assert_eq!(suspicion(3, true, &[Quorum, node(0, SILENCE), node(1, STALLED)]), undecided);
         assert_eq!(suspicion(2, true, &[Quorum, node(0, SILENCE), Leader(SILENCE)]), unreachable);
-        assert_eq!(suspicion(2, true, &[node(0, SILENCE), node(1, SILENCE), Leader(SILENCE)]), undecided, "no quorum");
+        let without_quorum = suspicion(2, true, &[node(0, SILENCE), node(1, SILENCE), Leader(SILENCE)]);
+        assert_eq!(without_quorum, (Verdict::Inconclusive, false));
+        assert_eq!(suspicion(1, true, &[Quorum, Leader(SILENCE)]), (Verdict::Inconclusive, false));
         assert_eq!(suspicion(2, false, &[Quorum, node(0, SILENCE), Leader(STALLED)]), undecided);
         assert_eq!(suspicion(1, true, &[Quorum, node(0, SILENCE)]), undecided);
         assert_eq!(suspicion(1, false, &[Quorum, node(0, SILENCE)]), unreachable, "there is no second observer");
-        assert_eq!(suspicion(0, false, &[Quorum, Leader(STALLED)]), (Verdict::Inconclusive, true));
+        assert_eq!(suspicion(0, false, &[Quorum, Leader(STALLED)]), (Verdict::Uncheckable, true));
     }
 
     #[test]

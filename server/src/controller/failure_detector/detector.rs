@@ -3,18 +3,24 @@
 //!
 //! The mass failure guard has two levels. An expiry at the end of a grace period follows the rules of `lease`, as if no
 //! node had been expired early. An early expiry also counts the nodes that are unreachable or still under suspicion.
+//! Neither level keeps an address on a host that does not answer.
+//!
+//! A cluster that is too small for the guard relies on `contact` to tell a dead host from a leader that is cut off.
 
 use super::check::{Check, CheckResult, MAX_OBSERVERS, Purpose, Verdict};
-use super::record::{Cause, NodeFacts, Record, Step, Suspicion};
-use crate::controller::lease::{evaluate_silences, grace_period, is_mass_failure};
+use super::contact::Contact;
+use super::record::{Cause, NodeFacts, Record, Step, Suspicion, full_suspicion_limit};
+use crate::controller::lease::{evaluate_silences, grace_period, has_missed_heartbeats, is_mass_failure};
 use fairlead_proto::host_check::MAX_WINDOW;
-use fairlead_proto::internal::v1::{ExpireNode, NodeOutage};
+use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
 use fairlead_proto::mutant::{self, FailoverMutant, Mutant};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Maximum number of concurrent checks of suspicions, and of all other checks.
 pub(super) const MAX_CHECKS: usize = 16;
+/// Number of checks that an agent runs at once. It answers further ones as inconclusive.
+pub(super) const MAX_CHECKS_PER_OBSERVER: usize = 8;
 /// Maximum number of expiries that are being committed.
 const MAX_EXPIRIES: usize = 64;
 /// Pause between two expiries of one node, so that one that fails is not repeated in a loop.
@@ -59,6 +65,7 @@ pub(super) struct Detector {
     keep_endpoints: Duration,
     elected_at: Instant,
     now: Instant,
+    contact: Contact,
     /// Every node that is not lost.
     nodes: BTreeMap<String, Record>,
     /// The running check of each node.
@@ -71,12 +78,13 @@ impl Detector {
     /// Creates the detector of a new leader, which gives every node a full grace period.
     pub(super) fn new(now: Instant, keep_endpoints: Duration) -> Self {
         let (nodes, running, expiring) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { keep_endpoints, elected_at: now, now, nodes, running, expiring }
+        Self { keep_endpoints, elected_at: now, now, contact: Contact::default(), nodes, running, expiring }
     }
 
     /// Advances the time and replaces the facts about all nodes. Call it before the other inputs of the same moment,
-    /// and well within every [`PAUSE_THRESHOLD`].
-    pub(super) fn observe(&mut self, now: Instant, nodes: Vec<NodeFacts>) {
+    /// and well within every [`PAUSE_THRESHOLD`]. `has_peers` says whether other members are responding to the leader.
+    pub(super) fn observe(&mut self, now: Instant, nodes: Vec<NodeFacts>, has_peers: bool) {
+        self.contact.observe(now, &nodes, has_peers);
         let gap = now.saturating_duration_since(std::mem::replace(&mut self.now, now));
         if gap > PAUSE_THRESHOLD {
             self.nodes.values_mut().for_each(|record| record.skip(gap));
@@ -122,12 +130,23 @@ impl Detector {
             if result.witnesses.contains(observer) {
                 record.hear(started);
                 record.absent_at = None;
+                self.contact.record_answer(&record.facts, started);
             } else if result.absent.contains(observer) && record.heard <= started {
                 record.absent_at = Some(started);
             }
         }
-        if let Some(record) = self.nodes.get_mut(node) {
-            record.apply(running.check.purpose, started, result, self.now);
+        let Some(record) = self.nodes.get_mut(node) else { return };
+        if matches!(result.verdict, Verdict::AgentAnswered | Verdict::InService | Verdict::HostResponded) {
+            self.contact.record_answer(&record.facts, started);
+        }
+        let was_confirmed = record.is_confirmed();
+        record.apply(running.check.purpose, started, result, self.now);
+        // The limit is for false suspicions. One node may be the only one that can report a whole rack.
+        let confirmed = record.suspicion.as_ref().filter(|_| record.is_confirmed() && !was_confirmed);
+        for reporter in confirmed.map(|suspicion| suspicion.reporters.clone()).unwrap_or_default() {
+            if let Some(record) = self.nodes.get_mut(&reporter) {
+                record.suspicion_limit = full_suspicion_limit(self.now);
+            }
         }
     }
 
@@ -141,35 +160,69 @@ impl Detector {
         if mutant::is_failover_on(FailoverMutant::SilenceIsDeath) {
             self.take_silence_for_death();
         }
-        let now = self.now;
+        let (now, contact) = (self.now, self.contact.latest());
         let guard = self.evaluate_guard();
-        let mut decision = Decision { frozen: guard.frozen, guarded: guard.guarded, ..Decision::default() };
+        let is_frozen = !guard.frozen.is_empty();
+        let unheard = self.note_cut_off();
+        let frozen = if is_frozen { guard.frozen } else { unheard };
+        let mut decision = Decision { guarded: guard.guarded.max(frozen.len()), frozen, ..Decision::default() };
+        let is_held = |step: &Step| match *step {
+            Step::Expire(cause) if cause.is_early() => guard.holds_early,
+            Step::Check(Purpose::Suspicion) => false,
+            Step::Expire(_) | Step::Check(_) => guard.holds_late,
+        };
         let mut wanted = Vec::new();
         for (name, record) in &mut self.nodes {
             record.is_expired_early &= guard.holds_late || !record.is_overdue(now);
-            if !decision.frozen.is_empty() {
+            let as_announcer = (guard.holds_early || guard.holds_late).then(|| record.next_step_as_announcer(now));
+            let witnesses = record.finding.as_ref().map(|finding| finding.witnesses.clone()).unwrap_or_default();
+            if is_frozen {
                 // Nodes return one by one, so the rest need a new check when the guard opens.
                 record.finding.take_if(|finding| finding.cause.is_early() || guard.holds_late);
             }
-            let step = record.next_step(now, self.keep_endpoints).filter(|_| !self.expiring.contains_key(name));
-            match step {
-                Some(Step::Expire(cause)) => {
-                    let is_held = if cause.is_early() { guard.holds_early } else { guard.holds_late };
-                    if !is_held && self.expiring.len() < MAX_EXPIRIES {
-                        self.expiring.insert(name.clone(), None);
-                        decision.expiries.push(start_expiry(record, cause, now));
-                    }
+            let regular = || record.next_step(now, self.keep_endpoints, contact).filter(|step| !is_held(step));
+            match as_announcer.flatten().or_else(regular).filter(|_| !self.expiring.contains_key(name)) {
+                Some(Step::Expire(cause)) if self.expiring.len() < MAX_EXPIRIES => {
+                    self.expiring.insert(name.clone(), None);
+                    decision.expiries.push(start_expiry(record, cause, witnesses, now));
                 }
-                Some(Step::Check(purpose)) if purpose == Purpose::Suspicion || !guard.holds_late => {
-                    // Nodes that were never checked, or longest ago, come first.
-                    wanted.push((record.last_check, name.clone(), purpose));
-                }
-                Some(Step::Check(_)) | None => {}
+                // Nodes that were never checked, or longest ago, come first.
+                Some(Step::Check(purpose)) => wanted.push((record.last_check, name.clone(), purpose)),
+                Some(Step::Expire(_)) | None => {}
             }
         }
         wanted.sort_by_key(|(last_check, ..)| *last_check);
         decision.checks = wanted.into_iter().filter_map(|(_, node, purpose)| self.start_check(node, purpose)).collect();
         decision
+    }
+
+    /// Marks the nodes whose silence may be the fault of the leader's network, so that they get time to reconnect when
+    /// it returns. Returns the overdue ones that are still in service if the leader hears no other host at all.
+    fn note_cut_off(&mut self) -> Vec<String> {
+        let now = self.now;
+        let has_answers = self.contact.has_recent_answer(now);
+        // Whether most nodes are silent, and whether all on other hosts are.
+        let extent = |is_silent: &dyn Fn(&Record) -> bool| {
+            let guarded = self.nodes.values().filter(|record| record.is_guarded());
+            let is_mass = is_mass_failure(guarded.clone().filter(|record| is_silent(record)).count(), guarded.count());
+            let mut remote = self.nodes.values().filter(|record| !record.facts.shares_host);
+            (is_mass, !has_answers && remote.all(|record| record.facts.lease.expired || is_silent(record)))
+        };
+        let missed = extent(&|record| has_missed_heartbeats(&record.facts.lease, record.silence(now)));
+        let overdue = extent(&|record| record.is_overdue(now));
+        let mut unheard = Vec::new();
+        for (name, record) in &mut self.nodes {
+            // Nodes with rare heartbeats seem to miss some all the time, which must not hold others for ever.
+            let (is_mass, is_alone) = if record.is_long_overdue(now) { overdue } else { missed };
+            let is_alone = is_alone && !record.facts.shares_host;
+            if (is_mass || is_alone) && !mutant::is_on(Mutant::NoFreshGrace) {
+                record.cut_off_at = Some(now);
+            }
+            if is_alone && record.is_overdue(now) && !record.facts.lease.expired {
+                unheard.push(name.clone());
+            }
+        }
+        unheard
     }
 
     fn evaluate_guard(&self) -> Guard {
@@ -179,7 +232,7 @@ impl Detector {
         let mut frozen = evaluate_silences(&silences).frozen;
         let holds_late = !frozen.is_empty();
         let missing = guarded.iter().filter(|record| record.is_missing(now));
-        let has_early_verdict = guarded.iter().any(|record| record.is_confirmed() && !record.facts.lease.expired);
+        let has_early_verdict = guarded.iter().any(|record| record.is_confirmed() && record.can_be_checked());
         if has_early_verdict && is_mass_failure(missing.clone().count(), guarded.len()) {
             frozen = missing.map(|record| record.facts.lease.node.clone()).collect();
         }
@@ -212,10 +265,22 @@ impl Detector {
     /// Chooses the reporters, and then the nodes that are most likely to answer soon.
     fn choose_observers(&self, node: &str) -> Vec<String> {
         let suspicion = self.nodes.get(node).and_then(|record| record.suspicion.as_ref());
+        let mut loads = BTreeMap::<&String, usize>::new();
+        for observer in self.running.values().flat_map(|running| &running.check.observers) {
+            *loads.entry(observer).or_default() += 1;
+        }
         let rank = |name: &String, record: &Record| {
             let is_reporter = suspicion.is_some_and(|suspicion| suspicion.reporters.contains(name));
-            let load = self.running.values().filter(|running| running.check.observers.contains(name)).count();
-            (record.is_in_doubt(self.now), !is_reporter, !record.facts.is_local, load, record.silence(self.now))
+            let load = loads.get(name).copied().unwrap_or(0);
+            let is_busy = load >= MAX_CHECKS_PER_OBSERVER;
+            (
+                record.is_in_doubt(self.now),
+                is_busy,
+                !is_reporter,
+                !record.facts.is_local,
+                load,
+                record.silence(self.now),
+            )
         };
         let able = self.nodes.iter().filter(|(_, record)| record.facts.host_checks && !record.facts.lease.expired);
         let mut ranked: Vec<_> =
@@ -230,6 +295,7 @@ impl Detector {
         for record in self.nodes.values_mut().filter(|record| record.can_be_checked()) {
             if record.suspicion.is_some() || record.silence(now) > Duration::from_secs(3) || record.is_overdue(now) {
                 let result = CheckResult { verdict: Verdict::Unreachable, witnesses: Vec::new(), absent: Vec::new() };
+                record.suspicion = Some(Suspicion { reporters: Vec::new(), rtt: Duration::ZERO, reported_at: now });
                 record.apply(Purpose::Suspicion, now, result, now);
             }
         }
@@ -244,14 +310,11 @@ struct Guard {
     guarded: usize,
 }
 
-fn start_expiry(record: &mut Record, cause: Cause, now: Instant) -> Expiry {
-    record.is_expired_early |= cause == Cause::OwnerSilent;
-    let lease = &record.facts.lease;
-    let command = ExpireNode {
-        node: lease.node.clone(),
-        observed_lease: lease.epoch,
-        outage: cause.outage().into(),
-        witnesses: record.finding.take().map(|finding| finding.witnesses).unwrap_or_default(),
-    };
+fn start_expiry(record: &mut Record, cause: Cause, witnesses: Vec<String>, now: Instant) -> Expiry {
+    record.is_expired_early |= matches!(cause, Cause::OwnerSilent | Cause::OwnerUnreachable);
+    // The finding that moved the addresses also removes the endpoints, if the guard opens soon.
+    record.finding.take_if(|finding| cause != Cause::OwnerUnreachable || finding.cause != Cause::HostUnreachable);
+    let LeaseEpoch { node, epoch, .. } = &record.facts.lease;
+    let command = ExpireNode { node: node.clone(), observed_lease: *epoch, outage: cause.outage().into(), witnesses };
     Expiry { command, cause, silence: record.silence(now) }
 }

@@ -1,11 +1,14 @@
 //! Failure detection on the leader: tells a dead host from a stopped agent, and expires the node's lease accordingly.
 //!
 //! `detector` decides, with one `record` per node. `checker` runs the checks that it asks for, on the `targets` of a
-//! node, and `check` turns their observations into a verdict. This file connects them to Raft and the clock.
+//! node, and `check` turns their observations into a verdict. `contact` and `own_host` tell whether the leader itself
+//! is cut off. This file connects them to Raft and the clock.
 
 mod check;
 mod checker;
+mod contact;
 mod detector;
+mod own_host;
 mod record;
 mod targets;
 
@@ -19,6 +22,7 @@ use crate::sync::expiry;
 use crate::sync::node_progress::ProgressTable;
 use check::{Check, CheckResult};
 use detector::{Decision, Detector, Expiry};
+use own_host::OwnHost;
 use record::{Cause, NodeFacts};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -31,6 +35,8 @@ pub(crate) const DEFAULT_KEEP_ENDPOINTS: Duration = Duration::from_secs(15 * 60)
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between evaluations, so that a flood of inputs is batched.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
+/// Other members count as responding if a quorum has acknowledged the leader within this time.
+const PEER_WINDOW: Duration = Duration::from_secs(2);
 
 /// The task that detects failed nodes while this server is the leader.
 pub(crate) struct FailureDetection {
@@ -42,12 +48,15 @@ pub(crate) struct FailureDetection {
     /// `None` if only leases decide.
     pub(crate) checker: Option<Checker>,
     pub(crate) keep_endpoints: Duration,
+    /// Whether all nodes run on this host, so that the leader cannot be cut off from them.
+    pub(crate) is_single_host: bool,
 }
 
 /// The state of one term as the leader. Dropping it cancels its checks and proposals.
 struct Leadership {
     term: u64,
     detector: Detector,
+    own_host: OwnHost,
     tasks: JoinSet<Finished>,
 }
 
@@ -83,7 +92,7 @@ impl FailureDetection {
             let current = leadership.get_or_insert_with(|| {
                 self.progress.start_leading(now);
                 let detector = Detector::new(now, self.keep_endpoints);
-                Leadership { term: status.term, detector, tasks: JoinSet::new() }
+                Leadership { term: status.term, detector, own_host: OwnHost::default(), tasks: JoinSet::new() }
             });
             self.evaluate(current, finished.filter(|_| !was_replaced), &status.name, now);
             tokio::time::sleep(MIN_INTERVAL).await;
@@ -92,11 +101,12 @@ impl FailureDetection {
 
     /// Passes all inputs to the detector and carries out its decision.
     fn evaluate(&self, leadership: &mut Leadership, first: Option<Finished>, server: &str, now: Instant) {
-        let Leadership { detector, tasks, .. } = leadership;
+        let Leadership { detector, own_host, tasks, .. } = leadership;
         // Collected before the state is read, so that the state includes the expiries that have ended.
         let finished: Vec<Finished> =
             first.into_iter().chain(std::iter::from_fn(|| tasks.try_join_next()).flatten()).collect();
-        detector.observe(now, self.node_facts(server));
+        let has_peers = self.consensus.is_leader_with_quorum(PEER_WINDOW) && self.consensus.members().len() > 1;
+        detector.observe(now, self.node_facts(server, own_host), has_peers);
         for task in finished {
             match task {
                 Finished::Check(node, result) => detector.finish_check(&node, result),
@@ -119,14 +129,24 @@ impl FailureDetection {
         }
     }
 
-    fn node_facts(&self, server: &str) -> Vec<NodeFacts> {
+    fn node_facts(&self, server: &str, own_host: &mut OwnHost) -> Vec<NodeFacts> {
         let state = &self.consensus.local_snapshot().state;
         let is_enabled = self.checker.is_some() && state.machine_version() >= FAILOVER_VERSION;
         let facts = state.leases().map(|lease| {
             let host_checks =
                 is_enabled && state.failover_support(&lease.node).is_some_and(|support| support.host_checks);
             let owns_addresses = host_checks && state.owns_addresses(&lease.node);
-            NodeFacts { lease, heard: None, host_checks, owns_addresses, is_local: false }
+            let announces_addresses = owns_addresses || (host_checks && state.routes_addresses(&lease.node));
+            let shares_host = self.is_single_host || state.node(&lease.node).is_some_and(|node| own_host.runs(node));
+            NodeFacts {
+                lease,
+                heard: None,
+                host_checks,
+                owns_addresses,
+                announces_addresses,
+                shares_host,
+                is_local: false,
+            }
         });
         let mut facts: Vec<NodeFacts> = facts.collect();
         self.progress.with_statuses(|statuses| {
@@ -153,6 +173,12 @@ async fn expire(proposer: Proposer, expiry: Expiry) -> Finished {
         Cause::HostUnreachable => "node's host is unreachable; removing its endpoints and moving its addresses",
         Cause::OwnerSilent => "node's agent is silent; moving its addresses and keeping its endpoints",
         Cause::AgentSilent => "node missed its heartbeats, but its host responds; keeping its endpoints in service",
+        Cause::OwnerUnreachable => {
+            "node's host is unreachable during a mass failure; moving its addresses and keeping its endpoints"
+        }
+        Cause::Inconclusive => {
+            "node missed its heartbeats, and checks of its host are inconclusive; keeping its endpoints"
+        }
         Cause::GracePeriodOver => {
             "node missed its heartbeats; expiring its lease and removing its pods from the endpoints"
         }

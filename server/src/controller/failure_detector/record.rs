@@ -1,6 +1,7 @@
 //! What the leader knows about one node, and the next step that follows from it. Pure.
 //!
-//! Invariant: anything heard from the node's agent cancels all evidence that is older.
+//! Invariants: anything heard from the node's agent cancels all evidence that is older. A node is lost only if the
+//! leader has heard from another host since the reason arose, because until then it may be the one that is cut off.
 
 use super::check::{CheckResult, Purpose, Verdict};
 use crate::controller::lease::{grace_period, has_missed_heartbeats};
@@ -18,6 +19,11 @@ const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) const IN_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of checks in a row that must find no endpoint in service, unless the first finds the host unreachable.
 pub(super) const MAX_FAILED_CHECKS: u32 = 3;
+/// How long after the grace period inconclusive checks are repeated before the agent counts as silent.
+const INCONCLUSIVE_PERIOD: Duration = Duration::from_secs(5);
+/// How long agents get to reconnect after the leader was cut off, unless their grace period is shorter. It covers their
+/// longest backoff and a connection attempt that is under way, twice.
+pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(15);
 /// How long an unresolved suspicion is kept after its last report, and a refuted one is remembered.
 const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);
 /// How long a verdict may be acted on. The other checks that the guard waits for end within this time.
@@ -29,13 +35,19 @@ pub(super) const SUSPICION_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The facts about a node that come from the replicated state and from heartbeats.
 #[derive(Clone, Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub(super) struct NodeFacts {
     pub(super) lease: LeaseEpoch,
     /// When its last heartbeat arrived, if this leader knows of one.
     pub(super) heard: Option<Instant>,
     /// Whether its host may be checked, and its agent can check others.
     pub(super) host_checks: bool,
+    /// Whether it owns a Layer2 address, and so sends a heartbeat every second.
     pub(super) owns_addresses: bool,
+    /// Whether it announces any address, Layer2 or Routed.
+    pub(super) announces_addresses: bool,
+    /// Whether it runs on the leader's host, so that its messages say nothing about the leader's network.
+    pub(super) shares_host: bool,
     /// Whether its stream ends on the leader, so that no other server's failure can hold up a query.
     pub(super) is_local: bool,
 }
@@ -52,8 +64,12 @@ impl NodeFacts {
 pub(super) enum Cause {
     HostUnreachable,
     OwnerSilent,
+    /// The host is unreachable and announces addresses, but the mass failure guard keeps its endpoints.
+    OwnerUnreachable,
     /// The grace period is over, but the endpoints are in service.
     AgentSilent,
+    /// The grace period is over, and no check could tell whether the endpoints are in service.
+    Inconclusive,
     GracePeriodOver,
     NotInService,
     KeepTimeOver,
@@ -63,14 +79,16 @@ impl Cause {
     pub(super) fn outage(self) -> NodeOutage {
         match self {
             Self::HostUnreachable => NodeOutage::HostUnreachable,
-            Self::OwnerSilent | Self::AgentSilent => NodeOutage::AgentSilent,
+            Self::OwnerSilent | Self::OwnerUnreachable | Self::AgentSilent | Self::Inconclusive => {
+                NodeOutage::AgentSilent
+            }
             Self::GracePeriodOver | Self::NotInService | Self::KeepTimeOver => NodeOutage::Lost,
         }
     }
 
     /// Returns whether the expiry does not wait for the grace period.
     pub(super) fn is_early(self) -> bool {
-        matches!(self, Self::HostUnreachable | Self::OwnerSilent)
+        matches!(self, Self::HostUnreachable | Self::OwnerSilent | Self::OwnerUnreachable)
     }
 }
 
@@ -93,6 +111,7 @@ pub(super) struct Suspicion {
 #[derive(Debug)]
 pub(super) struct Finding {
     pub(super) cause: Cause,
+    verdict: Verdict,
     pub(super) witnesses: Vec<String>,
     check_started: Instant,
     valid_until: Instant,
@@ -105,6 +124,9 @@ pub(super) struct Record {
     /// The time from which its silence is counted.
     pub(super) heard: Instant,
     owner_since: Option<Instant>,
+    announcer_since: Option<Instant>,
+    /// The latest time at which its silence may have been the fault of the leader's network.
+    pub(super) cut_off_at: Option<Instant>,
     pub(super) suspicion: Option<Suspicion>,
     refuted_at: Option<Instant>,
     /// The start of the latest check that found the host unreachable or the owner silent.
@@ -119,9 +141,15 @@ pub(super) struct Record {
     pub(super) last_check: Option<Instant>,
     /// The earliest time for a check that its silence, and not a suspicion, calls for.
     silence_check_at: Instant,
-    failed_checks: u32,
+    /// The number of checks in a row that found no endpoint in service, and the start of the first.
+    failed_checks: Option<(u32, Instant)>,
     /// Limits the suspicions that this node raises.
     pub(super) suspicion_limit: RateLimit,
+}
+
+/// Returns the limit of a node that has raised no suspicion, or only true ones.
+pub(super) fn full_suspicion_limit(now: Instant) -> RateLimit {
+    RateLimit::new(now, MAX_BURST_SUSPICIONS, SUSPICION_INTERVAL)
 }
 
 impl Record {
@@ -131,6 +159,8 @@ impl Record {
             facts,
             heard: now,
             owner_since: None,
+            announcer_since: None,
+            cut_off_at: None,
             suspicion: None,
             refuted_at: None,
             confirmed_at: None,
@@ -140,8 +170,8 @@ impl Record {
             checks: 0,
             last_check: None,
             silence_check_at: now,
-            failed_checks: 0,
-            suspicion_limit: RateLimit::new(now, MAX_BURST_SUSPICIONS, SUSPICION_INTERVAL),
+            failed_checks: None,
+            suspicion_limit: full_suspicion_limit(now),
         }
     }
 
@@ -152,6 +182,7 @@ impl Record {
             self.hear(heard);
         }
         self.owner_since = facts.owns_addresses.then(|| self.owner_since.unwrap_or(now));
+        self.announcer_since = facts.announces_addresses.then(|| self.announcer_since.unwrap_or(now));
         self.facts = facts;
         self.finding.take_if(|finding| now > finding.valid_until);
         // Agents stop repeating a suspicion, but the guard may hold a confirmed one back for longer.
@@ -169,6 +200,7 @@ impl Record {
         self.confirmed_at.take_if(|confirmed_at| *confirmed_at < at);
         self.absent_at.take_if(|absent_at| *absent_at < at);
         self.finding.take_if(|finding| finding.check_started < at);
+        self.failed_checks.take_if(|(_, since)| *since < at);
     }
 
     /// Leaves a time during which the leader did not run out of the node's silence.
@@ -185,8 +217,8 @@ impl Record {
         if self.heard > started {
             return;
         }
-        let is_live = self.facts.outage().is_none();
-        let cause = match (purpose, result.verdict) {
+        let verdict = result.verdict;
+        let cause = match (purpose, verdict) {
             (_, Verdict::AgentAnswered) => {
                 self.refute(now);
                 self.hear(now);
@@ -196,26 +228,48 @@ impl Record {
                 self.refute(now);
                 None
             }
-            (Purpose::Suspicion, Verdict::Unreachable) => Some(Cause::HostUnreachable),
+            (Purpose::Suspicion, Verdict::Unreachable) if self.suspicion.is_some() => Some(Cause::HostUnreachable),
+            // Without a suspicion, a firewall may always have dropped the probes. That is enough to move addresses.
+            (Purpose::Suspicion, Verdict::Unreachable | Verdict::Unconfirmed) => Some(Cause::OwnerUnreachable),
+            (Purpose::Suspicion, _) => None,
             (Purpose::Owner, Verdict::AgentSilent) => Some(Cause::OwnerSilent),
-            (Purpose::Suspicion | Purpose::Owner, _) => None,
-            (Purpose::Endpoints, Verdict::InService) => is_live.then_some(Cause::AgentSilent),
-            (Purpose::Endpoints, Verdict::Unreachable) if is_live => Some(Cause::NotInService),
-            (Purpose::Endpoints, _) => (self.failed_checks + 1 >= MAX_FAILED_CHECKS).then_some(Cause::NotInService),
+            (Purpose::Owner, _) => {
+                // No other agent answered either.
+                self.cut_off_at = Some(now);
+                None
+            }
+            (Purpose::Endpoints, _) => self.apply_to_endpoints(verdict, started, now),
         };
         if purpose != Purpose::Suspicion {
-            let is_in_service = result.verdict == Verdict::InService;
-            let has_failed = purpose == Purpose::Endpoints && !is_in_service;
-            self.failed_checks = if has_failed { self.failed_checks.saturating_add(1) } else { 0 };
             // The pause leaves room for the check of a suspicion.
-            self.silence_check_at = now + if is_in_service { IN_SERVICE_CHECK_INTERVAL } else { MIN_CHECK_INTERVAL };
+            let pause = if verdict == Verdict::InService { IN_SERVICE_CHECK_INTERVAL } else { MIN_CHECK_INTERVAL };
+            self.silence_check_at = now + pause;
         }
-        if let Some(cause) = cause {
-            if cause.is_early() {
-                self.confirmed_at = Some(started);
+        if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerSilent)) {
+            self.confirmed_at = Some(started);
+        }
+        let (witnesses, valid_until) = (result.witnesses, now + FINDING_LIFETIME);
+        self.finding = cause.map(|cause| Finding { cause, verdict, witnesses, check_started: started, valid_until });
+    }
+
+    /// Counts a check of the endpoints, and returns the expiry that it calls for. An inconclusive one is no failure.
+    fn apply_to_endpoints(&mut self, verdict: Verdict, started: Instant, now: Instant) -> Option<Cause> {
+        let is_live = self.facts.outage().is_none();
+        match verdict {
+            Verdict::InService => {
+                self.failed_checks = None;
+                is_live.then_some(Cause::AgentSilent)
             }
-            let valid_until = now + FINDING_LIFETIME;
-            self.finding = Some(Finding { cause, witnesses: result.witnesses, check_started: started, valid_until });
+            // A live node that cannot be checked at all follows its lease.
+            Verdict::Unreachable | Verdict::HostResponded | Verdict::Uncheckable
+                if is_live || verdict != Verdict::Uncheckable =>
+            {
+                let (count, _) = self.failed_checks.get_or_insert((0, started));
+                *count = count.saturating_add(1);
+                let is_certain = *count >= MAX_FAILED_CHECKS || (is_live && verdict == Verdict::Unreachable);
+                is_certain.then_some(Cause::NotInService)
+            }
+            _ => (is_live && now > self.grace_end() + INCONCLUSIVE_PERIOD).then_some(Cause::Inconclusive),
         }
     }
 
@@ -223,30 +277,90 @@ impl Record {
         (self.suspicion, self.confirmed_at, self.refuted_at) = (None, None, Some(now));
     }
 
-    /// Returns the next step for this node, before the mass failure guard and the limits on concurrency.
-    pub(super) fn next_step(&self, now: Instant, keep_endpoints: Duration) -> Option<Step> {
-        let is_overdue = self.is_overdue(now);
-        if !self.can_be_checked() || (is_overdue && keep_endpoints.is_zero()) {
-            return is_overdue.then_some(Step::Expire(Cause::GracePeriodOver));
+    /// Returns the next step for this node, before the mass failure guard and the limits on concurrency. `contact` is
+    /// the latest time at which the leader heard from another host.
+    pub(super) fn next_step(&self, now: Instant, keep_endpoints: Duration, contact: Option<Instant>) -> Option<Step> {
+        if let Some(cause) = self.due_expiry(now, keep_endpoints, contact) {
+            return Some(Step::Expire(cause));
         }
-        if self.silence(now) > grace_period(&self.facts.lease).saturating_add(keep_endpoints) {
-            return Some(Step::Expire(Cause::KeepTimeOver));
-        }
-        if let Some(finding) = &self.finding {
-            return Some(Step::Expire(finding.cause));
-        }
-        let has_waited = |interval: Duration| self.last_check.is_none_or(|started| now >= started + interval);
-        if !has_waited(MIN_CHECK_INTERVAL) {
+        if !self.can_be_checked() || !self.has_waited(now, MIN_CHECK_INTERVAL) {
             return None;
         }
+        let is_overdue = self.is_overdue(now);
         let is_silent_owner = self.facts.outage().is_none()
             && self.owner_since.is_some_and(|since| now > since.max(self.heard) + OWNER_SILENCE);
         // These come first, so that repeated suspicions cannot keep a silent node in service.
         if now >= self.silence_check_at && (is_overdue || is_silent_owner) {
             return Some(Step::Check(if is_overdue { Purpose::Endpoints } else { Purpose::Owner }));
         }
-        let is_due = self.suspicion.is_some() && (!self.is_confirmed() || has_waited(UNREACHABLE_CHECK_INTERVAL));
+        let is_due =
+            self.suspicion.is_some() && (!self.is_confirmed() || self.has_waited(now, UNREACHABLE_CHECK_INTERVAL));
         is_due.then_some(Step::Check(Purpose::Suspicion))
+    }
+
+    fn due_expiry(&self, now: Instant, keep_endpoints: Duration, contact: Option<Instant>) -> Option<Cause> {
+        let is_reconnecting = self.cut_off_at.is_some_and(|cut_off_at| now < cut_off_at + self.reconnect_time());
+        let has_contact = |since: Instant| self.facts.shares_host || contact >= Some(since);
+        let stands = |since: Instant| now > since && !is_reconnecting && has_contact(since);
+        if self.facts.outage() == Some(NodeOutage::Shutdown) {
+            return self.is_overdue(now).then_some(Cause::GracePeriodOver);
+        }
+        if (!self.can_be_checked() || keep_endpoints.is_zero()) && stands(self.grace_end()) {
+            return Some(Cause::GracePeriodOver);
+        }
+        if !self.can_be_checked() {
+            return None;
+        }
+        if self.grace_end().checked_add(keep_endpoints).is_some_and(stands) {
+            return Some(Cause::KeepTimeOver);
+        }
+        let finding = self.finding.as_ref()?;
+        let is_live = self.facts.outage().is_none();
+        match finding.cause {
+            Cause::HostUnreachable if !finding.witnesses.is_empty() || has_contact(finding.check_started) => {
+                Some(finding.cause)
+            }
+            Cause::OwnerSilent | Cause::AgentSilent if is_live && !is_reconnecting => Some(finding.cause),
+            Cause::Inconclusive if is_live && stands(self.grace_end()) => Some(finding.cause),
+            Cause::NotInService if self.failed_checks.is_some_and(|(_, since)| stands(since)) => Some(finding.cause),
+            // Whichever side is cut off, the witnesses cannot use these endpoints. This cuts no connection.
+            Cause::NotInService if finding.verdict == Verdict::Unreachable && !finding.witnesses.is_empty() => {
+                Some(Cause::HostUnreachable)
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the step that gets the node's addresses off a dead host while the mass failure guard holds.
+    pub(super) fn next_step_as_announcer(&self, now: Instant) -> Option<Step> {
+        let since = self.announcer_since.filter(|_| self.can_be_checked() && self.facts.outage().is_none())?;
+        let is_unreachable = |finding: &Finding| {
+            matches!(finding.verdict, Verdict::Unreachable | Verdict::Unconfirmed) && !finding.witnesses.is_empty()
+        };
+        if self.finding.as_ref().is_some_and(is_unreachable) {
+            return Some(Step::Expire(Cause::OwnerUnreachable));
+        }
+        // It may have died long before it got an address, and agents stop repeating a suspicion.
+        let is_new = self.last_check.is_none_or(|started| started < since);
+        let interval = if is_new { MIN_CHECK_INTERVAL } else { UNREACHABLE_CHECK_INTERVAL };
+        (self.is_in_doubt(now) && self.has_waited(now, interval)).then_some(Step::Check(Purpose::Suspicion))
+    }
+
+    fn has_waited(&self, now: Instant, interval: Duration) -> bool {
+        self.last_check.is_none_or(|started| now >= started + interval)
+    }
+
+    fn grace_end(&self) -> Instant {
+        self.heard + grace_period(&self.facts.lease)
+    }
+
+    fn reconnect_time(&self) -> Duration {
+        RECONNECT_TIME.min(grace_period(&self.facts.lease))
+    }
+
+    /// Returns whether the node has been overdue for longer than it takes to reconnect.
+    pub(super) fn is_long_overdue(&self, now: Instant) -> bool {
+        now > self.grace_end() + self.reconnect_time()
     }
 
     pub(super) fn silence(&self, now: Instant) -> Duration {
@@ -254,7 +368,7 @@ impl Record {
     }
 
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
-        self.silence(now) > grace_period(&self.facts.lease)
+        now > self.grace_end()
     }
 
     /// Returns whether the node's endpoints are in service and its host may be checked.

@@ -1,7 +1,7 @@
 //! The detector's response to single, known faults.
 
 use super::super::check::{CheckResult, Verdict};
-use super::super::record::{Cause, MAX_BURST_SUSPICIONS, OWNER_SILENCE};
+use super::super::record::{Cause, MAX_BURST_SUSPICIONS, OWNER_SILENCE, RECONNECT_TIME};
 use super::simulation::{GRACE, KEEP, Simulation, seconds};
 use fairlead_proto::internal::v1::NodeOutage::{AgentSilent, HostUnreachable, Lost, Shutdown};
 use std::time::Duration;
@@ -136,8 +136,84 @@ fn two_of_three_hosts_freeze_expiry_until_one_returns() {
         cluster.run(seconds(0.1));
     }
     cluster.hosts[2].is_up = true;
-    assert!(cluster.run_until(1, Lost) < seconds(2.0));
-    assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (1, 0));
+    assert!(cluster.run_until(1, HostUnreachable) < seconds(2.0));
+    assert_about(cluster.run_until(1, Lost), RECONNECT_TIME - seconds(2.0));
+    assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (2, 0));
+}
+
+#[test]
+fn guard_keeps_the_endpoints_of_dead_hosts_but_not_their_addresses() {
+    for (count, has_endpoints) in [(3, true), (3, false), (20, true)] {
+        let mut cluster = Simulation::new(count, 1);
+        cluster.hosts[1].facts.owns_addresses = true;
+        cluster.hosts[1..].iter_mut().for_each(|host| (host.is_up, host.has_endpoints) = (false, has_endpoints));
+        assert!(cluster.run_until(1, AgentSilent) < seconds(2.5));
+        assert_eq!(cluster.expiries[0].1.command.witnesses, ["0"]);
+        // An address of a Routed pool lands on another dead host, long after the last suspicion.
+        cluster.run(2 * GRACE + KEEP);
+        cluster.hosts[2].facts.announces_addresses = true;
+        assert!(cluster.run_until(2, AgentSilent) < seconds(2.5));
+        cluster.run(GRACE);
+        assert_eq!((causes(&cluster), cluster.frozen.len()), (vec![Cause::OwnerUnreachable; 2], count - 1));
+        cluster.hosts[2..].iter_mut().for_each(|host| host.is_up = true);
+        assert!(cluster.run_until(1, Lost) < RECONNECT_TIME + seconds(3.0));
+    }
+}
+
+#[test]
+fn server_that_is_cut_off_expires_nobody() {
+    for (count, seed) in (1..=4).flat_map(|count| (0..8).map(move |seed| (count, seed))) {
+        let mut cluster = Simulation::new(count, seed);
+        (cluster.has_peers, cluster.is_cut_off, cluster.step) = (false, true, seconds(0.25));
+        for host in &mut cluster.hosts {
+            (host.facts.host_checks, host.has_endpoints) = (seed & 1 == 0, seed & 2 == 0);
+        }
+        cluster.hosts[0].facts.owns_addresses = cluster.hosts[0].facts.host_checks;
+        cluster.run(seconds(if seed & 4 == 0 { 60.0 } else { 3_600.0 }));
+        assert_eq!(cluster.frozen.len(), count);
+        cluster.is_cut_off = false;
+        cluster.run(GRACE);
+        assert_eq!((cluster.expiries, cluster.frozen), (vec![], vec![]), "{count} nodes, seed {seed}");
+    }
+}
+
+#[test]
+fn dead_host_of_a_small_cluster_leaves_as_far_as_the_evidence_goes() {
+    for (count, has_peers, shares_host, expected) in [
+        (1, true, false, Some(Lost)),
+        (1, false, false, None),
+        (2, false, false, Some(Lost)),
+        (2, false, true, Some(HostUnreachable)),
+    ] {
+        for has_endpoints in [true, false] {
+            let mut cluster = Simulation::new(count, 1);
+            (cluster.has_peers, cluster.hosts[count - 1].facts.shares_host) = (has_peers, shares_host);
+            cluster.elect();
+            (cluster.hosts[0].is_up, cluster.hosts[0].has_endpoints) = (false, has_endpoints);
+            cluster.run(GRACE + seconds(6.0));
+            assert_eq!(cluster.outage(0), expected);
+            cluster.run(2 * KEEP);
+            assert_eq!(cluster.outage(0), expected);
+        }
+    }
+}
+
+#[test]
+fn only_host_shows_that_the_network_works_by_accepting_connections() {
+    let mut cluster = Simulation::new(1, 1);
+    (cluster.has_peers, cluster.hosts[0].agent_runs) = (false, false);
+    assert!(cluster.run_until(0, AgentSilent) < GRACE + RECONNECT_TIME + seconds(6.0));
+    cluster.run_until(0, Lost);
+    assert_eq!(causes(&cluster), [Cause::AgentSilent, Cause::KeepTimeOver]);
+}
+
+#[test]
+fn inconclusive_checks_keep_the_endpoints() {
+    let mut cluster = Simulation::new(4, 1);
+    cluster.hosts.iter_mut().for_each(|host| (host.hangs, host.has_endpoints) = (true, false));
+    cluster.hosts[1].agent_runs = false;
+    cluster.run_until(1, Lost);
+    assert_eq!(causes(&cluster), [Cause::Inconclusive, Cause::KeepTimeOver]);
 }
 
 #[test]
