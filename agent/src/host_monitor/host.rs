@@ -1,7 +1,7 @@
 //! What a node knows about one successor's host, and the probes and suspicions that follow from it. Pure.
 //!
-//! Invariant: a lack of echo replies is suspicious only if the host used to send them. Any other host may have a firewall,
-//! so it is suspected only if its endpoints ignore connections too.
+//! Invariant: a lack of echo replies is suspicious only if the host used to send them. Any other host may have a
+//! firewall, so it is suspected only if its endpoints ignore connections too.
 
 use super::ring::Echo;
 use std::collections::VecDeque;

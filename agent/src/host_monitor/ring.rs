@@ -1,8 +1,8 @@
 //! Decides which hosts to ping, and when their silence is suspicious.
 //!
 //! Nodes form a ring in the order of their names, and each watches its next successors, so a node sends and receives
-//! the same number of probes in a cluster of any size. Neighbours in the ring often share a rack, so when several in a row
-//! fail, it probes many more at once. A slow survey of those has shown which of them answer echo requests.
+//! the same number of probes in a cluster of any size. Neighbours in the ring often share a rack, so when several in a
+//! row fail, it probes many more at once. A slow survey of those has shown which of them answer echo requests.
 //!
 //! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
 //! host is suspected only after several probes to it have gone unanswered.
