@@ -18,17 +18,19 @@ class Profile:
     excluded: dict
     # The Debian release whose nft comes first in PATH.
     nft_suite: str | None
+    # The modes that run in the user-mode kernel.
+    vm_modes: tuple = ("ipvs",)
 
 
 PROFILES = {}
 
 
-def profile(name, summary, short=(), excluded=None, nft_suite=None, **arguments):
+def profile(name, summary, short=(), excluded=None, nft_suite=None, vm_modes=("ipvs",), **arguments):
     """Registers a function that takes a Case and `arguments`. A function may be registered several times."""
 
     def register(function):
         PROFILES[name] = Profile(
-            name, summary, lambda case: function(case, **arguments), short, excluded or {}, nft_suite
+            name, summary, lambda case: function(case, **arguments), short, excluded or {}, nft_suite, vm_modes
         )
         return function
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Tests Fairlead on host profiles in every data plane, with real packets and the real programs. Needs root.
 
-Every case runs in namespaces of its own. Mode ipvs runs in a user-mode kernel (deploy/vm/run.sh).
+Every case runs in namespaces of its own. Mode ipvs and VLANs run in a user-mode kernel (deploy/vm/run.sh).
 """
 
 import argparse
@@ -152,17 +152,24 @@ def run_cases(cases, tools, arguments):
             os.waitpid(pid, 0)
 
 
-def start_vm(names, cpu, arguments, results):
-    """Starts a kernel that runs these profiles one at a time: see Agent._mode."""
+def needs_vm(case):
+    name, mode = case
+    return mode in PROFILES[name].vm_modes
+
+
+def start_vm(cases, cpu, arguments, results):
+    """Starts a kernel that runs these cases one at a time: see Agent._mode."""
+    results.with_suffix(".cases").write_text(json.dumps(cases))
     # The kernel and its processes take turns, and handing over between CPUs is slow.
     command = ["taskset", "--cpu-list", str(cpu), DEPLOY / "vm/run.sh", "-m", "2G", "-t", str(VM_SECONDS)]
     command += ["-w", results.parent, "--", sys.executable, Path(sys.argv[0]).resolve(), arguments.binary]
-    command += ["--in-vm", results, "--modes=ipvs", "--jobs=1", f"--timeout={arguments.timeout}"]
-    command += ["--only", ",".join(names), *(["--short"] if arguments.short else [])]
+    command += ["--in-vm", results, "--jobs=1", f"--timeout={arguments.timeout}"]
+    command += ["--only", ",".join(name for name, _ in cases), *(["--short"] if arguments.short else [])]
     return subprocess.Popen(command, stdin=subprocess.DEVNULL)
 
 
-def run_in_vm(cases, arguments):
+def run_in_vm(arguments):
+    cases = json.loads(arguments.in_vm.with_suffix(".cases").read_text())
     # Loaded first, so that their sysctls are part of every case's first state.
     subprocess.run(["modprobe", "-a", "bridge", "br_netfilter", "nf_conntrack", "ip_vs"], check=True)
     sandbox.mount("cgroup2", "/sys/fs/cgroup", "cgroup2")
@@ -172,24 +179,24 @@ def run_in_vm(cases, arguments):
 
 
 def run_all(cases, tools, arguments):
-    in_vm = [name for name, mode in cases if mode == "ipvs"]
+    in_vm = list(filter(needs_vm, cases))
     cpus = sorted(os.sched_getaffinity(0))[: min(len(in_vm), arguments.jobs)]
     machines = []
     with tempfile.TemporaryDirectory(prefix="fairlead-test-hosts-") as directory:
         try:
             for index, cpu in enumerate(cpus):
-                machines.append(start_vm(in_vm[index :: len(cpus)], cpu, arguments, Path(directory, str(cpu))))
-            results = list(run_cases([case for case in cases if case[1] != "ipvs"], tools, arguments))
+                machines.append(start_vm(in_vm[index :: len(cpus)], cpu, arguments, Path(directory, f"{cpu}.results")))
+            results = list(run_cases([case for case in cases if not needs_vm(case)], tools, arguments))
             for machine in machines:
                 machine.wait()
         finally:
             for machine in machines:
                 machine.terminate()
                 machine.wait()
-        lines = [line for file in Path(directory).iterdir() for line in file.read_text().splitlines()]
-    reported = {result["profile"]: result for result in map(json.loads, lines)}
+        lines = [line for file in Path(directory).glob("*.results") for line in file.read_text().splitlines()]
+    reported = {(result["profile"], result["mode"]): result for result in map(json.loads, lines)}
     lost = "the user-mode kernel ended first"
-    return results + [reported.get(name) or missing_result(name, "ipvs", lost) for name in in_vm]
+    return results + [reported.get(case) or missing_result(*case, lost) for case in in_vm]
 
 
 def main(description=__doc__, jobs_per_cpu=2, prepare=lambda cases: None):
@@ -198,9 +205,9 @@ def main(description=__doc__, jobs_per_cpu=2, prepare=lambda cases: None):
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda number, _: sys.exit(128 + number))
     started = time.monotonic()
-    cases, not_run, tools = select(arguments)
     if arguments.in_vm:
-        return run_in_vm(cases, arguments)
+        return run_in_vm(arguments)
+    cases, not_run, tools = select(arguments)
     prepare(cases)
     results = run_all(cases, tools, arguments)
     failed = [result for result in results if result["failures"]]
