@@ -29,17 +29,24 @@ fn runtime() -> Runtime {
 
 /// A NodeSync stream that claims it can announce addresses and acknowledges every delta. It sends no packets.
 struct ScriptedAgent {
-    /// The owners of the address of the Service that changed last.
-    owners: Arc<Mutex<Vec<String>>>,
-    /// The number of data plane queries that asked for a host check.
-    host_checks: Arc<Mutex<usize>>,
+    /// The Service that changed last.
+    service: Arc<Mutex<ServiceItem>>,
+    /// The data plane queries that it has received.
+    queries: Arc<Mutex<Vec<DataplaneQuery>>>,
+    outbound: mpsc::UnboundedSender<AgentMessage>,
     _runtime: Runtime,
 }
 
 impl ScriptedAgent {
+    /// Starts an agent that behaves like a released one, which takes no address over.
     fn start(cluster: &Cluster, name: &str, address: &str) -> Self {
+        Self::connect(&cluster.grpc(0), name, address, false)
+    }
+
+    fn connect(server: &str, name: &str, address: &str, takeover: bool) -> Self {
         let (outbound, messages) = mpsc::unbounded_channel();
-        let send = move |kind| drop(outbound.send(AgentMessage { kind: Some(kind) }));
+        let sender = outbound.clone();
+        let send = move |kind| drop(sender.send(AgentMessage { kind: Some(kind) }));
         send(agent_message::Kind::Hello(Hello {
             node_name: name.into(),
             mode: "nftables".into(),
@@ -49,11 +56,11 @@ impl ScriptedAgent {
             ..Hello::default()
         }));
         let interfaces = vec![HostInterface { name: "eth0".into(), subnets: vec!["192.0.2.0/24".into()] }];
-        let failover = Some(FailoverSupport { layer2: true, interfaces, ..FailoverSupport::default() });
+        let failover = Some(FailoverSupport { layer2: true, takeover, interfaces, ..FailoverSupport::default() });
         send(agent_message::Kind::Host(HostReport { failover, ..HostReport::default() }));
         let runtime = runtime();
         let mut inbound = runtime.block_on(async {
-            let mut client = NodeSyncClient::connect(format!("http://{}", cluster.grpc(0))).await.unwrap();
+            let mut client = NodeSyncClient::connect(format!("http://{server}")).await.unwrap();
             client.sync(UnboundedReceiverStream::new(messages)).await.unwrap().into_inner()
         });
         let send_heartbeat = send.clone();
@@ -63,20 +70,21 @@ impl ScriptedAgent {
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
         });
-        let agent = Self { owners: Arc::default(), host_checks: Arc::default(), _runtime: runtime };
-        let (owners, host_checks) = (agent.owners.clone(), agent.host_checks.clone());
+        let agent = Self { service: Arc::default(), queries: Arc::default(), outbound, _runtime: runtime };
+        let (service, queries) = (agent.service.clone(), agent.queries.clone());
         agent._runtime.spawn(async move {
             while let Ok(Some(message)) = inbound.message().await {
                 match message.kind {
                     Some(server_message::Kind::Delta(delta)) => {
-                        if let Some(assigned) = delta.upsert_services.iter().flat_map(assignment::from_item).last() {
-                            *owners.lock().unwrap() = assigned.nodes;
+                        if let Some(item) = delta.upsert_services.iter().rfind(|item| item.r#type == "LoadBalancer") {
+                            service.lock().unwrap().clone_from(item);
                         }
                         send(agent_message::Kind::Applied(Applied { revision: delta.to, took_us: 0 }));
                     }
                     Some(server_message::Kind::DataplaneQuery(query)) => {
-                        *host_checks.lock().unwrap() += usize::from(query.host_check.is_some());
-                        let answer = DataplaneAnswer { query_id: query.query_id, ..DataplaneAnswer::default() };
+                        let paths = query.paths.as_ref().filter(|_| takeover).map(|_| PathAnswer::default());
+                        let answer = DataplaneAnswer { query_id: query.query_id, paths, ..DataplaneAnswer::default() };
+                        queries.lock().unwrap().push(query);
                         send(agent_message::Kind::Dataplane(answer));
                     }
                     _ => {}
@@ -87,7 +95,29 @@ impl ScriptedAgent {
     }
 
     fn owners(&self) -> Vec<String> {
-        self.owners.lock().unwrap().clone()
+        self.assignment().nodes
+    }
+
+    fn assignment(&self) -> AddressAssignment {
+        assignment::from_item(&self.service.lock().unwrap()).pop().unwrap_or_default()
+    }
+
+    fn translated(&self) -> Vec<String> {
+        self.service.lock().unwrap().load_balancer_ips.clone()
+    }
+
+    fn send(&self, kind: agent_message::Kind) {
+        self.outbound.send(AgentMessage { kind: Some(kind) }).unwrap();
+    }
+
+    fn report(&self, about: &AddressAssignment, observation: AddressObservation) {
+        let (ip, mac) = (about.ip.clone(), "02:00:5E:00:53:01".to_owned());
+        let report = AddressReport { ip, generation: about.generation, observation: observation.into(), mac };
+        self.send(agent_message::Kind::Addresses(AddressReports { addresses: vec![report] }));
+    }
+
+    fn path_reports(&self) -> Vec<PathReport> {
+        self.queries.lock().unwrap().iter().filter_map(|query| query.path_report.clone()).collect()
     }
 }
 
@@ -242,13 +272,86 @@ fn clients_cannot_make_nodes_probe_hosts() {
     let request = DataplaneRequest {
         reach: Some(ReachQuery::default()),
         host_check: Some(HostCheckQuery::default()),
+        path_report: Some(PathReport { node: "w1".into(), ..PathReport::default() }),
         ..DataplaneRequest::default()
     };
     eventually("the agent answers", || {
         runtime.block_on(client.dataplane(request.clone())).unwrap().into_inner().nodes.pop()?.answer
     });
     assert!(runtime.block_on(client.reach(request)).unwrap().into_inner().nodes[0].answer.is_some());
-    assert_eq!(*agent.host_checks.lock().unwrap(), 0);
+    assert!(agent.queries.lock().unwrap().iter().all(|query| query.host_check.is_none()));
+    assert_eq!(agent.path_reports(), []);
+}
+
+/// Starts the agents w1 and w2, which take addresses over, on two members, and then the Service `web`.
+fn start_with_successor(cluster: &Cluster) -> [ScriptedAgent; 2] {
+    eventually("the pool is accepted", || cluster.run(&["apply", "-f", "-"], POOL).status.success().then_some(()));
+    cluster.ok(&["apply", "-f", "-"], &load_balancer("web"));
+    let first = ScriptedAgent::connect(&cluster.grpc(0), "w1", "192.0.2.1", true);
+    eventually("w1 owns the address", || (first.owners() == ["w1"]).then_some(()));
+    let second = ScriptedAgent::connect(&cluster.grpc(1), "w2", "192.0.2.2", true);
+    let agents = [first, second];
+    eventually("w2 stands by", || agents.iter().all(|agent| agent.assignment().successors == ["w2"]).then_some(()));
+    agents
+}
+
+#[test]
+fn agents_probe_an_address_and_take_it_over() {
+    let cluster = Cluster::start(3);
+    let [first, second] = start_with_successor(&cluster);
+    assert!(first.assignment().probing && first.translated().is_empty());
+    assert_eq!(address_of(&cluster, "web"), "192.0.2.200");
+    first.report(&first.assignment(), AddressObservation::InUse);
+    eventually("the next address", || (second.assignment().ip == "192.0.2.201").then_some(()));
+    assert_eq!(second.owners(), ["w2"]);
+    second.report(&second.assignment(), AddressObservation::Unused);
+    eventually("nodes translate the address", || (first.translated() == ["192.0.2.201"]).then_some(()));
+
+    let (before, log_index) = (first.assignment(), || cluster.status()["members"][0]["appliedIndex"].as_u64().unwrap());
+    let first_index = log_index();
+    for _ in 0..40 {
+        first.report(&before, AddressObservation::TakenOver);
+        std::thread::sleep(Duration::from_millis(25));
+    }
+    eventually("w1 owns the address", || (first.owners() == ["w1"]).then_some(()));
+    assert_eq!(first.assignment().successors, ["w2"]);
+    assert!(log_index() - first_index <= 3, "repeated reports must not be committed");
+    let events = cluster.run(&["events", "--for", "service/web"], "");
+    assert_prints(&events, true, "Warning AddressConflict Service/web 192.0.2.200 is in use by 02:00:5e:00:53:01");
+    assert_prints(&events, true, "Normal AddressMoved Service/web 192.0.2.201 moved from node w2 to node w1");
+    assert!(!words(&events).contains("Updated"), "{}", words(&events));
+}
+
+#[test]
+fn path_queries_and_reports_reach_agents_on_other_members() {
+    let mut cluster = Cluster::start(3);
+    let [first, second] = start_with_successor(&cluster);
+    let released = ScriptedAgent::start(&cluster, "w3", "192.0.2.3");
+    let runtime = runtime();
+    let connect = cluster_client::ClusterClient::connect(format!("http://{}", cluster.grpc(2)));
+    let mut client = runtime.block_on(connect).unwrap();
+    let paths = PathQuery { services: vec!["default/web".into(); 20], peers: vec!["forged".into()] };
+    let request = DataplaneRequest { paths: Some(paths), ..DataplaneRequest::default() };
+    let left_out = eventually("every agent answers, and w2 has both peers", || {
+        let nodes = runtime.block_on(client.dataplane(request.clone())).unwrap().into_inner().nodes;
+        let query = second.queries.lock().unwrap().iter().rev().find_map(|query| query.paths.clone())?;
+        assert_eq!(query.services.len(), 16);
+        let left_out = nodes.into_iter().map(|node| Some(node.answer?.paths.map(|paths| paths.left_out)));
+        left_out.collect::<Option<Vec<_>>>().filter(|answers| answers.len() == 3 && query.peers == ["w3", "w1"])
+    });
+    assert_eq!(left_out, [Some(4), Some(4), None]);
+
+    // The reports must not depend on the member that stops, which may be the leader.
+    cluster.servers[2].take().unwrap().kill_9();
+    let failure = PathResult { message: "\n".repeat(1_000), ..PathResult::default() };
+    for node in ["w3", "w1", "absent", "w2"] {
+        let report = PathReport { node: node.into(), observer: "forged".into(), failures: vec![failure.clone(); 20] };
+        first.send(agent_message::Kind::Path(report));
+    }
+    let report = eventually("w2 gets the report", || second.path_reports().pop());
+    assert_eq!((report.observer.as_str(), report.failures.len()), ("w1", 16));
+    assert_eq!(report.failures[0].message, " ".repeat(256));
+    assert_eq!([first.path_reports(), released.path_reports()], [[], []]);
 }
 
 fn kubectl(version: &str, kubeconfig: &Path, line: &str) -> Command {
