@@ -1,7 +1,8 @@
 //! Checks failure detection against what the harness did to each host.
 //!
 //! - A node is declared unreachable, or loses its endpoint, only if its host was cut off.
-//! - It is marked not ready, or loses an address, only then or if its agent was stopped for long enough.
+//! - It is marked not ready, or loses an address, only then or if its agent was stopped for long enough. A cut between
+//!   two hosts may move addresses too, because connections through either of them fail.
 //! - A host that is cut off is found long before its lease expires, and returns to service afterwards.
 
 use super::{anomaly, verdict};
@@ -9,6 +10,7 @@ use crate::history::{Anomaly, Verdict};
 use crate::nemesis::hosts::HostFault;
 use crate::workload::failover::Disturbance;
 use crate::workload::failover::changes::{Changes, State, View};
+use std::collections::BTreeMap;
 
 /// The reason of a Node's Ready condition if its host does not respond.
 const HOST_UNREACHABLE: &str = "HostUnreachable";
@@ -65,8 +67,24 @@ pub fn check_outages(changes: &Changes, disturbances: &[Disturbance]) -> Verdict
     }
 }
 
+/// When the present owner got an address, and from whom.
+#[derive(Default)]
+struct Tenure {
+    since: u64,
+    predecessor: Option<String>,
+}
+
+/// Returns true if a disturbance can have made a successor take an address from `owner`, which had it from `since` until
+/// `seen`. A takeover needs no quorum, so while the servers have faults it may be recorded at any later time.
+fn explains_takeover(cause: &Disturbance, owner: &str, since: u64, seen: u64) -> bool {
+    let is_relevant =
+        cause.fault == HostFault::CutFromPeer || cause.node == owner && HostFault::CUTS.contains(&cause.fault);
+    is_relevant && !cause.awaited && cause.began <= seen && since <= cause.ended + MAX_EFFECT_DELAY
+}
+
 fn unexplained_changes(changes: &Changes, disturbances: &[Disturbance]) -> Vec<Anomaly> {
     let (mut anomalies, mut view) = (Vec::new(), View::default());
+    let mut tenures: BTreeMap<&str, Tenure> = BTreeMap::new();
     for (revision, change) in changes {
         let follows = |node: &str, faults: &[HostFault], min_delay: u64| {
             let mut causes = disturbances.iter().filter(|cause| cause.node == node && faults.contains(&cause.fault));
@@ -89,12 +107,24 @@ fn unexplained_changes(changes: &Changes, disturbances: &[Disturbance]) -> Vec<A
                     report("live-endpoint-removed", format!("the endpoint on {node} is not ready"));
                 }
             }
-            State::Address { ip, owner } => {
-                let former = view.owners.get(ip).filter(|former| Some(*former) != owner.as_ref());
+            State::Address { ip, owner } if view.owners.get(ip) != owner.as_ref() => {
+                let (former, tenure) = (view.owners.get(ip), tenures.entry(ip).or_default());
                 if let Some(former) = former.filter(|former| !was_silent(former)) {
-                    report("address-moved-without-cause", format!("{ip} moved from {former} to {owner:?}"));
+                    // The servers and a successor may have chosen different nodes when the owner before failed.
+                    let is_correction = tenure
+                        .predecessor
+                        .as_ref()
+                        .is_some_and(|failed| Some(failed) != owner.as_ref() && was_cut(failed));
+                    let mut causes = disturbances.iter();
+                    if !is_correction
+                        && !causes.any(|cause| explains_takeover(cause, former, tenure.since, change.seen))
+                    {
+                        report("address-moved-without-cause", format!("{ip} moved from {former} to {owner:?}"));
+                    }
                 }
+                *tenure = Tenure { since: change.seen, predecessor: former.cloned() };
             }
+            State::Address { .. } => {}
         }
         view.apply(&change.state);
     }
@@ -191,6 +221,16 @@ mod tests {
         assert_eq!(check(HostFault::Loss, vec![(20, owner("a2"))]), ["address-moved-without-cause"]);
         let moves_back = vec![(11, owner("a2")), (26, owner("a1"))];
         assert_eq!(check(HostFault::Blackhole, moves_back), ["address-moved-without-cause"]);
+    }
+
+    #[test]
+    fn takeover_may_be_recorded_late_and_may_correct_the_servers() {
+        assert_eq!(check(HostFault::Blackhole, vec![(60, owner("a3"))]), [""; 0]);
+        assert_eq!(check(HostFault::CutFromPeer, vec![(12, owner("a3"))]), [""; 0]);
+        assert_eq!(check(HostFault::Blackhole, vec![(11, owner("a2")), (11, owner("a2")), (13, owner("a3"))]), [""; 0]);
+        for moves in [vec![(9, owner("a3"))], vec![(11, owner("a2")), (60, owner("a3"))]] {
+            assert_eq!(check(HostFault::Blackhole, moves), ["address-moved-without-cause"]);
+        }
     }
 
     #[test]

@@ -35,7 +35,8 @@ pub struct PoolSnapshot {
 pub struct PoolUser {
     /// Its name.
     pub name: String,
-    /// Its UID and generation, which are equal in two lists only if no client changed its type in between.
+    /// Its UID, followed by the addresses that it has skipped, and its generation. They are equal in two lists only if
+    /// no client changed its type in between, and no other host answered for its new address.
     pub version: (String, i64),
     /// Whether its type is LoadBalancer.
     pub is_load_balancer: bool,
@@ -147,9 +148,12 @@ fn to_user(object: &Object) -> Option<PoolUser> {
     let (metadata, service) = (object.metadata(), object.as_service()?);
     let mut conditions = service.status.iter().flat_map(|status| &status.conditions);
     let pending = conditions.find(|condition| condition.r#type == "AddressAssigned" && condition.status == "False");
+    // A released agent with a stale view may still answer for an address that is assigned again, like a foreign machine.
+    let skipped = service.assignments.iter().flat_map(|assignment| &assignment.skipped);
+    let identity = skipped.fold(metadata.uid.clone(), |identity, skipped| format!("{identity} {}", skipped.ip));
     Some(PoolUser {
         name: metadata.name.clone(),
-        version: (metadata.uid.clone(), metadata.generation),
+        version: (identity, metadata.generation),
         is_load_balancer: service.spec.as_ref()?.r#type == LOAD_BALANCER,
         ingress: ingress_addresses(object).collect(),
         assigned: service.assignments.iter().map(|assignment| assignment.ip.clone()).collect(),
