@@ -17,13 +17,14 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 
 import cost  # noqa: E402
 import faults  # noqa: E402
+import rack  # noqa: E402
 from figures import Figures  # noqa: E402
 from lab import run  # noqa: E402
 from launcher import between, check_machine, executable, launch, list_of  # noqa: E402
 from testbed import RATE, TIMEOUT_SECONDS, Testbed  # noqa: E402
 
 TOOLS = ("haproxy", "iptables", "keepalived", "nft")
-ROWS = [*faults.TRIALS, "probes", "cost"]
+ROWS = [*faults.TRIALS, "probes", "rack", "cost"]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -33,8 +34,9 @@ def parse_arguments() -> argparse.Namespace:
     add("--rows", type=partial(list_of, ROWS), default=ROWS, help=f"default: {','.join(ROWS)}")
     add("--rounds", type=partial(between, 1, 100), default=3, help="runs of each measurement (default: 3)")
     add("--mode", choices=("nftables", "iptables"), default="nftables", help="the data plane (default: nftables)")
-    add("--services", type=partial(between, 100, 40_000), default=10_000, help="for the row cost (default: 10000)")
+    add("--services", type=partial(between, 100, 20_000), default=10_000, help="for the row cost (default: 10000)")
     add("--nodes", type=partial(between, 4, 50), default=12, help="for the row probes (default: 12)")
+    add("--rack-nodes", type=partial(between, 10, 120), default=100, help="for the row rack (default: 100)")
     arguments = parser.parse_args()
     check_machine(parser, TOOLS, "bench-failover")
     return arguments
@@ -56,6 +58,9 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     if "probes" in arguments.rows:
         announce("probes")
         cost.probe_traffic(testbed, figures, arguments.nodes, arguments.rounds)
+    if "rack" in arguments.rows:
+        announce("rack")
+        rack.hosts_die(testbed, figures, arguments.rack_nodes, arguments.rounds)
     # Last, because its Services stay.
     if "cost" in arguments.rows:
         announce("cost")

@@ -9,6 +9,7 @@ import resource
 import socket
 import statistics
 import struct
+import sys
 import time
 from collections.abc import Iterator
 from functools import partial
@@ -21,38 +22,61 @@ from testbed import Testbed, service
 SAMPLE_SECONDS = 5
 # Long enough to include the agent's periodic checks of its rules.
 IDLE_SECONDS = 30
-FIRST_TARGET_PORT = 20_000
+# With up to 20,000 Services, the target ports stay below the NodePorts and the ephemeral ports.
+FIRST_TARGET_PORT = 10_000
 # Connections go to one Service, or to this many in turn, so that no endpoint has answered a moment ago.
 SPREAD_SERVICES = 1_000
+# This many of the Services have a NodePort, which other nodes probe.
+NODE_PORT_SERVICES = 100
 BURSTS, BURST_CONNECTIONS = 60, 250
 _CLONE_NEWNET = 0x40000000
+# The egress hook also sees the packets of raw and packet sockets, which no counter of the IP stack does.
+COUNT_PROBES = """
+table netdev bench {
+    counter probes {}
+    chain egress {
+        type filter hook egress device eth0 priority 0
+        icmp type echo-request counter name probes
+        icmpv6 type { echo-request, nd-neighbor-solicit } counter name probes
+        arp operation request counter name probes
+        tcp flags & (syn | ack) == syn counter name probes
+    }
+}
+"""
+# Listens on a range of ports. One process may not have enough descriptors for all three hosts.
+LISTEN = """
+import signal, socket, sys
+listeners = [socket.create_server(("", port)) for port in range(*map(int, sys.argv[1:]))]
+signal.pause()
+"""
 
 # A ClusterIP, and the listeners of its endpoints.
 Destination = tuple[str, list[socket.socket]]
 
 
-def probes_sent(testbed: Testbed, host: Host) -> int:
-    """Returns the number of echo requests and connection attempts that the host has sent."""
-    lines = Path(f"/proc/{testbed.agents[host].child.pid}/net/snmp").read_text().splitlines()
-    counters = {
-        (names.split()[0], name): value
-        for names, values in zip(lines[::2], lines[1::2], strict=True)
-        for name, value in zip(names.split(), values.split(), strict=True)
-    }
-    return int(counters["Icmp:", "OutEchos"]) + int(counters["Tcp:", "ActiveOpens"])
+def probes_sent(host: Host) -> int:
+    """Returns the number of echo requests, neighbour requests and SYNs that the host has sent."""
+    listing = json.loads(run(*host.command("nft", "--json", "list counter netdev bench probes")))
+    return int(listing["nftables"][-1]["counter"]["packets"])
 
 
 def busiest_prober(testbed: Testbed) -> float:
     """Returns the highest rate of probes of any node."""
-    before = {host: probes_sent(testbed, host) for host in testbed.agents}
+    started = {}
+    for host in testbed.agents:
+        run(*host.command("nft", "-f", "-"), stdin=COUNT_PROBES)
+        started[host] = time.monotonic()
     time.sleep(SAMPLE_SECONDS)
-    return max(probes_sent(testbed, host) - sent for host, sent in before.items()) / SAMPLE_SECONDS
+    rate = max(probes_sent(host) / (time.monotonic() - since) for host, since in started.items())
+    for host in testbed.agents:
+        run(*host.command("nft", "delete table netdev bench"))
+    return rate
 
 
-def add_nodes(testbed: Testbed, prefix: str, count: int) -> list[Host]:
-    hosts = [testbed.lab.add_host(f"{prefix}-{number}") for number in range(count)]
+def add_nodes(testbed: Testbed, prefix: str, count: int, workloads: Path | None = None) -> list[Host]:
+    hosts = [testbed.lab.add_host(f"{prefix}-{number:03}") for number in range(count)]
     for host in hosts:
-        testbed.start_agent(host)
+        testbed.start_agent(host, workloads)
     for host in hosts:
         testbed.lab.wait_until(partial(testbed.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
     return hosts
@@ -132,12 +156,17 @@ def cpu_seconds_with_children(process: Process) -> float:
 def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> None:
     with_feature, without = add_nodes(testbed, "caller", 2)
     # Each Service has a target port of its own, so that no two share an endpoint.
-    testbed.cluster.create([service(f"app-{index}", FIRST_TARGET_PORT + index) for index in range(services)])
+    types = ["ClusterIP"] * (services - NODE_PORT_SERVICES) + ["NodePort"] * NODE_PORT_SERVICES
+    testbed.cluster.create([service(f"app-{i}", FIRST_TARGET_PORT + i, type=kind) for i, kind in enumerate(types)])
     testbed.create(service("last"))
     testbed.cluster.cli("wait", "service/last", "--for=programmed", "--timeout=10m")
     remove_node(testbed, without)
     run(*without.command("nft", "delete table ip fairlead-outlier"))
     destinations = listen_for(testbed, min(services, SPREAD_SERVICES))
+    # The agents probe the other Services too, and would not be idle if their endpoints refused.
+    ports = (str(FIRST_TARGET_PORT + len(destinations)), str(FIRST_TARGET_PORT + services))
+    for host in testbed.hosts:
+        testbed.lab.start(f"listeners-{host.name}", host, sys.executable, "-c", LISTEN, *ports)
 
     def check_quiet() -> None:
         if (used := idle_cpu({"all": testbed.lab.processes}, 1)["all"]) > 500_000:
@@ -150,7 +179,7 @@ def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> 
         time.sleep(IDLE_SECONDS)
         used = max(cpu_seconds_with_children(agent) - before[host] for host, agent in testbed.agents.items())
         percent = 100 * used / IDLE_SECONDS
-        figures.add(Figure(event, "busiest idle agent (% of a core)", at_most=2), {FAIRLEAD: percent})
+        figures.add(Figure(event, "busiest idle agent (% of a core)", at_most=1), {FAIRLEAD: percent})
     for _, used_destinations in itertools.product(range(rounds), (destinations[:1], destinations)):
         bursts: dict[Host, list[float]] = {with_feature: [], without: []}
         turns = {host: itertools.cycle(used_destinations) for host in bursts}

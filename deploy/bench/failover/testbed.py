@@ -58,7 +58,7 @@ def parse_attempts(output: str) -> list[Attempt]:
     return [Attempt(**json.loads(line)) for line in output.splitlines()]
 
 
-def service(name: str, target_port: int = BACKEND_PORT, **spec: str) -> str:
+def service(name: str, target_port: int = BACKEND_PORT, **spec: object) -> str:
     fields = {"selector": {"app": "web"}, "ports": [{"port": 80, "targetPort": target_port}], **spec}
     return json.dumps({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": fields})
 
@@ -91,15 +91,16 @@ class Testbed:
         command = [sys.executable, str(PROGRAMS / "backend.py"), host.name, str(BACKEND_PORT), str(PEER_PORT)]
         self.backends[host] = self.lab.start(f"backend-{host.name}", host, *command)
 
-    def start_agent(self, host: Host) -> None:
-        """Starts an agent with default flags. Only the three hosts have a workload."""
+    def start_agent(self, host: Host, workloads: Path | None = None) -> None:
+        """Starts an agent with default flags. Without `workloads`, only the three hosts have one."""
         work = self.lab.work
+        workloads = workloads or work / ("workloads" if host in self.hosts else "none")
         self.agents[host] = self.lab.start(
             f"agent-{host.name}",
             host,
             *(self.cluster.binary, "agent", "--server", self.cluster.addresses, "--token-file", work / "token"),
             *("--node-name", host.name, "--mode", self.mode, "--state-dir", work / f"agent-{host.name}"),
-            *("--workloads-dir", work / ("workloads" if host in self.hosts else "none"), "--dns-upstream", "none"),
+            *("--workloads-dir", workloads, "--dns-upstream", "none"),
         )
 
     def wait_until_healthy(self) -> None:

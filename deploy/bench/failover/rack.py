@@ -1,0 +1,72 @@
+"""A tenth of a large cluster's hosts die together."""
+
+import json
+import math
+import random
+import socket
+import time
+
+from cluster import http_get
+from cost import add_nodes, entered, remove_node
+from faults import random_moment
+from figures import FAIRLEAD, Figure, Figures
+from lab import BenchError, Host, run
+from testbed import BACKEND_PORT, WORKLOAD, Testbed, service
+
+API_PORT = 7443
+# Longer than the grace period, after which a host that nobody has noticed leaves anyway.
+LIMIT_SECONDS = 70
+# In this time, a new agent has pinged every host that it may have to watch.
+SETTLE_SECONDS = 8
+
+
+def ready_addresses(testbed: Testbed) -> set[str]:
+    server = f"{testbed.hosts[0].address}:{API_PORT}"
+    endpoints = json.loads(http_get(server, "/api/v1/namespaces/default/endpoints/rack", testbed.cluster.tls))
+    return {entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses") or []}
+
+
+def set_links(hosts: list[Host], state: str) -> None:
+    run("ip", "-batch", "-", stdin="".join(f"link set {host.name} {state}\n" for host in hosts))
+
+
+def seconds_until_correct(testbed: Testbed, hosts: list[Host], victims: list[Host]) -> float:
+    def check_complete() -> None:
+        if missing := {host.address for host in hosts} - ready_addresses(testbed):
+            raise BenchError(f"these endpoints are not ready: {sorted(missing)}")
+
+    testbed.lab.wait_until(check_complete)
+    time.sleep(SETTLE_SECONDS)
+    correct, took = {host.address for host in hosts if host not in victims}, math.inf
+    cut = random_moment()
+    set_links(victims, "down")
+    while time.monotonic() < cut + LIMIT_SECONDS:
+        if ready_addresses(testbed) == correct:
+            took = time.monotonic() - cut
+            break
+        time.sleep(0.05)
+    set_links(victims, "up")
+    return took
+
+
+def hosts_die(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -> None:
+    workloads = testbed.lab.work / "rack-workloads"
+    workloads.mkdir()
+    (workloads / "rack.json").write_text(json.dumps(WORKLOAD | {"name": "rack"}))
+    hosts = add_nodes(testbed, "rack", nodes - len(testbed.hosts), workloads)
+    listeners = []
+    for host in hosts:
+        with entered(host):
+            listeners.append(socket.create_server(("", BACKEND_PORT), backlog=4096))
+    testbed.create(service("rack", selector={"app": "rack"}))
+    size = nodes // 10
+    for _ in range(rounds):
+        # The ring is in the order of the names, so these are also the hosts that watch each other.
+        first = random.randrange(len(hosts) - size + 1)
+        for names, victims in (("adjacent", hosts[first : first + size]), ("random", random.sample(hosts, size))):
+            figure = Figure(f"{size} of {nodes} hosts die", f"endpoints correct after (s), {names} names", at_most=2)
+            figures.add(figure, {FAIRLEAD: seconds_until_correct(testbed, hosts, victims)})
+    testbed.cluster.cli("delete", "service", "rack")
+    for host, listener in zip(hosts, listeners, strict=True):
+        remove_node(testbed, host)
+        listener.close()
