@@ -278,10 +278,15 @@ impl<'a> Node<'a> {
         self.step_at = (now + 1).max(u64::try_from((step.next_at - self.epoch).as_millis()).unwrap());
         step.attempts.into_iter().for_each(|(id, address)| self.connect(id, address, now));
         self.ejections += step.failed.len();
-        // A confirmation that a fault of the node interrupts may rest on older attempts, but never on a long stall's.
-        let window = last(if scenario.is_disturbed(&last(1_000, now)) { 4_500 } else { 1_000 }, now);
-        let is_stale = now == scenario.pause.end && scenario.pause.end - scenario.pause.start > 600;
-        match step.failed.iter().find(|(address, _)| is_stale || scenario.backend(*address).outage(&window).is_none()) {
+        // A verdict that a fault of the node interrupts may rest on older attempts, but on none from before a stall.
+        let mut window = last(if scenario.is_disturbed(&last(1_000, now)) { 4_500 } else { 1_000 }, now);
+        if now >= scenario.pause.end && scenario.pause.end - scenario.pause.start > 600 {
+            window.start = window.start.max(scenario.pause.end);
+        }
+        if let Some(address) = step.recovered.iter().find(|address| scenario.backend(**address).is_dead(&window)) {
+            return Err(format!("{address} is readmitted without evidence"));
+        }
+        match step.failed.iter().find(|(address, _)| scenario.backend(*address).outage(&window).is_none()) {
             Some((address, reason)) => Err(format!("{address} is ejected for {reason:?} without evidence")),
             None => Ok(()),
         }
@@ -377,17 +382,20 @@ fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<usize, String> {
     }
 }
 
+/// Returns the number of ejections.
+fn run_seed(seed: u64) -> Result<usize, String> {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let scenario = Scenario::random(&mut rng);
+    run(&scenario, &mut rng).map_err(|error| format!("seed {seed}: {error}\n{:.1500}", format!("{scenario:?}")))
+}
+
 #[test]
 fn traffic_follows_the_working_endpoints() {
-    let (mut ejections, mut failures) = (0, Vec::new());
-    for seed in 0..SEEDS {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let scenario = Scenario::random(&mut rng);
-        match run(&scenario, &mut rng) {
-            Ok(count) => ejections += count as u64,
-            Err(error) => failures.push(format!("seed {seed}: {error}\n{:.1500}", format!("{scenario:?}"))),
-        }
-    }
+    let halves =
+        [0..SEEDS / 2, SEEDS / 2..SEEDS].map(|seeds| std::thread::spawn(|| seeds.map(run_seed).collect::<Vec<_>>()));
+    let results: Vec<_> = halves.into_iter().flat_map(|half| half.join().unwrap()).collect();
+    let failures: Vec<String> = results.iter().cloned().filter_map(Result::err).collect();
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures[..failures.len().min(8)].join("\n"));
-    assert!(ejections > SEEDS, "only {ejections} ejections");
+    let ejections: usize = results.iter().flatten().sum();
+    assert!(ejections > results.len(), "only {ejections} ejections");
 }
