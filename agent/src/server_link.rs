@@ -15,7 +15,7 @@ use tokio::time::Instant;
 /// Capacity of the queue behind [`ServerLink::send`].
 const QUEUE_CAPACITY: usize = 32;
 /// Maximum number of suspicions that wait for a stream. The host monitor may raise this many at once.
-const MAX_SUSPICIONS: usize = crate::host_monitor::MAX_SUCCESSORS;
+pub(crate) const MAX_SUSPICIONS: usize = 64;
 /// A suspicion that has waited this long for a stream is dropped.
 const SUSPICION_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit of [`ServerLink::confirm_view`].

@@ -15,7 +15,7 @@ use crate::announce::signature::NodeId;
 use crate::announce::sockets::Sockets;
 use crate::announce::standby::Hosts;
 use crate::announce::unserved::{Faults, failing_conditions};
-use crate::announce::watched::{AddressFailure, WatchedAddress};
+use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host_monitor::{Echo, EchoSockets};
 use fairlead_proto::model::host::MAX_SERVICES;
@@ -67,7 +67,7 @@ pub struct Updates {
     pub needs_fallback: watch::Receiver<Option<bool>>,
     /// The last [`Outputs::filter`] that was installed.
     pub installed: watch::Receiver<Option<Arc<Inputs>>>,
-    pub failures: mpsc::Receiver<AddressFailure>,
+    pub tests: mpsc::Receiver<AddressTest>,
 }
 
 /// Announces and exports this node's addresses.
@@ -183,7 +183,7 @@ impl Announcer {
                     self.faults.failing_locally = options.failing_locally.borrow_and_update().clone();
                     self.publish_unserved();
                 }
-                Some(failure) = updates.failures.recv() => self.path_failed(&failure),
+                Some(test) = updates.tests.recv() => self.path_tested(&test),
                 Some(asked_at) = OptionFuture::from(confirmation.as_mut()) => {
                     confirmation = None;
                     asked_at.into_iter().for_each(|asked_at| self.confirm(asked_at));
@@ -369,9 +369,13 @@ impl Announcer {
         }
     }
 
-    fn path_failed(&mut self, failure: &AddressFailure) {
-        let (now, tested_at) = (self.wake(), failure.tested_at.saturating_duration_since(self.epoch.into_std()));
-        self.responder.path_failed(now, failure.address, &failure.holder, tested_at);
+    fn path_tested(&mut self, test: &AddressTest) {
+        let (now, tested_at) = (self.wake(), test.tested_at.saturating_duration_since(self.epoch.into_std()));
+        if test.has_passed {
+            self.responder.path_passed(test.address);
+        } else {
+            self.responder.path_failed(now, test.address, &test.holder, tested_at);
+        }
     }
 
     /// Called whenever the stream starts or ends, because an end and the next start may be seen as one change.

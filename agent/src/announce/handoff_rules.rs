@@ -8,7 +8,7 @@
 //! two nodes whose views differ.
 
 use crate::announce::filter_rules::NextHop;
-use crate::host::HANDOFF_CHAIN;
+use crate::kernel::linux::HANDOFF_CHAIN;
 use crate::plan::Family;
 use std::collections::BTreeMap;
 use std::net::IpAddr;

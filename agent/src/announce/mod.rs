@@ -53,7 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-use watched::{AddressChannels, AddressFailure};
+use watched::{AddressChannels, AddressTest};
 
 /// What the announcer needs from the rest of the agent.
 pub struct Context {
@@ -77,8 +77,8 @@ pub struct Context {
 
 /// The default of [`Options::packets_per_second`]. Switches commonly limit ARP to 50 or 100 frames per second and port.
 pub(crate) const DEFAULT_PACKETS_PER_SECOND: u32 = 40;
-/// Number of failed path tests that wait for the announcer. The tests repeat what does not fit.
-const FAILURE_QUEUE_CAPACITY: usize = 256;
+/// Number of path tests that wait for the announcer. The tests repeat what does not fit.
+const TEST_QUEUE_CAPACITY: usize = 256;
 
 /// The announcer's inputs besides the released [`Context`].
 pub(crate) struct Options {
@@ -123,14 +123,14 @@ pub(crate) fn start_with(
         interfaces: interfaces.report(),
         ..FailoverSupport::default()
     });
-    let (watched, (failures, failure_queue)) = (watch::Sender::default(), mpsc::channel(FAILURE_QUEUE_CAPACITY));
+    let (watched, (tests, test_queue)) = (watch::Sender::default(), mpsc::channel(TEST_QUEUE_CAPACITY));
     let interfaces = watch::Sender::new(interfaces);
-    let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), failures };
+    let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), tests };
     let (outputs, cancel) = (Outputs { support, filter: watch::Sender::default(), watched }, cancel.clone());
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
     let work = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("announce").build()?;
-        runtime.block_on(run(context, options, outputs, &interfaces, failure_queue, &cancel));
+        runtime.block_on(run(context, options, outputs, &interfaces, test_queue, &cancel));
         io::Result::Ok(())
     };
     let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
@@ -143,7 +143,7 @@ async fn run(
     options: Options,
     outputs: Outputs,
     interfaces: &watch::Sender<Interfaces>,
-    failures: mpsc::Receiver<AddressFailure>,
+    tests: mpsc::Receiver<AddressTest>,
     cancel: &CancellationToken,
 ) {
     let (filter_inputs, needs_fallback, installed) =
@@ -152,7 +152,7 @@ async fn run(
         interfaces: interfaces.subscribe(),
         needs_fallback: needs_fallback.subscribe(),
         installed: installed.subscribe(),
-        failures,
+        tests,
     };
     let announcer = Announcer::new(context, interfaces.borrow().clone(), options.packets_per_second, outputs);
     tokio::select! {

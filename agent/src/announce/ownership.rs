@@ -13,7 +13,7 @@ mod steps;
 use crate::announce::packet::Mac;
 use crate::announce::role::Role;
 use crate::announce::signature::{Fitness, Signature, Term};
-use crate::announce::takeover::{Cause, Claim, Holder};
+use crate::announce::takeover::{Cause, Claim, Distrust, Holder};
 use std::time::Duration;
 
 /// How long a former holder answers while it waits for the new owner.
@@ -115,6 +115,7 @@ pub struct Ownership {
     /// The number of recent losses, and the time before which no live holder is displaced.
     losses: u32,
     displace_after: Duration,
+    distrust: Distrust,
 }
 
 /// Queries.
@@ -208,6 +209,7 @@ impl Ownership {
             assigned_at: now,
             losses: 0,
             displace_after: now,
+            distrust: Distrust::default(),
         };
         if ownership.role.is_owner() {
             ownership.start_as_owner(now, is_fresh);
@@ -315,6 +317,9 @@ impl Ownership {
         }
         if matches!(self.state, State::Probing(_)) && displaced.is_some() {
             (self.doubted_at, self.has_moved) = (Some(now), true);
+        }
+        if self.state == State::Probing(Cause::PathFailed) {
+            self.distrust.raise(now);
         }
         self.enter(State::Holding, now, None);
         self.owes_announcement = Some(false);

@@ -145,6 +145,11 @@ impl Responder {
         }
     }
 
+    /// A connection to `ip` through its holder has passed.
+    pub fn path_passed(&mut self, ip: IpAddr) {
+        self.addresses.modify(ip, |address| address.ownership.path_passed());
+    }
+
     /// Connections to `ip` through the node `holder` failed in a test at `tested_at`.
     pub fn path_failed(&mut self, now: Duration, ip: IpAddr, holder: &str, tested_at: Duration) {
         let fitness = self.fitness(ip, now);

@@ -17,6 +17,8 @@ use std::time::Duration;
 const FULL_RATE_HOLDERS: f64 = 6.0;
 /// A holder is asked for one of its addresses once in this many probes of its host.
 const PROBES_PER_CHECK: u32 = 5;
+/// The first successor broadcasts one in this many checks, because new clients depend on the holder hearing broadcasts.
+const CHECKS_PER_BROADCAST: u32 = 4;
 /// A holder counts as not answering after this many checks.
 const MIN_CHECKS: u32 = 2;
 
@@ -43,6 +45,7 @@ pub struct Watch {
     is_unfit: bool,
     /// The address that it was last asked for, and when.
     asked: Option<(IpAddr, Duration)>,
+    checks: u32,
     /// The number of checks since its last answer, and when the first of them was sent.
     unanswered: u32,
     unanswered_since: Duration,
@@ -64,7 +67,15 @@ impl Watch {
             self.unanswered_since = now;
         }
         (self.asked, self.unanswered) = (Some((ip, now)), self.unanswered.saturating_add(1));
+        self.checks = self.checks.wrapping_add(1);
         Some(ip)
+    }
+
+    /// Returns the holder's Ethernet address if the next check goes only there. A broadcast also finds a node that has
+    /// taken over unnoticed.
+    fn destination(&self) -> Option<Mac> {
+        let is_first = self.addresses.values().any(|rank| *rank == 0);
+        self.mac.filter(|_| self.unanswered == 0 && !(is_first && self.checks.is_multiple_of(CHECKS_PER_BROADCAST)))
     }
 
     fn evidence(&self, segment: &Segment, now: Duration) -> Evidence {
@@ -226,8 +237,7 @@ impl Standby {
             if std::mem::replace(&mut watch.was_suspect, is_suspect) || is_suspect {
                 tick.suspects.extend(watch.addresses.keys().map(|ip| (*ip, evidence)));
             }
-            // A broadcast also finds a node that has taken over unnoticed.
-            let holder = watch.mac.filter(|_| watch.unanswered == 0);
+            let holder = watch.destination();
             tick.checks.extend(watch.check(now).map(|ip| (id.0, ip, holder)));
         }
         tick

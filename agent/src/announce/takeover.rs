@@ -22,6 +22,28 @@ const OWNER_PATIENCE: Duration = Duration::from_secs(2);
 const UNHEARD_SILENCE: Duration = Duration::from_secs(1);
 /// How long servers get to confirm the view, before such a holder is presumed dead.
 const SERVER_PATIENCE: Duration = Duration::from_secs(3);
+/// First and longest duration of [`Distrust`].
+const DISTRUST: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
+
+/// Keeps a node from taking an address over again and again for failed path tests, none of which has passed since.
+/// The fault may be in its own firewall, or in all nodes', and then no move helps.
+#[derive(Clone, Debug, Default)]
+pub struct Distrust {
+    takeovers: u32,
+    until: Duration,
+}
+
+impl Distrust {
+    /// Records a takeover that rests on a failed path test.
+    pub fn raise(&mut self, now: Duration) {
+        self.until = now + DISTRUST.0.saturating_mul(2_u32.saturating_pow(self.takeovers)).min(DISTRUST.1);
+        self.takeovers = self.takeovers.saturating_add(1);
+    }
+
+    pub fn is_over(&self, now: Duration) -> bool {
+        now >= self.until
+    }
+}
 
 /// Why a node probes an address before it answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,12 +19,14 @@ pub(crate) struct WatchedAddress {
     pub(crate) rank: usize,
 }
 
-/// Connections to an address keep failing through its holder, although this node reaches endpoints that would serve it.
+/// The result of testing an address through its holder.
 #[derive(Clone, Debug)]
-pub(crate) struct AddressFailure {
+pub(crate) struct AddressTest {
     pub(crate) address: IpAddr,
     pub(crate) holder: String,
-    /// When the probes that confirmed it were sent.
+    /// If not, connections keep failing although this node reaches endpoints that would serve them.
+    pub(crate) has_passed: bool,
+    /// When the probes were sent.
     pub(crate) tested_at: Instant,
 }
 
@@ -32,5 +34,5 @@ pub(crate) struct AddressFailure {
 pub(crate) struct AddressChannels {
     pub(crate) interfaces: watch::Receiver<Interfaces>,
     pub(crate) watched: watch::Receiver<Vec<WatchedAddress>>,
-    pub(crate) failures: mpsc::Sender<AddressFailure>,
+    pub(crate) tests: mpsc::Sender<AddressTest>,
 }

@@ -27,7 +27,6 @@ mod strict_arp;
 pub mod usage;
 mod watch;
 
-pub(crate) use bridges::CHAIN_PREFIX as BRIDGE_CHAIN_PREFIX;
 pub use controller::{HostController, Invalidated};
 pub use dns_address::{Backend as DnsBackend, DnsAddress};
 pub(crate) use firewall::programs::tables as iptables_tables;
@@ -57,8 +56,6 @@ use watch::ServerNames;
 
 /// The name of the nftables tables for the addresses of pools.
 pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
-/// Name of the iptables mangle chain that passes connections on to an address's former owner. No data plane owns it.
-pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
 
 /// Published ports by container engine.
 pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;

@@ -17,7 +17,7 @@ mod simulation;
 
 pub use check::check_host;
 pub(crate) use icmp::EchoSockets;
-pub(crate) use ring::{Echo, MAX_SUCCESSORS};
+pub(crate) use ring::Echo;
 pub(crate) use server_ping::ServerPing;
 
 use crate::host::conditions::{Reporter, is_examined};

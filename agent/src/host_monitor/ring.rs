@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Number of live successors that a node watches.
 const WATCHED: usize = 2;
 /// Maximum number of successors that a node knows, and so the longest run of dead hosts that it can report.
-pub(crate) const MAX_SUCCESSORS: usize = 64;
+const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
 /// After a run of at least [`WATCHED`] failed hosts, this many times as many are probed at once.
 const LOOKAHEAD: usize = 6;
 /// Maximum number of hosts that are being connected to.

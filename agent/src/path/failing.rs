@@ -110,6 +110,10 @@ impl Failing {
         self.paths.contains_key(key)
     }
 
+    pub fn is_certain(&self, key: &Key) -> bool {
+        self.paths.get(key).is_some_and(|entry| entry.certain.is_some())
+    }
+
     /// Returns whether a failure in `scope` is certain.
     pub fn has_certain(&self, scope: &Scope) -> bool {
         self.certain().any(|(key, _)| key.scope == *scope)

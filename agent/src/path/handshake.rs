@@ -1,8 +1,8 @@
 //! Sends a burst of half-open TCP handshakes to one address, and counts how they end.
 //!
 //! The agent writes the SYNs itself. A TCP socket would retransmit only after a second, and would complete the
-//! handshake if the agent were slow to close it. Each probe keeps its source port, so that conntrack sends all its
-//! attempts to one endpoint, and a late reply to any attempt counts.
+//! handshake if the agent were slow to close it. Each probe keeps its source port, as a client does, and a late reply
+//! to any attempt counts.
 
 use super::segment::{self, Flow, Layout, Reply};
 use super::target::Segment;
@@ -18,12 +18,13 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
-/// What each attempt adds to the sequence number. Linux repeats a SYN-ACK only once in 500 ms. A SYN with a slightly
-/// higher number makes it reset its half-open connection, so that the attempt after that starts afresh.
-const ATTEMPTS: [u32; 6] = [0, 0, 2, 2, 4, 4];
-const ATTEMPT_INTERVAL: Duration = Duration::from_millis(75);
+/// What each attempt adds to the sequence number. The first has its own, so a reply shows whether that SYN got through.
+/// Linux repeats a SYN-ACK only once in 500 ms. A SYN with a slightly higher number makes it reset its half-open
+/// connection, so that the attempt after that starts afresh.
+const ATTEMPTS: [u32; 7] = [0, 2, 2, 4, 4, 6, 6];
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(60);
 /// Added to the wait after the last attempt. A burst that gets no reply takes 600 ms.
-const LAST_WAIT: Duration = Duration::from_millis(145);
+const LAST_WAIT: Duration = Duration::from_millis(175);
 /// If a probe was answered later than the first value, the others get as much more time, up to the second.
 const SLOW_REPLY: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(400));
 /// A last wait for replies that arrived while this thread was not running.
@@ -221,6 +222,7 @@ impl<C: Channel> Burst<C> {
         } else {
             self.channel.abandon(flow, reply.sequence);
             self.tally.accepted += 1;
+            self.tally.retried += usize::from(reply.sequence != self.sequence);
         }
     }
 }
@@ -268,10 +270,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn probe_survives_loss_and_delay() {
-        for (script, round_trip) in [("a", 1), (".....a", 1), ("..ra", 1), ("..r.ra", 1), ("a", 550), ("..a", 400)] {
-            assert_eq!(run(script, round_trip, 1).await.unwrap(), Tally::accepted(1), "{script} {round_trip}");
+        for (script, round_trip) in [("......a", 1), (".ra", 1), (".r.ra", 1), ("..a", 400)] {
+            let retried = Tally { retried: 1, ..Tally::accepted(1) };
+            assert_eq!(run(script, round_trip, 1).await.unwrap(), retried, "{script} {round_trip}");
         }
-        assert_eq!(run("a......a", 400, 2).await.unwrap(), Tally::accepted(2), "a slow reply extends the wait");
+        assert_eq!(run("ara", 550, 1).await.unwrap(), Tally::accepted(1), "a slow reply is no loss");
+        assert_eq!(run("a......a", 400, 2).await.unwrap().accepted, 2, "a slow reply extends the wait");
     }
 
     #[tokio::test(start_paused = true)]

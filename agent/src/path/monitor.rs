@@ -3,13 +3,13 @@
 use super::catalog::{Rotation, after};
 use super::condition::Condition;
 use super::failing::Failing;
-use super::prober::{Prober, Tested};
+use super::prober::{Depth, Prober, Tested};
 use super::query::Queries;
 use super::takeover::{self, Schedule};
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::Finding;
 use super::{Context, Request, neighbor};
-use crate::announce::watched::AddressFailure;
+use crate::announce::watched::AddressTest;
 use crate::host::conditions::SERVICE_PATH;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -62,6 +62,8 @@ struct Monitor {
     schedule: Schedule,
     /// The paths of the watched addresses, which are probed too often to be planned each time.
     watched_paths: BTreeMap<IpAddr, Vec<(Key, Plan)>>,
+    /// The watched addresses that the announcer knows to pass.
+    passed: BTreeSet<IpAddr>,
     failing: Failing,
     condition: Condition,
     published: Option<HostCondition>,
@@ -117,6 +119,7 @@ impl Monitor {
             last_other: None,
             schedule: Schedule::default(),
             watched_paths: BTreeMap::new(),
+            passed: BTreeSet::new(),
             failing: Failing::default(),
             condition: Condition::default(),
             published: None,
@@ -217,6 +220,7 @@ impl Monitor {
         let watched = self.context.addresses.watched.borrow().clone();
         self.prober.watched.replace(watched.into_iter().map(|entry| (entry.address, entry)).collect());
         self.watched_paths.clear();
+        self.passed.clear();
         if self.context.is_enabled {
             self.schedule.set_watched(self.prober.watched.borrow().values());
         }
@@ -235,8 +239,11 @@ impl Monitor {
 
     fn continue_sweeps(&mut self) {
         for (holder, address) in self.schedule.take_swept(MAX_TESTS.saturating_sub(self.tests.len())) {
-            if let Some((key, _)) = self.watched_path(holder, address, 0) {
-                self.start(key, async |prober, key| prober.confirm(key).await);
+            if let Some((key, _)) = self.watched_path(holder.clone(), address, 0) {
+                self.start(key, async |prober, key| prober.confirm(key, Depth::Small).await);
+            } else if self.watched_paths.get(&address).is_some_and(Vec::is_empty) {
+                // Nothing can be probed at this address, so the holder's failure at another one has to do.
+                self.tell_announcer(&holder, address, false, Instant::now());
             }
         }
     }
@@ -274,7 +281,7 @@ impl Monitor {
 
     fn finish(&mut self, key: &Key, Tested { finding, at }: Tested) {
         self.in_flight.remove(key);
-        let was_failing = self.failing.has_certain(&key.scope);
+        let was_certain = self.failing.is_certain(key);
         let is_certain = finding.as_ref().is_some_and(|finding| self.failing.record(key, finding, at));
         match (&finding, &key.scope) {
             (None, _) => {
@@ -282,13 +289,15 @@ impl Monitor {
                 self.watched_paths.remove(&key.address.ip());
             }
             (Some(Finding::Passed), Scope::Own) => self.condition.has_passed = true,
+            (Some(Finding::Passed), Scope::Takeover(holder)) => self.tell_announcer(holder, key.address.ip(), true, at),
             (Some(Finding::Failed(fault)), scope) if is_certain => {
-                if !was_failing {
+                let is_new = !was_certain && self.failing.is_certain(key);
+                if is_new {
                     let (service, address, node) = (&key.service, key.address, scope.node());
                     tracing::info!(%service, %address, node, cause = fault.message, "probes of a Service path fail");
                 }
                 if let Scope::Takeover(holder) = scope {
-                    self.request_takeover(holder, key.address.ip(), at, !was_failing);
+                    self.request_takeover(holder, key.address.ip(), at, is_new);
                 }
             }
             _ => {}
@@ -296,13 +305,25 @@ impl Monitor {
         self.publish();
     }
 
-    fn request_takeover(&mut self, holder: &str, address: IpAddr, tested_at: Instant, is_first: bool) {
-        // If the announcer is behind, the next test repeats it.
-        let _ =
-            self.context.addresses.failures.try_send(AddressFailure { address, holder: holder.to_owned(), tested_at });
-        if is_first {
+    fn request_takeover(&mut self, holder: &str, address: IpAddr, tested_at: Instant, is_new: bool) {
+        self.tell_announcer(holder, address, false, tested_at);
+        if is_new {
             self.schedule.sweep(holder, address);
             self.continue_sweeps();
+        }
+    }
+
+    /// Passes on every failure, and the first success after one.
+    fn tell_announcer(&mut self, holder: &str, address: IpAddr, has_passed: bool, tested_at: Instant) {
+        if has_passed && self.passed.contains(&address) {
+            return;
+        }
+        // If the announcer is behind, the next test repeats it.
+        let test = AddressTest { address, holder: holder.to_owned(), has_passed, tested_at };
+        if self.context.addresses.tests.try_send(test).is_ok() && has_passed {
+            self.passed.insert(address);
+        } else {
+            self.passed.remove(&address);
         }
     }
 
@@ -330,7 +351,7 @@ impl Monitor {
     /// Tests what a query has found, so that it becomes a condition without waiting for its turn.
     fn follow_up(&mut self, failed: Vec<Key>) {
         let new: Vec<Key> = failed.into_iter().filter(|key| !self.failing.contains(key)).take(MAX_FOLLOW_UPS).collect();
-        new.into_iter().for_each(|key| self.start(key, async |prober, key| prober.confirm(key).await));
+        new.into_iter().for_each(|key| self.start(key, async |prober, key| prober.confirm(key, Depth::AsNeeded).await));
     }
 
     /// Sends the reports that are due, and updates the condition.

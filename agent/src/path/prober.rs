@@ -4,7 +4,7 @@ use super::catalog::Catalog;
 use super::handshake::{self, Frames, Stack};
 use super::neighbor::{Answer, Neighbors};
 use super::target::{self, Key, Plan, Scope, Segment, Target, Vantage};
-use super::verdict::{self, Failure, Fault, Finding, Tally};
+use super::verdict::{self, Failure, Fault, Finding, LARGE_BURST, SMALL_BURST, Tally};
 use super::wire::Wire;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::packet::Mac;
@@ -23,13 +23,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 /// A failure is confirmed this long after the first probe was sent. Ejection and other nodes' rules need that long.
 const GRACE: Duration = Duration::from_secs(1);
 /// A confirmation asks again who answers for an address, unless that has just been done.
 pub(super) const FRESH: Duration = Duration::from_millis(500);
 pub(super) const NOT_PROGRAMMED: &str = "the node has not programmed the Service's latest change";
+/// Maximum number of large bursts in flight. Each holds about a hundred sockets.
+const MAX_LARGE_BURSTS: usize = 4;
 const PROBES_METRIC: &str = "fairlead_agent_path_probes_total";
 
 /// What all tests share.
@@ -45,6 +47,17 @@ pub(super) struct Prober {
     interfaces: watch::Receiver<Interfaces>,
     wire: Rc<Wire>,
     neighbors: Neighbors,
+    large_bursts: Semaphore,
+}
+
+/// The size of the burst that confirms a fault.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// For a path that probably shares the fault of another.
+    Small,
+    /// A large burst follows the small one if packet loss could explain that.
+    AsNeeded,
+    Large,
 }
 
 /// The end of a test.
@@ -68,6 +81,7 @@ impl Prober {
             interfaces: context.addresses.interfaces.clone(),
             neighbors: Neighbors::new(wire.clone()),
             wire,
+            large_bursts: Semaphore::new(MAX_LARGE_BURSTS),
         }
     }
 
@@ -100,54 +114,82 @@ impl Prober {
         target::list((name, &service), (scope, &node), &vantage)
     }
 
-    /// Sends `count` probes, and confirms a failure after the grace period. An answer to the question who has the
-    /// address may be `max_age` old.
+    /// Sends `count` probes, and confirms what looks like a fault after the grace period. An answer to the question who
+    /// has the address may be `max_age` old.
     pub async fn test(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Tested {
-        let at = Instant::now();
-        match self.sample(key, plan, count, max_age).await {
-            Finding::Failed(_) => {
-                tokio::time::sleep_until((at + GRACE).into()).await;
-                self.confirm(key).await
-            }
-            finding => Tested { finding: Some(finding), at },
+        let (at, backends) = (Instant::now(), plan.backends);
+        let mut sample = self.sample(key, plan, count, max_age).await;
+        if let Ok(Tally { failed: 0, retried: 1.., .. }) = sample
+            && count < SMALL_BURST
+            && backends.are_chosen_anew()
+        {
+            sample = self.sample(key, plan, SMALL_BURST, max_age).await;
         }
+        let depth = match sample {
+            Ok(tally) if !tally.is_suspicious(backends) => return Tested { finding: Some(Finding::Passed), at },
+            Err(Finding::NotTested(_)) => return Tested { finding: sample.err(), at },
+            Ok(tally) if tally.accepted > 1 && !tally.has_certain_failures() => Depth::Large,
+            _ => Depth::AsNeeded,
+        };
+        tokio::time::sleep_until((at + GRACE).into()).await;
+        self.confirm(key, depth).await
     }
 
     /// Tests a failing path again. If a single probe fails, the fault `standing` is taken to persist.
     pub async fn retest(&self, key: &Key, standing: Option<Fault>) -> Tested {
         let at = Instant::now();
         if let Some((fault, plan)) = standing.and_then(|fault| Some((fault, self.plan(key)?)))
-            && let Finding::Failed(_) = self.sample(key, &plan, 1, FRESH).await
+            && let Ok(Tally { accepted: 0, .. }) | Err(Finding::Failed(_)) = self.sample(key, &plan, 1, FRESH).await
         {
             return Tested { finding: Some(Finding::Failed(fault)), at };
         }
-        let tested = self.confirm(key).await;
+        let tested = self.confirm(key, Depth::AsNeeded).await;
         // One burst may miss a fault that only some connections meet.
-        if tested.finding == Some(Finding::Passed) { self.confirm(key).await } else { tested }
+        if tested.finding == Some(Finding::Passed) { self.confirm(key, Depth::AsNeeded).await } else { tested }
     }
 
     /// Sends a burst through the path, together with controls straight to the endpoints.
-    pub async fn confirm(&self, key: &Key) -> Tested {
-        let at = Instant::now();
+    pub async fn confirm(&self, key: &Key, depth: Depth) -> Tested {
+        let mut at = Instant::now();
         let Some(plan) = self.plan(key) else { return Tested { finding: None, at } };
         let judged = async {
             if !self.is_programmed(&key.service) {
                 return Err(Finding::NotTested(NOT_PROGRAMMED.to_owned()));
             }
             let next_hop = self.next_hop(key, &plan, FRESH).await?;
-            // The controls leave first, so that a backend that starts in between is not taken for a broken path.
-            let controls = join_all(plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], 1)));
-            let path = self.through_path(key, &plan, next_hop, plan.backends.burst_size());
-            let (controls, path) = futures::join!(controls, path);
-            let controls = controls.into_iter().try_fold(Tally::default(), |sum, tally| tally.map(|tally| sum + tally));
-            let controls = controls.map_err(not_sent)?;
-            count_probes("endpoint", controls);
-            Ok(verdict::judge(path?, controls, plan.backends))
+            if depth != Depth::Large {
+                let (path, controls) =
+                    self.with_controls(key, &plan, next_hop, (plan.backends.burst_size(), 1)).await?;
+                if depth == Depth::Small || path.has_certain_failures() || !path.is_suspicious(plan.backends) {
+                    return Ok(verdict::judge(path, &controls, plan.backends));
+                }
+            }
+            let _permit = self.large_bursts.acquire().await;
+            at = Instant::now();
+            let sizes = (LARGE_BURST, LARGE_BURST / 2 / plan.controls.len().max(2));
+            let (path, controls) = self.with_controls(key, &plan, next_hop, sizes).await?;
+            Ok(verdict::judge(path, &controls, plan.backends))
         };
         let finding = judged.await.unwrap_or_else(|finding| finding);
         // A Service that was deleted or moved meanwhile has not failed.
         let is_current = !matches!(finding, Finding::Failed(_)) || self.plan(key).is_some();
         Tested { finding: is_current.then_some(finding), at }
+    }
+
+    /// Returns the results through the path, and those of each control.
+    async fn with_controls(
+        &self,
+        key: &Key,
+        plan: &Plan,
+        next_hop: Option<Mac>,
+        (through_path, per_control): (usize, usize),
+    ) -> Result<(Tally, Vec<Tally>), Finding> {
+        // The controls leave first, so that a backend that starts in between is not taken for a broken path.
+        let controls = join_all(plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], per_control)));
+        let (controls, path) = futures::join!(controls, self.through_path(key, plan, next_hop, through_path));
+        let controls = controls.into_iter().collect::<io::Result<Vec<Tally>>>().map_err(not_sent)?;
+        controls.iter().for_each(|tally| count_probes("endpoint", *tally));
+        Ok((path?, controls))
     }
 
     fn plan(&self, key: &Key) -> Option<Plan> {
@@ -156,9 +198,8 @@ impl Prober {
     }
 
     /// Sends probes without controls, so a failure does not say whose fault it is.
-    async fn sample(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Finding {
-        let sent = async { self.through_path(key, plan, self.next_hop(key, plan, max_age).await?, count).await };
-        sent.await.map_or_else(|finding| finding, |path| verdict::judge(path, Tally::default(), plan.backends))
+    async fn sample(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Result<Tally, Finding> {
+        self.through_path(key, plan, self.next_hop(key, plan, max_age).await?, count).await
     }
 
     /// Returns the host to which frames are sent, if the path needs one.

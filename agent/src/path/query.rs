@@ -30,7 +30,7 @@ const MAX_PEERS: usize = 4;
 const MAX_PATHS_PER_SCOPE: usize = 32;
 /// A query takes no further Service once it has this many paths.
 const MAX_PATHS: usize = 384;
-/// Maximum number of tests in flight, for all queries. A test holds up to 33 sockets.
+/// Maximum number of tests in flight, for all queries. A small burst with its controls holds 33 sockets.
 const MAX_IN_FLIGHT: usize = 24;
 
 /// A test, which yields its finding and the time at which it ended.

@@ -1,7 +1,22 @@
 //! Decides what a burst of probes through a path means, given the controls that went straight to the endpoints. Pure.
+//!
+//! Lost SYNs count as well as failed probes. A node that drops a packet before it leaves has no conntrack entry for it,
+//! so the retransmission may go to another endpoint and succeed.
 
 use crate::announce::packet::Mac;
 use std::ops::Add;
+
+/// The size of a usual burst to several endpoints, and of one that measures loss.
+pub(super) const SMALL_BURST: usize = 16;
+pub(super) const LARGE_BURST: usize = 64;
+/// Packet loss rarely fails a probe, and next to never this many of a burst.
+const CERTAIN_FAILURES: usize = 3;
+/// A small burst with this many lost first SYNs calls for a large one.
+const SUSPICIOUS_LOSSES: usize = 3;
+/// The shares of lost first SYNs, in percent, at which a path is suspected and has failed. A loss of 2% on each of the
+/// eight links there and back comes to 15%.
+const SUSPECTED_LOSS: usize = 25;
+const FAILED_LOSS: usize = 40;
 
 /// How a probe failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -17,6 +32,8 @@ pub(super) enum Failure {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
     pub accepted: usize,
+    /// Those of the accepted probes whose first SYN got no reply.
+    pub retried: usize,
     pub failed: usize,
     /// The greatest of the failures.
     pub failure: Option<Failure>,
@@ -66,13 +83,27 @@ pub(super) enum Finding {
 }
 
 impl Tally {
-    #[cfg(test)]
     pub fn accepted(accepted: usize) -> Self {
         Self { accepted, ..Self::default() }
     }
 
     pub fn failed(failed: usize, failure: Failure) -> Self {
-        Self { accepted: 0, failed, failure: Some(failure) }
+        Self { failed, failure: Some(failure), ..Self::default() }
+    }
+
+    /// Returns the share of probes whose first SYN was not accepted, in percent.
+    fn loss(self) -> usize {
+        (self.failed + self.retried) * 100 / (self.accepted + self.failed).max(1)
+    }
+
+    /// Returns whether more probes have failed than packet loss explains.
+    pub fn has_certain_failures(self) -> bool {
+        self.failed >= CERTAIN_FAILURES + (self.accepted + self.failed) / LARGE_BURST
+    }
+
+    /// Returns whether a small burst gives reason to look closer.
+    pub fn is_suspicious(self, backends: Backends) -> bool {
+        self.failed > 0 || (backends.are_chosen_anew() && self.retried >= SUSPICIOUS_LOSSES)
     }
 }
 
@@ -80,15 +111,24 @@ impl Add for Tally {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        let failure = self.failure.max(other.failure);
-        Self { accepted: self.accepted + other.accepted, failed: self.failed + other.failed, failure }
+        Self {
+            accepted: self.accepted + other.accepted,
+            retried: self.retried + other.retried,
+            failed: self.failed + other.failed,
+            failure: self.failure.max(other.failure),
+        }
     }
 }
 
 impl Backends {
     /// Returns the size of a burst that is very likely to reach each of a few endpoints.
     pub fn burst_size(self) -> usize {
-        if self.count <= 1 || self.are_sticky { 4 } else { 16 }
+        if self.are_chosen_anew() { SMALL_BURST } else { 4 }
+    }
+
+    /// Returns whether two SYNs may go to different endpoints.
+    pub fn are_chosen_anew(self) -> bool {
+        self.count > 1 && !self.are_sticky
     }
 }
 
@@ -102,17 +142,26 @@ impl Failure {
     }
 }
 
-/// Judges a burst that was sent after ejection has had time to act.
-pub(super) fn judge(path: Tally, controls: Tally, backends: Backends) -> Finding {
-    let Some(failure) = path.failure else { return Finding::Passed };
-    let (share, how) = (if path.accepted == 0 { "connections" } else { "some connections" }, failure.describe());
+/// Judges a burst that was sent after ejection has had time to act. `by_endpoint` has the controls of each endpoint.
+pub(super) fn judge(path: Tally, by_endpoint: &[Tally], backends: Backends) -> Finding {
+    let as_one = |tally: &Tally| match tally.failure {
+        Some(failure) if tally.accepted == 0 => Tally::failed(1, failure),
+        _ => Tally::accepted(1),
+    };
+    let controls = by_endpoint.iter().map(as_one).fold(Tally::default(), Add::add);
+    let (verdict, how) = match path.failure.filter(|_| path.has_certain_failures()) {
+        Some(failure) => (Some(blame(path, controls, backends)), failure.describe()),
+        None => (blame_loss(path, by_endpoint, backends), "succeed only after their SYN is repeated"),
+    };
+    let Some(verdict) = verdict else { return Finding::Passed };
+    let share = if path.accepted == 0 { "connections" } else { "some connections" };
     let direct = match controls.failure {
         None => "although the endpoints accept direct ones".to_owned(),
         Some(failure) if controls.accepted == 0 => format!("and direct ones to the endpoints {}", failure.describe()),
         Some(failure) => format!("and direct ones to some endpoints {}", failure.describe()),
     };
     Finding::Failed(Fault {
-        verdict: blame(path, controls, backends),
+        verdict,
         is_total: path.accepted == 0,
         has_failing_endpoint: controls.failed > 0,
         message: format!("{share} {how}, {direct}"),
@@ -131,6 +180,22 @@ fn blame(path: Tally, controls: Tally, backends: Backends) -> Verdict {
         _ if exceeds_endpoints && backends.are_ejected => Verdict::PathFailed,
         _ if exceeds_endpoints || backends.are_ejected => Verdict::Suspected,
         _ => Verdict::EndpointsFailed,
+    }
+}
+
+/// Returns `None` if the loss is small, or if it is the network's.
+fn blame_loss(path: Tally, by_endpoint: &[Tally], backends: Backends) -> Option<Verdict> {
+    let has_dead = by_endpoint.iter().any(|tally| tally.accepted == 0);
+    let direct_loss =
+        by_endpoint.iter().filter(|tally| tally.accepted > 0).map(|tally| tally.loss()).max().unwrap_or(0);
+    if !backends.are_chosen_anew() || path.loss() < SUSPECTED_LOSS || path.loss() <= 3 * direct_loss {
+        None
+    } else if has_dead && !backends.are_ejected {
+        Some(Verdict::EndpointsFailed)
+    } else if has_dead || direct_loss > 0 || path.loss() < FAILED_LOSS {
+        Some(Verdict::Suspected)
+    } else {
+        Some(Verdict::PathFailed)
     }
 }
 
@@ -156,7 +221,7 @@ mod tests {
     use super::*;
 
     fn tally((accepted, failed): (usize, usize), failure: Failure) -> Tally {
-        Tally { accepted, failed, failure: (failed > 0).then_some(failure) }
+        Tally { accepted, retried: 0, failed, failure: (failed > 0).then_some(failure) }
     }
 
     #[test]
@@ -185,13 +250,35 @@ mod tests {
         }
         let refused = tally((0, 1), Failure::Refused);
         assert_eq!(blame(refused, refused, usual(1)), EndpointsFailed);
-        assert_eq!(judge(Tally::accepted(4), refused, usual(1)), Finding::Passed);
+        assert_eq!(judge(Tally::accepted(4), &[refused], usual(1)), Finding::Passed);
+    }
+
+    #[test]
+    fn lost_syns_count_if_they_are_many_and_direct_ones_arrive() {
+        let backends = Backends { count: 2, are_ejected: true, are_sticky: false };
+        let lossy = |count, retried| Tally { retried, ..Tally::accepted(count) };
+        let (clean, dead) = (lossy(16, 0), Tally::failed(16, Failure::Timeout));
+        for (path, control, expected) in [
+            (lossy(64, 32), clean, Some(Verdict::PathFailed)),
+            (lossy(64, 21), clean, Some(Verdict::Suspected)),
+            (lossy(64, 32), lossy(16, 1), Some(Verdict::Suspected)),
+            (lossy(64, 32), dead, Some(Verdict::Suspected)),
+            (lossy(64, 32), lossy(16, 4), None),
+            (lossy(61, 9) + Tally::failed(3, Failure::Timeout), clean, None),
+            (lossy(60, 0) + Tally::failed(4, Failure::Timeout), clean, Some(Verdict::PathFailed)),
+        ] {
+            let verdict = match judge(path, &[clean, control], backends) {
+                Finding::Failed(fault) => Some(fault.verdict),
+                _ => None,
+            };
+            assert_eq!(verdict, expected, "{path:?} {control:?}");
+        }
     }
 
     #[test]
     fn message_does_not_change_with_the_counts() {
         let backends = Backends { count: 2, are_ejected: true, are_sticky: false };
-        let finding = |path| judge(tally(path, Failure::Timeout), Tally::accepted(2), backends);
+        let finding = |path| judge(tally(path, Failure::Timeout), &[Tally::accepted(1); 2], backends);
         assert_eq!(finding((3, 13)), finding((9, 7)));
     }
 }

@@ -3,7 +3,7 @@
 use super::{CONFLICT_DELAY, CONFLICT_INTERVALS, Ownership, State};
 use crate::announce::packet::Mac;
 use crate::announce::signature::{Fitness, Signature};
-use crate::announce::takeover::{Cause, Claim, Evidence, Holder, STAGGER, Verdict};
+use crate::announce::takeover::{Cause, Claim, Distrust, Evidence, Holder, STAGGER, Verdict};
 use std::time::Duration;
 
 impl Ownership {
@@ -84,9 +84,14 @@ impl Ownership {
     /// Connections through the holder failed in a test at `tested_at`.
     pub fn path_failed(&mut self, now: Duration, tested_at: Duration, fitness: Fitness) {
         let is_current = self.state == State::Standby && tested_at >= self.holder.since;
-        if is_current && fitness == Fitness::Fit && now >= self.displace_after {
+        if is_current && fitness == Fitness::Fit && now >= self.displace_after && self.distrust.is_over(now) {
             self.probe(Cause::PathFailed, now, now + STAGGER * 2 * self.role.rank(self.holder.node));
         }
+    }
+
+    /// A connection through the holder has passed, so this node's tests can be trusted.
+    pub fn path_passed(&mut self) {
+        self.distrust = Distrust::default();
     }
 
     /// Makes a node on standby ask the holder about the address now.

@@ -1,3 +1,5 @@
+//! Tests the state machine of one address, without a network.
+
 use super::*;
 use crate::announce::signature::NodeId;
 use Outgoing::{Announcement, FirstProbe, Probe, Repetition, Search};

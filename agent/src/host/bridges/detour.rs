@@ -5,8 +5,8 @@
 //! `br_netfilter` leaves the packet to the router. In the forward hook the mark is cleared, and IPVS routes the packet
 //! again after restoring its source. No packet ever reaches the device.
 
-use crate::host::bridges::CHAIN_PREFIX;
 use crate::host::bridges::select::Bridge;
+use crate::kernel::linux::BRIDGE_CHAIN_PREFIX;
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
@@ -68,14 +68,14 @@ impl Detour {
 
 /// Returns Fairlead's lines in the output of `iptables -t mangle -S`.
 pub fn own_lines(listed: &str) -> Vec<String> {
-    listed.lines().filter(|line| line.contains(CHAIN_PREFIX)).map(str::to_owned).collect()
+    listed.lines().filter(|line| line.contains(BRIDGE_CHAIN_PREFIX)).map(str::to_owned).collect()
 }
 
 /// Returns the input for `iptables-restore --noflush` that replaces `own_lines` with `wanted`.
 pub fn restore_input(own_lines: &[String], wanted: Option<&Detour>) -> String {
     let (mut declarations, mut changes) = (String::new(), String::new());
     for (position, (built_in, suffix)) in HOOKS.into_iter().enumerate() {
-        let (chain, head) = (format!("{CHAIN_PREFIX}{suffix}"), format!("-A {built_in} "));
+        let (chain, head) = (format!("{BRIDGE_CHAIN_PREFIX}{suffix}"), format!("-A {built_in} "));
         // Declaring a chain empties it. Writing to a String cannot fail.
         let _ = writeln!(declarations, ":{chain} - [0:0]");
         for jump in own_lines.iter().filter_map(|line| line.strip_prefix(&head)) {

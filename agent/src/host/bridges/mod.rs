@@ -38,8 +38,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Name of the nftables table, in the `inet` family.
 pub(crate) const TABLE: &str = "fairlead-bridges";
-/// Name prefix of the iptables chains, in the `mangle` table.
-pub(crate) const CHAIN_PREFIX: &str = "FAIRLEAD-BRIDGES-";
 
 const CONDITION: &str = "BridgesForwardServices";
 /// Interval for checking the sysctls and the rules, neither of which announces all its changes.

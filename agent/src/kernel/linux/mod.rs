@@ -28,3 +28,8 @@ pub(crate) use wire::parse_address as address_of;
 
 #[doc(hidden)]
 pub use crate::compat::kernel::linux::*;
+
+/// Name of the iptables mangle chain that passes connections on to an address's former owner. No data plane owns it.
+pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
+/// Name prefix of the iptables mangle chains for bridges. No data plane owns them either.
+pub(crate) const BRIDGE_CHAIN_PREFIX: &str = "FAIRLEAD-BRIDGES-";

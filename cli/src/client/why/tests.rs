@@ -4,9 +4,11 @@
 #![allow(clippy::too_many_lines, reason = "one table")]
 
 use super::*;
+use crate::client::paths::PathTests;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{
-    EndpointPort, HostCondition, HostConditionState, LookupOutcome, LookupResolver, NameLookup, ResolveAnswer,
+    DataplaneAnswer, EndpointPort, Endpoints, HostCondition, HostConditionState, LookupOutcome, LookupResolver,
+    NameLookup, NodeProgress, ResolveAnswer, WaitProgrammedResponse,
 };
 use serde_json::{Value, json};
 

@@ -46,6 +46,9 @@ pub struct Faults {
     pub is_blocked: bool,
     /// Connections through it fail, and it knows.
     pub is_unfit: bool,
+    /// Its own path probes fail, through any holder.
+    pub fails_probes: bool,
+    pub misses_broadcasts: bool,
     pub has_no_server: bool,
     /// It cannot exchange frames with these hosts.
     pub cut_from: BTreeSet<usize>,
@@ -241,6 +244,9 @@ impl Lan {
             }
             Packet::Frame(frame) => frame,
         };
+        if self.faults[to].misses_broadcasts && frame[0] & 1 == 1 {
+            return;
+        }
         let message = packet::parse(&frame).unwrap();
         if let Some(query) = message.query.filter(|query| query.target() == self.address(to)) {
             return self.send_frame(to, &packet::reply(mac(to), message.sender, query));
@@ -349,7 +355,9 @@ impl Lan {
         let reaches_endpoints = !self.faults[node].is_deaf && !self.faults[node].is_mute;
         for address in watched.into_iter().filter(|_| reaches_endpoints) {
             let key = (address.address, address.holder);
-            if !self.serves(number(&key.1), node) {
+            if self.serves(number(&key.1), node) && !self.faults[node].fails_probes {
+                self.nodes[node].responder.as_mut().unwrap().path_passed(key.0);
+            } else {
                 let since = earlier.get(&key).copied().unwrap_or(self.now);
                 if self.now >= since + ms(1_500) {
                     let responder = self.nodes[node].responder.as_mut().unwrap();

@@ -120,6 +120,26 @@ fn address_follows_the_gateway_only_to_a_node_that_reaches_it() {
 }
 
 #[test]
+fn node_whose_own_probes_fail_stops_taking_the_address() {
+    for (nodes, moves) in [(&[2][..], 2), (&[1, 2, 3], 3)] {
+        let (mut lan, ip) = three_nodes(false);
+        lan.faults[2].is_blocked = nodes.len() == 1;
+        nodes.iter().for_each(|node| lan.faults[*node].fails_probes = true);
+        lan.run_for(ms(55_000));
+        assert_eq!(lan.moves, moves);
+        assert!(lan.serves(lan.cache[&ip], GATEWAY));
+    }
+}
+
+#[test]
+fn address_leaves_a_holder_that_misses_broadcasts() {
+    let (mut lan, ip) = three_nodes(true);
+    lan.faults[1].misses_broadcasts = true;
+    lan.run_for(ms(16_000));
+    assert_eq!((lan.owner(ip), lan.holders(ip)), (2, vec![2]));
+}
+
+#[test]
 fn many_addresses_move_within_the_limit_of_a_switch() {
     let mut lan = Lan::new(2, false, 1);
     let addresses: Vec<IpAddr> = (0..75).map(|_| lan.add_address(&[1, 2])).collect();

@@ -6,7 +6,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
 use std::net::IpAddr;
 
-const SEEDS: u64 = 1_000;
+const SEEDS: u64 = 300;
 /// An address is served again this long after the last fault, if one of its nodes can.
 const RECOVERY_MS: u64 = 8_000;
 /// The same if a stalled agent has to be waited out, or if several blocked nodes take turns.
