@@ -207,7 +207,8 @@ impl Monitor {
             *debt += endpoints;
             // A probe would keep this node's own affinity entry alive for ever.
             let paths = testable(self.prober.targets(&name, scope)).filter(|(key, plan)| {
-                !(*scope == Scope::Own && plan.backends.are_sticky) && !self.failing.contains(key)
+                let renews_affinity = *scope == Scope::Own && plan.backends.are_sticky;
+                !renews_affinity && !self.failing.contains(key)
             });
             if let Some(path) = paths.choose(&mut rand::rng()) {
                 return Some(path);

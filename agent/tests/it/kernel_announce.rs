@@ -1,6 +1,6 @@
 //! Tests the announcement of LoadBalancer addresses with whole agents, mock servers, and a real kernel as the client.
 
-mod lan;
+pub mod lan;
 
 use crate::common::mock_server::{AgentStream, start_server};
 use crate::common::{endpoint, full_delta, guest_kernel, service};

@@ -42,6 +42,8 @@ pub(crate) const TABLE: &str = "fairlead-bridges";
 const CONDITION: &str = "BridgesForwardServices";
 /// Interval for checking the sysctls and the rules, neither of which announces all its changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same in IPVS mode, where a check runs iptables.
+const IPVS_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// A sync is followed by a pause this many times as long as it took, up to [`CHECK_INTERVAL`].
 const PAUSE_FACTOR: u32 = 5;
 /// Delay after a failed installation.
@@ -109,6 +111,7 @@ pub(super) async fn maintain(
     reporter: Reporter,
     cancel: CancellationToken,
 ) {
+    let interval = if options.is_ipvs { IPVS_CHECK_INTERVAL } else { CHECK_INTERVAL };
     let mut state = Some(State::default());
     let mut has_changed = cancel.run_until_cancelled(inputs.wait_for(|inputs| inputs.host.is_some())).await.is_some();
     while !cancel.is_cancelled() {
@@ -128,7 +131,7 @@ pub(super) async fn maintain(
             tokio::time::sleep(CHECK_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
             tokio::select! {
                 Ok(()) = inputs.changed() => true,
-                () = tokio::time::sleep(CHECK_INTERVAL), if !is_idle => false,
+                () = tokio::time::sleep(interval), if !is_idle => false,
                 else => std::future::pending().await,
             }
         };

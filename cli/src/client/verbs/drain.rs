@@ -1,6 +1,6 @@
 //! The `drain` command: stops new connections to pods, or to all pods on a node. Open connections continue until the
 //! grace period ends. A node's LoadBalancer addresses move in the same revision that marks it. The command returns once
-//! every node has programmed the change.
+//! every node has programmed the change, and the addresses that moved have been announced.
 //!
 //! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags or
 //! has stopped sending heartbeats, a Service has no other endpoint, or an address has no other node, it names the cause
@@ -16,13 +16,17 @@ use crate::options::{GlobalOptions, duration};
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{
-    DeleteRequest, Endpoints, Input, Kind, Object, Service, UpdateRequest, WriteEffect, WriteOptions, input, object,
+    AddressAssignment, DeleteRequest, Endpoint, Endpoints, Input, Kind, Object, Service, UpdateRequest, WriteEffect,
+    WriteOptions, input, object,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Maximum number of attempts to update a node when concurrent writes conflict.
 const MAX_ATTEMPTS: u32 = 8;
+/// Time for a new owner to start announcing after it has programmed the change, and for each further address. Nodes
+/// pace their announcements, by default at 40 a second.
+const ANNOUNCEMENT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
 
 /// Flags of `drain`.
 #[derive(Args, Debug)]
@@ -115,11 +119,17 @@ impl Drain<'_> {
             }
         }
         if revision > 0 {
+            let mut moved = BTreeSet::new();
             match programmed::wait_strict(self.session, revision, timeout).await {
-                Ok(_) => failures.extend(self.services_still_using(&drained).await?),
+                Ok(_) => failures.extend(self.services_still_using(&drained, &mut moved).await?),
                 Err(failure) => failures.push(failure),
             }
-            failures.extend(self.addresses_still_on(&marked_nodes).await?);
+            failures.extend(self.addresses_still_on(&marked_nodes, &mut moved).await?);
+            if !moved.is_empty() {
+                // Until then, clients still send new connections to the former owner.
+                let count = u32::try_from(moved.len()).unwrap_or(u32::MAX);
+                tokio::time::sleep(ANNOUNCEMENT_TIME.0 + ANNOUNCEMENT_TIME.1 * count).await;
+            }
         }
         Failure::combine(failures)?;
         print(&format!("drained: no node sends new connections to the drained pods (revision {revision})\n"))
@@ -185,8 +195,9 @@ impl Drain<'_> {
         Ok(response.revision)
     }
 
-    /// Returns a failure for each LoadBalancer address that one of `nodes` still announces.
-    async fn addresses_still_on(&self, nodes: &[&str]) -> Result<Vec<Failure>, Failure> {
+    /// Returns a failure for each LoadBalancer address that one of `nodes` still announces. Adds those that have left
+    /// them to `moved`.
+    async fn addresses_still_on(&self, nodes: &[&str], moved: &mut BTreeSet<String>) -> Result<Vec<Failure>, Failure> {
         if nodes.is_empty() {
             return Ok(Vec::new());
         }
@@ -195,6 +206,7 @@ impl Drain<'_> {
         let mut failures = Vec::new();
         for object in self.session.list_stored(&SERVICES, &filter).await? {
             for assignment in object.as_service().iter().flat_map(|service| &service.assignments) {
+                moved.extend(nodes.contains(&assignment.former_owner.as_str()).then(|| assignment.ip.clone()));
                 let owners = assignment.nodes.iter().filter(|node| nodes.contains(&node.as_str()));
                 failures.extend(owners.map(|node| {
                     Failure::local(format!(
@@ -208,8 +220,13 @@ impl Drain<'_> {
         Ok(failures)
     }
 
-    /// Returns a failure for each Service that still sends new connections to a drained pod.
-    async fn services_still_using(&self, drained: &BTreeSet<PodName>) -> Result<Vec<Failure>, Failure> {
+    /// Returns a failure for each Service that still sends new connections to a drained pod. Adds the addresses that
+    /// have left such a pod's node to `moved`.
+    async fn services_still_using(
+        &self,
+        drained: &BTreeSet<PodName>,
+        moved: &mut BTreeSet<String>,
+    ) -> Result<Vec<Failure>, Failure> {
         let namespaces: BTreeSet<&String> = drained.iter().map(|(namespace, _)| namespace).collect();
         let mut failures = Vec::new();
         for namespace in namespaces {
@@ -220,21 +237,10 @@ impl Drain<'_> {
                 let name = service.metadata.as_ref().map_or("", |metadata| metadata.name.as_str());
                 let record =
                     records.iter().find(|record| record.metadata().name == name).and_then(Object::as_endpoints);
-                let pods = record.map(|record| drained_pods_in_use(service, record, drained)).unwrap_or_default();
-                if !pods.is_empty() {
-                    let has_ready_endpoint =
-                        record.is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready));
-                    let qualifier = if has_ready_endpoint && has_local_traffic_policy(service) {
-                        " on the same node (its traffic policy is Local)"
-                    } else {
-                        ""
-                    };
-                    failures.push(Failure::local(format!(
-                        "service {namespace}/{name} has no other ready endpoint{qualifier}: new connections still \
-                             go to {} until the grace period ends",
-                        pods.join(", ")
-                    )));
-                }
+                let Some(record) = record else { continue };
+                moved.extend(moved_addresses(service, record, drained).map(|assignment| assignment.ip.clone()));
+                let problem = describe_pods_in_use(service, record, drained);
+                failures.extend(problem.map(|problem| Failure::local(format!("service {namespace}/{name} {problem}"))));
             }
         }
         Ok(failures)
@@ -254,36 +260,90 @@ fn set_drain_mark(object: &mut Object, drained: bool) {
     }
 }
 
-/// Returns whether the Service's internal or external traffic policy is `Local`.
-fn has_local_traffic_policy(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| {
-        spec.external_traffic_policy == "Local" || spec.internal_traffic_policy.as_deref() == Some("Local")
+/// Returns the endpoints of the drained pods.
+fn drained_endpoints<'a>(record: &'a Endpoints, drained: &BTreeSet<PodName>) -> impl Iterator<Item = &'a Endpoint> {
+    let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
+    record.endpoints.iter().filter(move |endpoint| drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone())))
+}
+
+/// Returns the addresses of a Service with the `Local` policy that have left the node of a drained pod.
+fn moved_addresses<'a>(
+    service: &'a Service,
+    record: &Endpoints,
+    drained: &BTreeSet<PodName>,
+) -> impl Iterator<Item = &'a AddressAssignment> {
+    let is_local = service.spec.as_ref().is_some_and(|spec| spec.external_traffic_policy == "Local");
+    service.assignments.iter().filter(move |assignment| {
+        is_local && drained_endpoints(record, drained).any(|endpoint| endpoint.node_name == assignment.former_owner)
     })
 }
 
-/// Returns the drained pods to which a Service still sends new connections.
+/// Which of a Service's traffic can reach only the endpoints on one node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LocalTraffic {
+    None,
+    /// Other nodes announce the Service's load-balancer addresses.
+    OnlyNodePorts,
+    Any,
+}
+
+fn local_traffic(service: &Service, node: &str) -> LocalTraffic {
+    let Some(spec) = &service.spec else { return LocalTraffic::None };
+    let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
+    // When a router stops using a withdrawn route is unknown.
+    let is_elsewhere = |assignment: &AddressAssignment| {
+        !assignment.routed && !assignment.nodes.is_empty() && assignment.nodes.iter().all(|owner| owner != node)
+    };
+    let are_addresses_elsewhere = spec.external_ips.is_empty()
+        && !service.assignments.is_empty()
+        && service.assignments.iter().all(is_elsewhere)
+        && ingress.count() <= service.assignments.len();
+    match (spec.internal_traffic_policy.as_deref(), spec.external_traffic_policy.as_str()) {
+        (Some("Local"), _) => LocalTraffic::Any,
+        (_, "Local") if !are_addresses_elsewhere => LocalTraffic::Any,
+        (_, "Local") if spec.ports.iter().any(|port| port.node_port != 0) => LocalTraffic::OnlyNodePorts,
+        _ => LocalTraffic::None,
+    }
+}
+
+/// Returns the endpoints of the drained pods to which a Service still sends new connections.
 ///
 /// That happens if the Service publishes not-ready addresses, or if it falls back to terminating endpoints because none
 /// is ready (KEP-1669). With a `Local` traffic policy, the fallback applies per node.
-fn drained_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Vec<String> {
-    let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
+fn drained_pods_in_use<'a>(service: &Service, record: &'a Endpoints, drained: &BTreeSet<PodName>) -> Vec<&'a Endpoint> {
     let has_ready_endpoint = |node: Option<&str>| {
         record.endpoints.iter().any(|endpoint| endpoint.ready && node.is_none_or(|node| endpoint.node_name == node))
     };
-    let is_used = |endpoint: &&fairlead_proto::v1::Endpoint| {
-        drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone()))
-            && (endpoint.ready
-                || (endpoint.serving
-                    && (!has_ready_endpoint(None)
-                        || (has_local_traffic_policy(service) && !has_ready_endpoint(Some(&endpoint.node_name))))))
+    let is_last_resort = |node: &str| {
+        !has_ready_endpoint(None)
+            || (local_traffic(service, node) != LocalTraffic::None && !has_ready_endpoint(Some(node)))
     };
-    record.endpoints.iter().filter(is_used).map(|endpoint| format!("pod {}", endpoint.pod_name)).collect()
+    let is_used = |endpoint: &&Endpoint| endpoint.ready || (endpoint.serving && is_last_resort(&endpoint.node_name));
+    drained_endpoints(record, drained).filter(is_used).collect()
+}
+
+/// Completes the sentence "service NAME …", if the Service still sends new connections to a drained pod.
+fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Option<String> {
+    let in_use = Some(drained_pods_in_use(service, record, drained)).filter(|in_use| !in_use.is_empty())?;
+    let pods = in_use.iter().map(|endpoint| format!("pod {}", endpoint.pod_name)).collect::<Vec<_>>().join(", ");
+    let has_ready_endpoint = record.endpoints.iter().any(|endpoint| endpoint.ready);
+    let all_have = |traffic| in_use.iter().all(|endpoint| local_traffic(service, &endpoint.node_name) == traffic);
+    let is_local = has_ready_endpoint && !all_have(LocalTraffic::None);
+    let qualifier = if is_local { " on the same node (its traffic policy is Local)" } else { "" };
+    let hint = if is_local && all_have(LocalTraffic::OnlyNodePorts) && !in_use.iter().any(|endpoint| endpoint.ready) {
+        ", but only through that node's NodePort; other nodes announce the LoadBalancer addresses"
+    } else {
+        ""
+    };
+    Some(format!(
+        "has no other ready endpoint{qualifier}: new connections still go to {pods} until the grace period ends{hint}"
+    ))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{Endpoint, Node, ObjectMeta, ServiceSpec};
+    use fairlead_proto::v1::{Node, ObjectMeta, ServicePort, ServiceSpec};
 
     fn endpoint(pod: &str, node: &str, ready: bool) -> Endpoint {
         let (pod_name, node_name) = (pod.to_owned(), node.to_owned());
@@ -295,7 +355,32 @@ mod tests {
         let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
         let record = Endpoints { metadata, endpoints: endpoints.to_vec(), ..Endpoints::default() };
         let service = Service { spec: Some(spec), ..Service::default() };
-        drained_pods_in_use(&service, &record, &BTreeSet::from([("default".to_owned(), "a".to_owned())]))
+        let in_use = drained_pods_in_use(&service, &record, &drained());
+        in_use.iter().map(|endpoint| format!("pod {}", endpoint.pod_name)).collect()
+    }
+
+    fn drained() -> BTreeSet<PodName> {
+        [("default".to_owned(), "a".to_owned())].into()
+    }
+
+    #[test]
+    fn local_address_that_has_moved_is_awaited_and_no_longer_reaches_the_pod() {
+        let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
+        let endpoints = vec![endpoint("a", "n1", false), endpoint("b", "n2", true)];
+        let record = Endpoints { metadata, endpoints, ..Endpoints::default() };
+        let examine = |owner: &str, former_owner: &str, node_port| {
+            let ports = vec![ServicePort { node_port, ..ServicePort::default() }];
+            let spec = Some(ServiceSpec { external_traffic_policy: "Local".into(), ports, ..ServiceSpec::default() });
+            let (nodes, former_owner) = (vec![owner.to_owned()], former_owner.to_owned());
+            let assignments = vec![AddressAssignment { nodes, former_owner, ..AddressAssignment::default() }];
+            let service = Service { spec, assignments, ..Service::default() };
+            let problem = describe_pods_in_use(&service, &record, &drained());
+            (moved_addresses(&service, &record, &drained()).count(), problem.map(|text| text.contains("NodePort")))
+        };
+        assert_eq!(examine("n2", "n1", 0), (1, None));
+        assert_eq!(examine("n2", "n1", 30_080), (1, Some(true)));
+        assert_eq!(examine("n2", "", 0), (0, None));
+        assert_eq!(examine("n1", "n2", 0), (0, Some(false)));
     }
 
     #[test]

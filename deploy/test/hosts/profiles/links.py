@@ -29,7 +29,9 @@ def filter_reverse_paths(case, strict):
     """IPv6 has no such sysctl. Firewalls use a rule instead, as firewalld does by default."""
     if strict:
         case.n1.set_sysctls({"ipv4/conf/all/rp_filter": 1})
-        case.n1.shell("ip6tables -t raw -A PREROUTING -s fd00::/8 -m rpfilter --invert -j DROP")
+        # The manual asks for this option, because IPVS mode makes other nodes' external addresses local too.
+        option = "--accept-local" if case.mode == "ipvs" else ""
+        case.n1.shell(f"ip6tables -t raw -A PREROUTING -s fd00::/8 -m rpfilter --invert {option} -j DROP")
 
 
 def move_address(case, device, *commands):
@@ -179,7 +181,7 @@ def flush_rules(case):
 
 
 @profile("bridge-strict", "the same by the bridge's options, with rp_filter=1 and no forwarding", strict=True)
-@profile("bridge", "the node's address on a bridge with br_netfilter and a guest", short=("nftables", "ipvs"))
+@profile("bridge", "the node's address on a bridge with br_netfilter and a guest", short=("nftables",))
 def bridge(case, strict=False):
     case.build(forwarding=not strict)
     build_bridge(case, own_options=strict)
