@@ -10,6 +10,7 @@ use super::verdict::{Failure, Tally};
 use super::wire::{BURST_MASK, Received, Subscription, Topic, Wire};
 use crate::announce::packet::Mac;
 use nix::errno::Errno;
+use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -60,6 +61,12 @@ impl Stack {
         }
         let socket = UdpSocket::from_std(socket.into())?;
         Ok(Some(Self { source: socket.local_addr()?.ip(), socket }))
+    }
+
+    /// Returns the path MTU, as far as the host knows it.
+    pub fn mtu(&self) -> io::Result<usize> {
+        let mtu = if self.source.is_ipv4() { ip_mtu(&self.socket) } else { ipv6_mtu(&self.socket) };
+        Ok(usize::try_from(mtu?).unwrap_or(usize::MAX))
     }
 }
 
@@ -245,8 +252,8 @@ mod tests {
         fn send(&self, flow: Flow, segment: &[u8]) -> io::Result<()> {
             if let Some(action @ ('a' | 'r')) = self.script.borrow_mut().next() {
                 let sequence = u32::from_be_bytes(segment[4..8].try_into().unwrap());
-                let reply =
-                    Reply { local_port: flow.source.port(), remote_port: 80, sequence, is_reset: action == 'r' };
+                let (local_port, is_reset) = (flow.source.port(), action == 'r');
+                let reply = Reply { local_port, remote_port: 80, sequence, is_reset, max_segment_size: None };
                 self.replies.borrow_mut().push((Instant::now() + self.round_trip, reply));
             }
             Ok(())

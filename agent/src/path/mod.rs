@@ -5,7 +5,7 @@
 //!    LoadBalancer address (`neighbor`).
 //! 3. `prober` confirms a failure with a burst and with controls that go straight to the endpoints (`verdict`).
 //! 4. `monitor` keeps testing what is `failing`, and turns it into reports, takeovers and the node's `condition`.
-//!    `query` tests on demand.
+//!    `query` tests on demand, also with packets of `full_size`.
 //!
 //! Invariants:
 //! - No handshake is completed, so no backend's application sees a probe.
@@ -17,6 +17,7 @@ mod condition;
 mod failing;
 #[cfg(test)]
 mod fixtures;
+mod full_size;
 mod handshake;
 mod monitor;
 mod neighbor;

@@ -45,7 +45,7 @@ pub(super) struct Prober {
     /// The changes that the catalog has read, until the monitor takes them.
     pub changes: RefCell<ViewChanges>,
     interfaces: watch::Receiver<Interfaces>,
-    wire: Rc<Wire>,
+    pub wire: Rc<Wire>,
     neighbors: Neighbors,
     large_bursts: Semaphore,
 }

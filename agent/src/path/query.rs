@@ -1,6 +1,7 @@
 //! Tests paths on demand, for `fairlead check` and `fairlead why`.
 
 use super::catalog::after;
+use super::full_size;
 use super::prober::{FRESH, NOT_PROGRAMMED, Prober};
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::{Fault, Finding, Verdict};
@@ -11,6 +12,7 @@ use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared, join_all};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -32,6 +34,8 @@ const MAX_PATHS_PER_SCOPE: usize = 32;
 const MAX_PATHS: usize = 384;
 /// Maximum number of tests in flight, for all queries. A small burst with its controls holds 33 sockets.
 const MAX_IN_FLIGHT: usize = 24;
+/// Maximum number of endpoint addresses to which full-size packets are sent at once.
+const MAX_FULL_SIZE_TESTS: usize = 64;
 
 /// A test, which yields its finding and the time at which it ended.
 type Test = Shared<LocalBoxFuture<'static, (Finding, Instant)>>;
@@ -42,6 +46,7 @@ pub(super) struct Queries {
     is_enabled: bool,
     permits: Rc<Semaphore>,
     tests: RefCell<BTreeMap<Key, (Plan, Test)>>,
+    full_size_tests: RefCell<BTreeMap<IpAddr, Test>>,
     /// The last external Service, and the last other one, that a sample had.
     cursors: RefCell<[Option<NamespacedName>; 2]>,
 }
@@ -49,7 +54,8 @@ pub(super) struct Queries {
 impl Queries {
     pub fn new(prober: Rc<Prober>, is_enabled: bool) -> Self {
         let permits = Rc::new(Semaphore::new(MAX_IN_FLIGHT));
-        Self { prober, is_enabled, permits, tests: RefCell::default(), cursors: RefCell::default() }
+        let (tests, full_size_tests, cursors) = Default::default();
+        Self { prober, is_enabled, permits, tests, full_size_tests, cursors }
     }
 
     /// Answers a query. A sample begins with the Services that are `failing`. Also returns the paths that failed.
@@ -60,6 +66,7 @@ impl Queries {
         let _ = timeout(PROGRAMMING_WAIT, progress.wait_for(|progress| progress.applied >= revision).map(drop)).await;
         self.prober.refresh();
         self.tests.borrow_mut().retain(|_, (_, test)| is_reusable(test));
+        self.full_size_tests.borrow_mut().retain(|_, test| is_reusable(test));
         let (mut answer, targets) = self.select(query, failing);
         let findings = join_all(targets.iter().map(|target| self.test(target, deadline))).await;
         let (this_node, mut failed) = (&self.prober.facts.node_name, Vec::new());
@@ -159,10 +166,28 @@ impl Queries {
             Ok(_) if !self.prober.is_programmed(&key.service) => Err(NOT_PROGRAMMED),
             plan => plan.as_ref().map_err(|reason| *reason),
         };
-        match plan {
-            Ok(plan) => timeout_at(deadline, self.join(key, plan, deadline)).await.map_or_else(|_| late(), |end| end.0),
-            Err(reason) => Finding::NotTested(reason.to_owned()),
+        let plan = match plan {
+            Ok(plan) => plan,
+            Err(reason) => return Finding::NotTested(reason.to_owned()),
+        };
+        let finding = timeout_at(deadline, self.join(key, plan, deadline)).await.map_or_else(|_| late(), |end| end.0);
+        if finding != Finding::Passed || key.scope != Scope::Own {
+            return finding;
         }
+        let tests = plan.controls.iter().filter_map(|endpoint| self.join_full_size(*endpoint));
+        let findings = timeout_at(deadline, join_all(tests)).await.unwrap_or_default();
+        findings.into_iter().map(|end| end.0).find(|found| *found != Finding::Passed).unwrap_or(finding)
+    }
+
+    /// Returns the running or recent full-size test of an endpoint's address, or starts one if the limit allows.
+    fn join_full_size(&self, endpoint: SocketAddr) -> Option<Test> {
+        let mut tests = self.full_size_tests.borrow_mut();
+        if !tests.contains_key(&endpoint.ip()) && tests.len() < MAX_FULL_SIZE_TESTS {
+            let wire = self.prober.wire.clone();
+            let run = async move { full_size::test(&wire, endpoint).await.map_or(Finding::Passed, Finding::Failed) };
+            tests.insert(endpoint.ip(), start(run));
+        }
+        tests.get(&endpoint.ip()).cloned()
     }
 
     /// Returns the running or recent test of a path, or starts one.
@@ -177,13 +202,17 @@ impl Queries {
             let tested = prober.test(&path.0, &path.1, path.1.backends.burst_size(), FRESH).await;
             tested.finding.unwrap_or_else(|| Finding::NotTested("the Service changed during the test".to_owned()))
         };
-        let test = async move { (timeout_at(deadline, run).await.unwrap_or_else(|_| late()), Instant::now()) };
-        let test = test.boxed_local().shared();
-        // The test ends, and frees its sockets, even if no query waits for it.
-        tokio::task::spawn_local(test.clone());
+        let test = start(async move { timeout_at(deadline, run).await.unwrap_or_else(|_| late()) });
         tests.insert(key.clone(), (plan.clone(), test.clone()));
         test
     }
+}
+
+/// Starts a test. It ends, and frees its sockets, even if no query waits for it.
+fn start(run: impl Future<Output = Finding> + 'static) -> Test {
+    let test = async move { (run.await, Instant::now()) }.boxed_local().shared();
+    tokio::task::spawn_local(test.clone());
+    test
 }
 
 fn is_reusable(test: &Test) -> bool {

@@ -47,6 +47,8 @@ pub(super) struct Reply {
     /// The sequence number of the SYN.
     pub sequence: u32,
     pub is_reset: bool,
+    /// From the first option, which is where TCP implementations put it.
+    pub max_segment_size: Option<u16>,
 }
 
 /// Where the bytes that a socket receives begin.
@@ -77,7 +79,16 @@ impl Flow {
         bytes.extend([sequence.to_be_bytes(), acknowledged.to_be_bytes()].concat());
         bytes.extend([length << 2, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
         bytes.extend(options);
-        let sum = checksum(&[&self.addresses()[..], &[0, TCP, 0, length], &bytes].concat());
+        self.pad(&bytes, 0)
+    }
+
+    /// Appends zeros to a segment until it has `length` bytes, or one less if that is odd, and sets its checksum.
+    pub fn pad(self, segment: &[u8], length: usize) -> Vec<u8> {
+        let mut bytes = segment.to_vec();
+        bytes.resize((length & !1).max(segment.len()), 0);
+        bytes[16..18].fill(0);
+        let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
+        let sum = checksum(&[&self.addresses()[..], &[0, TCP], &length, &bytes].concat());
         bytes[16..18].copy_from_slice(&sum);
         bytes
     }
@@ -141,11 +152,14 @@ pub(super) fn parse_ipv4(packet: &[u8]) -> Option<(IpAddr, Reply)> {
 pub(super) fn parse_tcp(segment: &[u8]) -> Option<Reply> {
     let header = segment.first_chunk::<20>()?;
     let flags = header[13];
+    let option =
+        segment[20..].first_chunk::<4>().filter(|option| header[12] >> 4 > 5 && option[..2] == MSS_OPTION[..2]);
     (flags & ACK != 0 && flags & (SYN | RST) != 0).then_some(Reply {
         local_port: u16::from_be_bytes([header[2], header[3]]),
         remote_port: u16::from_be_bytes([header[0], header[1]]),
         sequence: u32::from_be_bytes(*header[8..].first_chunk()?).wrapping_sub(1),
         is_reset: flags & RST != 0,
+        max_segment_size: option.map(|option| u16::from_be_bytes([option[2], option[3]])),
     })
 }
 
@@ -228,7 +242,8 @@ mod tests {
         #[test]
         fn parses_exactly_the_replies(sequence: u32, flags: u8) {
             for flow in reply_flows() {
-                let reply = Reply { local_port: 40001, remote_port: 80, sequence, is_reset: flags & RST != 0 };
+                let (is_reset, max_segment_size) = (flags & RST != 0, (flags & SYN != 0).then_some(1_220));
+                let reply = Reply { local_port: 40001, remote_port: 80, sequence, is_reset, max_segment_size };
                 let expected = (flags & ACK != 0 && flags & (SYN | RST) != 0).then_some((flow.source.ip(), reply));
                 prop_assert_eq!(parse_frame(&reply_frame(flow, sequence.wrapping_add(1), flags)), expected);
             }

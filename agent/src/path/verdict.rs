@@ -4,6 +4,7 @@
 //! so the retransmission may go to another endpoint and succeed.
 
 use crate::announce::packet::Mac;
+use std::net::IpAddr;
 use std::ops::Add;
 
 /// The size of a usual burst to several endpoints, and of one that measures loss.
@@ -209,6 +210,14 @@ impl Fault {
     pub fn contested(first: Mac, second: Mac) -> Self {
         let [first, second] = [first, second].map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":"));
         Self::of_address(format!("two hosts answer for the address: {first} and {second}"))
+    }
+
+    /// Packets of this size vanish on their way to an endpoint.
+    pub fn black_hole(endpoint: IpAddr, bytes: usize) -> Self {
+        Self::of_address(format!(
+            "handshakes succeed, but packets of {bytes} bytes to {endpoint} are lost; compare the MTU of every \
+             interface and switch port on the way"
+        ))
     }
 
     fn of_address(message: String) -> Self {

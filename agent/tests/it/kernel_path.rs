@@ -257,6 +257,28 @@ async fn backends_see_no_probe_and_results_name_the_fault() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn finds_an_mtu_black_hole_only_where_connections_would_meet_it() {
+    let lan = Lan::build("pm");
+    let mut cluster = Cluster::start(&lan, Mode::Nftables, view(1, &[], |_| ()), [true; 2]).await;
+    cluster.expect_all_to_pass().await;
+    drop_on_arrival(&lan, "n1", "meta length > 1400");
+    cluster.expect(&CLUSTER_IPS, PathOutcome::PathFailed, "packets of 1500 bytes").await;
+
+    let chain = "chain out { type filter hook output priority 0; tcp flags syn tcp option maxseg size set 1300; }";
+    lan.run("n1", &format!("nft table inet clamp {{ {chain}; }}"));
+    cluster.expect_all_to_pass().await;
+    lan.run("n1", "nft delete table inet clamp");
+    cluster.expect(&CLUSTER_IPS, PathOutcome::PathFailed, "packets of 1500 bytes").await;
+
+    lan.run("n2", "ip link set eth0 mtu 1400");
+    cluster.expect_all_to_pass().await;
+    // A firewall that drops every SYN with data.
+    lan.run("n1", "nft add rule netdev fault in ip length > 44 ip protocol tcp drop");
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    cluster.expect_all_to_pass().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn loss_and_excluded_sources_are_no_failures() {
     let lan = Lan::build("pl");
     let mut cluster = Cluster::start(&lan, Mode::Nftables, view(1, &["n2"], |_| ()), [true; 2]).await;

@@ -3,6 +3,7 @@
 - name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"
+  environment: "{{ fairlead_check_environment }}"
   register: fairlead_checked
   run_once: true
   changed_when: false

@@ -17,6 +17,7 @@
 - name: Check every node
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['check'] }}"
+  environment: "{{ fairlead_check_environment }}"
   register: fairlead_gate_nodes
   changed_when: false
   retries: "{{ fairlead_check_tries }}"

@@ -26,6 +26,7 @@
 - name: Check every node
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['check'] }}"
+  environment: "{{ fairlead_check_environment }}"
   delegate_to: "{{ fairlead_speaker }}"
   run_once: true
   register: fairlead_gate_nodes

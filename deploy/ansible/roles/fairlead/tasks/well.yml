@@ -9,6 +9,7 @@
 - name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"
+  environment: "{{ fairlead_check_environment }}"
   delegate_to: "{{ fairlead_members_here | first }}"
   run_once: true
   register: fairlead_checked

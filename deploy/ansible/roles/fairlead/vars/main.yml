@@ -25,6 +25,8 @@ fairlead_servers: "{{ fairlead_server_url_hosts | map('regex_replace', '$', ':74
 # The command line as the administrator, on a server: towards all of them, and towards this one alone.
 fairlead_cli: [/usr/bin/fairlead, --config, "{{ fairlead_admin }}", --server, "{{ fairlead_servers }}"]
 fairlead_cli_here: [/usr/bin/fairlead, --config, "{{ fairlead_admin }}", --server, "{{ fairlead_url_hosts[inventory_hostname] }}:7400"]
+# One broken application must not stop an upgrade. Older releases ignore the variable, but would refuse the flag.
+fairlead_check_environment: {FAIRLEAD_TOLERATE_SERVICE_FAULTS: "1"}
 # Servers that have a cluster's data.
 fairlead_members_here: >-
   {%- set found = [] -%}
