@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_pass_only_frames_about_listed_addresses() {
+    fn filters_pass_every_reply_and_only_requests_about_listed_addresses() {
         let mac = [2, 0, 0, 0, 0, 1];
         for count in [1, 64, 1_000] {
             let values: BTreeSet<u32> = (5_000..5_000 + count).collect();
@@ -222,7 +222,7 @@ mod tests {
                     let reply = packet::reply(mac, mac, packet::parse(&probe).unwrap().query.unwrap());
                     assert_eq!(
                         [passes(&filter, &probe), passes(&filter, &reply)],
-                        [values.contains(&value); 2],
+                        [values.contains(&value), true],
                         "{ip}"
                     );
                 }

@@ -32,7 +32,6 @@ pub(super) const FRESH: Duration = Duration::from_millis(500);
 pub(super) const NOT_PROGRAMMED: &str = "the node has not programmed the Service's latest change";
 /// Maximum number of large bursts in flight. Each holds about a hundred sockets.
 const MAX_LARGE_BURSTS: usize = 4;
-const PROBES_METRIC: &str = "fairlead_agent_path_probes_total";
 
 /// What all tests share.
 pub(super) struct Prober {
@@ -271,8 +270,10 @@ fn kind_label(kind: PathKind) -> &'static str {
 }
 
 fn count_probes(kind: &'static str, tally: Tally) {
-    metrics::counter!(PROBES_METRIC, "kind" => kind, "outcome" => "accepted").increment(tally.accepted as u64);
-    metrics::counter!(PROBES_METRIC, "kind" => kind, "outcome" => "failed").increment(tally.failed as u64);
+    for (outcome, count) in [("accepted", tally.accepted), ("failed", tally.failed)] {
+        metrics::counter!("fairlead_agent_path_probes_total", "kind" => kind, "outcome" => outcome)
+            .increment(count as u64);
+    }
 }
 
 /// Makes the metrics exist, even if no probe is ever sent.

@@ -66,6 +66,9 @@ impl Cluster {
     async fn start(lan: &Lan, mode: Mode, view: NodeDelta, probe_paths: [bool; 2]) -> Self {
         let (mut streams, mut agents, mut listeners) = (Vec::new(), Vec::new(), Vec::new());
         for (name, probe_paths) in NODES.into_iter().zip(probe_paths) {
+            // The scripted server names no Service range, so the agent adds no route for it.
+            lan.run(name, "ip route add default via 192.0.2.3");
+            lan.run(name, "ip route add default via 2001:db8::3");
             listeners.push(lan.inside(name, || TcpListener::bind((Ipv6Addr::UNSPECIFIED, 9090)).unwrap()));
             let ((server, mut accepted), state) = (start_server().await, tempfile::tempdir().unwrap());
             let [node_ip, other_node_ip] = addresses(name).map(|ip| ip.parse().ok());

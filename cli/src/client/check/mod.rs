@@ -66,6 +66,7 @@ topics! {
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
     // One for each type of host condition.
+    BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
     CONNTRACK_LIBERAL = "conntrackliberal",
     CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
     ECHO_REQUESTS_ANSWERED = "echorequestsanswered",
@@ -76,6 +77,7 @@ topics! {
     SERVICE_PATH_AVAILABLE = "servicepathavailable",
     SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
     SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
+    SOURCE_ROUTING_FOLLOWED = "sourceroutingfollowed",
 }
 
 /// A group of findings on one subject.
