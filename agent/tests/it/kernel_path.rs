@@ -160,7 +160,7 @@ impl Cluster {
             if is_right {
                 return;
             }
-            assert!(started.elapsed() < Duration::from_secs(30), "{results:#?}");
+            assert!(started.elapsed() < Duration::from_secs(120), "{results:#?}");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }

@@ -288,6 +288,7 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "Ejections",
         "ARP and NDP packets",
         "Address errors",
+        "Address takeovers",
         "Host checks",
         "Lease expiries",
     ];
