@@ -174,6 +174,12 @@ impl Candidates {
         self.ports.iter().map(widest).collect()
     }
 
+    /// Returns this node's endpoints for each port whose external traffic has the `Local` policy.
+    #[must_use]
+    pub fn external_local(&self) -> Vec<CandidateAddresses> {
+        self.ports.iter().filter(|port| port.is_external_local).flat_map(|port| port.local.0.clone()).collect()
+    }
+
     /// Returns whether the Service's annotation allows ejection.
     #[must_use]
     pub fn is_enabled(&self) -> bool {

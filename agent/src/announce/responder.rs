@@ -152,6 +152,10 @@ impl Responder {
 
     /// Connections to `ip` through the node `holder` failed in a test at `tested_at`.
     pub fn path_failed(&mut self, now: Duration, ip: IpAddr, holder: &str, tested_at: Duration) {
+        // Such a test says nothing about the holder.
+        if self.segment_ids(ip).filter_map(|id| self.standby.segment(id)).any(|it| it.was_cut_off_since(tested_at)) {
+            return;
+        }
         let fitness = self.fitness(ip, now);
         self.addresses.modify(ip, |address| {
             if address.ownership.watched().is_some_and(|watched| watched.node == NodeId::new(holder)) {

@@ -100,6 +100,8 @@ pub struct Segment {
     /// The rounds of probes to witnesses since anything was heard, and when the first began.
     quiet_rounds: u32,
     quiet_since: Duration,
+    /// When a neighbor last responded after none had.
+    reconnected_at: Option<Duration>,
 }
 
 impl Segment {
@@ -132,6 +134,7 @@ impl Segment {
             // The others' silence so far was probably this node's own.
             let holders = self.neighbors.iter_mut().filter(|(address, _)| self.gateway != Some(**address));
             holders.for_each(|(_, neighbor)| neighbor.unanswered = 0);
+            self.reconnected_at = Some(now);
         }
         (self.heard_at, self.quiet_rounds) = (Some(now), 0);
         has_rejoined
@@ -224,6 +227,11 @@ impl Segment {
     /// Returns whether some neighbor has just responded.
     pub fn is_connected(&self, now: Duration) -> bool {
         self.quiet_rounds <= 2 && self.heard_at.is_some_and(|at| now < at + SLOW_INTERVAL + 2 * WATCH_INTERVAL)
+    }
+
+    /// Returns whether this node has been without any responding neighbor at some time from `start` on.
+    pub fn was_cut_off_since(&self, start: Duration) -> bool {
+        self.quiet_rounds > 2 || self.reconnected_at >= Some(start)
     }
 
     /// Returns whether nobody responds, although a gateway or another host of the cluster should.

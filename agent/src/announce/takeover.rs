@@ -1,7 +1,8 @@
 //! Decides when a node on standby takes an address from its holder. Pure.
 //!
 //! Invariant: silence is evidence only while a witness responds. A holder that was never heard may be behind a cut that
-//! no client notices, so it is left to the servers if there are any.
+//! no client notices, so it is left to the servers if there are any. So is every holder, for a successor that cannot
+//! serve the address.
 
 use crate::announce::packet::Mac;
 use crate::announce::signature::{Fitness, NodeId, Signature};
@@ -174,31 +175,37 @@ impl Holder {
         let host_silence = evidence.host_silence.unwrap_or_default().min(unclaimed);
         let unanswered = evidence.unanswered.min(unclaimed);
         if self.claim.is_none() && evidence.host_heard_at <= Some(self.since) {
-            if self.is_confirmed || unanswered < UNHEARD_SILENCE {
-                return Verdict::Wait;
-            }
-            return match self.asked_at.replace(self.asked_at.unwrap_or(now)) {
-                None => Verdict::AskServers,
-                Some(at) if now >= at + SERVER_PATIENCE + 2 * stagger => Verdict::TakeOver(Cause::Unanswered),
-                Some(_) => Verdict::Wait,
-            };
-        }
-        if evidence.host_heard_at.is_some() && host_silence >= HOST_SILENCE + stagger {
-            return Verdict::TakeOver(Cause::HostSilent);
+            return if unanswered < UNHEARD_SILENCE { Verdict::Wait } else { self.leave_to_servers(now, stagger) };
         }
         let patience = match evidence.has_host && evidence.host_heard_at.is_none() {
             true => UNHEARD_SILENCE,
             false if is_owner => OWNER_PATIENCE,
             false => AGENT_SILENCE,
         };
-        if unanswered >= patience + 2 * stagger {
-            return Verdict::TakeOver(Cause::Unanswered);
+        let is_host_silent = evidence.host_heard_at.is_some() && host_silence >= HOST_SILENCE + stagger;
+        if is_host_silent || unanswered >= patience + 2 * stagger {
+            return match fitness {
+                Fitness::Unfit if !is_owner => self.leave_to_servers(now, stagger),
+                _ => Verdict::TakeOver(if is_host_silent { Cause::HostSilent } else { Cause::Unanswered }),
+            };
         }
         let is_better = fitness == Fitness::Fit
             && self.signature().is_some_and(|theirs| theirs.fitness == Fitness::Unfit || evidence.reaches_gateway);
         match self.unfit_since {
             Some(since) if is_better && now >= since + stagger => Verdict::TakeOver(Cause::HolderUnfit),
             _ => Verdict::Wait,
+        }
+    }
+
+    /// Takes over only if no server responds.
+    fn leave_to_servers(&mut self, now: Duration, stagger: Duration) -> Verdict {
+        if self.is_confirmed {
+            return Verdict::Wait;
+        }
+        match self.asked_at.replace(self.asked_at.unwrap_or(now)) {
+            None => Verdict::AskServers,
+            Some(at) if now >= at + SERVER_PATIENCE + 2 * stagger => Verdict::TakeOver(Cause::Unanswered),
+            Some(_) => Verdict::Wait,
         }
     }
 }

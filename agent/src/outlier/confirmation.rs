@@ -3,6 +3,9 @@
 //! A suspect is failing if it fails the agent's attempts both before and after another endpoint, the witness, accepts
 //! one. A fault of this node would have to spare the witness in between, and an ejection would not help its clients.
 //! The attempts are staggered, so that a lost packet confirms nothing.
+//!
+//! An endpoint on this node that refuses needs no witness if it serves external traffic with the `Local` policy. The
+//! address has to move then, also to a node that this one cannot reach.
 
 use crate::outlier::attempts::{ATTEMPT_TIMEOUT, AttemptId, Attempts};
 use crate::outlier::detector::{Detector, Reason};
@@ -75,8 +78,11 @@ impl Confirmation {
     }
 
     /// Records that the suspect has failed an attempt.
-    pub(super) fn on_failure(&mut self, id: AttemptId, reason: Reason) {
+    pub(super) fn on_failure(&mut self, id: AttemptId, reason: Reason, is_external_local: bool) {
         match self.stage {
+            Stage::Before if id >= self.first_attempt && is_external_local && reason == Reason::Refused => {
+                self.stage = Stage::Failed(reason);
+            }
             Stage::Before if id >= self.first_attempt => self.stage = Stage::NeedsWitness,
             Stage::After(_, first) if id >= first => self.stage = Stage::Failed(reason),
             _ => {}

@@ -29,6 +29,8 @@ pub(super) struct Entry {
     pub(super) watched: CandidateAddresses,
     /// The ready and the terminating endpoints of each group.
     pub(super) groups: Vec<[CandidateAddresses; 2]>,
+    /// This node's endpoints, if they alone get its external traffic.
+    pub(super) external_local: Vec<CandidateAddresses>,
 }
 
 /// What an update changed in the index.
@@ -96,6 +98,12 @@ impl EndpointIndex {
         self.watched_from(endpoint).take_while(move |(address, _)| *address == endpoint).map(|(_, name)| &**name)
     }
 
+    /// Returns whether this node needs the endpoint to serve an external address with the `Local` policy.
+    pub(super) fn is_external_local(&self, endpoint: SocketAddr) -> bool {
+        let entries = self.services_of(endpoint).filter_map(|name| self.services.get(name));
+        entries.flat_map(|entry| &entry.external_local).any(|local| local.contains_key(&endpoint))
+    }
+
     pub(super) fn is_watched(&self, endpoint: SocketAddr) -> bool {
         self.services_of(endpoint).next().is_some()
     }
@@ -149,7 +157,7 @@ mod tests {
 
     fn entry(texts: &[&str], is_watched: bool) -> Entry {
         let watched = candidates(if is_watched { texts } else { &[] });
-        Entry { chosen: candidates(texts), watched, groups: Vec::new() }
+        Entry { chosen: candidates(texts), watched, ..Entry::default() }
     }
 
     #[test]

@@ -124,7 +124,7 @@ impl Prober {
                 }
             }
             Outcome::Failed(reason) => match self.confirmations.get_mut(&endpoint) {
-                Some(confirmation) => confirmation.on_failure(id, reason),
+                Some(confirmation) => confirmation.on_failure(id, reason, index.is_external_local(endpoint)),
                 None => self.detector.record_failed_probe(endpoint, reason, now),
             },
             Outcome::Inconclusive => self.dismiss(endpoint, now),
@@ -181,7 +181,8 @@ impl Prober {
         }
         let groups: Vec<Group> = index.groups_of(endpoint).take(MAX_GROUPS).collect();
         // While no endpoint of a group accepts, one waiting suspect keeps the search going.
-        let is_pointless = groups.iter().all(|group| needed.contains_key(group) && self.searches.is_fruitless(group));
+        let is_pointless = !index.is_external_local(endpoint)
+            && groups.iter().all(|group| needed.contains_key(group) && self.searches.is_fruitless(group));
         if is_pointless || !self.confirmation_rate.admit(now) {
             return false;
         }

@@ -324,7 +324,11 @@ impl<'a> Node<'a> {
             self.chosen[1].get(&backend.address).is_some_and(|since| is_bad(backend.address, *since))
         };
         let must_move = scenario.external_local && local().count() > 0 && local().all(is_hopeless);
-        if must_move && !is_reported && scenario.backends.iter().any(|backend| backend.works(&period)) {
+        let is_refusing = |backend: &Backend| {
+            period.clone().step_by(10).all(|at| scenario.fault(backend.address, at) == Some(Reason::Refused))
+        };
+        let has_witness = || scenario.backends.iter().any(|backend| backend.works(&period));
+        if must_move && !is_reported && (has_witness() || (scenario.backends.len() > 1 && local().all(is_refusing))) {
             return Err("the dead local endpoints are not reported".into());
         }
         Ok(())

@@ -72,6 +72,7 @@ impl State {
         let mut entry = Entry { chosen: candidates.addresses().clone(), ..Entry::default() };
         if is_watched {
             (entry.watched, entry.groups) = (all.clone(), candidates.alternatives());
+            entry.external_local = candidates.external_local();
         }
         self.follow_endpoints(name, service.is_some(), entry);
         self.select(name, &candidates, &failing);

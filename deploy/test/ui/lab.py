@@ -122,5 +122,5 @@ class Lab(FailoverLab):
             item for part in report["sections"] if re.fullmatch(sections, part["name"]) for item in part["findings"]
         ]
 
-    def _add_node(self, name, number):
-        return Node(self._add_host(name, number), backend=None)
+    def _add_node(self, name, number, _backend_ports):
+        return Node(self.add_host(name, number), backend=None)

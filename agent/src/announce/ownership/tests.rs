@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::announce::signature::NodeId;
+use crate::announce::takeover::Evidence;
 use Outgoing::{Announcement, FirstProbe, Probe, Repetition, Search};
 
 const FOREIGN: Mac = [2, 9, 9, 9, 9, 9];
@@ -140,6 +141,26 @@ fn no_handover_without_owner_or_from_stale_view() {
     stale.disconnected(ms(10_000));
     stale.unassigned(ms(20_000), true);
     assert_eq!((deleted.state(), stale.state()), (State::Released, State::Released));
+}
+
+#[test]
+fn successor_that_cannot_serve_takes_over_only_without_servers() {
+    let taken_over_at = |fitness, has_servers| {
+        let mut ownership = Ownership::new(ms(0), role("n2"), false, true);
+        ownership.claimed(ms(0), claim("n1", 5, 0));
+        (100..30_000).step_by(100).find(|now| {
+            let (now, host_heard_at) = (ms(*now), Some(ms(0)));
+            let silent = Evidence { host_heard_at, host_silence: Some(now), unanswered: now, ..Evidence::default() };
+            ownership.observe(now, &Evidence { has_host: true, is_connected: true, ..silent }, fitness);
+            if has_servers {
+                ownership.confirmed(now, now);
+            }
+            ownership.state() != State::Standby
+        })
+    };
+    assert_eq!(taken_over_at(Fitness::Fit, true), Some(300));
+    assert_eq!(taken_over_at(Fitness::Unfit, true), None);
+    assert_eq!(taken_over_at(Fitness::Unfit, false), Some(6_300));
 }
 
 #[test]

@@ -360,11 +360,15 @@ impl Lan {
             } else {
                 let since = earlier.get(&key).copied().unwrap_or(self.now);
                 if self.now >= since + ms(1_500) {
-                    let responder = self.nodes[node].responder.as_mut().unwrap();
-                    responder.path_failed(self.now, key.0, &key.1, self.now - ms(500));
+                    self.fail_path(node, key.0, number(&key.1));
                 }
                 self.nodes[node].failing_since.insert(key, since);
             }
         }
+    }
+
+    /// Tells a node that the probes which it has sent through `holder` for half a second have failed.
+    pub fn fail_path(&mut self, node: usize, ip: IpAddr, holder: usize) {
+        self.nodes[node].responder.as_mut().unwrap().path_failed(self.now, ip, &name(holder), self.now - ms(500));
     }
 }

@@ -132,6 +132,20 @@ fn node_whose_own_probes_fail_stops_taking_the_address() {
 }
 
 #[test]
+fn probes_that_failed_while_the_successor_was_cut_off_move_nothing() {
+    for (wait, holder) in [(0, 1), (300, 1), (2_000, 2)] {
+        let (mut lan, ip) = three_nodes(false);
+        lan.faults[2].is_mute = true;
+        lan.run_for(ms(4_000));
+        lan.faults[2].is_mute = false;
+        lan.run_for(ms(wait));
+        lan.fail_path(2, ip, 1);
+        lan.run_for(ms(1_000));
+        assert_eq!(lan.holders(ip), [holder], "{wait} ms after the repair");
+    }
+}
+
+#[test]
 fn address_leaves_a_holder_that_misses_broadcasts() {
     let (mut lan, ip) = three_nodes(true);
     lan.faults[1].misses_broadcasts = true;
