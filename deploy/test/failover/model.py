@@ -214,7 +214,8 @@ class Expectation:
     def keeps_address(self, node):
         """Whether the node has no reason to lose the address, if it has it."""
         own = [fault for fault in self.plan.faults if node in fault.hosts and not fault.harmless]
-        untouched = all(fault.group == "backend" for fault in own)
+        # A black hole is a rule in the node's firewall, and the agent gives addresses up for one that blocks a Service.
+        untouched = all(fault.group == "backend" and fault.variant != "black-holed" for fault in own)
         return untouched and self.lasting.runs(node, "agent") and self._worst.serves(node, CLIENT)
 
     def may_have_rivals(self):
