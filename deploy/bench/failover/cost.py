@@ -73,10 +73,12 @@ def busiest_prober(testbed: Testbed) -> float:
     return rate
 
 
-def add_nodes(testbed: Testbed, prefix: str, count: int, workloads: Path | None = None) -> list[Host]:
+def add_nodes(
+    testbed: Testbed, prefix: str, count: int, workloads: Path | None = None, niceness: int = 0
+) -> list[Host]:
     hosts = [testbed.lab.add_host(f"{prefix}-{number:03}") for number in range(count)]
     for host in hosts:
-        testbed.start_agent(host, workloads)
+        testbed.start_agent(host, workloads, niceness)
     for host in hosts:
         testbed.lab.wait_until(partial(testbed.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
     return hosts

@@ -18,6 +18,8 @@ API_PORT = 7443
 LIMIT_SECONDS = 70
 # In this time, a new agent has pinged every host that it may have to watch.
 SETTLE_SECONDS = 8
+# Real agents do not share the servers' CPUs. A hundred that react at once would cost the servers their quorum.
+AGENT_NICENESS = 15
 
 
 def ready_addresses(testbed: Testbed) -> set[str]:
@@ -53,7 +55,7 @@ def hosts_die(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -> No
     workloads = testbed.lab.work / "rack-workloads"
     workloads.mkdir()
     (workloads / "rack.json").write_text(json.dumps(WORKLOAD | {"name": "rack"}))
-    hosts = add_nodes(testbed, "rack", nodes - len(testbed.hosts), workloads)
+    hosts = add_nodes(testbed, "rack", nodes - len(testbed.hosts), workloads, AGENT_NICENESS)
     listeners = []
     for host in hosts:
         with entered(host):

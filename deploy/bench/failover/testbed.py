@@ -91,13 +91,14 @@ class Testbed:
         command = [sys.executable, str(PROGRAMS / "backend.py"), host.name, str(BACKEND_PORT), str(PEER_PORT)]
         self.backends[host] = self.lab.start(f"backend-{host.name}", host, *command)
 
-    def start_agent(self, host: Host, workloads: Path | None = None) -> None:
+    def start_agent(self, host: Host, workloads: Path | None = None, niceness: int = 0) -> None:
         """Starts an agent with default flags. Without `workloads`, only the three hosts have one."""
         work = self.lab.work
         workloads = workloads or work / ("workloads" if host in self.hosts else "none")
         self.agents[host] = self.lab.start(
             f"agent-{host.name}",
             host,
+            *("nice", f"-n{niceness}"),
             *(self.cluster.binary, "agent", "--server", self.cluster.addresses, "--token-file", work / "token"),
             *("--node-name", host.name, "--mode", self.mode, "--state-dir", work / f"agent-{host.name}"),
             *("--workloads-dir", workloads, "--dns-upstream", "none"),
