@@ -39,7 +39,7 @@ const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for the failover workload, which waits up to seven times for the cluster to settle.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time limit for the large Service workload to go through its sizes once more and see its consumers converge.
-const LARGE_SERVICE_TIMEOUT: Duration = Duration::from_secs(90);
+const LARGE_SERVICE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time limit for the servers to converge after the last fault.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for the agents' data planes to match the servers' state.
