@@ -9,7 +9,7 @@ use crate::common::mock_server::{AgentStream, accept_stream, start_server};
 use crate::common::net::{Net, sh};
 use crate::common::{endpoint, full_delta, guest_kernel, service};
 use fairlead_agent::kernel::linux::Nftables;
-use fairlead_agent::{AgentError, Config, Mode};
+use fairlead_agent::{AgentError, Config, Mode, RunOptions};
 use fairlead_proto::model::annotations::{OUTLIER_EJECTION, SCHEDULER};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, Endpoint, ServiceItem, server_message};
@@ -75,7 +75,10 @@ impl Node {
             netns: Some(net.path("node")),
             ..Config::default()
         };
-        let agent = tokio::spawn(fairlead_agent::run(config, cancel.clone()));
+        // Path probes would find a dead endpoint before the clients of a test do.
+        let mut options = RunOptions::default();
+        options.probe_paths = false;
+        let agent = tokio::spawn(fairlead_agent::run_with(config, options, cancel.clone()));
         let cancel = cancel.drop_guard();
         assert_within("the agent connects", PATIENCE, || !streams.is_empty()).await;
         let stream = accept_stream(&mut streams).await;
