@@ -106,6 +106,10 @@ async fn read_stream(context: &RunContext, host: Host, kind: Kind, revision: &mu
     let request = WatchRequest { kind: kind as i32, namespace, from_revision: *revision, ..WatchRequest::default() };
     let mut stream = tokio::time::timeout(CALL_TIMEOUT, client.watch(request)).await??.into_inner();
     while let Some(message) = tokio::time::timeout(IDLE_TIMEOUT, stream.message()).await?? {
+        // The backends stop with the run, which rightly moves an address with the `Local` policy.
+        if context.is_stopped() {
+            break;
+        }
         if let Some(object) = &message.object
             && let Some(state) = state_of(object)
         {
