@@ -28,6 +28,7 @@ mod run;
 pub mod server_link;
 pub mod shutdown;
 pub mod sync;
+mod timer;
 pub mod view;
 pub mod workload;
 

@@ -18,6 +18,7 @@ use crate::announce::unserved::{Faults, failing_conditions};
 use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host_monitor::{Echo, EchoSockets};
+use crate::timer::{EPOCH, Timer};
 use fairlead_proto::model::host::MAX_SERVICES;
 use fairlead_proto::v1::{FailoverSupport, HostReport};
 use fairlead_proto::view::NodeView;
@@ -117,8 +118,8 @@ impl Announcer {
             fallback: Fallback::load(&context.state_dir),
             context,
             outputs,
-            epoch: Instant::now(),
-            woke_at: (Duration::ZERO, SystemTime::now()),
+            epoch: (*EPOCH).into(),
+            woke_at: (EPOCH.elapsed(), SystemTime::now()),
             stale_until: Duration::ZERO,
             assignments: Assignments::default(),
             draining: Draining::default(),
@@ -147,6 +148,7 @@ impl Announcer {
         let (mut versions, mut progress) = (self.context.shared.subscribe(), self.context.progress.clone());
         let mut connected = self.context.link.connected();
         let mut confirmation: Option<BoxFuture<'static, Option<Duration>>> = None;
+        let mut timer = Timer::new();
         self.read_view(false);
         loop {
             self.wake();
@@ -192,7 +194,7 @@ impl Announcer {
                     Ok(frame) => self.answer(frame),
                     Err(error) => drop(self.announce_errors.record(Err(error))),
                 },
-                () = tokio::time::sleep_until(self.epoch + wake_at.unwrap_or_default()), if wake_at.is_some() => {
+                () = timer.sleep_until((self.epoch + wake_at.unwrap_or_default()).into()), if wake_at.is_some() => {
                     if ask_at.is_some_and(|at| at <= self.now()) {
                         confirmation = Some(self.ask_for_confirmation());
                     }

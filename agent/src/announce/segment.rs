@@ -88,6 +88,12 @@ impl Neighbor {
     }
 }
 
+/// Shortens a regular `delay` within the tolerance, until it ends when the agent's other loops wake.
+fn towards_beat(now: Duration, delay: Duration) -> Duration {
+    let past_beat = u64::try_from((now + delay).as_nanos() % WATCH_INTERVAL.as_nanos()).unwrap_or(0);
+    if delay < WATCH_INTERVAL { delay } else { delay - Duration::from_nanos(past_beat).min(TOLERANCE / 2) }
+}
+
 /// The neighbors on one interface, in one family.
 #[derive(Debug, Default)]
 pub struct Segment {
@@ -181,7 +187,7 @@ impl Segment {
             }
             self.quiet_rounds = self.quiet_rounds.saturating_add(1);
         }
-        (probes, intervals.into_values().fold(SLOW_INTERVAL, Duration::min))
+        (probes, towards_beat(now, intervals.into_values().fold(SLOW_INTERVAL, Duration::min)))
     }
 
     /// Returns the gateway, then other nodes and then clients, each only while those before do not respond.

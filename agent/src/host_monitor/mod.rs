@@ -22,6 +22,7 @@ pub(crate) use server_ping::ServerPing;
 
 use crate::host::conditions::{Reporter, is_examined};
 use crate::server_link::ServerLink;
+use crate::timer::{Timer, next_beat};
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use host::Connection;
@@ -29,6 +30,7 @@ use ring::{Ring, Successor, Tick};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Instant;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -86,6 +88,7 @@ impl Monitor {
         let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
         metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
         let (mut connections, report, mut published) = (JoinSet::new(), self.conditions.subscribe(), None);
+        let mut timer = Timer::new();
         nodes.mark_changed();
         loop {
             if nodes.has_changed().unwrap_or(false) {
@@ -116,7 +119,8 @@ impl Monitor {
                 self.conditions.set_conditions(vec![published.insert(condition).clone()]);
             }
             responding.set(u32::try_from(ring.responding()).unwrap_or(u32::MAX));
-            tokio::time::sleep(tick.delay).await;
+            // The ring's clock is right on average, because no beat is used twice.
+            timer.sleep_until(next_beat(Instant::now() + tick.delay / 2, tick.delay)).await;
         }
     }
 

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// Longest time between two steps.
-const STEP_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A step that is later than this follows a stall.
 const MAX_LATENESS: Duration = Duration::from_millis(500);
 /// Maximum number of an endpoint's groups in which a witness is sought.

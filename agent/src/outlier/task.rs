@@ -5,10 +5,11 @@ use crate::kernel::time_budget::TimeBudget;
 use crate::outlier::active::ActiveChecks;
 use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason, SUSPICION_DELAY};
-use crate::outlier::prober::{Observations, Step};
+use crate::outlier::prober::{Observations, STEP_INTERVAL, Step};
 use crate::outlier::signal::Signal;
 use crate::outlier::state::State;
 use crate::outlier::{Context, probe};
+use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::agent_message::Kind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -71,11 +72,12 @@ pub(super) async fn run(context: Context, cancel: CancellationToken) {
         next_rescue_at: now,
         next_survey_at: now,
     };
+    let mut timer = Timer::new();
     loop {
         detection.step();
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = tokio::time::sleep_until(detection.next_step_at.into()) => {}
+            () = timer.sleep_until(detection.next_step_at) => {}
             () = ejections.programmed() => {}
             Some(finished) = detection.attempts.join_next() => detection.responses.extend(finished),
             Some(Ok(scanned)) = detection.rescue.join_next() => detection.finish_rescue(scanned),
@@ -91,7 +93,8 @@ impl Detection {
         if self.signal.refresh(&ejections.update(|state| state.families.clone())) {
             let step = ejections.update(|state| self.probe(state));
             metrics::counter!("fairlead_agent_outlier_probes_total").increment(step.probes);
-            self.next_step_at = step.next_at.max(self.signal.next_read_at());
+            self.next_step_at =
+                step.next_at.min(next_beat(Instant::now(), STEP_INTERVAL)).max(self.signal.next_read_at());
             let silent = step.failed.iter().filter(|(_, reason)| *reason != Reason::Refused);
             silent.for_each(|(endpoint, _)| self.suspect_host(*endpoint));
         } else if !self.responses.is_empty() {

@@ -11,6 +11,7 @@ use super::verdict::Finding;
 use super::{Context, Request, neighbor};
 use crate::announce::watched::AddressTest;
 use crate::host::conditions::SERVICE_PATH;
+use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use fairlead_proto::view::NamespacedName;
@@ -22,7 +23,6 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Interval, MissedTickBehavior};
 
 /// Each rotation sends one probe per round.
 const ROUND: Duration = Duration::from_secs(1);
@@ -79,16 +79,26 @@ pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>)
     let (mut watched, mut interfaces) = (context.addresses.watched.clone(), context.addresses.interfaces.clone());
     let mut progress = context.progress.clone();
     let mut monitor = Monitor::new(context).await;
-    let (mut rounds, mut takeover_rounds) = (interval(ROUND), interval(takeover::ROUND));
+    let (mut timer, mut round_at, mut takeover_round_at) = (Timer::new(), Instant::now(), Instant::now());
     let mut is_programmed = false;
     monitor.follow_watched();
     loop {
+        let has_takeovers = !monitor.schedule.is_empty();
         tokio::select! {
-            _ = rounds.tick() => monitor.round(),
-            _ = takeover_rounds.tick(), if !monitor.schedule.is_empty() => monitor.takeover_round(),
+            () = timer.sleep_until(if has_takeovers { round_at.min(takeover_round_at) } else { round_at }) => {
+                let now = Instant::now();
+                if now >= round_at {
+                    round_at = next_beat(now, ROUND);
+                    monitor.round();
+                }
+                if has_takeovers && now >= takeover_round_at {
+                    takeover_round_at = next_beat(now, takeover::ROUND);
+                    monitor.takeover_round();
+                }
+            }
             Ok(()) = progress.changed(), if !is_programmed => {
                 is_programmed = progress.borrow().applied > 0;
-                rounds.reset_immediately();
+                round_at = Instant::now();
             }
             Ok(()) = watched.changed() => monitor.follow_watched(),
             Ok(()) = interfaces.changed() => monitor.watched_paths.clear(),
@@ -97,12 +107,6 @@ pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>)
             Some(Ok(failed)) = monitor.answers.join_next() => monitor.follow_up(failed),
         }
     }
-}
-
-fn interval(period: Duration) -> Interval {
-    let mut interval = tokio::time::interval(period);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    interval
 }
 
 impl Monitor {
