@@ -22,6 +22,8 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum delay before a failed write is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
+/// A write conflicts with another node's once its backoff has reached this, about 3 s after the first failure.
+const VIEW_LAG: Duration = Duration::from_secs(3);
 /// Maximum number of Events sent per minute.
 const MAX_EVENTS_PER_MINUTE: u32 = 20;
 
@@ -97,8 +99,8 @@ impl PodWriter {
         let previous_backoff = self.failed.get(&name).map_or(Duration::ZERO, |failed| failed.backoff);
         let backoff = (previous_backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
         let problem = match status.code() {
-            // On the first failure, the view may just be behind.
-            Code::AlreadyExists | Code::NotFound if previous_backoff.is_zero() => None,
+            // At first the view may just be behind, as after a write whose outcome was unknown.
+            Code::AlreadyExists | Code::NotFound if backoff < VIEW_LAG => None,
             Code::AlreadyExists => Some(format!("pod {name} already exists on another node: rename the workload")),
             Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
                 Some(format!("pod {name}: {}", status.message()))
