@@ -5,7 +5,7 @@
 
 use super::handshake::{self, Channel, Stack};
 use super::segment::{Flow, Reply};
-use super::verdict::{Failure, Fault, Tally};
+use super::verdict::{Failure, Fault, Finding, Tally};
 use super::wire::Wire;
 use std::cell::Cell;
 use std::io;
@@ -42,8 +42,13 @@ impl Channel for Padded<'_> {
     }
 }
 
-/// Returns a fault if small probes reach `endpoint` before and after full-size ones that vanish.
-pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Option<Fault> {
+/// Fails if small probes reach `endpoint` before and after full-size ones that vanish.
+pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Finding {
+    let unanswered = || Finding::NotTested("an endpoint accepts no SYN with data".to_owned());
+    try_sizes(wire, endpoint).await.unwrap_or_else(unanswered)
+}
+
+async fn try_sizes(wire: &Wire, endpoint: SocketAddr) -> Option<Finding> {
     let ip_header = if endpoint.is_ipv4() { 20 } else { 40 };
     let send = async |segment_bytes: usize| {
         let (sequence, announced) = (wire.next_sequence(), Cell::new(None));
@@ -56,7 +61,10 @@ pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Option<Fault> {
     let measure = async || send(TCP_HEADER_BYTES + SMALL_DATA_BYTES).await?.1;
     let segment_bytes = measure().await?.min(MAX_PACKET_BYTES - ip_header);
     let is_lost = send(segment_bytes).await?.0 == Tally::failed(PROBES, Failure::Timeout);
-    (is_lost && measure().await? >= segment_bytes).then(|| Fault::black_hole(endpoint.ip(), ip_header + segment_bytes))
+    Some(match is_lost && measure().await? >= segment_bytes {
+        true => Finding::Failed(Fault::black_hole(endpoint.ip(), ip_header + segment_bytes)),
+        false => Finding::Passed,
+    })
 }
 
 /// Returns the size of a connection's largest segments, with their header, if an IP packet has room for `room` bytes.

@@ -68,11 +68,11 @@ impl Queries {
         self.tests.borrow_mut().retain(|_, (_, test)| is_reusable(test));
         self.full_size_tests.borrow_mut().retain(|_, test| is_reusable(test));
         let (mut answer, targets) = self.select(query, failing);
-        let findings = join_all(targets.iter().map(|target| self.test(target, deadline))).await;
+        let findings = join_all(targets.iter().map(|target| self.test_sizes(target, deadline))).await;
         let (this_node, mut failed) = (&self.prober.facts.node_name, Vec::new());
-        for (Target { key, .. }, finding) in targets.into_iter().zip(findings) {
+        for (Target { key, .. }, (finding, gap)) in targets.into_iter().zip(findings) {
             answer.results.push(match &finding {
-                Finding::Passed => key.result(this_node, PathOutcome::Passed, ""),
+                Finding::Passed => key.result(this_node, PathOutcome::Passed, &gap),
                 Finding::NotTested(reason) => key.result(this_node, PathOutcome::NotTested, reason),
                 Finding::Failed(fault) => key.result(this_node, outcome(fault), &fault.message),
             });
@@ -160,6 +160,27 @@ impl Queries {
         paths
     }
 
+    /// Tests a path, and then its endpoints with full-size packets. Also returns why those were not sent, if so.
+    async fn test_sizes(&self, target: &Target, deadline: Instant) -> (Finding, String) {
+        let finding = self.test(target, deadline).await;
+        let (Finding::Passed, Scope::Own, Ok(plan)) = (&finding, &target.key.scope, &target.plan) else {
+            return (finding, String::new());
+        };
+        let full_size = async |endpoint: &SocketAddr| match self.join_full_size(*endpoint) {
+            Some(test) => timeout_at(deadline, test).await.map_or_else(|_| late(), |end| end.0),
+            None => Finding::NotTested("the query has more endpoints than are tested".to_owned()),
+        };
+        let mut gap = String::new();
+        for found in join_all(plan.controls.iter().map(full_size)).await {
+            match found {
+                Finding::Passed => {}
+                Finding::NotTested(reason) => gap = format!("full-size packets were not tested: {reason}"),
+                Finding::Failed(_) => return (found, String::new()),
+            }
+        }
+        (finding, gap)
+    }
+
     async fn test(&self, Target { key, plan }: &Target, deadline: Instant) -> Finding {
         let plan = match plan {
             _ if !self.is_enabled => Err("the agent runs with --path-probes off"),
@@ -170,13 +191,7 @@ impl Queries {
             Ok(plan) => plan,
             Err(reason) => return Finding::NotTested(reason.to_owned()),
         };
-        let finding = timeout_at(deadline, self.join(key, plan, deadline)).await.map_or_else(|_| late(), |end| end.0);
-        if finding != Finding::Passed || key.scope != Scope::Own {
-            return finding;
-        }
-        let tests = plan.controls.iter().filter_map(|endpoint| self.join_full_size(*endpoint));
-        let findings = timeout_at(deadline, join_all(tests)).await.unwrap_or_default();
-        findings.into_iter().map(|end| end.0).find(|found| *found != Finding::Passed).unwrap_or(finding)
+        timeout_at(deadline, self.join(key, plan, deadline)).await.map_or_else(|_| late(), |end| end.0)
     }
 
     /// Returns the running or recent full-size test of an endpoint's address, or starts one if the limit allows.
@@ -184,7 +199,7 @@ impl Queries {
         let mut tests = self.full_size_tests.borrow_mut();
         if !tests.contains_key(&endpoint.ip()) && tests.len() < MAX_FULL_SIZE_TESTS {
             let wire = self.prober.wire.clone();
-            let run = async move { full_size::test(&wire, endpoint).await.map_or(Finding::Passed, Finding::Failed) };
+            let run = async move { full_size::test(&wire, endpoint).await };
             tests.insert(endpoint.ip(), start(run));
         }
         tests.get(&endpoint.ip()).cloned()

@@ -53,7 +53,7 @@ pub(super) fn of_service(tests: &PathTests, service: &Service, nodes: &[NodeProg
     lines
 }
 
-/// Describes the TCP paths that nodes say they did not test.
+/// Describes the TCP paths that nodes say they did not test, or not completely.
 fn declined(probes: &[Probe], spec: &ServiceSpec) -> Vec<String> {
     let tested: BTreeSet<_> = probes
         .iter()
@@ -63,9 +63,11 @@ fn declined(probes: &[Probe], spec: &ServiceSpec) -> Vec<String> {
     // A result has no protocol, only its message tells. Other protocols get one line for all their addresses.
     let has_other_protocol = !spec.ports.iter().all(is_tcp);
     let is_other_protocol = |probe: &Probe| has_other_protocol && probe.result.message.contains("only TCP");
-    let untested = probes
-        .iter()
-        .filter(|probe| !tested.contains(&(&probe.result.address, &probe.result.node)) && !is_other_protocol(probe));
+    let is_partial = |probe: &Probe| probe.passed() && !probe.result.message.is_empty();
+    let untested = probes.iter().filter(|probe| {
+        is_partial(probe)
+            || (!tested.contains(&(&probe.result.address, &probe.result.node)) && !is_other_protocol(probe))
+    });
     let key = |probe: &Probe| match probe.result.address.parse::<SocketAddr>() {
         Ok(address) if probe.result.kind() == PathKind::NodePort => format!("NodePort {}", address.port()),
         Ok(_) => probe.destination(),

@@ -106,7 +106,8 @@ fn what_has_no_passed_result_is_reported_as_not_tested() {
     }
     // The change, whether it leaves the diagnosis incomplete, and what is said about it.
     type Case = (fn(&mut World), bool, &'static str);
-    let cases: [Case; 11] = [
+    let cases: [Case; 12] = [
+        (|it| it.results(0)[0].message = "no full-size packets".into(), false, "on n1: no full-size packets"),
         (add_udp, false, "port 53/UDP: only TCP is tested"),
         (route, false, "192.0.2.200: only a client behind the router"),
         (|it| drop(it.results(1).pop()), false, "192.0.2.200: no other node on its network segment"),
