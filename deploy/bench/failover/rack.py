@@ -1,12 +1,13 @@
 """A tenth of a large cluster's hosts die together."""
 
+import http.client
 import json
 import math
 import random
+import signal
 import socket
 import time
 
-from cluster import http_get
 from cost import add_nodes, entered, remove_node
 from faults import random_moment
 from figures import FAIRLEAD, Figure, Figures
@@ -22,9 +23,9 @@ SETTLE_SECONDS = 8
 AGENT_NICENESS = 15
 
 
-def ready_addresses(testbed: Testbed) -> set[str]:
-    server = f"{testbed.hosts[0].address}:{API_PORT}"
-    endpoints = json.loads(http_get(server, "/api/v1/namespaces/default/endpoints/rack", testbed.cluster.tls))
+def ready_addresses(server: http.client.HTTPSConnection) -> set[str]:
+    server.request("GET", "/api/v1/namespaces/default/endpoints/rack")
+    endpoints = json.loads(server.getresponse().read())
     return {entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses") or []}
 
 
@@ -32,22 +33,34 @@ def set_links(hosts: list[Host], state: str) -> None:
     run("ip", "-batch", "-", stdin="".join(f"link set {host.name} {state}\n" for host in hosts))
 
 
+def signal_agents(testbed: Testbed, hosts: list[Host], number: signal.Signals) -> None:
+    for host in hosts:
+        testbed.agents[host].child.send_signal(number)
+
+
 def seconds_until_correct(testbed: Testbed, hosts: list[Host], victims: list[Host]) -> float:
+    # One connection, because twenty handshakes a second would take CPU time from the agents.
+    server = http.client.HTTPSConnection(testbed.hosts[0].address, API_PORT, timeout=120, context=testbed.cluster.tls)
+
     def check_complete() -> None:
-        if missing := {host.address for host in hosts} - ready_addresses(testbed):
+        if missing := {host.address for host in hosts} - ready_addresses(server):
             raise BenchError(f"these endpoints are not ready: {sorted(missing)}")
 
     testbed.lab.wait_until(check_complete)
     time.sleep(SETTLE_SECONDS)
     correct, took = {host.address for host in hosts if host not in victims}, math.inf
     cut = random_moment()
+    # A dead host uses no CPU time. Its agent would eject every endpoint, on the cores that the others need.
+    signal_agents(testbed, victims, signal.SIGSTOP)
     set_links(victims, "down")
     while time.monotonic() < cut + LIMIT_SECONDS:
-        if ready_addresses(testbed) == correct:
+        if ready_addresses(server) == correct:
             took = time.monotonic() - cut
             break
         time.sleep(0.05)
     set_links(victims, "up")
+    signal_agents(testbed, victims, signal.SIGCONT)
+    server.close()
     return took
 
 
