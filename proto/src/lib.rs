@@ -18,6 +18,8 @@ pub mod metric;
 pub mod model;
 pub mod mutant;
 #[cfg(feature = "rpc")]
+pub mod resolve;
+#[cfg(feature = "rpc")]
 pub mod simulation;
 #[cfg(feature = "rpc")]
 pub mod tasks;

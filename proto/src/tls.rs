@@ -4,11 +4,14 @@
 //! so addresses can change and load balancers can sit in front of the servers.
 
 mod rejection;
+mod unverified;
 mod validity;
 
 pub use rejection::is_certificate_rejection;
+pub use unverified::unverified_client_config;
 pub use validity::Validity;
 
+use crate::resolve;
 use crate::simulation::{self, Duplex, Network};
 use crate::token::{JoinToken, hex};
 use hyper_util::rt::TokioIo;
@@ -255,6 +258,9 @@ impl Transport {
     /// [`is_certificate_rejection`].
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.0, simulation::network()) {
+            (None, None) if has_host_name(&endpoint) => {
+                endpoint.connect_with_connector(tower::service_fn(connect_plain)).await
+            }
             (None, None) => endpoint.connect().await,
             (None, Some(network)) => endpoint.connect_with_connector(simulated_connector(network)).await,
             (Some(_), _) => endpoint.connect_with_connector(self.connector(name.to_owned())).await,
@@ -265,6 +271,9 @@ impl Transport {
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
         match (&self.0, simulation::network()) {
+            (None, None) if has_host_name(endpoint) => {
+                endpoint.connect_with_connector_lazy(tower::service_fn(connect_plain))
+            }
             (None, None) => endpoint.connect_lazy(),
             (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated_connector(network)),
             (Some(_), _) => endpoint.connect_with_connector_lazy(self.connector(name)),
@@ -286,14 +295,24 @@ impl Transport {
             let (transport, name) = (transport.clone(), name.clone());
             async move {
                 let config = transport.config().ok_or_else(|| std::io::Error::other("TLS is not configured"))?;
-                let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-                let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or(7400))).await?;
-                tcp.set_nodelay(true)?;
+                let tcp = connect_plain(uri).await?.into_inner();
                 let stream = handshake(&config, name, tcp).await;
                 stream.map(TokioIo::new).map_err(|error| rejection::explain(error, &config))
             }
         })
     }
+}
+
+/// tonic's own connector would resolve the name through the host's resolver.
+fn has_host_name(endpoint: &Endpoint) -> bool {
+    endpoint.uri().host().is_some_and(|host| host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err())
+}
+
+async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
+    let tcp =
+        resolve::connect(&format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(7400))).await?;
+    tcp.set_nodelay(true)?;
+    Ok(TokioIo::new(tcp))
 }
 
 async fn handshake(
@@ -337,7 +356,7 @@ fn simulated_connector(
 /// Returns the connection error.
 pub async fn probe_tcp(address: &str) -> io::Result<()> {
     let Some(network) = simulation::network() else {
-        return TcpStream::connect(address).await.map(drop);
+        return resolve::connect(address).await.map(drop);
     };
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     network.connect(host.to_owned(), port.parse().map_err(io::Error::other)?).await.map(drop)

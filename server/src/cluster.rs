@@ -341,6 +341,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             paths: path_query
                 .map(|(query, ring)| PathQuery { services: query.services.clone(), peers: ring.peers_of(&node) }),
             path_report: None,
+            outside_dns: request.outside_dns,
         };
         let response = sessions.links.query_dataplane(&node, query).await;
         NodeDataplane { node, answer: response }

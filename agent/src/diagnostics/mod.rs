@@ -4,3 +4,5 @@ pub mod connectivity;
 pub mod inspect;
 pub mod queries;
 mod resolution;
+
+pub use resolution::is_missing_name;

@@ -75,10 +75,13 @@ impl DataplaneQueries {
             // Resolve while the kernel is read, because either can take most of the time that the server waits.
             let request = query.resolve.as_ref().filter(|_| self.mode != "dry-run");
             let lookups = request.map(|request| scope.spawn(move || resolution::resolve(request, listener, namespace)));
+            let request = query.outside_dns.as_ref().zip(listener).filter(|_| self.mode != "dry-run");
+            let outside = request.map(|(request, at)| scope.spawn(move || resolution::examine(request, at, namespace)));
             if let Err(error) = self.fill_answer(query, ejections, &mut answer) {
                 answer.error = error;
             }
             answer.resolve = lookups.and_then(|thread| thread.join().ok());
+            answer.outside_dns = outside.and_then(|thread| thread.join().ok());
         });
         answer
     }

@@ -123,8 +123,8 @@ impl ServerNames {
     /// Resolves all names again. A name that fails to resolve keeps its last addresses.
     async fn refresh(&mut self) {
         let lookups = self.resolved.iter_mut().map(|(name, addresses)| async move {
-            if let Ok(Ok(found)) = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(name)).await {
-                *addresses = found.map(|address| address.ip()).collect();
+            if let Ok(Ok(found)) = tokio::time::timeout(RESOLVE_TIMEOUT, fairlead_proto::resolve::lookup(name)).await {
+                *addresses = found.iter().map(|address| address.ip()).collect();
                 addresses.sort_unstable();
             }
         });

@@ -375,8 +375,9 @@ async fn detect_source_address(servers: &[String]) -> Result<IpAddr, AgentError>
     for server in servers {
         let server = server.split_once("://").map_or(server.as_str(), |(_, rest)| rest);
         let source_address = async {
-            let target = tokio::net::lookup_host(server)
+            let target = fairlead_proto::resolve::lookup(server)
                 .await?
+                .into_iter()
                 .next()
                 .ok_or_else(|| std::io::Error::other("the name resolves to no address"))?;
             let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };

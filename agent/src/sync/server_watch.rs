@@ -163,8 +163,8 @@ impl ServerWatch {
 
 async fn lookup(server: String) -> (String, (Vec<SocketAddr>, Instant)) {
     let authority = server.split_once("://").map_or(server.as_str(), |(_, authority)| authority).to_owned();
-    let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(authority)).await;
-    let addresses = found.ok().and_then(Result::ok).map(Iterator::collect).unwrap_or_default();
+    let found = tokio::time::timeout(RESOLVE_TIMEOUT, fairlead_proto::resolve::lookup(&authority)).await;
+    let addresses = found.ok().and_then(Result::ok).unwrap_or_default();
     (server, (addresses, Instant::now()))
 }
 

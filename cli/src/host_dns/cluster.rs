@@ -24,6 +24,8 @@ pub struct Cluster {
     pub domain: String,
     /// The servers, in order of preference.
     pub servers: Vec<IpAddr>,
+    /// The host names by which some of them are configured.
+    pub server_names: Vec<String>,
     /// Whether an agent has saved state on this host.
     pub is_node: bool,
 }
@@ -62,20 +64,26 @@ pub async fn discover(
     let domain = domain.or(Some(saved.cluster_domain).filter(|domain| !domain.is_empty()));
     let domain = domain.as_deref().unwrap_or(DEFAULT_DOMAIN).trim_matches('.').to_ascii_lowercase();
     anyhow::ensure!(is_dns1123_subdomain(&domain), "--cluster-domain: {domain:?} is not a valid DNS domain");
-    let servers = if given.is_empty() {
-        spread(resolve(&[saved.servers, file.server].concat()).await, &host_name().unwrap_or_default())
-    } else {
-        resolve(&given).await
-    };
-    Ok(Cluster { domain, servers, is_node })
+    let entries = if given.is_empty() { [saved.servers, file.server].concat() } else { given.clone() };
+    let servers = resolve(&entries).await;
+    let servers = if given.is_empty() { spread(servers, &host_name().unwrap_or_default()) } else { servers };
+    let hosts = entries.iter().take(MAX_SERVERS).map(|entry| host_of(entry).to_owned());
+    Ok(Cluster {
+        domain,
+        servers,
+        server_names: hosts.filter(|host| host.parse::<IpAddr>().is_err()).collect(),
+        is_node,
+    })
 }
 
 /// Returns the distinct IP addresses of `HOST[:PORT]` entries. Entries that do not resolve are reported and skipped.
 async fn resolve(servers: &[String]) -> Vec<IpAddr> {
     let lookups = servers.iter().take(MAX_SERVERS).map(|server| async move {
-        let lookup = tokio::net::lookup_host((host_of(server), 0));
+        let host = host_of(server);
+        let authority = host.parse::<IpAddr>().map_or(format!("{host}:0"), |ip| SocketAddr::new(ip, 0).to_string());
+        let lookup = fairlead_proto::resolve::lookup(&authority);
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        found.map(Iterator::collect::<Vec<SocketAddr>>).unwrap_or_else(|error| {
+        found.unwrap_or_else(|error| {
             eprintln!("warning: leaving out {server}: {error}");
             Vec::new()
         })

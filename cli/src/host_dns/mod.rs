@@ -1,29 +1,32 @@
 //! The commands `dns install` and `dns uninstall`, which point this host's resolver at Fairlead and restore it.
 //!
 //! - `cluster` finds the cluster domain and the servers, without client credentials.
-//! - `probe` tests the name servers before they are listed.
+//! - `probe` tests Fairlead's name servers before they are listed, and `upstreams` the host's own.
 //! - `render` and `plan` are pure: they turn the host's files into a list of steps.
 //! - `apply` and `systemd` carry out the steps.
+//! - `verify` compares look-ups before and after them.
 
 mod apply;
 mod cluster;
+mod install;
 mod plan;
 mod probe;
 mod render;
 mod systemd;
 #[cfg(test)]
 mod tests;
+mod upstreams;
+mod verify;
 
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
-use fairlead_proto::convert::is_dns1123_label;
-use fairlead_proto::model::DEFAULT_NAMESPACE;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::HostFiles;
-use plan::{Host, Mode, Plan};
-use render::Settings;
+use fairlead_server_dns::host_resolvers::{HostFiles, own_search_domains};
+use plan::{Host, Mode, Step};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
+use upstreams::Current;
+use verify::Baseline;
 
 /// The subcommands of `dns`.
 #[derive(Subcommand)]
@@ -31,11 +34,14 @@ pub enum DnsCommand {
     /// Make this host and its containers resolve Service names, including short ones
     ///
     /// Lists the agent's node-local address and up to two servers as the host's name servers, or up to three servers on
-    /// a host without an agent. They forward other names to the host's original name servers. Each is tested first.
+    /// a host without an agent. Each is tested first, and must forward other names to the host's original name servers.
+    /// The change is undone if it makes one of the host's look-ups worse.
     /// The servers come from --server, or else from the agent's state and configuration. --namespace selects the
     /// namespace in which short names resolve. The last line of output says whether anything changed.
     Install(InstallArgs),
     /// Restore the resolver configuration that this host had before `dns install`
+    ///
+    /// If the network's name servers have changed since, the current ones are listed instead.
     Uninstall(UninstallArgs),
 }
 
@@ -55,6 +61,12 @@ pub struct InstallArgs {
     /// host's setting]
     #[arg(long, value_parser = clap::value_parser!(u8).range(..=15))]
     ndots: Option<u8>,
+    /// Also require that these names resolve afterwards as they do now
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    verify: Vec<String>,
+    /// Also list servers whose upstreams are not this host's name servers. Names may then resolve differently
+    #[arg(long)]
+    allow_other_upstreams: bool,
     /// Test the name servers and print the changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -71,8 +83,8 @@ pub struct UninstallArgs {
 /// Runs a subcommand of `dns`.
 pub async fn main(global: &GlobalOptions, command: DnsCommand) -> anyhow::Result<()> {
     match command {
-        DnsCommand::Install(args) => install(global, args).await,
-        DnsCommand::Uninstall(args) => execute(&plan::uninstall(&inspect_host()?)?, "restored", args.dry_run),
+        DnsCommand::Install(args) => install::install(global, args).await,
+        DnsCommand::Uninstall(args) => uninstall(args.dry_run).await,
     }
 }
 
@@ -86,20 +98,28 @@ pub fn warn_if_node_local_is_listed() {
     }
 }
 
-async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
-    let namespace = global.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_NAMESPACE);
-    anyhow::ensure!(is_dns1123_label(namespace), "--namespace: {namespace:?} is not a valid namespace name");
-    let host = inspect_host()?;
-    let mode = plan::select_mode(&host, args.mode)?;
-    let cluster = cluster::discover(global, args.state_dir, args.cluster_domain).await?;
-    // A host that has no name servers today loses nothing if Fairlead does not forward.
-    let needs_recursion = !host.files.original_servers().is_empty();
-    let name_servers = probe::select_name_servers(&cluster, needs_recursion).await?;
-    let settings = Settings { name_servers, domain: cluster.domain, namespace: namespace.into(), ndots: args.ndots };
-    let plan = plan::install(&host, mode, &settings);
-    print_line(&format!("name servers: {}", render::join(&settings.name_servers)));
-    print_line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));
-    execute(&plan, "configured", args.dry_run)
+async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
+    let mut host = inspect_host()?;
+    let domains = own_search_domains(&host.files, &host.hostname);
+    if host.files.is_resolv_conf_installed() && !host.files.uses_resolved() {
+        match upstreams::current(&host.files, &domains).await {
+            Current::Working(servers) => host.current_servers = Some(servers),
+            Current::NoneWorks => warn("none of the host's name servers responds; check /etc/resolv.conf afterwards"),
+        }
+    }
+    let plan = plan::uninstall(&host)?;
+    plan.warnings.iter().for_each(|warning| warn(warning));
+    let is_verified = !dry_run && host.files.is_installed();
+    let baseline = if is_verified { Some(Baseline::record(Vec::new(), &domains).await) } else { None };
+    run_steps(&plan.steps, dry_run)?;
+    // There is no way back, because Fairlead is usually about to be removed.
+    if let Some(baseline) = baseline {
+        for worse in baseline.compare().await {
+            warn(&format!("a look-up is worse without Fairlead; check the host's name servers: {worse}"));
+        }
+    }
+    summarize(&plan.steps, "restored", dry_run);
+    Ok(())
 }
 
 fn inspect_host() -> anyhow::Result<Host> {
@@ -114,24 +134,28 @@ fn inspect_host() -> anyhow::Result<Host> {
         resolved: systemd::unit_state(plan::RESOLVED_UNIT)?,
         standby: systemd::unit_state(plan::STANDBY_UNIT)?,
         files,
+        ..Host::default()
     })
 }
 
-/// Carries out `plan` and reports it. Scripts rely on the last line, such as `host resolver unchanged`.
-fn execute(plan: &Plan, outcome: &str, dry_run: bool) -> anyhow::Result<()> {
-    for warning in &plan.warnings {
-        eprintln!("warning: {warning}");
-    }
-    let suffix = if dry_run { " (dry run)" } else { "" };
-    for step in &plan.steps {
+fn run_steps(steps: &[Step], dry_run: bool) -> anyhow::Result<()> {
+    for step in steps {
         if !dry_run {
             apply::run(Path::new("/"), step)?;
         }
-        print_line(&format!("{step}{suffix}"));
+        print_line(&format!("{step}{}", if dry_run { " (dry run)" } else { "" }));
     }
-    let outcome = if plan.steps.is_empty() { "unchanged" } else { outcome };
-    print_line(&format!("host resolver {outcome}{suffix}"));
     Ok(())
+}
+
+/// Prints the last line, such as `host resolver unchanged`. Scripts rely on it.
+fn summarize(steps: &[Step], outcome: &str, dry_run: bool) {
+    let outcome = if steps.is_empty() { "unchanged" } else { outcome };
+    print_line(&format!("host resolver {outcome}{}", if dry_run { " (dry run)" } else { "" }));
+}
+
+fn warn(message: &str) {
+    eprintln!("warning: {message}");
 }
 
 /// Prints a line and ignores errors, because a closed pipe must not interrupt the steps.

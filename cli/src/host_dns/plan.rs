@@ -6,9 +6,11 @@
 use super::render::{self, Settings};
 use clap::ValueEnum;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf};
+use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server};
 use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
-use fairlead_server_dns::host_resolvers::{BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, RESOLV_CONF, ROLE_DROP_IN};
+use fairlead_server_dns::host_resolvers::{
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, RESOLV_CONF, ROLE_DROP_IN, own_search_domains,
+};
 use std::fmt;
 use std::path::Path;
 
@@ -57,6 +59,12 @@ pub struct Host {
     pub resolved: Option<UnitState>,
     /// The state of [`STANDBY_UNIT`], or `None` if it is unavailable.
     pub standby: Option<UnitState>,
+    /// Whether systemd-resolved asks a name server over TLS.
+    pub uses_tls: bool,
+    /// The name servers of the newest DHCP lease.
+    pub leased: Vec<Server>,
+    /// The name servers that work today, if they have been looked for.
+    pub current_servers: Option<Vec<Server>>,
 }
 
 /// One change to the host. Paths are relative to the root directory.
@@ -148,14 +156,18 @@ fn ensure_resolved_is_usable(host: &Host) -> anyhow::Result<()> {
 }
 
 /// Plans `dns install` in a mode that [`select_mode`] returned. A set-up in the other mode is removed.
-pub fn install(host: &Host, mode: Mode, settings: &Settings) -> Plan {
+///
+/// # Errors
+/// Fails if the host's search domains would stop working.
+pub fn install(host: &Host, mode: Mode, settings: &Settings) -> anyhow::Result<Plan> {
+    ensure_search_fits(host, settings)?;
     let mut plan = Plan::default();
     let is_running = |unit: UnitState| unit.is_enabled && unit.is_active;
     if settings.has_node_local() && host.standby.is_some_and(|unit| !is_running(unit)) {
         plan.steps.push(Step::EnableStandby);
     }
     if mode == Mode::Resolved {
-        plan.restore_resolv_conf(&host.files);
+        plan.restore_resolv_conf(host);
         plan.install_drop_in(host, settings);
     } else {
         plan.install_resolv_conf(host, settings);
@@ -163,13 +175,52 @@ pub fn install(host: &Host, mode: Mode, settings: &Settings) -> Plan {
     }
     if !settings.has_node_local() {
         plan.disable_standby(host);
+        plan.warnings
+            .push("this host has no agent, so it resolves no name while all listed servers are unreachable".into());
     } else if host.standby.is_none() {
         plan.warnings.push(format!(
             "{STANDBY_UNIT} is not available; run `fairlead agent dns-standby` to keep {NODE_LOCAL_ADDRESS} answering \
              while the agent is stopped"
         ));
     }
-    plan
+    Ok(plan)
+}
+
+/// musl ignores a long search line altogether, also in the copy that a container gets.
+fn ensure_search_fits(host: &Host, settings: &Settings) -> anyhow::Result<()> {
+    let own = own_search_domains(&host.files, &host.hostname);
+    let fits = |domains: &[String]| format!("search {}", domains.join(" ")).len() <= MUSL_MAX_LINE;
+    anyhow::ensure!(
+        fits(&settings.search_list(&own)) || !fits(&own),
+        "the search line would be longer than {MUSL_MAX_LINE} characters, and musl (Alpine Linux) would lose all its \
+         domains, so nothing was changed; remove a search domain from the host's configuration"
+    );
+    Ok(())
+}
+
+/// Plans the way back to the host as it was `before` an installation, which may have stopped at any step.
+pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
+    let (mut plan, old, new) = (Plan::default(), &before.files, &now.files);
+    // The backup exists for as long as the resolv.conf of an installation does.
+    plan.set_file(BACKUP, new.backup.as_deref(), old.backup.as_deref().or(new.backup.as_deref()));
+    if old.resolv_conf_link.is_none() {
+        plan.set_file(RESOLV_CONF, new.resolv_conf.as_deref(), old.resolv_conf.as_deref());
+    }
+    plan.set_file(INSTALLED_COPY, new.installed_copy.as_deref(), old.installed_copy.as_deref());
+    plan.set_file(BACKUP, old.backup.as_deref().or(new.backup.as_deref()), old.backup.as_deref());
+    let steps_before = plan.steps.len();
+    for path in [DROP_IN, ROLE_DROP_IN] {
+        plan.set_file(path, new.resolved_config(path), old.resolved_config(path));
+    }
+    if plan.steps.len() > steps_before {
+        plan.restart_resolved(before, false);
+    }
+    match before.standby.filter(|_| before.standby != now.standby) {
+        Some(unit) if unit.is_enabled || unit.is_active => plan.steps.push(Step::EnableStandby),
+        Some(_) => plan.disable_standby(now),
+        None => {}
+    }
+    plan.steps
 }
 
 /// Plans `dns uninstall`.
@@ -184,7 +235,7 @@ pub fn uninstall(host: &Host) -> anyhow::Result<Plan> {
             || (has_copies && path == Path::new(RESOLV_CONF))
     })?;
     let mut plan = Plan::default();
-    plan.restore_resolv_conf(files);
+    plan.restore_resolv_conf(host);
     plan.remove_drop_ins(host);
     plan.disable_standby(host);
     Ok(plan)
@@ -207,8 +258,10 @@ impl Plan {
 
     fn install_resolv_conf(&mut self, host: &Host, settings: &Settings) {
         let files = &host.files;
-        let original = ResolvConf::parse(files.original_resolv_conf().unwrap_or_default());
-        let text = render::resolv_conf(settings, &original, &host.hostname);
+        let original = ResolvConf::parse_effective(files.original_resolv_conf().unwrap_or_default());
+        let leased = [files.recorded_lease().unwrap_or_default(), host.leased.clone()];
+        let leased = leased.into_iter().find(|leased| !leased.is_empty() && *leased == original.servers);
+        let text = render::resolv_conf(settings, &original, &host.hostname, leased.as_deref());
         self.set_file(BACKUP, files.backup.as_deref(), files.original_resolv_conf());
         if files.resolv_conf.as_deref() == Some(text.as_bytes()) {
             self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(text.as_bytes()));
@@ -229,12 +282,6 @@ impl Plan {
                  have, {remedy}"
             ));
         }
-        if text.lines().any(|line| line.starts_with("search ") && line.len() > MUSL_MAX_LINE) {
-            self.warnings.push(format!(
-                "the search line is longer than {MUSL_MAX_LINE} characters, so musl (Alpine Linux) ignores it; remove \
-                 domains from /{BACKUP} and run this again"
-            ));
-        }
         if host.resolved.is_some_and(|unit| unit.is_active) && !files.original_resolved_conf().servers.is_empty() {
             self.warnings.push(format!(
                 "systemd-resolved has its own DNS= setting and ignores /{RESOLV_CONF}, so programs that use \
@@ -244,11 +291,13 @@ impl Plan {
         }
     }
 
-    fn restore_resolv_conf(&mut self, files: &HostFiles) {
+    fn restore_resolv_conf(&mut self, host: &Host) {
+        let files = &host.files;
         if files.is_resolv_conf_installed() {
             self.keep_edits(files);
-            self.set_file(RESOLV_CONF, files.resolv_conf.as_deref(), files.backup.as_deref());
-            if files.backup.is_none() {
+            let restored = self.updated_backup(host);
+            self.set_file(RESOLV_CONF, files.resolv_conf.as_deref(), restored.as_deref());
+            if restored.is_none() {
                 self.warnings.push(format!("/{BACKUP} does not exist, so the host is left without /{RESOLV_CONF}"));
             }
         } else if (files.backup.is_some() || files.installed_copy.is_some()) && files.resolv_conf != files.backup {
@@ -256,6 +305,23 @@ impl Plan {
         }
         self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
         self.set_file(BACKUP, files.backup.as_deref(), None);
+    }
+
+    /// Returns the original `/etc/resolv.conf`, with the network's current name servers if those have changed.
+    fn updated_backup(&mut self, host: &Host) -> Option<Vec<u8>> {
+        let (files, backup) = (&host.files, host.files.backup.as_deref()?);
+        let saved = ResolvConf::parse(backup).servers;
+        let has_changed = |current: &&Vec<Server>| {
+            !files.has_no_name_server() && current.iter().any(|server| !saved.contains(server))
+        };
+        let Some(current) = host.current_servers.as_ref().filter(has_changed) else { return Some(backup.to_vec()) };
+        self.warnings.push(format!(
+            "the network's name servers have changed, so /{RESOLV_CONF} lists {} instead of {}",
+            render::join(current),
+            render::join(&saved)
+        ));
+        let managed = files.network_manager.clone().filter(|copy| ResolvConf::parse(copy).servers == *current);
+        Some(managed.unwrap_or_else(|| render::with_name_servers(backup, current).into_bytes()))
     }
 
     /// Saves the installed `/etc/resolv.conf` before it is overwritten, if someone has edited it.
@@ -271,8 +337,10 @@ impl Plan {
 
     fn install_drop_in(&mut self, host: &Host, settings: &Settings) {
         let files = &host.files;
+        // Without its link, nothing would say that a name server needs TLS.
         let fallback = files.recorded_fallback().unwrap_or_else(|| files.original_servers());
-        let text = render::drop_in(settings, &files.original_resolved_conf().domains, &fallback);
+        let fallback = if host.uses_tls { Vec::new() } else { fallback };
+        let text = render::drop_in(settings, &files.original_resolved_conf().domains, &fallback, host.uses_tls);
         let steps_before = self.steps.len();
         self.set_file(DROP_IN, files.resolved_config(DROP_IN), Some(text.as_bytes()));
         self.set_file(ROLE_DROP_IN, files.resolved_config(ROLE_DROP_IN), None);

@@ -1,10 +1,10 @@
 //! Tests the candidate name servers, so that the host never lists one that would break its lookups.
 
 use super::cluster::Cluster;
-use super::render::MAX_NAME_SERVERS;
 use fairlead_agent::diagnostics::connectivity::dns::{self, Kind, Record};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::DNS_PORT;
+use fairlead_server_dns::host_resolvers::resolv_conf::{DNS_PORT, MAX_NAME_SERVERS};
+use fairlead_server_dns::inspect::{self, Request, UpstreamInfo};
 use futures::future::join_all;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,12 +18,25 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The RA flag in the fourth byte of a DNS header.
 const RECURSION_AVAILABLE: u8 = 0x80;
 
+/// What a name server must do for the host's outside names.
+pub struct Needs<'a> {
+    /// The host's own name servers. Without any, it loses nothing if Fairlead does not forward.
+    pub upstreams: &'a [SocketAddr],
+    /// Whether the host asks a name server over TLS.
+    pub uses_tls: bool,
+    pub allows_other_upstreams: bool,
+}
+
+/// A candidate that serves the cluster domain, with its upstreams if it is recent enough to list them.
+type Working = (IpAddr, Option<Vec<UpstreamInfo>>);
+
 /// Returns the first candidates that pass the test: the node-local address, and then the servers.
 ///
 /// # Errors
 /// Fails if no candidate passes. The error gives the reason and the remedy for each.
-pub async fn select_name_servers(cluster: &Cluster, needs_recursion: bool) -> anyhow::Result<Vec<IpAddr>> {
-    let has_node_local = has_node_local_address();
+pub async fn select_name_servers(cluster: &Cluster, needs: &Needs<'_>) -> anyhow::Result<Vec<IpAddr>> {
+    // A query to an address that is not this host's would go to the gateway.
+    let has_node_local = inspect::is_own_address(NODE_LOCAL_ADDRESS.into());
     if cluster.is_node && !has_node_local {
         eprintln!(
             "warning: leaving out {NODE_LOCAL_ADDRESS}: this host does not have the address; start the agent with \
@@ -37,12 +50,19 @@ pub async fn select_name_servers(cluster: &Cluster, needs_recursion: bool) -> an
         !candidates.is_empty(),
         "found no agent and no server address on this host; start the agent, or set --server IP[,IP...]"
     );
+    let needs_recursion = !needs.upstreams.is_empty();
     let tests = candidates.iter().map(|ip| test(SocketAddr::new(*ip, DNS_PORT), &cluster.domain, needs_recursion));
-    let (mut passed, mut failures) = (Vec::new(), Vec::new());
+    let (mut working, mut passed, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     for (ip, result) in candidates.iter().zip(join_all(tests).await) {
         match result {
-            Ok(()) => passed.push(*ip),
+            Ok(upstreams) => working.push((*ip, upstreams)),
             Err(reason) => failures.push(format!("{ip}: {reason}")),
+        }
+    }
+    for candidate in &working {
+        match objection(candidate, &working, needs) {
+            None => passed.push(candidate.0),
+            Some(reason) => failures.push(format!("{}: {reason}", candidate.0)),
         }
     }
     anyhow::ensure!(!passed.is_empty(), "no usable name server, so nothing was changed\n  {}", failures.join("\n  "));
@@ -53,14 +73,35 @@ pub async fn select_name_servers(cluster: &Cluster, needs_recursion: bool) -> an
     Ok(passed)
 }
 
-/// Returns whether the node-local address is this host's. Otherwise a query to it would go to the gateway.
-fn has_node_local_address() -> bool {
-    let ipv4 = |interface: nix::ifaddrs::InterfaceAddress| Some(interface.address?.as_sockaddr_in()?.ip());
-    nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(ipv4).any(|ip| ip == NODE_LOCAL_ADDRESS)
+/// Returns why the host would not get its own answers from a candidate. musl asks all name servers at once, so that
+/// matters even for the last.
+fn objection((ip, theirs): &Working, all: &[Working], needs: &Needs<'_>) -> Option<String> {
+    let is_local = inspect::is_own_address(*ip);
+    if needs.uses_tls && !(is_local && theirs.iter().flatten().any(|upstream| upstream.uses_tls)) {
+        let remedy = if is_local {
+            "upgrade it, and remove its --dns-upstream"
+        } else {
+            "only an agent on this host can be used"
+        };
+        return Some(format!("this host uses DNS over TLS, and its names would travel in clear text; {remedy}"));
+    }
+    // The first listener on this host has the host's name servers, or the upstreams that its operator has chosen.
+    let first_local = all.iter().find(|(other, _)| inspect::is_own_address(*other));
+    if needs.upstreams.is_empty() || needs.allows_other_upstreams || first_local.is_some_and(|(first, _)| first == ip) {
+        return None;
+    }
+    let remedy = "run an agent on this host, or accept that with --allow-other-upstreams";
+    let remedy = if first_local.is_some() { String::new() } else { format!("; {remedy}") };
+    let Some(mut theirs) = theirs.clone() else { return Some(format!("it is too old to list its upstreams{remedy}")) };
+    let ours = first_local.and_then(|(_, upstreams)| upstreams.clone()).unwrap_or_else(|| {
+        theirs.retain(|upstream| upstream.zone.is_none());
+        needs.upstreams.iter().copied().map(UpstreamInfo::local).collect()
+    });
+    inspect::difference(&ours, *ip, &theirs).map(|reason| format!("{reason}{remedy}"))
 }
 
-/// Tests one name server. The error says what is wrong and what to do about it.
-async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<(), String> {
+/// Tests one name server, and returns its upstreams. The error says what is wrong and what to do about it.
+async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<Option<Vec<UpstreamInfo>>, String> {
     let mut result = test_once(address, domain, needs_recursion).await;
     for _ in 1..ATTEMPTS {
         if result.is_err() {
@@ -68,7 +109,10 @@ async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Resul
             result = test_once(address, domain, needs_recursion).await;
         }
     }
-    result
+    result?;
+    // An older release forwards the request, and its upstream may take a while to deny it.
+    let report = inspect::ask(address, &Request::List, ATTEMPT_TIMEOUT * ATTEMPTS).await;
+    Ok(report.ok().flatten().map(|report| report.upstreams))
 }
 
 async fn test_once(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<(), String> {

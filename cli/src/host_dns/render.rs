@@ -1,12 +1,9 @@
 //! Renders `/etc/resolv.conf` and the drop-in for systemd-resolved.
 
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::{ResolvConf, Server};
-use fairlead_server_dns::host_resolvers::{BACKUP, FALLBACK_COMMENT, MARKER};
+use fairlead_server_dns::host_resolvers::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, Server, decode};
+use fairlead_server_dns::host_resolvers::{BACKUP, DHCP_COMMENT, FALLBACK_COMMENT, MARKER, TLS_COMMENT};
 use std::net::IpAddr;
-
-/// The number of name servers that glibc and musl use.
-pub const MAX_NAME_SERVERS: usize = 3;
 
 /// What the host's resolver should use.
 pub struct Settings {
@@ -46,35 +43,42 @@ pub fn join<T: ToString>(items: &[T]) -> String {
     items.iter().map(T::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// Renders `/etc/resolv.conf`, keeping what it can of the `original`.
-pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str) -> String {
-    // Without a search list, glibc searches the domain of the hostname.
-    let implied = || hostname.split_once('.').map(|(_, domain)| domain.to_owned()).into_iter().collect();
-    let search = settings.search_list(&original.search.clone().unwrap_or_else(implied));
-    // `rotate` would send most queries past the agent.
-    let is_replaced = |option: &str| {
-        option == "rotate"
-            || option.starts_with("timeout:")
-            || (option.starts_with("ndots:") && settings.ndots.is_some())
-    };
+/// Renders `/etc/resolv.conf`, keeping what it can of the `original`. DHCP has supplied the name servers in `leased`.
+pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str, leased: Option<&[Server]>) -> String {
+    let search = settings.search_list(&original.search_list(hostname));
+    // `rotate` would send most queries past the agent. The forwarder rotates its upstreams instead.
+    let is_replaced = |option: &str| option == "rotate" || (option.starts_with("ndots:") && settings.ndots.is_some());
     let mut options: Vec<String> = original.options.iter().filter(|option| !is_replaced(option)).cloned().collect();
-    // The timeout is the delay that a dead first server adds, but for musl it also limits the whole lookup. The
-    // node-local address fails at once when nothing listens, so it can allow a slow upstream more time.
-    options.push(format!("timeout:{}", if settings.has_node_local() { 2 } else { 1 }));
     options.extend(settings.ndots.map(|ndots| format!("ndots:{ndots}")));
     let mut lines = vec![
         format!("{MARKER} Do not edit. `fairlead dns uninstall` restores the original,"),
         format!("# /{BACKUP}, whose name servers receive the names outside the cluster."),
     ];
+    lines.extend(leased.map(|servers| format!("{DHCP_COMMENT} {}", join(servers))));
     lines.extend(settings.name_servers.iter().map(|address| format!("nameserver {address}")));
     lines.push(format!("search {}", search.join(" ")));
     lines.extend_from_slice(&original.other_lines);
-    lines.push(format!("options {}\n", options.join(" ")));
-    lines.join("\n")
+    lines.extend((!options.is_empty()).then(|| format!("options {}", last_values(&options).join(" "))));
+    lines.join("\n") + "\n"
+}
+
+/// Keeps only the last value of each option. That is the one which glibc uses, while musl takes the first on a line.
+fn last_values(options: &[String]) -> Vec<&str> {
+    let name = |option: &'_ str| option.split(':').next().unwrap_or_default().to_owned();
+    let is_last =
+        |(index, option): &(usize, &String)| !options[index + 1..].iter().any(|later| name(later) == name(option));
+    options.iter().enumerate().filter(is_last).map(|(_, option)| option.as_str()).collect()
+}
+
+/// Returns the `original` resolv.conf with other name servers.
+pub fn with_name_servers(original: &[u8], servers: &[Server]) -> String {
+    let text = decode(original);
+    let others = text.lines().filter(|line| line.split_whitespace().next() != Some("nameserver")).map(str::to_owned);
+    others.chain(servers.iter().map(|server| format!("nameserver {server}"))).map(|line| line + "\n").collect()
 }
 
 /// Renders the drop-in, which replaces the global name servers and puts the cluster's search domains first.
-pub fn drop_in(settings: &Settings, host_domains: &[String], fallback: &[Server]) -> String {
+pub fn drop_in(settings: &Settings, host_domains: &[String], fallback: &[Server], uses_tls: bool) -> String {
     let mut lines = vec![
         format!("{MARKER} Do not edit. `fairlead dns uninstall` removes this file."),
         "# Fairlead forwards names outside the cluster to the DNS= servers of the other files, and to the links'."
@@ -84,6 +88,7 @@ pub fn drop_in(settings: &Settings, host_domains: &[String], fallback: &[Server]
         "DNS=".into(),
         format!("DNS={}", join(&settings.name_servers)),
     ];
+    lines.splice(3..3, uses_tls.then(|| TLS_COMMENT.to_owned()));
     let padding = padding(&settings.name_servers);
     if !padding.is_empty() {
         lines.push("# Fills the three entries that containers use, so that none is a link's name server.".into());

@@ -3,6 +3,7 @@
 use super::apply;
 use super::plan::{self, EDITED_COPY, Host, Mode, Plan, Step, UnitState};
 use super::render::{self, Settings};
+use fairlead_server_dns::host_resolvers::resolv_conf::Server;
 use fairlead_server_dns::host_resolvers::{BACKUP, DROP_IN, HostFiles, MAX_FILE_BYTES, RESOLV_CONF, ROLE_DROP_IN};
 use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
@@ -70,7 +71,7 @@ impl Root {
     }
 
     fn plan_install(&self, mode: Mode, settings: &Settings) -> Plan {
-        plan::install(&self.host(), plan::select_mode(&self.host(), mode).unwrap(), settings)
+        plan::install(&self.host(), plan::select_mode(&self.host(), mode).unwrap(), settings).unwrap()
     }
 
     fn run(&self, plan: Plan) -> Plan {
@@ -103,7 +104,7 @@ fn warns(plan: &Plan, text: &str) -> bool {
 #[test]
 fn keeps_search_domains_and_options_except_rotate() {
     let original = "\u{feff}domain old.example\r\nnameserver 192.0.2.1\r\nsearch corp.example Cluster.Local. # c\r\n\
-                    options rotate ndots:2\r\noptions timeout:9 edns0\r\nsortlist 10.0.0.0/8\r\n";
+                    options rotate timeout:1 ndots:2\r\n  options debug\r\noptions timeout:9 edns0\r\nsortlist 10.0.0.0/8\r\n";
     let root = Root::with(&[(RESOLV_CONF, original)]);
     root.install(NODE);
     let expected = [
@@ -112,7 +113,7 @@ fn keeps_search_domains_and_options_except_rotate() {
         "nameserver 10.0.0.12",
         "search default.svc.cluster.local svc.cluster.local cluster.local corp.example",
         "sortlist 10.0.0.0/8",
-        "options ndots:2 edns0 timeout:2",
+        "options ndots:2 timeout:9 edns0",
     ];
     assert_eq!(root.settings(RESOLV_CONF), expected);
     assert!(plan::lists_node_local(&root.host().files));
@@ -120,7 +121,7 @@ fn keeps_search_domains_and_options_except_rotate() {
     root.run(root.plan_install(Mode::Auto, &other));
     let lines = root.settings(RESOLV_CONF);
     assert_eq!(lines[1], "search prod.svc.cluster.local svc.cluster.local cluster.local corp.example");
-    assert_eq!(lines[3], "options edns0 timeout:1 ndots:5");
+    assert_eq!(lines[3], "options timeout:9 edns0 ndots:5");
     assert!(!plan::lists_node_local(&root.host().files));
 }
 
@@ -128,7 +129,7 @@ fn keeps_search_domains_and_options_except_rotate() {
 fn keeps_the_search_domain_that_the_hostname_implies() {
     let root = Root::with(&[(RESOLV_CONF, "nameserver 192.0.2.1\n")]);
     let host = Host { hostname: "node1.corp.example".into(), ..root.host() };
-    root.run(plan::install(&host, Mode::ResolvConf, &settings(NODE)));
+    root.run(plan::install(&host, Mode::ResolvConf, &settings(NODE)).unwrap());
     assert!(root.text(RESOLV_CONF).contains(" cluster.local corp.example\n"));
 }
 
@@ -178,6 +179,44 @@ fn interruption_after_any_step_loses_nothing() {
         root.run(plan);
         root.uninstall();
         assert_eq!(root.picture(), before, "{is_reinstall} {completed}");
+    }
+}
+
+#[test]
+fn undo_after_any_step_restores_every_file() {
+    for (has_resolved, is_reinstall) in [(false, false), (false, true), (true, false), (true, true)] {
+        for completed in 0..6 {
+            let root = if has_resolved { Root::with_resolved(&[]) } else { Root::with(&[(RESOLV_CONF, ORIGINAL)]) };
+            if is_reinstall {
+                root.install("10.0.0.13");
+            }
+            let (before, host) = (root.picture(), root.host());
+            let mut plan = root.plan_install(Mode::Auto, &settings(NODE));
+            plan.steps.truncate(completed);
+            root.run(plan);
+            root.run(Plan { steps: plan::undo(&host, &root.host()), ..Plan::default() });
+            let files = |picture: BTreeMap<PathBuf, _>| {
+                picture.into_iter().filter(|(path, _)| path.is_file()).collect::<Vec<_>>()
+            };
+            assert_eq!(files(root.picture()), files(before), "{has_resolved} {is_reinstall} {completed}");
+        }
+    }
+}
+
+#[test]
+fn follows_dhcp_only_if_it_supplied_the_original() {
+    let servers = |text: &str| vec![Server::parse(text).unwrap()];
+    for (leased, expected) in [("192.0.2.1", "192.0.2.2"), ("192.0.2.9", "192.0.2.1")] {
+        let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+        root.run(
+            plan::install(&Host { leased: servers(leased), ..root.host() }, Mode::ResolvConf, &settings(NODE)).unwrap(),
+        );
+        assert_eq!(root.install(NODE).steps, []);
+        let current = root.host().files.effective_servers(|| servers("192.0.2.2"));
+        assert_eq!(render::join(&current), expected);
+        root.run(plan::uninstall(&Host { current_servers: Some(current), ..root.host() }).unwrap());
+        assert!(root.text(RESOLV_CONF).contains(&format!("nameserver {expected}\n")));
+        assert_eq!(root.settings(RESOLV_CONF).len(), 2);
     }
 }
 
@@ -306,7 +345,8 @@ fn standby_starts_first_and_stops_last() {
     let root = Root::with_resolved(&[]);
     root.install(NODE);
     let host = |standby| Host { has_systemd: true, resolved: RUNNING, standby, ..root.host() };
-    let steps = |standby, name_servers| plan::install(&host(standby), Mode::Resolved, &settings(name_servers)).steps;
+    let steps =
+        |standby, name_servers| plan::install(&host(standby), Mode::Resolved, &settings(name_servers)).unwrap().steps;
     assert_eq!(steps(STOPPED, NODE), [Step::EnableStandby, Step::RestartResolved]);
     root.write(UPLINKS, NODE.split(' ').map(|address| format!("nameserver {address}\n")).collect::<String>());
     assert_eq!(steps(RUNNING, NODE), []);

@@ -230,6 +230,22 @@ impl ZoneData {
             || self.pod_namespaces(address).next().is_some()
     }
 
+    /// Returns the name of each Service, as `name.namespace`.
+    pub(crate) fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.services.keys().map(|name| &**name)
+    }
+
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Returns whether an address in `network` has a PTR record, or is in a Service range.
+    pub(crate) fn has_names_in(&self, network: IpNet) -> bool {
+        let next = self.services_by_address.range((network.network(), Arc::default())..).next();
+        next.is_some_and(|(address, _)| network.contains(address))
+            || self.service_ranges.iter().any(|range| network.contains(range))
+    }
+
     pub(crate) fn has_namespace(&self, namespace: &str) -> bool {
         self.namespaces.contains(namespace)
     }

@@ -3,20 +3,29 @@
 //! The host's configuration is read on every call, so DHCP and manual changes take effect wherever the files still
 //! record them. Everything here is readable without privileges.
 
+mod dhcp;
 mod files;
+mod links;
+mod original;
+mod policy;
+mod reader;
 pub mod resolv_conf;
 pub mod resolved_conf;
 #[cfg(test)]
 mod tests;
 
+pub use dhcp::leased_servers;
 pub use files::{
     BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MAX_FILE_BYTES, RESOLV_CONF, RESOLVED_RUNTIME_DIR, ROLE_DROP_IN,
 };
+pub use original::{Protection, lookup_directly, own_search_domains};
+pub(crate) use policy::{Policy, Transport};
+pub(crate) use reader::PolicyReader;
 
 use crate::NODE_LOCAL_ADDRESS;
-use resolv_conf::{ResolvConf, Server};
+use resolv_conf::{MAX_NAME_SERVERS, ResolvConf, Server};
 use resolved_conf::ResolvedConf;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 /// Starts the first line of the files that `fairlead dns install` writes.
@@ -25,6 +34,10 @@ pub const MARKER: &str = "# Written by `fairlead dns install`.";
 const ROLE_MARKER: &str = "# Written by Ansible (fairlead.fairlead.dns_client).";
 /// Starts the comment in [`DROP_IN`] that records the name servers at the time of installation.
 pub const FALLBACK_COMMENT: &str = "# Upstreams while no link and no DNS= setting has a name server:";
+/// A comment in [`DROP_IN`]. With it, nothing is forwarded until systemd-resolved has said which links use TLS.
+pub const TLS_COMMENT: &str = "# A link uses DNS over TLS.";
+/// Starts the comment in the installed `/etc/resolv.conf` that lists the original name servers if DHCP supplied them.
+pub const DHCP_COMMENT: &str = "# Fairlead follows the DHCP lease while the original lists:";
 /// The maximum number of name servers that [`read`] returns.
 pub const MAX_RESOLVERS: usize = 8;
 
@@ -34,12 +47,68 @@ pub const MAX_RESOLVERS: usize = 8;
 /// `fairlead dns install` listed, or the stub listener of systemd-resolved. Unreadable files count as empty.
 #[must_use]
 pub fn read() -> Vec<SocketAddr> {
-    let interface_index = |name: &str| nix::net::if_::if_nametoindex(name).ok();
-    let servers = HostFiles::read(Path::new("/")).original_servers();
-    servers.iter().filter_map(|server| server.socket_address(interface_index)).collect()
+    let root = Path::new("/");
+    HostFiles::read(root).effective_servers(|| leased_servers(root)).iter().filter_map(socket_address).collect()
+}
+
+/// Returns the address of a name server, or `None` if this host lacks the interface that it names.
+#[must_use]
+pub fn socket_address(server: &Server) -> Option<SocketAddr> {
+    server.socket_address(|name| nix::net::if_::if_nametoindex(name).ok())
 }
 
 impl HostFiles {
+    /// Returns whether the host's resolver has been pointed at Fairlead.
+    #[must_use]
+    pub fn is_installed(&self) -> bool {
+        self.is_resolv_conf_installed() || self.resolved_configs.iter().any(|(path, _)| is_own_drop_in(path))
+    }
+
+    /// Returns whether the original `/etc/resolv.conf` names no server. The C library then asks the local host.
+    #[must_use]
+    pub fn has_no_name_server(&self) -> bool {
+        let is_unreadable =
+            self.problems.iter().any(|(path, _)| path == Path::new(RESOLV_CONF) || path == Path::new(BACKUP));
+        !self.uses_resolved() && !is_unreadable && self.effective_original().servers.is_empty()
+    }
+
+    fn effective_original(&self) -> ResolvConf {
+        ResolvConf::parse_effective(self.original_resolv_conf().unwrap_or_default())
+    }
+
+    /// Returns the name servers that the host would ask today without the set-up. `leased` returns those of DHCP.
+    #[must_use]
+    pub fn effective_servers(&self, leased: impl FnOnce() -> Vec<Server>) -> Vec<Server> {
+        let excluded = self.fairlead_addresses();
+        if self.uses_resolved() {
+            let global = self.original_resolved_conf();
+            let takes_all = global.domains.iter().any(|domain| domain == "~.") && !global.servers.is_empty();
+            return if takes_all { select_upstreams(global.servers, &excluded) } else { self.original_servers() };
+        }
+        if self.has_no_name_server() {
+            let local = Server { ip: Ipv4Addr::LOCALHOST.into(), port: resolv_conf::DNS_PORT, zone: None };
+            return select_upstreams(vec![local], &excluded);
+        }
+        let mut listed = self.effective_original().servers;
+        let is_leased = self.recorded_lease().is_some_and(|recorded| recorded == listed);
+        let mut servers = select_upstreams(if is_leased { leased() } else { Vec::new() }, &excluded);
+        if servers.is_empty() {
+            // Whatever is in the original file but takes no effect there is left out.
+            let written = parse(self.original_resolv_conf()).servers;
+            listed.truncate(MAX_NAME_SERVERS);
+            servers = self.original_servers();
+            servers.retain(|server| listed.contains(server) || !written.contains(server));
+        }
+        servers.truncate(MAX_NAME_SERVERS);
+        servers
+    }
+
+    /// Returns the name servers that [`DHCP_COMMENT`] records.
+    #[must_use]
+    pub fn recorded_lease(&self) -> Option<Vec<Server>> {
+        recorded(self.resolv_conf.as_deref().filter(|_| self.is_resolv_conf_installed())?, DHCP_COMMENT)
+    }
+
     /// Returns the addresses through which the set-up sends queries to Fairlead, including the node-local address.
     #[must_use]
     pub fn fairlead_addresses(&self) -> Vec<IpAddr> {
@@ -120,9 +189,7 @@ impl HostFiles {
     /// Returns the name servers that [`FALLBACK_COMMENT`] records, or `None` if [`DROP_IN`] has no such comment.
     #[must_use]
     pub fn recorded_fallback(&self) -> Option<Vec<Server>> {
-        let text = resolv_conf::decode(self.resolved_config(DROP_IN)?);
-        let list = text.lines().find_map(|line| line.strip_prefix(FALLBACK_COMMENT))?;
-        Some(list.split_whitespace().filter_map(Server::parse).collect())
+        recorded(self.resolved_config(DROP_IN)?, FALLBACK_COMMENT)
     }
 
     /// Returns the host's original name servers. See [`read`].
@@ -153,6 +220,13 @@ impl HostFiles {
 
 fn parse(bytes: Option<&[u8]>) -> ResolvConf {
     ResolvConf::parse(bytes.unwrap_or_default())
+}
+
+/// Returns the name servers that follow `comment` in a file.
+fn recorded(bytes: &[u8], comment: &str) -> Option<Vec<Server>> {
+    let text = resolv_conf::decode(bytes);
+    let list = text.lines().find_map(|line| line.strip_prefix(comment))?;
+    Some(list.split_whitespace().filter_map(Server::parse).collect())
 }
 
 fn is_own_drop_in(path: &Path) -> bool {

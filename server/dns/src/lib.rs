@@ -5,6 +5,7 @@
 //! - `message` decodes requests and encodes the other responses.
 //! - `barrier` confirms that the zone is current, and `clients` decides who may use recursion.
 //! - [`forward`] resolves other names, by default through the [`host_resolvers`].
+//! - [`inspect`] lets the host's own tools ask a listener about its upstreams.
 //! - `responder` chooses among these for each query, and `listen` owns the sockets.
 //!
 //! The modules of the first three lines do no IO.
@@ -23,6 +24,7 @@ mod data;
 mod fixtures;
 pub mod forward;
 pub mod host_resolvers;
+pub mod inspect;
 mod listen;
 mod lookup;
 pub mod message;

@@ -14,6 +14,7 @@ use crate::name::{self, ClusterName};
 use crate::reverse;
 use crate::service::{Endpoint, Port, Service, Target, parse_external_name};
 use hickory_proto::rr::{Name, RecordType};
+use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
@@ -78,8 +79,11 @@ pub(crate) fn resolve<'a>(data: &'a ZoneData, query: &Query) -> Resolution<'a> {
     let found = loop {
         let name = aliases.last().unwrap_or(&query.name);
         let Some(relative) = name::relative_name(&data.zone().apex, name) else {
-            match reverse::parse_address(name).filter(|_| aliases.is_empty()) {
-                Some(address) => return lookup.reverse(address),
+            match reverse::parse_network(name).filter(|_| aliases.is_empty()) {
+                Some(network) if network.prefix_len() == network.max_prefix_len() => {
+                    return lookup.reverse(network.addr());
+                }
+                Some(network) => return lookup.reverse_branch(network),
                 None => break Found::Outside,
             }
         };
@@ -216,6 +220,13 @@ impl<'a> Lookup<'a, '_> {
         };
         let reverse_zone = Some(reverse::zone(range.unwrap_or(address.into()), address));
         Resolution { aliases: Vec::new(), found, reverse_zone }
+    }
+
+    /// Looks up a name that has reverse names below it. Within a Service range it exists, and has no records.
+    fn reverse_branch(&self, network: IpNet) -> Resolution<'a> {
+        let range = self.data.service_range(network.addr()).filter(|range| range.contains(&network));
+        let found = if range.is_some() { Found::NoData } else { Found::Outside };
+        Resolution { aliases: Vec::new(), found, reverse_zone: range.map(|range| reverse::zone(range, network.addr())) }
     }
 }
 

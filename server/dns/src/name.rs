@@ -64,6 +64,26 @@ pub(crate) fn is_in_zone(apex: &Name, name: &Name) -> bool {
     apex.iter().rev().all(|expected| labels.next().is_some_and(|label| label.eq_ignore_ascii_case(expected)))
 }
 
+/// Returns the short names that the search domains `NAMESPACE.svc.ZONE`, `svc.ZONE` and `ZONE` turn into `name`.
+pub(crate) fn short_names(apex: &Name, name: &Name) -> Vec<Name> {
+    let labels: Vec<&[u8]> = name.iter().take(name.iter().len().saturating_sub(apex.iter().len())).collect();
+    let is_below_svc = labels.len() > 1 && labels.last().is_some_and(|label| label.eq_ignore_ascii_case(b"svc"));
+    let lengths = if is_below_svc { labels.len() - 2..labels.len() } else { labels.len()..labels.len() + 1 };
+    let short = |length: usize| {
+        let mut short = Name::from_labels(labels[..length].iter().copied()).ok()?;
+        short.set_fqdn(false);
+        Some(short)
+    };
+    lengths.filter(|length| *length > 0).filter_map(short).collect()
+}
+
+impl ClusterName<'_> {
+    /// Returns whether a name of this form has no address even if it exists.
+    pub(crate) fn never_has_address(self) -> bool {
+        matches!(self, Self::Version | Self::Branch(_) | Self::Namespace(_) | Self::PodNamespace(_))
+    }
+}
+
 /// Parses the result of [`relative_name`].
 pub(crate) fn parse(relative: &str) -> ClusterName<'_> {
     match relative {

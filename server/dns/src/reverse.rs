@@ -1,7 +1,7 @@
 //! Pure parsing of reverse DNS names, such as `10.0.96.10.in-addr.arpa` (RFC 1035 3.5) and the nibble format under
 //! `ip6.arpa` (RFC 3596 2.5).
 //!
-//! Invariant: only the canonical reverse name of a complete address is accepted, in any letter case.
+//! Invariant: only canonical reverse names are accepted, in any letter case.
 
 use hickory_proto::rr::Name;
 use ipnet::IpNet;
@@ -12,6 +12,13 @@ use std::net::IpAddr;
 pub fn parse_address(name: &Name) -> Option<IpAddr> {
     let address = name.parse_arpa_name().ok()?.addr();
     (Name::from(address) == *name).then_some(address)
+}
+
+/// Returns the network whose addresses have their reverse names at or below `name`, if there is one.
+pub(crate) fn parse_network(name: &Name) -> Option<IpNet> {
+    name.iter().next_back().filter(|label| label.eq_ignore_ascii_case(b"arpa"))?;
+    let network = name.parse_arpa_name().ok()?;
+    (zone(network, network.addr()) == *name).then_some(network)
 }
 
 /// Returns the reverse zone that contains `address`, with the prefix of `range` rounded up to a label boundary.

@@ -4,6 +4,7 @@
 //! them. Answering queries is the job of [`fairlead_server_dns`].
 
 pub mod changes;
+mod members;
 mod replicated;
 mod service;
 

@@ -4,15 +4,18 @@
 //! is applied in few steps.
 
 use crate::dns::changes;
+use crate::dns::members::NamedMembers;
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
 use bytes::Bytes;
-use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::simulation::{self, spawn_blocking};
+use fairlead_proto::v1::ZoneSettings;
 use fairlead_server_dns::zone::Zone;
 use fairlead_server_dns::{ReadFailed, SharedZone, ZoneData, ZoneSource};
 use futures::future::BoxFuture;
 use prost::Message as _;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, watch};
@@ -20,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Minimum time between two updates that no read asked for.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+/// The time between checks whether the members' names must be resolved again.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
 /// An update that spans more revisions is computed off the async worker threads.
 const MAX_INLINE_REVISIONS: u64 = 256;
 /// Maximum number of starting revisions for which an update is cached. Agents that keep up share one.
@@ -43,6 +48,8 @@ struct Current {
     updates: BTreeMap<u64, EncodedUpdate>,
     /// The complete zone at some revision, while a stream is sending it.
     complete: Weak<CompleteZone>,
+    /// The addresses of the members that are configured by name.
+    named_members: BTreeSet<IpAddr>,
 }
 
 /// An encoded `ZoneUpdate`.
@@ -86,22 +93,47 @@ impl ReplicatedZone {
         let is_large = from.is_none_or(|from| snapshot.state.revision() - from > MAX_INLINE_REVISIONS);
         let (this, history_id) = (self.clone(), history_id.to_owned());
         let apply = move || {
+            let settings = this.settings(&snapshot, &history_id, &current.named_members);
             match from.and_then(|from| changes::changes_since(&snapshot, from)) {
                 Some(update) => {
-                    let settings = changes::settings(&this.zone, &snapshot.state, &history_id);
                     let mut data = this.data.write();
-                    if *data.settings() != settings {
-                        // The domain comes from a `Zone`, so it is valid.
-                        let _ = data.set_settings(settings);
-                    }
+                    update_settings(&mut data, settings);
                     data.apply(&update);
                 }
-                None => this.data.replace(changes::build(&this.zone, &snapshot.state, &history_id)),
+                None => {
+                    let mut data = changes::build(&this.zone, &snapshot.state, &history_id);
+                    update_settings(&mut data, settings);
+                    this.data.replace(data);
+                }
             }
             current.snapshot = Some(snapshot);
             current.updates.clear();
         };
         run_work(is_large, apply).await;
+    }
+
+    fn settings(&self, snapshot: &Snapshot, history_id: &str, named_members: &BTreeSet<IpAddr>) -> ZoneSettings {
+        let mut settings = changes::settings(&self.zone, &snapshot.state, history_id);
+        settings.servers.extend(named_members.iter().map(ToString::to_string));
+        settings
+    }
+
+    /// Keeps the addresses of the members that are configured by name in the zone's settings.
+    async fn follow_named_members(&self, consensus: &Consensus) {
+        let mut members = NamedMembers::default();
+        while !simulation::is_enabled() {
+            let addresses = members.refresh(NamedMembers::names(&consensus.local_snapshot().state)).await;
+            let mut current = self.current.lock().await;
+            if std::mem::replace(&mut current.named_members, addresses) != current.named_members
+                && let Some(snapshot) = &current.snapshot
+            {
+                let settings = self.settings(snapshot, consensus.fingerprint(), &current.named_members);
+                update_settings(&mut self.data.write(), settings);
+                self.ticks.send_replace(());
+            }
+            drop(current);
+            tokio::time::sleep(MEMBERS_INTERVAL).await;
+        }
     }
 
     /// Advances the zone to a linearizable read.
@@ -128,7 +160,7 @@ impl ReplicatedZone {
                 }
             }
         };
-        cancel.run_until_cancelled(follow).await;
+        cancel.run_until_cancelled(futures::future::join(follow, self.follow_named_members(&consensus))).await;
         cancel.cancelled().await;
     }
 
@@ -178,6 +210,13 @@ impl ReplicatedZone {
             complete
         };
         run_work(true, encode).await
+    }
+}
+
+fn update_settings(data: &mut ZoneData, settings: ZoneSettings) {
+    if *data.settings() != settings {
+        // The domain comes from a `Zone`, so it is valid.
+        let _ = data.set_settings(settings);
     }
 }
 

@@ -36,6 +36,11 @@ impl HostConfig {
         self.name_servers.iter().any(is_node_local)
     }
 
+    /// Returns the namespace in which short names resolve.
+    pub(super) fn search_namespace(&self) -> Option<&str> {
+        self.search.iter().find_map(|entry| entry.split_once(".svc.")).map(|(namespace, _)| namespace)
+    }
+
     /// Returns whether `domain` is in the search list.
     pub(super) fn searches(&self, domain: &str) -> bool {
         self.search.iter().any(|entry| entry.trim_end_matches('.').eq_ignore_ascii_case(domain))

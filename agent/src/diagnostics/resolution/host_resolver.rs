@@ -16,6 +16,12 @@ static THREADS: Semaphore = Semaphore::const_new(8);
 const NO_ADDRESS_MESSAGES: [&str; 4] =
     ["Name or service not known", "No address associated", "Name does not resolve", "Name has no usable address"];
 
+/// Returns whether an error of the host's resolver says that the name has no address, and not that the look-up failed.
+#[must_use]
+pub fn is_missing_name(error: &io::Error) -> bool {
+    NO_ADDRESS_MESSAGES.iter().any(|message| error.to_string().contains(message))
+}
+
 /// A look-up in progress.
 pub(super) struct PendingLookup {
     name: String,
@@ -59,8 +65,7 @@ impl PendingLookup {
             Ok(Err(error)) => {
                 let text = error.to_string();
                 let text = text.trim_start_matches("failed to lookup address information: ");
-                let has_no_address = NO_ADDRESS_MESSAGES.iter().any(|message| text.contains(message));
-                failure(if has_no_address { LookupOutcome::NoAddress } else { LookupOutcome::Failed }, text)
+                failure(if is_missing_name(&error) { LookupOutcome::NoAddress } else { LookupOutcome::Failed }, text)
             }
             Err(_) => failure(LookupOutcome::NoResponse, "the look-up timed out"),
         }

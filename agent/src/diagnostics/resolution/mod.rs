@@ -8,6 +8,10 @@
 mod host_config;
 mod host_resolver;
 mod listener;
+mod outside;
+
+pub use host_resolver::is_missing_name;
+pub(super) use outside::examine;
 
 use fairlead_proto::v1::{LookupOutcome, LookupResolver, NameLookup, ResolveAnswer, ResolveQuery};
 use fairlead_server_dns::host_resolvers::HostFiles;

@@ -13,6 +13,7 @@ pub mod host;
 pub mod host_facts;
 pub mod node_facts;
 pub mod nodes;
+pub mod outside_dns;
 pub mod overlaps;
 pub mod resolution;
 pub mod service_facts;

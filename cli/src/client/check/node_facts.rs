@@ -6,7 +6,9 @@ use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
 use crate::client::paths::{self, PathTests};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
-use fairlead_proto::v1::{DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, Object, ResolveQuery};
+use fairlead_proto::v1::{
+    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, Object, OutsideDnsQuery, ResolveQuery,
+};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -15,13 +17,21 @@ pub const PROGRAMMED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of Services among which one with a ClusterIP is sought if the `kubernetes` Service does not exist.
 const CANDIDATE_SERVICES: u32 = 100;
 
-/// Returns the responses of the connected nodes and, if they resolved a name, what it should resolve to.
+/// Returns the responses of the connected nodes and, if they resolved a name, what it should resolve to. With
+/// `hidden_names`, they also look for Services that hide a name of their hosts.
 ///
 /// # Errors
 /// Fails if the request is rejected or no server responds in time.
-pub async fn inspect(servers: &ServerPool) -> Result<(Vec<NodeDataplane>, Option<Expected>), Failure> {
+pub async fn inspect(
+    servers: &ServerPool,
+    hidden_names: bool,
+) -> Result<(Vec<NodeDataplane>, Option<Expected>), Failure> {
     let (resolve, expected) = choose_service(servers).await.unzip();
-    let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
+    let request = DataplaneRequest {
+        diff: true,
+        outside_dns: Some(OutsideDnsQuery { hidden_names }),
+        ..DataplaneRequest::default()
+    };
     match servers.dataplane(DataplaneRequest { resolve, ..request.clone() }).await {
         // The Service was deleted in the meantime.
         Err(failure) if failure.is_not_found() => Ok((servers.dataplane(request).await?.nodes, None)),

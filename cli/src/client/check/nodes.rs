@@ -1,5 +1,6 @@
 //! Evaluates each node's agent, data plane and workloads into findings. Pure.
 
+use crate::client::check::outside_dns;
 use crate::client::check::resolution::{self, Expected};
 use crate::client::check::{Section, conditions, topic};
 use crate::client::findings::{Finding, any_wrong};
@@ -74,6 +75,7 @@ pub fn add_resolution(evaluated: &mut [NodeFindings], expected: Option<&Expected
             Some(expected) => resolution::evaluate(expected, response),
             None => vec![Finding::note("name resolution was not examined: found no Service with a ClusterIP")],
         });
+        entry.findings.extend(outside_dns::evaluate(response));
     }
 }
 

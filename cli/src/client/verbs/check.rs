@@ -139,7 +139,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let _ = servers.wait_programmed(revision.max(listed_revision.unwrap_or(0)), PROGRAMMED_TIMEOUT).await;
     let backends = async { service_facts::collect_backends(&servers, listed.as_ref()?).await };
     let (inspection, tests, backends) =
-        tokio::join!(node_facts::inspect(&servers), node_facts::test_paths(&servers, None), backends);
+        tokio::join!(node_facts::inspect(&servers, true), node_facts::test_paths(&servers, None), backends);
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
     sections.extend(endpoints::evaluate(services, &backends));
     sections.extend(addresses::evaluate(services.iter()));

@@ -16,7 +16,7 @@ pub(super) const MAX_TTL_SECONDS: u32 = 3600;
 /// Maximum TTL of a negative answer.
 pub(super) const MAX_NEGATIVE_TTL_SECONDS: u32 = 60;
 /// Maximum number of names in the chain of one response. A longer chain is treated as a loop.
-const MAX_CHAIN: usize = 16;
+const MAX_CHAIN: usize = 32;
 /// The position of the signer's name in the data of an RRSIG record (RFC 4034, section 3.1).
 const SIGNER_OFFSET: usize = 18;
 

@@ -1,11 +1,8 @@
-//! Asks the upstreams of a zone in order until one gives a usable answer.
-//!
-//! The next upstream is asked as soon as one fails, or when it has been silent for the failover delay. A silent
-//! upstream can still win.
+//! Asks the upstreams of a zone until one gives a usable answer, at the times that `order` sets.
 
 use super::chain;
-use super::limits::Limits;
 use super::name_server::{Failure, NameServer};
+use super::order::{self, Attempt, Next};
 use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
 use super::routes::Routes;
 use futures::StreamExt as _;
@@ -13,54 +10,71 @@ use futures::stream::FuturesUnordered;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::Name;
 use std::sync::Arc;
-use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use std::time::Instant;
 
-/// Resolves `question` as far as the upstreams of its zone are responsible. Each attempt takes a permit from `sockets`.
-pub(super) async fn ask(routes: &Routes, question: &Question, sockets: &Semaphore, limits: &Limits) -> Outcome {
+/// Resolves `question` as far as the upstreams of its zone are responsible. Also returns whether the answer is a
+/// substitute for that of an earlier upstream.
+pub(super) async fn ask(routes: &Routes, question: &Question) -> (Outcome, bool) {
     let candidates = routes.candidates(&question.name);
     if candidates.is_empty() {
-        return Err(ForwardError::Loop);
+        return (Err(ForwardError::Loop), false);
     }
-    let mut remaining = candidates.iter();
-    let mut attempts = FuturesUnordered::new();
-    let mut deadline = std::pin::pin!(sleep(limits.deadline));
-    let mut failure = Failure::Unreachable;
-    let result = loop {
-        if let Some(server) = remaining.next() {
-            attempts.push(attempt(routes, server, question, sockets));
-        }
-        tokio::select! {
-            biased;
-            finished = attempts.next() => match finished {
-                Some(Ok(segment)) => break Ok(segment),
-                Some(Err(latest)) => failure = failure.max(latest),
-                None => break Err(failure),
-            },
-            () = &mut deadline => break Err(failure),
-            () = sleep(limits.failover_delay), if !remaining.as_slice().is_empty() => {}
-        }
-    };
-    // This marks the silent upstreams as down. One that was only slow passes its health check at once.
-    drop(attempts);
+    let deadline = Instant::now() + routes.limits.deadline(candidates.len());
+    let result = ask_in_order(routes, &candidates, question, deadline).await;
     for server in &candidates {
         server.start_due_tests();
     }
-    match result {
-        Ok(segment) => Ok(segment),
+    let outcome = match result {
+        Ok((index, segment)) => return (Ok(segment), index > 0),
         Err(Failure::Rejected) => Ok(Segment { resolved: Resolved::from_code(ResponseCode::ServFail), next: None }),
         Err(Failure::Looping) => Err(ForwardError::Loop),
         Err(Failure::Unreachable) => Err(ForwardError::Unreachable),
-    }
+    };
+    (outcome, false)
 }
 
-async fn attempt(
+/// Asks each candidate at most once. Returns an answer with the index of the one that gave it.
+async fn ask_in_order(
     routes: &Routes,
-    server: &Arc<NameServer>,
+    candidates: &[Arc<NameServer>],
     question: &Question,
-    sockets: &Semaphore,
-) -> Result<Segment, Failure> {
-    let _permit = sockets.acquire().await.map_err(|_| Failure::Unreachable)?;
+    deadline: Instant,
+) -> Result<(usize, Segment), Failure> {
+    let started = Instant::now();
+    let mut asked: Vec<(Instant, Option<Result<Segment, Failure>>)> = Vec::with_capacity(1);
+    let mut in_flight = FuturesUnordered::new();
+    loop {
+        let attempts = asked.iter().zip(candidates).map(|((asked_at, result), server)| match result {
+            None => Attempt::Pending(*asked_at - started, server.liveness(*asked_at)),
+            Some(Ok(segment)) => {
+                Attempt::Answered { is_nxdomain: segment.resolved.answer.code == ResponseCode::NXDomain }
+            }
+            Some(Err(_)) => Attempt::Failed,
+        });
+        let now = Instant::now();
+        let wake_at = match order::next(&attempts.collect::<Vec<_>>(), candidates.len(), &routes.limits) {
+            Next::Accept(index, at) if started + at <= now => {
+                return asked.swap_remove(index).1.unwrap_or(Err(Failure::Unreachable)).map(|found| (index, found));
+            }
+            Next::GiveUp => break,
+            Next::AskNext(_) | Next::Wait if deadline <= now => break,
+            Next::AskNext(at) if started + at <= now => {
+                let index = asked.len();
+                asked.push((now, None));
+                in_flight.push(async move { (index, attempt(routes, &candidates[index], question).await) });
+                continue;
+            }
+            Next::Accept(_, at) | Next::AskNext(at) => started + at,
+            Next::Wait => deadline,
+        };
+        if let Ok(Some((index, result))) = tokio::time::timeout_at(wake_at.into(), in_flight.next()).await {
+            asked[index].1 = Some(result);
+        }
+    }
+    Err(asked.into_iter().filter_map(|(_, result)| result?.err()).max().unwrap_or(Failure::Unreachable))
+}
+
+async fn attempt(routes: &Routes, server: &Arc<NameServer>, question: &Question) -> Result<Segment, Failure> {
     let response = server.ask(question).await?;
     let is_trusted = |name: &Name| routes.zone_of(name) == Some(&server.zone);
     chain::extract(question, response, &is_trusted).ok_or(Failure::Rejected)

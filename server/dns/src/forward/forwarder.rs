@@ -1,13 +1,14 @@
 //! The [`Forwarder`]: answers from the cache, shares queries in flight, and follows CNAME chains across zones.
 
-use super::cache::Cache;
+use super::cache::{self, Cache};
 use super::config::ForwardConfig;
 use super::failover;
 use super::health::Status;
 use super::limits::Limits;
-use super::name_server::is_probe_name;
+use super::name_server::{NameServer, is_probe_name};
 use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
 use super::routes::Routes;
+use crate::host_resolvers::{Policy, PolicyReader};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use hickory_proto::op::ResponseCode;
@@ -16,7 +17,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Maximum number of times that a CNAME chain may pass from one zone's upstreams to another's.
@@ -30,16 +31,21 @@ pub struct Forwarder {
     is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>,
     limits: Limits,
     enabled: AtomicBool,
+    /// Whether the host's policy has been read. Nothing is sent before, because it may demand TLS.
+    has_policy: AtomicBool,
     routes: RwLock<Arc<Routes>>,
     lookups: Mutex<Lookups>,
     waiting_queries: Semaphore,
-    sockets: Semaphore,
+    /// Reads how the host uses its name servers, and when it last did. Without it, the defaults apply.
+    host: tokio::sync::Mutex<(Option<PolicyReader>, Option<Instant>)>,
 }
 
 /// Finished and unfinished lookups. They share a lock so that a question moves from one to the other atomically.
 struct Lookups {
     cache: Cache,
     in_flight: HashMap<Question, SharedOutcome>,
+    /// [`Routes::recoveries`] when the cached failures were last dropped.
+    recoveries: u64,
 }
 
 impl Forwarder {
@@ -49,13 +55,23 @@ impl Forwarder {
     /// skipped. Explicit upstreams are not.
     #[must_use]
     pub fn new(config: ForwardConfig, is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>) -> Arc<Self> {
-        Self::with_limits(config, is_own, Limits::default())
+        Self::with_limits(config, is_own, Limits::default(), Some(PolicyReader::default()))
+    }
+
+    /// Creates a forwarder for a few look-ups of this process, which resolves names as the host did before the set-up.
+    pub(crate) async fn like_host() -> Arc<Self> {
+        let config = ForwardConfig { upstreams: Vec::new(), host_resolvers: Some(crate::host_resolvers::read) };
+        let limits = Limits { idle_after: Duration::ZERO, ..Limits::default() };
+        let forwarder = Self::with_limits(config, Arc::new(|_| false), limits, Some(PolicyReader::with_link_zones()));
+        forwarder.refresh(Duration::ZERO).await;
+        forwarder
     }
 
     pub(super) fn with_limits(
         config: ForwardConfig,
         is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>,
         limits: Limits,
+        reader: Option<PolicyReader>,
     ) -> Arc<Self> {
         let cache = Cache::new(limits.cache_entries, limits.cache_bytes);
         let forwarder = Self {
@@ -63,12 +79,14 @@ impl Forwarder {
             is_own,
             limits,
             enabled: AtomicBool::new(false),
+            has_policy: AtomicBool::new(reader.is_none()),
             routes: RwLock::default(),
-            lookups: Mutex::new(Lookups { cache, in_flight: HashMap::new() }),
+            lookups: Mutex::new(Lookups { cache, in_flight: HashMap::new(), recoveries: 0 }),
             waiting_queries: Semaphore::new(limits.waiting_queries),
-            sockets: Semaphore::new(limits.sockets),
+            host: tokio::sync::Mutex::new((reader, None)),
         };
-        forwarder.update_routes(forwarder.config.host_resolvers.map(|read| read()).unwrap_or_default());
+        forwarder
+            .update_routes(forwarder.config.host_resolvers.map(|read| read()).unwrap_or_default(), Policy::default());
         Arc::new(forwarder)
     }
 
@@ -96,6 +114,9 @@ impl Forwarder {
         if matches!(question.kind, RecordType::AXFR | RecordType::IXFR) {
             return Ok(Resolved::from_code(ResponseCode::Refused));
         }
+        if !self.has_policy.load(Ordering::Acquire) {
+            Box::pin(self.refresh(Duration::MAX)).await;
+        }
         let name = &question.name;
         if is_probe_name(name) && self.routes().servers.iter().any(|server| server.recognize_probe(name)) {
             return Err(ForwardError::Loop);
@@ -110,7 +131,6 @@ impl Forwarder {
     }
 
     async fn follow_chain(self: &Arc<Self>, question: &Question) -> Result<Resolved, ForwardError> {
-        let deadline = tokio::time::Instant::now() + self.limits.deadline;
         let Segment { mut resolved, mut next } = self.lookup(question.about(&question.name)).await?;
         let mut zone_changes = 0;
         // A chain that leads to a name without an upstream ends there.
@@ -119,8 +139,7 @@ impl Forwarder {
             if zone_changes > MAX_ZONE_CHANGES {
                 return Ok(Resolved::from_code(ResponseCode::ServFail));
             }
-            let lookup = tokio::time::timeout_at(deadline, self.lookup(question.about(&name)));
-            let rest = lookup.await.map_err(|_| ForwardError::Unreachable)??;
+            let rest = self.lookup(question.about(&name)).await?;
             if rest.resolved.answer.code == ResponseCode::ServFail {
                 return Ok(rest.resolved);
             }
@@ -137,7 +156,10 @@ impl Forwarder {
     async fn lookup(self: &Arc<Self>, question: Question) -> Outcome {
         let (_permit, outcome) = {
             let mut lookups = self.lookups();
-            if let Some(outcome) = lookups.cache.get(&question, Instant::now()) {
+            let cached = lookups.cache.get(&question, Instant::now());
+            if let Some(outcome) =
+                cached.filter(|outcome| !cache::is_failure(outcome) || !self.has_recovered(&mut lookups))
+            {
                 metrics::counter!("fairlead_dns_cache_hits_total").increment(1);
                 return outcome;
             }
@@ -146,6 +168,16 @@ impl Forwarder {
             (permit, self.join_or_start(&mut lookups, question)?)
         };
         outcome.await
+    }
+
+    /// Returns true, and drops the cached failures, if an upstream has come back since the last call.
+    fn has_recovered(&self, lookups: &mut Lookups) -> bool {
+        let recoveries = self.routes().recoveries();
+        let has_recovered = std::mem::replace(&mut lookups.recoveries, recoveries) != recoveries;
+        if has_recovered {
+            lookups.cache.clear_failures();
+        }
+        has_recovered
     }
 
     fn join_or_start(
@@ -157,12 +189,12 @@ impl Forwarder {
             return Ok(outcome.clone());
         }
         let routes = self.routes();
-        if routes.zone_of(&question.name).is_none() {
+        if routes.zone_of(&question.name).is_none() || !self.has_policy.load(Ordering::Acquire) {
             return Err(ForwardError::NoUpstream);
         }
         // Queries to dead upstreams last until the deadline, and must leave room for other zones.
-        let limit = if routes.is_healthy(&question.name) { self.limits.questions } else { self.limits.questions / 2 };
-        if lookups.in_flight.len() >= limit {
+        let (count, limit) = (lookups.in_flight.len(), self.limits.questions);
+        if count >= limit || (count >= limit * 3 / 4 && !routes.is_healthy(&question.name)) {
             return Err(ForwardError::Overload);
         }
         let task = tokio::spawn(Arc::clone(self).ask_and_store(routes, question.clone()));
@@ -172,11 +204,11 @@ impl Forwarder {
     }
 
     async fn ask_and_store(self: Arc<Self>, routes: Arc<Routes>, question: Question) -> Outcome {
-        let outcome = failover::ask(&routes, &question, &self.sockets, &self.limits).await;
+        let (outcome, is_substitute) = failover::ask(&routes, &question).await;
         let mut lookups = self.lookups();
         lookups.in_flight.remove(&question);
         if Arc::ptr_eq(&routes, &self.routes()) && !is_probe_name(&question.name) {
-            lookups.cache.insert(&question, &outcome, Instant::now());
+            lookups.cache.insert(&question, &outcome, is_substitute, Instant::now());
         }
         outcome
     }
@@ -184,29 +216,56 @@ impl Forwarder {
     /// Tests the upstreams that are in use, follows changes of the host's resolvers and updates the gauges. It never
     /// returns.
     pub async fn run(self: Arc<Self>) {
-        let mut refreshed = Instant::now();
         loop {
+            let is_in_use = self.routes().servers.iter().any(|server| server.is_in_use());
+            self.refresh(if is_in_use { self.limits.check_interval } else { self.limits.refresh_interval }).await;
             for server in &self.routes().servers {
                 server.start_due_tests();
             }
             self.update_gauges();
             tokio::time::sleep(self.limits.check_interval).await;
-            if let Some(read) = self.config.host_resolvers
-                && refreshed.elapsed() >= self.limits.refresh_interval
-            {
-                refreshed = Instant::now();
-                if let Ok(host_resolvers) = tokio::task::spawn_blocking(read).await {
-                    self.update_routes(host_resolvers);
-                }
-            }
         }
     }
 
-    fn update_routes(&self, mut host_resolvers: Vec<SocketAddr>) {
+    /// Reads the host's configuration, unless the last reading is younger than `max_age`.
+    pub(super) async fn refresh(&self, max_age: Duration) {
+        let (reader, read_at) = &mut *self.host.lock().await;
+        if read_at.is_some_and(|read_at| read_at.elapsed() < max_age) {
+            return;
+        }
+        // The addresses come first, so that no new name server is used without its settings.
+        let read = self.config.host_resolvers.unwrap_or(Vec::new);
+        let Ok(host_resolvers) = tokio::task::spawn_blocking(read).await else { return };
+        let policy = match reader {
+            Some(reader) => reader.read().await,
+            None => Some(Policy::default()),
+        };
+        let Some(policy) = policy else { return };
+        self.update_routes(host_resolvers, policy);
+        *read_at = Some(Instant::now());
+        self.has_policy.store(true, Ordering::Release);
+    }
+
+    /// Returns the cluster domain that the host has been set up with.
+    pub(crate) fn cluster_domain(&self) -> Option<Name> {
+        self.routes().policy.cluster_domain.clone()
+    }
+
+    /// Returns whether `server` is in `--dns-upstream`.
+    pub(super) fn is_explicit(&self, server: &NameServer) -> bool {
+        let has_zone =
+            |zone: &Option<Name>| zone.as_ref().map_or(server.zone.is_root(), |zone| zone.eq_ignore_root(&server.zone));
+        self.config.upstreams.iter().any(|upstream| upstream.address == server.address && has_zone(&upstream.zone))
+    }
+
+    fn update_routes(&self, mut host_resolvers: Vec<SocketAddr>, policy: Policy) {
         host_resolvers.retain(|address| !(self.is_own)(*address));
         let current = self.routes();
-        let routes = current.updated(&self.config.upstreams, &host_resolvers, self.limits);
-        if routes.is_same(&current) {
+        let routes = current.updated(&self.config.upstreams, &host_resolvers, policy, self.limits);
+        if routes.has_same_servers(&current) {
+            if routes.policy != current.policy {
+                *self.routes.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(routes);
+            }
             return;
         }
         let upstreams: Vec<String> =

@@ -4,6 +4,7 @@
 //! as a client's query, the upstream forwards to us, directly or through other servers.
 
 use super::limits::Limits;
+use super::order::Liveness;
 use hickory_proto::rr::Name;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,10 @@ pub(super) struct Health {
     last_response: Option<Instant>,
     /// Whether a health check has failed since the last response.
     outage_confirmed: bool,
+    /// How often it has gone from down to up.
+    recoveries: u64,
+    /// Whether a query has been unanswered for a while, and nothing has been heard since it was sent.
+    is_suspected: bool,
     check: Schedule,
     probe: Schedule,
     probe_name: Option<Name>,
@@ -53,37 +58,63 @@ impl Health {
         self.status
     }
 
-    /// Records that a client's query was sent to the upstream, or would have been if it were up.
+    pub fn recoveries(&self) -> u64 {
+        self.recoveries
+    }
+
+    pub fn was_needed(&self) -> bool {
+        self.last_needed.is_some()
+    }
+
+    /// Returns what is known about the upstream, for a query that was `sent` and is unanswered.
+    pub fn liveness(&self, sent: Instant) -> Liveness {
+        match self.last_response {
+            Some(response) if response >= sent => Liveness::Responding,
+            _ if self.outage_confirmed => Liveness::Down,
+            _ => Liveness::Unknown,
+        }
+    }
+
+    /// Records that a query is overdue, which asks for a health check unless the upstream has responded since.
+    pub fn record_delay(&mut self, sent: Instant) {
+        self.is_suspected |= self.liveness(sent) != Liveness::Responding;
+    }
+
+    /// Records that a client's query was sent to the upstream, or would have been if it did not loop.
     pub fn record_need(&mut self, now: Instant) {
         self.last_needed = Some(now);
     }
 
     /// Records a response of any kind. Returns true if it ends an outage that a health check had confirmed.
     pub fn record_response(&mut self, now: Instant) -> bool {
-        self.last_response = Some(now);
+        (self.last_response, self.is_suspected) = (Some(now), false);
         if self.status == Status::Down {
             self.status = Status::Up;
+            self.recoveries += 1;
         }
         std::mem::take(&mut self.outage_confirmed)
     }
 
     /// Records an unanswered query. If the upstream has responded to others since it was `sent`, only the name is slow.
     pub fn record_silence(&mut self, sent: Instant) {
-        if self.status == Status::Up && self.last_response.is_none_or(|response| response < sent) {
+        if self.status == Status::Up && self.liveness(sent) != Liveness::Responding {
             self.status = Status::Down;
         }
     }
 
     /// Returns true if the caller must send a health check and then call [`Self::finish_check`].
     pub fn start_check(&mut self, now: Instant, limits: &Limits) -> bool {
-        self.status == Status::Down
+        (self.status == Status::Down || self.is_suspected)
             && self.is_in_use(now, limits)
             && self.check.start_if_due(now, limits.check_interval)
     }
 
     /// Returns true if this is the first check of an outage that fails.
     pub fn finish_check(&mut self, responded: bool) -> bool {
-        self.check.running = false;
+        (self.check.running, self.is_suspected) = (false, false);
+        if let Some(sent) = self.check.last_start.filter(|_| !responded) {
+            self.record_silence(sent);
+        }
         !responded && self.status == Status::Down && !std::mem::replace(&mut self.outage_confirmed, true)
     }
 
@@ -124,7 +155,7 @@ impl Health {
         ended
     }
 
-    fn is_in_use(&self, now: Instant, limits: &Limits) -> bool {
+    pub fn is_in_use(&self, now: Instant, limits: &Limits) -> bool {
         self.last_needed.is_some_and(|needed| now.saturating_duration_since(needed) < limits.idle_after)
     }
 }

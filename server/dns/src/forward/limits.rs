@@ -1,14 +1,22 @@
 //! The timings and bounds of the forwarder, as one value that tests can change.
 
+use crate::host_resolvers::Policy;
 use std::time::Duration;
 
-#[derive(Clone, Copy, Debug)]
+/// No query takes longer, whatever the host's options.
+const MAX_DEADLINE: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
-    /// How long an upstream may be silent before the next one is asked too.
+    /// How long the C library waits for one name server: its option `timeout`.
+    pub timeout: Duration,
+    /// How often the C library goes through its name servers: its option `attempts`.
+    pub attempts: u32,
+    /// How long a query may be unanswered before its upstream gets a health check.
+    pub suspicion_delay: Duration,
+    /// How long an upstream may respond to nothing before the next one is asked too.
     pub failover_delay: Duration,
-    /// How long a query may take in all. It is below the 5 s after which stub resolvers give up by default.
-    pub deadline: Duration,
-    /// The time between copies of an unanswered UDP query.
+    /// The time before the second copy of an unanswered UDP query. It doubles for each further one.
     pub retransmit_interval: Duration,
     /// The time between health checks of an upstream that is down.
     pub check_interval: Duration,
@@ -18,14 +26,13 @@ pub(super) struct Limits {
     pub retest_interval: Duration,
     /// How long health checks and probes continue after the last query that needed the upstream.
     pub idle_after: Duration,
-    /// The time between readings of the host's resolvers.
+    /// The time between readings of the host's configuration while no upstream is in use. Otherwise it is
+    /// `check_interval`.
     pub refresh_interval: Duration,
-    /// Maximum number of distinct questions in flight.
+    /// Maximum number of distinct questions in flight. A look-up of the C library has two.
     pub questions: usize,
     /// Maximum number of client queries that wait for those questions.
     pub waiting_queries: usize,
-    /// Maximum number of sockets for those questions. It exceeds `questions` to leave room for failover.
-    pub sockets: usize,
     /// Maximum number of cache entries.
     pub cache_entries: usize,
     /// Maximum size of the cache.
@@ -35,19 +42,37 @@ pub(super) struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            failover_delay: Duration::from_millis(300),
-            deadline: Duration::from_secs(3),
+            timeout: Duration::from_secs(5),
+            attempts: 2,
+            suspicion_delay: Duration::from_millis(300),
+            failover_delay: Duration::from_secs(1),
             retransmit_interval: Duration::from_secs(1),
             check_interval: Duration::from_secs(1),
             probe_interval: Duration::from_secs(30),
             retest_interval: Duration::from_secs(5),
             idle_after: Duration::from_secs(60),
             refresh_interval: Duration::from_secs(5),
-            questions: 256,
-            waiting_queries: 4096,
-            sockets: 384,
+            questions: 16_384,
+            waiting_queries: 32_768,
             cache_entries: 10_000,
             cache_bytes: 8 << 20,
         }
+    }
+}
+
+impl Limits {
+    /// Returns these limits with the options that the host sets.
+    pub fn for_host(self, policy: &Policy) -> Self {
+        Self {
+            timeout: policy.timeout.unwrap_or(self.timeout),
+            attempts: policy.attempts.unwrap_or(self.attempts),
+            ..self
+        }
+    }
+
+    /// Returns how long a question to this many upstreams may take in all. The C library has given up by then.
+    pub fn deadline(&self, upstreams: usize) -> Duration {
+        let turns = self.attempts.max(u32::try_from(upstreams).unwrap_or(u32::MAX));
+        self.timeout.saturating_mul(turns).min(MAX_DEADLINE.max(self.timeout))
     }
 }

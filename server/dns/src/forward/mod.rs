@@ -5,26 +5,29 @@
 //! - `wire` encodes queries and matches responses to them.
 //! - `chain` drops the records that do not answer the question.
 //! - `cache` stores the rest.
-//! - `health` tracks whether an upstream is up, down or looping.
+//! - `health` tracks whether an upstream is up, down or looping, and `order` decides whose answer counts.
 //!
 //! These build on them:
-//! - `exchange` sends one question to one upstream.
+//! - `exchange` sends a question to one upstream, over a `connection`.
 //! - `name_server` adds health checks and loop probes.
 //! - `routes` chooses the upstreams for a name, and `failover` asks them in turn.
-//! - `forwarder` is the entry point.
+//! - `forwarder` is the entry point, and `report` adds what diagnostics need.
 //!
 //! The caller decides which clients may use the [`Forwarder`].
 
 mod cache;
 mod chain;
 mod config;
+mod connection;
 mod exchange;
 mod failover;
 mod forwarder;
 mod health;
 mod limits;
 mod name_server;
+mod order;
 mod question;
+mod report;
 mod routes;
 #[cfg(test)]
 mod tests;

@@ -1,13 +1,17 @@
 //! One upstream at run time: sends it queries, health checks and loop probes, and keeps its [`Health`].
 
-use super::exchange;
+use super::exchange::Exchange;
 use super::health::{Health, Status};
 use super::limits::Limits;
+use super::order::Liveness;
 use super::question::{Question, Resolved};
+use crate::host_resolvers::Transport;
+use futures::FutureExt as _;
+use futures::future::select_ok;
 use hickory_proto::rr::{Name, RecordType};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The second label of a loop probe. It is not a special-use name such as `invalid`, which resolvers do not forward.
@@ -31,14 +35,25 @@ pub(super) struct NameServer {
     /// The zone that it resolves, which is the root for a default upstream.
     pub zone: Name,
     pub address: SocketAddr,
+    pub transport: Transport,
     limits: Limits,
+    exchange: Exchange,
     health: Mutex<Health>,
+    /// The last client's question that it answered, and how long that took. Tests repeat it, because a name server
+    /// without a route to the internet may be silent about all others.
+    last_answered: Mutex<Option<(Question, Duration)>>,
     loop_found: Notify,
 }
 
 impl NameServer {
-    pub fn new(zone: Name, address: SocketAddr, limits: Limits) -> Arc<Self> {
-        Arc::new(Self { zone, address, limits, health: Mutex::default(), loop_found: Notify::new() })
+    pub fn new(zone: Name, address: SocketAddr, transport: Transport, limits: Limits) -> Arc<Self> {
+        let (exchange, (health, last_answered, loop_found)) =
+            (Exchange::new(address, transport.clone(), limits), Default::default());
+        Arc::new(Self { zone, address, transport, limits, exchange, health, last_answered, loop_found })
+    }
+
+    fn last_answered(&self) -> MutexGuard<'_, Option<(Question, Duration)>> {
+        self.last_answered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn health(&self) -> MutexGuard<'_, Health> {
@@ -47,6 +62,26 @@ impl NameServer {
 
     pub fn status(&self) -> Status {
         self.health().status()
+    }
+
+    pub fn liveness(&self, sent: Instant) -> Liveness {
+        self.health().liveness(sent)
+    }
+
+    pub fn recoveries(&self) -> u64 {
+        self.health().recoveries()
+    }
+
+    pub fn is_in_use(&self) -> bool {
+        self.health().is_in_use(Instant::now(), &self.limits)
+    }
+
+    pub fn was_needed(&self) -> bool {
+        self.health().was_needed()
+    }
+
+    pub fn has_answered(&self) -> bool {
+        self.last_answered().is_some()
     }
 
     /// Records that a client's query needs this upstream, which starts its background tests.
@@ -74,20 +109,28 @@ impl NameServer {
         }
     }
 
-    async fn exchange(&self, question: &Question) -> Result<Resolved, Failure> {
+    async fn exchange(self: &Arc<Self>, question: &Question) -> Result<Resolved, Failure> {
         let mut request = Request { server: self, sent: Instant::now(), result: "unanswered" };
-        let interval = self.limits.retransmit_interval;
-        let response = match exchange::over_udp(self.address, question, true, interval).await {
-            Ok(response) => response,
-            Err(error) => {
-                tracing::debug!(upstream = %self.address, %error, "cannot query DNS upstream");
-                self.health().record_silence(request.sent);
-                return Err(Failure::Unreachable);
+        let mut asking = std::pin::pin!(self.exchange.ask(question, true));
+        let result = match tokio::time::timeout(self.limits.suspicion_delay, &mut asking).await {
+            Ok(result) => result,
+            Err(_) => {
+                self.health().record_delay(request.sent);
+                self.start_due_tests();
+                asking.await
             }
         };
+        let response = result.map_err(|error| {
+            tracing::debug!(upstream = %self.address, error, "cannot query DNS upstream");
+            self.health().record_silence(request.sent);
+            Failure::Unreachable
+        })?;
         self.record_response();
-        let resolved = exchange::complete(self.address, question, response, interval).await;
+        let resolved = self.exchange.complete(question, response).await;
         request.finish(if resolved.is_some() { "answered" } else { "rejected" });
+        if resolved.is_some() && !is_probe_name(&question.name) {
+            *self.last_answered() = Some((question.clone(), request.sent.elapsed()));
+        }
         resolved.ok_or(Failure::Rejected)
     }
 
@@ -136,7 +179,7 @@ impl NameServer {
     }
 
     async fn check(self: Arc<Self>) {
-        let responded = self.responds_to(self.zone.clone(), RecordType::NS).await;
+        let responded = self.responds_to_any(&self.test_questions()).await;
         if responded {
             self.record_response();
         }
@@ -146,7 +189,7 @@ impl NameServer {
     }
 
     async fn probe(self: Arc<Self>, name: Name) {
-        let responded = self.responds_to(name, RecordType::TXT).await;
+        let responded = self.responds_to_any(&[Question::plain(name, RecordType::TXT)]).await;
         // An upstream that asks several servers at once can respond before its copy of the probe arrives here.
         tokio::time::sleep(self.limits.check_interval).await;
         if self.health().finish_probe(responded) {
@@ -154,10 +197,39 @@ impl NameServer {
         }
     }
 
-    async fn responds_to(&self, name: Name, kind: RecordType) -> bool {
-        let question = Question::plain(name, kind);
-        let response = exchange::over_udp(self.address, &question, true, self.limits.retransmit_interval);
-        matches!(tokio::time::timeout(self.limits.deadline, response).await, Ok(Ok(_)))
+    fn test_questions(&self) -> Vec<Question> {
+        let last = self.last_answered().clone().map(|(question, _)| question);
+        last.into_iter().chain([Question::plain(self.zone.clone(), RecordType::NS)]).collect()
+    }
+
+    async fn responds_to_any(&self, questions: &[Question]) -> bool {
+        let responses = questions.iter().map(|question| self.exchange.ask(question, true).boxed());
+        matches!(tokio::time::timeout(self.limits.timeout, select_ok(responses)).await, Ok(Ok(_)))
+    }
+
+    /// Tests whether it resolves a new name in one of `domains`, or beside the last name that it answered. No cache has
+    /// such a name, so an upstream that has lost its own uplink fails. The error says why.
+    pub async fn test(&self, domains: Vec<Name>, time_limit: Duration) -> Result<(), String> {
+        let last = self.last_answered().as_ref().map(|(question, _)| question.name.base_name());
+        let label = format!("fairlead-{:016x}", rand::random::<u64>());
+        let domains = last.filter(|parent| !parent.is_root()).into_iter().chain(domains);
+        let names = domains.filter_map(|domain| domain.prepend_label(label.as_str()).ok());
+        let questions: Vec<Question> = names.map(|name| Question::plain(name, RecordType::A)).collect();
+        if questions.is_empty() {
+            return Err("there is no name to test it with".to_owned());
+        }
+        let answer = async |question: &Question| {
+            let response = self.exchange.ask(question, true).await?;
+            self.record_response();
+            self.exchange.complete(question, response).await.ok_or_else(|| "it answers with errors".to_owned())
+        };
+        let answers = select_ok(questions.iter().map(|question| answer(question).boxed()));
+        if let Ok(result) = tokio::time::timeout(time_limit, answers).await {
+            return result.map(drop);
+        }
+        let is_slow = self.last_answered().as_ref().is_some_and(|(_, took)| *took > time_limit);
+        let is_only_slow = is_slow && self.status() == Status::Up;
+        is_only_slow.then_some(()).ok_or_else(|| format!("no answer within {:.1} s", time_limit.as_secs_f64()))
     }
 }
 

@@ -4,36 +4,51 @@ use super::config::Upstream;
 use super::health::Status;
 use super::limits::Limits;
 use super::name_server::{NameServer, is_probe_name};
+use crate::host_resolvers::{MAX_RESOLVERS, Policy};
+use crate::name::is_in_zone;
 use hickory_proto::rr::Name;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Maximum number of the host's resolvers that are used.
-const MAX_HOST_RESOLVERS: usize = 8;
-
-/// All upstreams, in their configured order.
+/// All upstreams, in their configured order, and how the host uses them.
 #[derive(Default)]
 pub(super) struct Routes {
     pub servers: Vec<Arc<NameServer>>,
+    pub policy: Policy,
+    pub limits: Limits,
+    /// Counts the questions, for the option `rotate`.
+    turn: AtomicUsize,
 }
 
 impl Routes {
     /// Returns the routes for new settings. Upstreams that remain keep their health.
-    pub fn updated(&self, upstreams: &[Upstream], host_resolvers: &[SocketAddr], limits: Limits) -> Self {
-        let mut wanted: Vec<(Name, SocketAddr)> = Vec::new();
-        for upstream in upstreams {
+    pub fn updated(
+        &self,
+        upstreams: &[Upstream],
+        host_resolvers: &[SocketAddr],
+        policy: Policy,
+        limits: Limits,
+    ) -> Self {
+        let to_route = |upstream: &Upstream| {
             let mut zone = upstream.zone.clone().unwrap_or_else(Name::root);
             zone.set_fqdn(true);
-            wanted.push((zone, upstream.address));
+            (zone, upstream.address)
+        };
+        let mut wanted: Vec<(Name, SocketAddr)> = upstreams.iter().map(to_route).collect();
+        if !wanted.iter().any(|(zone, _)| zone.is_root()) && !host_resolvers.is_empty() {
+            let is_free = |(zone, _): &(Name, SocketAddr)| !wanted.iter().any(|(taken, _)| is_in_zone(taken, zone));
+            let zones: Vec<_> = policy.zones.iter().map(to_route).filter(is_free).collect();
+            let defaults = host_resolvers.iter().take(MAX_RESOLVERS).map(|address| (Name::root(), *address));
+            wanted.extend(zones.into_iter().chain(defaults.filter(|(_, address)| policy.permits(*address))));
         }
-        if !wanted.iter().any(|(zone, _)| zone.is_root()) {
-            wanted.extend(host_resolvers.iter().take(MAX_HOST_RESOLVERS).map(|address| (Name::root(), *address)));
-        }
-        let mut routes = Self::default();
+        let mut routes = Self { limits: limits.for_host(&policy), policy, ..Self::default() };
         for (zone, address) in wanted {
             if routes.find(&zone, address).is_none() {
-                let known = self.find(&zone, address).cloned();
-                routes.servers.push(known.unwrap_or_else(|| NameServer::new(zone, address, limits)));
+                let transport = routes.policy.transport(address);
+                let known = self.find(&zone, address).filter(|known| known.transport == transport);
+                let known = known.filter(|_| self.limits == routes.limits).cloned();
+                routes.servers.push(known.unwrap_or_else(|| NameServer::new(zone, address, transport, routes.limits)));
             }
         }
         routes
@@ -44,41 +59,46 @@ impl Routes {
     }
 
     /// Returns true if both have the same upstreams in the same order.
-    pub fn is_same(&self, other: &Self) -> bool {
+    pub fn has_same_servers(&self, other: &Self) -> bool {
         self.servers.iter().map(Arc::as_ptr).eq(other.servers.iter().map(Arc::as_ptr))
     }
 
     /// Returns the longest configured zone that contains `name`.
     pub fn zone_of(&self, name: &Name) -> Option<&Name> {
         let zones = self.servers.iter().map(|server| &server.zone);
-        zones.filter(|zone| zone.zone_of(name)).max_by_key(|zone| zone.iter().count())
+        zones.filter(|zone| is_in_zone(zone, name)).max_by_key(|zone| zone.iter().count())
     }
 
-    /// Returns the upstreams to ask about `name`, in order: those that are up, or else those that are down. Skipped
-    /// upstreams are marked as needed, so that they are tested again.
-    pub fn candidates(&self, name: &Name) -> Vec<Arc<NameServer>> {
+    fn servers_of(&self, name: &Name) -> impl Iterator<Item = &Arc<NameServer>> {
         let zone = self.zone_of(name);
-        let in_zone = self.servers.iter().filter(|server| Some(&server.zone) == zone);
-        let servers: Vec<(Status, &Arc<NameServer>)> = in_zone.map(|server| (server.status(), server)).collect();
-        let is_present = |wanted: &Status| servers.iter().any(|(status, _)| status == wanted);
+        self.servers.iter().filter(move |server| Some(&server.zone) == zone)
+    }
+
+    /// Returns the upstreams to ask about `name`, in order. Those that loop are left out, and marked as needed so that
+    /// they are tested again.
+    pub fn candidates(&self, name: &Name) -> Vec<Arc<NameServer>> {
+        let (looping, mut others): (Vec<_>, Vec<_>) =
+            self.servers_of(name).cloned().partition(|server| server.status() == Status::Looping);
         // Another process's probe must get through a loop that we know of. Otherwise two processes that forward to each
         // other would each conclude that the loop has ended.
-        let last_resort = is_probe_name(name).then_some(Status::Looping);
-        let chosen = [Status::Up, Status::Down].into_iter().find(is_present).or(last_resort);
-        let mut candidates = Vec::new();
-        for (status, server) in servers {
-            if Some(status) == chosen {
-                candidates.push(Arc::clone(server));
-            } else {
-                server.record_need();
-            }
+        if others.is_empty() && is_probe_name(name) {
+            return looping;
         }
-        candidates
+        looping.iter().for_each(NameServer::record_need);
+        if self.policy.rotates {
+            let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(others.len());
+            others.rotate_left(first.unwrap_or(0));
+        }
+        others
     }
 
     /// Returns true if an upstream for `name` is up.
     pub fn is_healthy(&self, name: &Name) -> bool {
-        let zone = self.zone_of(name);
-        self.servers.iter().any(|server| Some(&server.zone) == zone && server.status() == Status::Up)
+        self.servers_of(name).any(|server| server.status() == Status::Up)
+    }
+
+    /// Returns how often an upstream has come back.
+    pub fn recoveries(&self) -> u64 {
+        self.servers.iter().map(|server| server.recoveries()).sum()
     }
 }

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 /// The only port that resolv.conf can express.
 pub const DNS_PORT: u16 = 53;
+/// The number of name servers that glibc and musl use.
+pub const MAX_NAME_SERVERS: usize = 3;
 /// The value of [`ResolvConf::manager`] for NetworkManager.
 pub const NETWORK_MANAGER: &str = "NetworkManager";
 /// Programs that name themselves in a comment when they generate a resolv.conf.
@@ -107,6 +109,23 @@ impl ResolvConf {
             }
         }
         parsed
+    }
+
+    /// Parses only the lines that take effect. The C library ignores indented ones, and name servers with a port.
+    #[must_use]
+    pub fn parse_effective(bytes: &[u8]) -> Self {
+        let text = decode(bytes);
+        let takes_effect = |line: &&str| line.trim_start().starts_with(['#', ';']) || !line.starts_with([' ', '\t']);
+        let mut parsed = Self::parse(text.lines().filter(takes_effect).collect::<Vec<_>>().join("\n").as_bytes());
+        parsed.servers.retain(|server| server.port == DNS_PORT);
+        parsed
+    }
+
+    /// Returns the search domains. Without any, glibc searches the domain of the hostname.
+    #[must_use]
+    pub fn search_list(&self, hostname: &str) -> Vec<String> {
+        let implied = || hostname.split_once('.').map(|(_, domain)| domain.to_owned()).into_iter().collect();
+        self.search.clone().unwrap_or_else(implied)
     }
 }
 

@@ -2,6 +2,26 @@
 
 use super::resolv_conf::{Server, decode};
 
+/// A value of `DNSOverTLS=` or `DNSSEC=`, from weakest to strongest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Level {
+    #[default]
+    Off,
+    /// `opportunistic` or `allow-downgrade`.
+    IfPossible,
+    Required,
+}
+
+impl Level {
+    pub(crate) fn parse(value: &str) -> Self {
+        match value.to_ascii_lowercase().as_str() {
+            "yes" | "y" | "true" | "t" | "on" | "1" => Self::Required,
+            "opportunistic" | "allow-downgrade" => Self::IfPossible,
+            _ => Self::Off,
+        }
+    }
+}
+
 /// The global settings that result from `resolved.conf` and its drop-ins.
 #[derive(Debug, Default)]
 pub struct ResolvedConf {
@@ -40,7 +60,7 @@ impl ResolvedConf {
     fn assign(&mut self, key: &str, value: &str) {
         let words = value.split_whitespace().take_while(|word| !word.starts_with(['#', ';']));
         let words = words.map(|word| word.trim_matches(['"', '\'']));
-        let is_true = ["yes", "y", "true", "t", "on", "1"].iter().any(|word| value.eq_ignore_ascii_case(word));
+        let is_true = Level::parse(value) == Level::Required;
         self.sets_routing |= matches!(key, "DNS" | "Domains");
         match key {
             "DNS" if value.is_empty() => self.servers.clear(),

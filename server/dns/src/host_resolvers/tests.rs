@@ -1,6 +1,11 @@
 //! Tests which name servers count as the host's original ones. The `fairlead` crate tests real directories.
 
+use super::links::Link;
+use super::resolved_conf::Level;
 use super::*;
+use hickory_proto::rr::Name;
+use proptest::prelude::*;
+use std::time::Duration;
 
 const STUB: &str = "nameserver 127.0.0.53\n";
 
@@ -95,4 +100,77 @@ fn recorded_servers_are_the_last_resort() {
     let configs = [(DROP_IN, drop_in.as_str())];
     assert_eq!(originals(&resolved(&configs, "nameserver 10.0.0.11\n")), "192.0.2.7");
     assert_eq!(originals(&resolved(&configs, "nameserver 10.0.0.11\nnameserver 192.0.2.3\n")), "192.0.2.3");
+}
+
+fn effective(files: &HostFiles) -> String {
+    files.effective_servers(Vec::new).iter().map(Server::to_string).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn uses_only_the_servers_that_the_c_library_would() {
+    for (text, expected) in [
+        ("", "127.0.0.1"),
+        ("search corp\n  nameserver 192.0.2.1\n", "127.0.0.1"),
+        ("nameserver 192.0.2.1:5353\n\tnameserver 192.0.2.2\nnameserver 192.0.2.3\n", "192.0.2.3"),
+        (
+            "nameserver ::1\nnameserver 192.0.2.2\nnameserver 192.0.2.3\nnameserver 192.0.2.4\n",
+            "::1 192.0.2.2 192.0.2.3",
+        ),
+    ] {
+        assert_eq!([effective(&plain(text)), effective(&installed(text))], [expected; 2], "{text}");
+    }
+    let global = [("etc/systemd/resolved.conf", "[Resolve]\nDNS=192.0.2.9\nDomains=~.\n")];
+    assert_eq!(effective(&resolved(&global, "nameserver 192.0.2.3\n")), "192.0.2.9");
+}
+
+#[test]
+fn policy_has_the_original_options_and_search_list() {
+    let text = "nameserver 192.0.2.1\noptions timeout:99 attempts:1 rotate\noptions use-vc attempts:3 ndots:2\n";
+    let policy = Policy::new(&installed(text), "n1.corp.example", None);
+    assert_eq!((policy.timeout, policy.attempts, policy.rotates), (Some(Duration::from_secs(30)), Some(3), true));
+    assert_eq!(policy.transport("192.0.2.1:53".parse().unwrap()), Transport::Tcp);
+    let candidates =
+        |name| policy.candidates(&Name::from_ascii(name).unwrap()).iter().map(Name::to_ascii).collect::<Vec<_>>();
+    assert_eq!(candidates("a.b"), ["a.b.corp.example.", "a.b."]);
+    assert_eq!(candidates("a.b.c"), ["a.b.c.", "a.b.c.corp.example."]);
+    assert_eq!(candidates("a."), ["a."]);
+}
+
+#[test]
+fn policy_never_weakens_a_link() {
+    let link = |address: &str, tls, dnssec| Link {
+        servers: vec![(Server::parse(address).unwrap(), Some("dns.example".into()))],
+        is_default_route: true,
+        tls,
+        dnssec,
+        ..Link::default()
+    };
+    let links = [
+        Link::default(),
+        link("192.0.2.1", Level::Required, Level::Off),
+        link("192.0.2.1", Level::Off, Level::Off),
+        link("192.0.2.2", Level::Off, Level::IfPossible),
+    ];
+    let files = resolved(&[(DROP_IN, &format!("{TLS_COMMENT}\n"))], "");
+    let (policy, [first, second]) =
+        (Policy::new(&files, "", Some(&links)), [1, 2].map(|host| SocketAddr::from(([192, 0, 2, host], 53))));
+    assert_eq!(policy.transport(first), Transport::Tls { name: Some("dns.example".into()), is_strict: true });
+    assert_eq!((policy.permits(first), policy.permits(second)), (true, false));
+    assert!(!Policy::new(&files, "", None).permits(first));
+}
+
+#[test]
+fn the_last_lease_with_name_servers_counts() {
+    let text = "lease {\n  option domain-name-servers 192.0.2.1;\n}\nlease {\n  option domain-name-servers 192.0.2.2,192.0.2.3;\n}\nlease {}";
+    let found: Vec<String> = dhcp::parse(text.as_bytes()).unwrap().iter().map(Server::to_string).collect();
+    assert_eq!(found, ["192.0.2.2", "192.0.2.3"]);
+}
+
+proptest! {
+    #[test]
+    fn any_text_gives_a_bounded_policy(text in "(nameserver|search|options|timeout:|attempts:|option domain-name-servers|[ \n;,.~]|[0-9]{1,11}|\\PC){0,40}") {
+        let (files, _) = (installed(&text), dhcp::parse(text.as_bytes()));
+        prop_assert!(files.effective_servers(Vec::new).len() <= MAX_NAME_SERVERS);
+        prop_assert!(Policy::new(&files, &text, None).timeout <= Some(Duration::from_secs(30)));
+    }
 }

@@ -25,8 +25,8 @@ use tokio_util::sync::CancellationToken;
 const MAX_UDP_SOCKETS: usize = 8;
 /// Maximum request size in bytes. It exceeds the size of a query with every option set.
 const MAX_REQUEST_BYTES: usize = 4096;
-/// Size of a UDP socket's kernel buffers in bytes, large enough to absorb a burst.
-const KERNEL_BUFFER: usize = 1 << 20;
+/// Size of a UDP socket's kernel buffers in bytes. It holds about 10,000 queries.
+const KERNEL_BUFFER: usize = 4 << 20;
 /// Time that queries in flight get to finish at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -135,15 +135,17 @@ fn tcp_socket(listen: SocketAddr, is_node_local: bool) -> io::Result<std::net::T
     let socket = new_socket(listen, Type::STREAM, is_node_local)?;
     socket.set_reuse_address(true)?;
     socket.bind(&listen.into())?;
-    socket.listen(1024)?;
+    socket.listen(4096)?;
     Ok(socket.into())
 }
 
 fn udp_socket(listen: SocketAddr, is_node_local: bool) -> io::Result<std::net::UdpSocket> {
     let socket = new_socket(listen, Type::DGRAM, is_node_local)?;
     socket.set_reuse_port(true)?;
-    // Best effort: the kernel caps the sizes at its own limits.
-    let _ = socket.set_recv_buffer_size(KERNEL_BUFFER);
+    // Best effort: without CAP_NET_ADMIN, the kernel caps the sizes at its own limits.
+    if setsockopt(&socket, sockopt::RcvBufForce, &KERNEL_BUFFER).is_err() {
+        let _ = socket.set_recv_buffer_size(KERNEL_BUFFER);
+    }
     let _ = socket.set_send_buffer_size(KERNEL_BUFFER);
     if listen.is_ipv4() {
         setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;

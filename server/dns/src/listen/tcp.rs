@@ -1,18 +1,21 @@
 //! Serves DNS over TCP (RFC 7766).
 //!
 //! Invariants: a new client is never left waiting, because at the connection limit the connection that has gone longest
-//! without a complete query is closed. A connection buffers at most one read of requests and one reply.
+//! without a complete query is closed. A connection buffers at most one read of requests and one reply, and a slow query
+//! delays no other.
 
 use super::MAX_REQUEST_BYTES;
-use crate::message::Origin;
+use crate::barrier::Ticket;
+use crate::message::{Origin, Question};
 use crate::responder::{Responder, Step};
+use futures::future::Either;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use hickory_server::net::xfer::Protocol;
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -20,12 +23,14 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of open connections.
-const MAX_CONNECTIONS: usize = 1024;
-/// A connection is closed if it sends no complete query, or does not read a reply, for this long (RFC 7766 6.2.3).
+/// Maximum number of open connections, and of those that have no query in flight.
+const MAX_CONNECTIONS: usize = 8192;
+const MAX_IDLE_CONNECTIONS: usize = 1024;
+/// A connection is closed if it has no query in flight, or does not read a reply, for this long (RFC 7766 6.2.3).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of a connection's pipelined queries that are answered together.
-const MAX_PIPELINED: usize = 32;
+/// The connections share this many queries in flight, and each has at least the second number. It is not read meanwhile.
+const MAX_PIPELINED: usize = 8192;
+const MIN_PIPELINED: usize = 2;
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -53,11 +58,12 @@ pub(super) async fn serve(
                 continue;
             }
         };
-        if open.len() >= limit {
-            let oldest = open.iter().min_by_key(|(_, (_, activity))| activity.last()).map(|(id, _)| *id);
+        let idle = || open.values().filter(|(_, activity)| !activity.rank().0).count();
+        if open.len() >= limit || (open.len() >= MAX_IDLE_CONNECTIONS && idle() >= MAX_IDLE_CONNECTIONS) {
+            let oldest = open.iter().min_by_key(|(_, (_, activity))| activity.rank()).map(|(id, _)| *id);
             oldest.and_then(|id| open.remove(&id)).into_iter().for_each(|(task, _)| task.abort());
         }
-        let activity = Activity { clock: clock.clone(), last: Arc::default() };
+        let activity = Activity { clock: clock.clone(), last: Arc::default(), is_busy: Arc::default() };
         activity.record();
         let origin =
             Origin { client, protocol: Protocol::Tcp, server: stream.local_addr().ok().map(|local| local.ip()) };
@@ -76,6 +82,7 @@ struct Activity {
     /// A counter that all connections share.
     clock: Arc<AtomicU64>,
     last: Arc<AtomicU64>,
+    is_busy: Arc<AtomicBool>,
 }
 
 impl Activity {
@@ -83,8 +90,15 @@ impl Activity {
         self.last.store(self.clock.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
     }
 
-    fn last(&self) -> u64 {
-        self.last.load(Ordering::Relaxed)
+    /// Returns one connection's share of [`MAX_PIPELINED`].
+    fn share(&self) -> usize {
+        // The listener holds the clock once, and each connection twice.
+        MIN_PIPELINED.max(MAX_PIPELINED / (Arc::strong_count(&self.clock) / 2).max(1))
+    }
+
+    /// Returns whether a query is in flight, and when the last one came. The lowest is closed first.
+    fn rank(&self) -> (bool, u64) {
+        (self.is_busy.load(Ordering::Relaxed), self.last.load(Ordering::Relaxed))
     }
 }
 
@@ -102,57 +116,48 @@ impl Connection {
         }
     }
 
+    /// Answers queries in the order in which their replies are ready (RFC 7766 6.2.1.1).
     async fn answer_until_closed(&mut self, cancel: &CancellationToken) -> io::Result<()> {
         self.stream.set_nodelay(true)?;
-        let mut buffer = Vec::new();
-        loop {
-            let messages = tokio::select! {
-                biased;
-                messages = timeout(IDLE_TIMEOUT, self.read_messages(&mut buffer)) => messages??,
-                () = cancel.cancelled() => return Ok(()),
-            };
-            if messages.is_empty() {
-                return Ok(());
-            }
-            self.activity.record();
-            self.answer(messages).await?;
+        let (responder, origin) = (self.responder.clone(), self.origin);
+        let (mut buffer, mut in_flight, mut is_reading) = (Vec::new(), FuturesUnordered::new(), true);
+        while is_reading || !in_flight.is_empty() {
+            let (room, is_idle) = (self.activity.share().saturating_sub(in_flight.len()), in_flight.is_empty());
+            self.activity.is_busy.store(!is_idle, Ordering::Relaxed);
+            tokio::select! {
+                           biased;
+                           // One at a time, because a reply can have 64 KiB.
+                           Some(reply) = in_flight.next() => {
+            self.activity.is_busy.store(!in_flight.is_empty(), Ordering::Relaxed);
+            self.write(Vec::as_slice(&reply)).await?; }
+                           messages = self.read_messages(&mut buffer, room), if is_reading && room > 0 => {
+                               let (messages, received) = (messages?, Instant::now());
+                               is_reading = !messages.is_empty();
+                               self.activity.record();
+                               let start = |work| reply_to(&responder, work, origin, received);
+                               let waiting = responder.admit(messages, |step, _| in_flight.push(start(Either::Left(step))));
+                               // They share one round of the barrier.
+                               let ticket = (!waiting.is_empty()).then(|| responder.barrier.enter(waiting.len()));
+                               let waiting = waiting.into_iter().filter_map(|(question, _)| Some((question, ticket?)));
+                               in_flight.extend(waiting.map(|work| start(Either::Right(work))));
+                           }
+                           () = cancel.cancelled(), if is_reading => is_reading = false,
+                           () = tokio::time::sleep(IDLE_TIMEOUT), if is_idle => break,
+                       }
         }
+        Ok(())
     }
 
-    /// Reads until `buffer` holds a complete message, and takes those that it holds. Returns none at the end of the
-    /// stream.
-    async fn read_messages(&mut self, buffer: &mut Vec<u8>) -> io::Result<Vec<(Vec<u8>, Origin)>> {
+    /// Reads until `buffer` holds a complete message, and takes up to `limit` of them. Returns none at the end of the
+    /// stream. Cancel safe.
+    async fn read_messages(&mut self, buffer: &mut Vec<u8>, limit: usize) -> io::Result<Vec<(Vec<u8>, Origin)>> {
         loop {
-            let messages = take_messages(buffer)?;
+            let messages = take_messages(buffer, limit)?;
             buffer.reserve_exact((MAX_REQUEST_BYTES + 2).saturating_sub(buffer.len()));
             if !messages.is_empty() || self.stream.read_buf(buffer).await? == 0 {
                 return Ok(messages.into_iter().map(|message| (message, self.origin)).collect());
             }
         }
-    }
-
-    /// Answers pipelined queries, not necessarily in order. They share one round of the barrier.
-    async fn answer(&mut self, messages: Vec<(Vec<u8>, Origin)>) -> io::Result<()> {
-        let (responder, received, mut steps) = (self.responder.clone(), Instant::now(), Vec::new());
-        let mut waiting = responder.admit(messages, |step, _| steps.push(step)).into_iter();
-        let ticket = (waiting.len() > 0).then(|| responder.barrier.enter(waiting.len()));
-        let mut forwarding = FuturesUnordered::new();
-        loop {
-            for step in steps.drain(..) {
-                match step {
-                    Step::Reply(reply) => self.write(&reply).await?,
-                    Step::Forward(forward) => forwarding.push(responder.forward(forward)),
-                }
-            }
-            // One at a time, because a reply can have 64 KiB.
-            let Some((question, ticket)) = waiting.next().zip(ticket) else { break };
-            let freshness = responder.barrier.wait(ticket).await;
-            responder.answer(vec![question], freshness, received, |step, _| steps.push(step));
-        }
-        while let Some(reply) = forwarding.next().await {
-            self.write(&reply).await?;
-        }
-        Ok(())
     }
 
     async fn write(&mut self, reply: &[u8]) -> io::Result<()> {
@@ -171,10 +176,31 @@ impl Connection {
     }
 }
 
-/// Removes up to [`MAX_PIPELINED`] complete length-prefixed messages from `buffer`.
-fn take_messages(buffer: &mut Vec<u8>) -> io::Result<Vec<Vec<u8>>> {
+/// Takes a query through its remaining steps, beginning with the barrier if it has a ticket.
+async fn reply_to(
+    responder: &Responder,
+    work: Either<Step, (Box<Question>, Ticket)>,
+    origin: Origin,
+    received: Instant,
+) -> Vec<u8> {
+    let mut next = Step::Reply(Vec::new());
+    match work {
+        Either::Left(step) => next = step,
+        Either::Right((question, ticket)) => {
+            let freshness = responder.barrier.wait(ticket).await;
+            responder.answer(vec![(question, origin)], freshness, received, |step, _| next = step);
+        }
+    }
+    match next {
+        Step::Reply(reply) => reply,
+        Step::Forward(forward) => Box::pin(responder.forward(forward)).await,
+    }
+}
+
+/// Removes up to `limit` complete length-prefixed messages from `buffer`.
+fn take_messages(buffer: &mut Vec<u8>, limit: usize) -> io::Result<Vec<Vec<u8>>> {
     let (mut rest, mut messages) = (buffer.as_slice(), Vec::new());
-    while messages.len() < MAX_PIPELINED
+    while messages.len() < limit
         && let Some((length, body)) = rest.split_first_chunk()
     {
         let length = usize::from(u16::from_be_bytes(*length));

@@ -18,8 +18,8 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-const MAX_WAITING: usize = 8192;
-const MAX_FORWARDING: usize = 2048;
+const MAX_WAITING: usize = 16_384;
+const MAX_FORWARDING: usize = 16_384;
 
 /// Serves until the socket fails, or until `cancel` is cancelled and every query that has arrived is answered.
 pub(super) async fn serve(socket: UdpSocket, responder: Arc<Responder>, cancel: CancellationToken) -> io::Result<()> {

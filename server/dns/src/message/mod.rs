@@ -60,6 +60,8 @@ pub(crate) struct ReplyOptions {
     pub recursion_available: bool,
     /// The AD bit of an upstream's response.
     pub authentic_data: bool,
+    /// Whether a reply that is not from the zone alone begins with one of its records.
+    pub is_authoritative: bool,
     pub extended_error: Option<ExtendedError>,
 }
 
@@ -172,16 +174,25 @@ impl Question {
         self.reply(&Answer::from_code(code), options)
     }
 
-    /// Encodes a reply that is not authoritative, such as an upstream's answer.
+    /// Encodes a reply from any records, such as an upstream's answer.
     pub(crate) fn reply(&self, answer: &Answer, options: ReplyOptions) -> Vec<u8> {
         let (request, edns, limit) = (&self.request, self.edns(options), self.size_limit(options));
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.response_code = answer.code;
+        metadata.authoritative = options.is_authoritative;
         metadata.recursion_available = options.recursion_available;
         // Only a client that shows it understands the AD bit receives it (RFC 6840 5.8).
         metadata.authentic_data = options.authentic_data && (request.metadata.authentic_data || self.dnssec_ok());
         let mut sections =
             Sections { answers: &answer.answers, authority: &answer.authority, additionals: &answer.additionals };
+        let complete = sections.len() + usize::from(edns.is_some());
+        let count = |counts: HeaderCounts| {
+            [counts.answers, counts.authorities, counts.additionals].map(usize::from).iter().sum::<usize>()
+        };
+        match encode(request, &metadata, &sections, edns.as_ref(), limit) {
+            Some((bytes, counts)) if count(counts) == complete => return bytes,
+            _ => {}
+        }
         if sections.len() > 0 {
             // Reserve space for the OPT record: it is encoded last and must not be truncated.
             let opt_bytes = edns.as_ref().map_or(0, |edns| u16::try_from(encode_opt(edns).len()).unwrap_or(u16::MAX));

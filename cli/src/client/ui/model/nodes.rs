@@ -2,7 +2,7 @@
 
 use super::Model;
 use super::health::Health;
-use crate::client::check::{nodes, resolution};
+use crate::client::check::{nodes, outside_dns, resolution};
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{DataplaneAnswer, NodeProgress};
 
@@ -57,6 +57,7 @@ impl Model {
         if let Some((expected, response)) = inspection.and_then(|it| it.expected.as_ref()).zip(inspected) {
             findings.extend(resolution::evaluate(expected, response));
         }
+        findings.extend(inspected.into_iter().flat_map(outside_dns::evaluate));
         let sample = self.details.sample.as_ref();
         findings.extend(match sample {
             Some(tests) => tests.node_failure(&node.name).or_else(|| tests.untested_nodes(std::slice::from_ref(node))),

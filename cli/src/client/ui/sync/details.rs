@@ -140,7 +140,7 @@ impl Link<'_> {
 
     async fn inspect(&self) -> Duration {
         let (time, started) = (now_ms(), Instant::now());
-        let result = node_facts::inspect(&self.server).await;
+        let result = node_facts::inspect(&self.server, false).await;
         let inspection = result.ok().map(|(nodes, expected)| Inspection { time, nodes: by_node(nodes), expected });
         self.shared.update(|model| model.details.inspection = inspection);
         // The timeout of an agent that hangs says nothing about the work of the others.

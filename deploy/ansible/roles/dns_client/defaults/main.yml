@@ -7,6 +7,8 @@ dns_client_state: present
 dns_client_namespace: default
 # The ndots option of /etc/resolv.conf. Empty keeps the host's.
 dns_client_ndots: ""
+# true also lists servers whose upstreams are not the host's name servers.
+dns_client_allow_other_upstreams: false
 dns_client_domain: "{{ server_cluster_domain | default('cluster.local') }}"
 # A name that has to resolve in the end; empty: don't try.
 dns_client_probe: "kubernetes.default.svc.{{ dns_client_domain }}"

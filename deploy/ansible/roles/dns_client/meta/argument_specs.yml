@@ -21,6 +21,10 @@ argument_specs:
         type: raw
         description: The ndots option of /etc/resolv.conf, from 0 to 15. Empty keeps the host's.
         default: ""
+      dns_client_allow_other_upstreams:
+        type: bool
+        description: Whether to list servers whose upstreams are not the host's name servers.
+        default: false
       dns_client_domain:
         type: str
         description: Zone of the cluster; by default the servers'.

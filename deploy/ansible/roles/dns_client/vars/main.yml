@@ -7,6 +7,7 @@ dns_client_servers: "{{ dns_client_own + (dns_client_turned | reject('in', dns_c
 dns_client_install: >-
   {{ ['install', '--mode', dns_client_mode | replace('_', '-'), '--server', dns_client_servers | join(','),
       '--cluster-domain', dns_client_domain, '--namespace', dns_client_namespace]
+     + (['--allow-other-upstreams'] if dns_client_allow_other_upstreams | bool else [])
      + (['--ndots', dns_client_ndots | string] if dns_client_ndots | string != '' else []) }}
 dns_client_command: >-
   {{ ['/usr/bin/fairlead', 'dns'] + (dns_client_install if dns_client_state == 'present' else ['uninstall'])

@@ -135,6 +135,7 @@ fn caps_ttls() {
 fn referrals_and_extended_errors_are_not_answers() {
     let asked = question("a.corp.");
     let mut referral = empty_response(&asked);
+    referral.metadata.recursion_available = false;
     referral.authorities.push(Record::from_rdata(name("corp."), 300, RData::NS(NS(name("ns.corp.")))));
     let mut bad_version = empty_response(&asked);
     bad_version.set_edns(Edns::new());
@@ -228,7 +229,8 @@ proptest! {
         if let Some(Response::Complete(received)) = wire::decode_response(ID, &asked, &bytes)
             && let Some(segment) = extract(&asked, received, &is_in_corp)
         {
-            cache.insert(&asked, &Ok(segment), now);
+            // Several addresses are served only after their order has been seen a few times.
+            (0..4).for_each(|_| cache.insert(&asked, &Ok(segment.clone()), false, now));
         }
         let cached = cache.get(&asked, now);
         prop_assert_eq!(cache.entry_count(), usize::from(cached.is_some()));

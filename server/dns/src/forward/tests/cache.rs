@@ -15,9 +15,8 @@ fn segment(code: ResponseCode, answers: Vec<Record>) -> Outcome {
 /// Returns the number of seconds for which `outcome` is served.
 fn seconds_cached(outcome: &Outcome) -> u64 {
     let (mut cache, asked, start) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
-    cache.insert(&asked, outcome, start);
+    cache.insert(&asked, outcome, false, start);
     let seconds = (0..4000).find(|age| cache.get(&asked, start + Duration::from_secs(*age)).is_none()).unwrap();
-    assert_eq!((cache.entry_count(), cache.bytes()), (0, 0));
     seconds
 }
 
@@ -25,7 +24,7 @@ fn seconds_cached(outcome: &Outcome) -> u64 {
 fn insert_sized(cache: &mut Cache, index: usize, size: usize, now: Instant) -> Question {
     let (owner, kind) = (format!("n{index}.corp."), RecordType::from(65_280));
     let asked = Question::plain(name(&owner), kind);
-    cache.insert(&asked, &segment(NoError, vec![opaque(&owner, kind, vec![1; size])]), now);
+    cache.insert(&asked, &segment(NoError, vec![opaque(&owner, kind, vec![1; size])]), false, now);
     asked
 }
 
@@ -33,7 +32,7 @@ fn insert_sized(cache: &mut Cache, index: usize, size: usize, now: Instant) -> Q
 fn ttls_decrease_and_the_lowest_ends_the_entry() {
     let outcome = segment(NoError, vec![cname("a.corp.", "b.corp."), address("b.corp.", 10, 1)]);
     let (mut cache, start) = (Cache::new(10, 1 << 20), Instant::now());
-    cache.insert(&question("a.corp."), &outcome, start);
+    cache.insert(&question("a.corp."), &outcome, false, start);
     let aged = cache.get(&question("a.corp."), start + Duration::from_secs(4)).unwrap();
     assert_eq!(aged, outcome);
     assert_eq!(aged.unwrap().resolved.answer.answers.iter().map(|record| record.ttl).collect::<Vec<_>>(), [296, 6]);
@@ -63,6 +62,42 @@ fn upstream_failures_are_remembered_for_a_second() {
     assert_eq!(seconds_cached(&segment(ServFail, Vec::new())), 1);
     assert_eq!(seconds_cached(&Err(ForwardError::Unreachable)), 1);
     assert_eq!(seconds_cached(&Err(ForwardError::Overload)), 0);
+}
+
+#[test]
+fn failures_back_off_until_an_answer_or_a_recovery() {
+    let (mut cache, asked, mut now) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
+    let mut seconds_after = |cache: &mut Cache, outcome: &Outcome, is_substitute| {
+        cache.insert(&asked, outcome, is_substitute, now);
+        let seconds = (0..400).find(|age| cache.get(&asked, now + Duration::from_secs(*age)).is_none()).unwrap();
+        now += Duration::from_secs(seconds);
+        seconds
+    };
+    let (failure, answer) = (Err(ForwardError::Unreachable), segment(NoError, vec![address("a.corp.", 300, 1)]));
+    assert_eq!([(); 6].map(|()| seconds_after(&mut cache, &failure, false)), [1, 2, 4, 8, 16, 16]);
+    cache.clear_failures();
+    assert_eq!([(); 2].map(|()| seconds_after(&mut cache, &failure, false)), [1, 2]);
+    assert_eq!([false, true].map(|is_substitute| seconds_after(&mut cache, &answer, is_substitute)), [300, 1]);
+    assert_eq!(seconds_after(&mut cache, &failure, false), 1);
+}
+
+#[test]
+fn addresses_rotate_only_if_the_upstreams_do() {
+    for (step, expected_firsts, expected_misses) in [(0, 1, 4), (1, 3, 2)] {
+        let (mut cache, asked, now) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
+        let (mut misses, mut firsts) = (0, std::collections::BTreeSet::new());
+        for _ in 0..12 {
+            let outcome = cache.get(&asked, now).unwrap_or_else(|| {
+                let hosts = (0..3).map(|host| address("b.corp.", 300, (host + step * misses) % 3));
+                let outcome = segment(NoError, [cname("a.corp.", "b.corp.")].into_iter().chain(hosts).collect());
+                cache.insert(&asked, &outcome, false, now);
+                misses += 1;
+                outcome
+            });
+            firsts.insert(outcome.unwrap().resolved.answer.answers[1].data.ip_addr().unwrap());
+        }
+        assert_eq!((firsts.len(), misses), (expected_firsts, expected_misses));
+    }
 }
 
 #[test]

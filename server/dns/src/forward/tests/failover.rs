@@ -1,7 +1,9 @@
 //! Upstreams that are slow, dead or failing.
 
 use super::mock::Mock;
-use super::{SOON, address_response, eventually, first_status, host_of, limits, question, response, start};
+use super::{
+    SOON, address_response, eventually, first_status, host_of, limits, queried_name, question, response, start,
+};
 use crate::forward::ForwardError;
 use crate::forward::health::Status;
 use crate::forward::limits::Limits;
@@ -9,6 +11,7 @@ use futures::FutureExt as _;
 use hickory_proto::op::ResponseCode;
 use std::collections::HashSet;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::net::UdpSocket;
 
 #[tokio::test]
@@ -55,35 +58,77 @@ async fn a_closed_port_fails_over_without_delay() {
 }
 
 #[tokio::test]
-async fn a_silent_upstream_is_skipped_until_a_health_check_passes() {
+async fn a_silent_upstream_gives_way_until_it_responds() {
     let ((first, resume), second) = (Mock::paused(1).await, Mock::answering(2).await);
-    let forwarder = start(&[first.entry(), second.entry()], Limits { failover_delay: SOON, ..limits() });
+    let forwarder = start(
+        &[first.entry(), second.entry()],
+        Limits { failover_delay: SOON, timeout: SOON * 10, attempts: 300, ..limits() },
+    );
     assert_eq!(host_of(&forwarder, "a.example.").await, 2);
     assert_eq!(first_status(&forwarder), Status::Down);
-    assert_eq!(host_of(&forwarder, "b.example.").await, 2);
     resume.send_replace(true);
     eventually("the first is up", || first_status(&forwarder) == Status::Up).await;
-    host_of(&forwarder, "c.example.").await;
-    eventually("the first is asked again", || !first.received_for("c.example.").is_empty()).await;
-    assert!(first.received_for("b.example.").is_empty());
 }
 
 #[tokio::test]
-async fn a_slow_upstream_can_still_win() {
-    let ((first, resume), second) = (Mock::paused(1).await, Mock::start(|_| None).await);
+async fn a_slow_upstream_wins_over_a_later_answer() {
+    let ((first, resume), second) = (Mock::paused(1).await, Mock::answering(2).await);
     let forwarder = start(&[first.entry(), second.entry()], Limits { failover_delay: SOON, ..limits() });
     let resume_later = async {
         eventually("the second is asked", || !second.received_for("a.example.").is_empty()).await;
+        tokio::time::sleep(SOON).await;
         resume.send_replace(true);
     };
     assert_eq!(tokio::join!(host_of(&forwarder, "a.example."), resume_later).0, 1);
 }
 
 #[tokio::test]
+async fn an_error_is_retried_as_the_c_library_would() {
+    let has_failed = AtomicBool::new(false);
+    let upstream = Mock::start(move |received| {
+        let fails = queried_name(&received.query) == "a.example." && !has_failed.swap(true, Ordering::Relaxed);
+        Some(if fails {
+            response(&received.query, ResponseCode::ServFail, Vec::new())
+        } else {
+            address_response(&received.query, 1)
+        })
+    })
+    .await;
+    assert_eq!(host_of(&start(&[upstream.entry()], Limits { attempts: 2, ..limits() }), "a.example.").await, 1);
+}
+
+#[tokio::test]
+async fn an_upstream_that_drops_edns_is_asked_without() {
+    let upstream =
+        Mock::start(|received| received.query.edns.is_none().then(|| address_response(&received.query, 1))).await;
+    let forwarder = start(&[upstream.entry()], Limits { retransmit_interval: SOON, ..limits() });
+    assert_eq!([host_of(&forwarder, "a.example.").await, host_of(&forwarder, "b.example.").await], [1, 1]);
+    assert!(upstream.received_for("b.example.")[0].query.edns.is_none());
+}
+
+#[tokio::test]
+async fn the_test_fails_for_an_upstream_that_answers_only_from_its_cache() {
+    for has_uplink in [true, false] {
+        let upstream = Mock::start(move |received| {
+            let is_known = has_uplink || [".", "www.a.example."].contains(&queried_name(&received.query).as_str());
+            Some(if is_known {
+                address_response(&received.query, 1)
+            } else {
+                response(&received.query, ResponseCode::ServFail, Vec::new())
+            })
+        })
+        .await;
+        let forwarder = start(&[upstream.entry()], limits());
+        host_of(&forwarder, "www.a.example.").await;
+        assert_eq!(forwarder.describe(Some(super::NEVER)).await[0].test.clone().unwrap().is_ok(), has_uplink);
+    }
+}
+
+#[tokio::test]
 async fn a_lost_datagram_is_sent_again() {
     let seen = Mutex::new(HashSet::new());
     let upstream = Mock::start(move |received| {
-        let is_first = seen.lock().unwrap().insert(received.source);
+        let is_first = seen.lock().unwrap().insert(received.query.metadata.id);
         (!is_first).then(|| address_response(&received.query, 1))
     })
     .await;
@@ -92,9 +137,9 @@ async fn a_lost_datagram_is_sent_again() {
 }
 
 #[tokio::test]
-async fn dead_upstreams_are_still_tried_but_get_half_of_the_questions() {
+async fn dead_upstreams_are_still_tried_but_leave_room_for_other_questions() {
     let dead = Mock::start(|_| None).await;
-    let short = Limits { failover_delay: SOON, deadline: SOON * 10, questions: 2, ..limits() };
+    let short = Limits { failover_delay: SOON, timeout: SOON * 10, questions: 2, ..limits() };
     let forwarder = start(&[dead.entry()], short);
     assert_eq!(forwarder.resolve(&question("a.example.")).await, Err(ForwardError::Unreachable));
     assert_eq!(first_status(&forwarder), Status::Down);

@@ -56,6 +56,7 @@ fn resolved(code: ResponseCode, answers: Vec<Record>, authority: Vec<Record>) ->
 fn response(query: &Message, code: ResponseCode, answers: Vec<Record>) -> Message {
     let mut message = Message::response(query.metadata.id, OpCode::Query);
     message.metadata.response_code = code;
+    message.metadata.recursion_available = true;
     message.queries = query.queries.clone();
     message.answers = answers;
     message
@@ -74,7 +75,9 @@ fn address_response(query: &Message, host: u8) -> Message {
 fn limits() -> Limits {
     Limits {
         failover_delay: NEVER,
-        deadline: NEVER,
+        timeout: NEVER,
+        attempts: 1,
+        suspicion_delay: NEVER,
         retransmit_interval: NEVER,
         idle_after: NEVER,
         check_interval: SOON,
@@ -87,7 +90,7 @@ fn limits() -> Limits {
 fn start(upstreams: &[String], limits: Limits) -> Arc<Forwarder> {
     let upstreams = upstreams.iter().map(|text| text.parse().unwrap()).collect();
     let config = ForwardConfig { upstreams, host_resolvers: None };
-    let forwarder = Forwarder::with_limits(config, Arc::new(|_| false), limits);
+    let forwarder = Forwarder::with_limits(config, Arc::new(|_| false), limits, None);
     tokio::spawn(Arc::clone(&forwarder).run());
     forwarder
 }

@@ -188,6 +188,48 @@ async fn ids_and_ports_are_not_sequential() {
 }
 
 #[tokio::test]
+async fn overlapping_questions_share_sockets() {
+    let (upstream, resume) = Mock::paused(1).await;
+    let forwarder = start(&[upstream.entry()], limits());
+    let names: Vec<String> = (0..100).map(|index| format!("n{index}.example.")).collect();
+    let lookups = futures::future::join_all(names.iter().map(|name| host_of(&forwarder, name)));
+    let release = async {
+        eventually("all arrive", || upstream.received().len() >= names.len()).await;
+        resume.send_replace(true);
+    };
+    assert_eq!(tokio::join!(lookups, release).0, [1; 100]);
+    let ports: BTreeSet<u16> = upstream.received().iter().map(|received| received.source.port()).collect();
+    assert!((2..50).contains(&ports.len()), "{ports:?}");
+}
+
+#[tokio::test]
+async fn passes_on_records_that_hickory_cannot_decode() {
+    // A CAA record with an empty tag, an HTTPS record with its keys out of order, and a TXT record that ends too early.
+    let https = vec![0, 1, 0, 0, 3, 0, 2, 0, 80, 0, 1, 0, 3, 2, b'h', b'2'];
+    let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let forwarder = start(&[upstream.local_addr().unwrap().to_string()], limits());
+    for (kind, data) in [(RecordType::CAA, vec![0, 0, 1]), (RecordType::HTTPS, https), (RecordType::TXT, vec![9, 1])] {
+        let (record, asked) = (opaque("a.example.", kind, data), Question::plain(name("a.example."), kind));
+        let answer = async {
+            let mut buffer = [0; 512];
+            loop {
+                let (length, client) = upstream.recv_from(&mut buffer).await.unwrap();
+                let query = Message::from_vec(&buffer[..length]).unwrap();
+                if queried_name(&query) == "a.example." {
+                    let bytes = response(&query, ResponseCode::NoError, vec![record.clone()]).to_vec().unwrap();
+                    assert!(Message::from_vec(&bytes).is_err(), "hickory decodes this {kind} record");
+                    break upstream.send_to(&bytes, client).await.unwrap();
+                }
+            }
+        };
+        let (fresh, _) = tokio::join!(forwarder.resolve(&asked), answer);
+        for resolved in [fresh, forwarder.resolve(&asked).await] {
+            assert_eq!(resolved.unwrap().answer.answers, std::slice::from_ref(&record));
+        }
+    }
+}
+
+#[tokio::test]
 async fn identical_questions_share_a_query_that_outlives_its_first_caller() {
     let (upstream, resume) = Mock::paused(1).await;
     let forwarder = start(&[upstream.entry()], limits());
@@ -226,7 +268,7 @@ async fn follows_the_hosts_resolvers_and_skips_its_own_addresses() {
     let own_address = own.address;
     *RESOLVERS.lock().unwrap() = vec![own_address, first.address];
     let config = ForwardConfig::parse(&[own.zone_entry("corp")], || RESOLVERS.lock().unwrap().clone()).unwrap();
-    let forwarder = Forwarder::with_limits(config, Arc::new(move |address| address == own_address), limits());
+    let forwarder = Forwarder::with_limits(config, Arc::new(move |address| address == own_address), limits(), None);
     tokio::spawn(Arc::clone(&forwarder).run());
     assert_eq!(host_of(&forwarder, "a.example.").await, 1);
     assert_eq!(host_of(&forwarder, "a.corp.").await, 9);
