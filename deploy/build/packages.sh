@@ -29,7 +29,7 @@ for purpose in "$@"; do
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     dns-clients)
-      packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx systemd) ;;
+      packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx openssl systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
     tools) packages+=(bind9-dnsutils curl nginx openssl) ;;
     browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;

@@ -40,29 +40,34 @@ class Daemon:
         self.process.wait()
 
 
+def etc_of(host):
+    return WORK / f"{host.name}-etc"
+
+
 def enter(host):
     """Returns a command prefix for `host`. Only n1 sees the resolver files that a scenario changes."""
     if host.name == "n1":
         return []
-    etc = WORK / f"{host.name}-etc"
-    etc.mkdir()
-    for name in ("resolv.conf", "nsswitch.conf", "ld.so.cache"):
-        shutil.copy(Path("/etc", name), etc)
-    # systemd-resolved's stub is on n1 only.
-    if (uplinks := Path("/run/systemd/resolve/resolv.conf")).exists():
-        shutil.copy(uplinks, etc)
+    etc = etc_of(host)
+    if not etc.exists():
+        etc.mkdir()
+        for name in ("resolv.conf", "nsswitch.conf", "ld.so.cache"):
+            shutil.copy(Path("/etc", name), etc)
+        # systemd-resolved's stub is on n1 only.
+        if (uplinks := Path("/run/systemd/resolve/resolv.conf")).exists():
+            shutil.copy(uplinks, etc)
     Path("/run/systemd").mkdir(exist_ok=True)
     script = f'mount --bind {etc} /etc; mount -t tmpfs tmpfs /run/systemd; exec "$@"'
     return ["ip", "netns", "exec", host.name, "sh", "-ec", script, "sh"]
 
 
 class Server(Daemon):
-    def __init__(self, host, hosts, flags):
+    def __init__(self, host, hosts, flags, by_name):
         self.host = host
         self.address = host.ip[4]
         data = WORK / f"{host.name}-data"
         shutil.copytree(BOOTSTRAP / "ca", data / "pki/ca")
-        members = ",".join(f"{member.name}={member.ip[4]}:7401" for member in hosts)
+        members = ",".join(f"{member.name}={member.name if by_name else member.ip[4]}:7401" for member in hosts)
         flags = ["--name", host.name, "--data-dir", data, "--initial-cluster", members, *flags]
         super().__init__(f"server-{host.name}", *enter(host), BINARY, "server", *flags)
 
@@ -70,7 +75,7 @@ class Server(Daemon):
 class Servers(Cluster):
     """A server on each of `hosts`. The administrator works on `admin_host` and uses the last server first."""
 
-    def __init__(self, admin_host, hosts, flags):
+    def __init__(self, admin_host, hosts, flags, by_name=False):
         self.host = admin_host
         self.families = (4,)
         self.address = hosts[-1].ip[4]
@@ -79,7 +84,7 @@ class Servers(Cluster):
         run(BINARY, "--server", ",".join(reversed(self.grpc)), "cert", "init", BOOTSTRAP)
         self.command = [BINARY, "--config", BOOTSTRAP / "admin.yaml"]
         self._tls = _administrator_tls()
-        self.members = [Server(host, hosts, flags) for host in hosts]
+        self.members = [Server(host, hosts, flags, by_name) for host in hosts]
         for member in self.members:
             member.start()
 

@@ -10,6 +10,7 @@ import collections
 import itertools
 import os
 import resource
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from case import INTERNET, LAN
@@ -20,6 +21,7 @@ from network import Host
 from outside import WEB_PORT, Upstream, start_web_server
 from queries import dig
 from sandbox import BINARY, WORK
+from scripted import ScriptedUpstream
 from system import wait_for
 
 NODE_LOCAL = "169.254.74.53"
@@ -68,6 +70,7 @@ class Lab:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 65536), most))
         case.build()
         self.lan, self.n1, self.stranger = case.lan, case.n1, case.n2
+        self._addresses = itertools.count(100)
         # Other modules would ask the machine's daemons, and its hosts file may have any name.
         Path("/etc/nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns\n")
         Path("/etc/hosts").write_text("127.0.0.1 localhost n1\n")
@@ -80,9 +83,15 @@ class Lab:
         self.lan.configure(f"address add {address}/24 dev br0")
         return Upstream(self.lan, address, domains, *flags)
 
+    def add_scripted(self, script, transports=("udp", "tcp")):
+        """Starts a name server on an address that this lab has not used yet."""
+        address = LAN[next(self._addresses)][4]
+        self.lan.configure(f"address add {address}/24 dev br0")
+        return ScriptedUpstream(self.lan, address, script, transports)
+
     def start(self, *flags, servers=1, server_on_node=False):
         """Starts the cluster with the Service nginx-service. `flags` are for the servers and the agent."""
-        hosts = [self.n1] if server_on_node else [self._add_host(f"s{n}", 20 + n) for n in range(1, servers + 1)]
+        hosts = [self.n1] if server_on_node else [self.add_host(f"s{n}", 20 + n) for n in range(1, servers + 1)]
         self.cluster = Servers(self.lan, hosts, flags)
         self.servers = self.cluster.members
         self.cluster.wait_until_ready()
@@ -108,11 +117,34 @@ class Lab:
 
         wait_for("the agent's DNS", current)
 
-    def install(self, *flags):
-        self.n1.run(BINARY, "dns", "install", *flags)
+    def install(self, *flags, check=True):
+        return self.n1.run(BINARY, "dns", "install", *flags, check=check)
 
     def uninstall(self):
-        self.n1.run(BINARY, "dns", "uninstall")
+        return self.n1.run(BINARY, "dns", "uninstall")
+
+    def expect_refusal(self, name, reason, *flags):
+        """Requires that the install fails, gives `reason` and leaves the resolver files as they are."""
+        before = resolver_files()
+        result = self.install(*flags, check=False)
+        is_refused = result.returncode == 1 and reason in result.stderr
+        self.expect(f"install refuses {name}", [] if is_refused else [f"exit code {result.returncode}", result.output])
+        self.expect(f"install changes nothing for {name}", changed_files(before))
+
+    def expect_check(self, when, code, text):
+        def problems():
+            result = self.cluster.cli("check", check=False)
+            is_right = result.returncode == code and text in result.stdout
+            return [] if is_right else [f"exit code {result.returncode}, expected {code} and {text}", result.output]
+
+        self.eventually(f"check {when}", problems)
+
+    def look_up(self, names):
+        """Looks up all names at once. Returns {(library, name): its addresses in order, or the error}."""
+        keys = list(itertools.product(LIBRARIES, names))
+        with ThreadPoolExecutor(len(keys)) as pool:
+            lines = pool.map(lambda key: self.n1.run(f"lookup-{key[0]}", 1, key[1]).stdout, keys)
+            return {key: line.partition(" ")[2].strip() for key, line in zip(keys, lines, strict=True)}
 
     def create_service(self, name, **spec):
         """Returns the ClusterIP."""
@@ -160,7 +192,7 @@ class Lab:
     def expect_curl(self, name):
         self.expect_output(name, self.lan.ip[4], "curl", "-fsS", "--max-time", 30, "http://nginx-service")
 
-    def _add_host(self, name, number):
+    def add_host(self, name, number):
         host = Host.create(name)
         self.lan.connect(name, host, "eth0", bridge="br0")
         host.add_address("eth0", LAN, number)
@@ -182,6 +214,7 @@ def resolver_files():
     """Returns {path: (mode, content or link target)} for the files that configure the host's resolver."""
     paths = [RESOLV_CONF, Path("/etc/nsswitch.conf"), Path("/etc/hosts"), *Path("/etc").glob("resolv.conf?*")]
     paths += [*Path("/etc/systemd").glob("resolved.conf"), *Path("/etc/systemd").glob("resolved.conf.d/*")]
+    paths = [path for path in [*paths, *Path("/etc/fairlead").glob("resolv.conf*")] if os.path.lexists(path)]
     return {
         str(path): (oct(path.lstat().st_mode), os.readlink(path) if path.is_symlink() else path.read_bytes())
         for path in paths

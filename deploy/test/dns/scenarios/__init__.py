@@ -1,3 +1,3 @@
 """Importing this package registers every scenario."""
 
-from . import clients, containers, forwarding, outages, resolved  # noqa: F401
+from . import bootstrap, clients, containers, differential, forwarding, outages, resolved, semantics, set_up  # noqa: F401

@@ -35,14 +35,21 @@ def start_resolved(lab, global_dns):
     wait_for("D-Bus", Path("/run/dbus/system_bus_socket").exists)
 
     shutil.rmtree("/etc/systemd/resolved.conf.d", ignore_errors=True)
-    settings = f"DNS={lab.upstream.address}\nDomains={OWN_DOMAIN}\n" if global_dns else ""
+    if global_dns:
+        use_resolved(f"DNS={lab.upstream.address}\nDomains={OWN_DOMAIN}\n")
+    else:
+        use_resolved("", dns=[lab.upstream.address], domain=[OWN_DOMAIN])
+
+
+def use_resolved(settings, **link):
+    """Makes systemd-resolved the host's resolver. `link` has the arguments of resolvectl's commands for eth0."""
     Path("/etc/systemd/resolved.conf").write_text(f"[Resolve]\n{settings}")
-    RESOLV_CONF.unlink()
+    RESOLV_CONF.unlink(missing_ok=True)
     RESOLV_CONF.symlink_to("../run/systemd/resolve/stub-resolv.conf")
     run("systemctl", "restart", "systemd-resolved")
-    if not global_dns:
-        run("resolvectl", "dns", "eth0", lab.upstream.address)
-        run("resolvectl", "domain", "eth0", OWN_DOMAIN)
+    run("resolvectl", "revert", "eth0")
+    for command, arguments in link.items():
+        run("resolvectl", command, "eth0", *arguments)
 
 
 @scenario("resolved-global", "the same with a global DNS=", global_dns=True, servers=1)

@@ -1,0 +1,81 @@
+"""What `dns install` and `dns uninstall` find out for themselves."""
+
+from pathlib import Path
+
+from daemons import etc_of
+from lab import OUTSIDE_DOMAINS, OWN_DOMAIN, PRINTER_ADDRESS, RESOLV_CONF, name_servers, scenario
+from sandbox import BINARY
+from scripted import zone
+
+LEASES = Path("/var/lib/dhcp/dhclient.eth0.leases")
+
+
+def expect_text(lab, name, text, result):
+    lab.expect(name, [] if text in result.output else [f"expected {text}", result.output])
+
+
+@scenario("rollback", "an install that would lose names, or the search list")
+def rollback(lab):
+    other = lab.add_scripted(zone({"example.com": OUTSIDE_DOMAINS["example.com"]}))
+    lab.start("--dns-upstream", other.address)
+    lab.expect_refusal("an upstream that lacks a name", f"printer: {PRINTER_ADDRESS} before", "--verify=printer")
+    other.script = zone({})
+    lab.expect_refusal("an upstream that lacks every name", "made look-ups worse")
+    domains = " ".join(f"{letter * 50}.example" for letter in "abcd")
+    RESOLV_CONF.write_text(f"nameserver {lab.upstream.address}\nsearch {domains}\n")
+    lab.expect_refusal("a search list that musl would lose", "search line")
+
+
+@scenario("hidden-name", "a Service with the short name of one of the host's machines")
+def hidden_name(lab):
+    lab.start()
+    lab.create_service("printer")
+    message = f"own name printer ({PRINTER_ADDRESS})"
+    expect_text(lab, "install warns", message, lab.install())
+    lab.expect_check("warns", 0, message)
+    lab.expect_lookups("the full name", {f"printer.{OWN_DOMAIN}": PRINTER_ADDRESS})
+
+
+@scenario("other-site", "a server with other upstreams, for a node and for a host without an agent")
+def other_site(lab):
+    lab.start()
+    lab.install()
+    server = lab.servers[0]
+    elsewhere = lab.add_scripted(zone({"example.com": "203.0.113.1"}))
+    (etc_of(server.host) / "resolv.conf").write_text(f"nameserver {elsewhere.address}\n")
+    lab.expect_check("fails when a listed server has moved", 1, "resolves outside names differently")
+    expect_text(lab, "install leaves the server out", f"leaving out {server.address}", lab.install())
+    lab.expect_lookups("through the agent alone", rounds=20)
+    lab.expect_check("passes again", 0, "All is well")
+    lab.uninstall()
+    lab.agent.stop()
+    lab.n1.run(BINARY, "agent", "cleanup")
+    lab.expect_refusal("only servers elsewhere", "--allow-other-upstreams", "--server", server.address)
+
+
+def write_lease(address):
+    LEASES.parent.mkdir(parents=True, exist_ok=True)
+    with LEASES.open("a") as file:
+        file.write(f'lease {{\n  interface "eth0";\n  option domain-name-servers {address};\n}}\n')
+
+
+@scenario("renumbered-by-flag", "the same, where only the agent's --dns-upstream has the new one", by_dhcp=False)
+@scenario("renumbered", "the network's name server changes while the host is set up", by_dhcp=True)
+def renumbered(lab, by_dhcp):
+    if by_dhcp:
+        write_lease(lab.upstream.address)
+    lab.start()
+    lab.install()
+    new = lab.add_upstream(2, OUTSIDE_DOMAINS)
+    lab.upstream.process.kill()
+    if by_dhcp:
+        write_lease(new.address)
+    else:
+        lab.agent.stop()
+        lab.agent.start("--dns-upstream", new.address)
+    outside = {name: address for name, address in lab.usual_names().items() if address != lab.cluster_ip}
+    lab.eventually("the agent uses the new one", lambda: lab.lookup_problems(["lookup-glibc"], outside, 1))
+    expect_text(lab, "uninstall says so", "name servers have changed", lab.uninstall())
+    lab.expect("the new one is listed", [] if name_servers() == [new.address] else name_servers())
+    lab.agent.stop()
+    lab.expect_lookups("after uninstall", outside)
