@@ -81,7 +81,7 @@ fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    fairlead_proto::resolve::set_bypass(|host| Box::pin(fairlead_server_dns::host_resolvers::lookup_directly(host)));
+    fairlead_proto::resolve::set_bypass(|host| Box::pin(fairlead_server_dns::forward::lookup_directly(host)));
     let code = runtime.block_on(dispatch(name, cli));
     // Blocking tasks, such as a probe's connect, must not delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));

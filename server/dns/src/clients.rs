@@ -1,8 +1,9 @@
 //! Decides which clients are trusted. Only they may use recursion and receive large UDP replies, because either would
 //! let any host use the server for amplification attacks.
 
-use crate::config::{LocalNetworksFn, NODE_LOCAL_ADDRESS};
+use crate::config::LocalNetworksFn;
 use crate::data::ZoneData;
+use crate::node_local::NODE_LOCAL_ADDRESS;
 use ipnet::IpNet;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};

@@ -3,15 +3,10 @@
 use crate::forward::ForwardConfig;
 use crate::zone::BadZone;
 use ipnet::IpNet;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
-
-/// The address at which a host and its containers reach the agent's resolver, on port 53.
-pub const NODE_LOCAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 74, 53);
-/// The port that the agent listens on. Port 53 is translated to it, and so stays free for other programs.
-pub const NODE_LOCAL_PORT: u16 = 7454;
 
 /// How queries are answered when there is no quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,7 +64,7 @@ pub enum Role {
     /// A node's own resolver. It denies names from stale data too, because a resolver library tries each search domain
     /// first, and some give up on the first failure.
     Agent,
-    /// Like [`Role::Agent`], but receives the queries for [`NODE_LOCAL_ADDRESS`] only while no agent listens.
+    /// Like [`Role::Agent`], but receives the queries for [`crate::NODE_LOCAL_ADDRESS`] only while no agent listens.
     Standby,
 }
 

@@ -18,7 +18,7 @@ pub use dhcp::leased_servers;
 pub use files::{
     BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MAX_FILE_BYTES, RESOLV_CONF, RESOLVED_RUNTIME_DIR, ROLE_DROP_IN,
 };
-pub use original::{Protection, lookup_directly, own_search_domains};
+pub use original::{Protection, own_search_domains};
 pub(crate) use policy::{Policy, Transport};
 pub(crate) use reader::PolicyReader;
 

@@ -30,6 +30,7 @@ mod lookup;
 pub mod message;
 pub mod metrics;
 mod name;
+mod node_local;
 mod responder;
 mod reverse;
 mod server;
@@ -38,11 +39,10 @@ mod source;
 mod wire;
 pub mod zone;
 
-pub use config::{
-    Config, Consistency, DnsError, LocalNetworksFn, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, StalePolicy,
-};
+pub use config::{Config, Consistency, DnsError, LocalNetworksFn, Options, Role, StalePolicy};
 pub use data::ZoneData;
 pub use listen::Listeners;
+pub use node_local::{NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
 pub use server::Server;
 pub use service::encode_address;
 pub use source::{ReadFailed, SharedZone, ZoneSource};

@@ -57,14 +57,14 @@ async fn ask_in_order(
                 return asked.swap_remove(index).1.unwrap_or(Err(Failure::Unreachable)).map(|found| (index, found));
             }
             Next::GiveUp => break,
-            Next::AskNext(_) | Next::Wait if deadline <= now => break,
-            Next::AskNext(at) if started + at <= now => {
+            Next::Ask(_) | Next::Wait if deadline <= now => break,
+            Next::Ask(at) if started + at <= now => {
                 let index = asked.len();
                 asked.push((now, None));
                 in_flight.push(async move { (index, attempt(routes, &candidates[index], question).await) });
                 continue;
             }
-            Next::Accept(_, at) | Next::AskNext(at) => started + at,
+            Next::Accept(_, at) | Next::Ask(at) => started + at,
             Next::Wait => deadline,
         };
         if let Ok(Some((index, result))) = tokio::time::timeout_at(wake_at.into(), in_flight.next()).await {

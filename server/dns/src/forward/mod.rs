@@ -11,10 +11,11 @@
 //! - `exchange` sends a question to one upstream, over a `connection`.
 //! - `name_server` adds health checks and loop probes.
 //! - `routes` chooses the upstreams for a name, and `failover` asks them in turn.
-//! - `forwarder` is the entry point, and `report` adds what diagnostics need.
+//! - `forwarder` is the entry point, `report` adds what diagnostics need, and `bypass` serves this process itself.
 //!
 //! The caller decides which clients may use the [`Forwarder`].
 
+mod bypass;
 mod cache;
 mod chain;
 mod config;
@@ -33,6 +34,7 @@ mod routes;
 mod tests;
 mod wire;
 
+pub use bypass::lookup_directly;
 pub use config::{ForwardConfig, Upstream, UpstreamError};
 pub use forwarder::Forwarder;
 pub use question::{ForwardError, Question, Resolved};

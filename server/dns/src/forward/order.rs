@@ -35,7 +35,8 @@ pub(super) enum Liveness {
 pub(super) enum Next {
     /// Return the answer of the upstream with this index.
     Accept(usize, Duration),
-    AskNext(Duration),
+    /// Ask the next upstream.
+    Ask(Duration),
     Wait,
     GiveUp,
 }
@@ -69,7 +70,7 @@ pub(super) fn next(attempts: &[Attempt], upstreams: usize, limits: &Limits) -> N
         Liveness::Unknown => last_moment.min(asked_at + limits.failover_delay.min(limits.timeout / 5)),
         Liveness::Responding => last_moment,
     };
-    Next::AskNext(pending.map(patience).max().unwrap_or_default())
+    Next::Ask(pending.map(patience).max().unwrap_or_default())
 }
 
 #[cfg(test)]
@@ -84,13 +85,13 @@ mod tests {
             (Duration::from_millis, Answered { is_nxdomain: false }, Answered { is_nxdomain: true });
         let cases: [(&[Attempt], Next); 14] = [
             (&[Pending(at(0), Responding), Pending(at(2_750), Responding), denied], Next::Accept(2, at(7_500))),
-            (&[], Next::AskNext(at(0))),
+            (&[], Next::Ask(at(0))),
             (&[denied], Next::Accept(0, at(0))),
-            (&[Failed], Next::AskNext(at(0))),
-            (&[Pending(at(0), Responding)], Next::AskNext(at(2_750))),
-            (&[Pending(at(0), Unknown)], Next::AskNext(at(1_000))),
-            (&[Pending(at(0), Unknown), Pending(at(1_000), Unknown)], Next::AskNext(at(2_000))),
-            (&[Pending(at(0), Down)], Next::AskNext(at(0))),
+            (&[Failed], Next::Ask(at(0))),
+            (&[Pending(at(0), Responding)], Next::Ask(at(2_750))),
+            (&[Pending(at(0), Unknown)], Next::Ask(at(1_000))),
+            (&[Pending(at(0), Unknown), Pending(at(1_000), Unknown)], Next::Ask(at(2_000))),
+            (&[Pending(at(0), Down)], Next::Ask(at(0))),
             (&[Pending(at(0), Unknown), found], Next::Accept(1, at(4_750))),
             (&[Pending(at(0), Down), found], Next::Accept(1, at(50))),
             (&[Pending(at(0), Down), denied], Next::Accept(1, at(1_000))),

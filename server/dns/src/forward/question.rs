@@ -19,7 +19,7 @@ pub struct Question {
 
 impl Question {
     /// Returns a question without flags.
-    pub(crate) fn plain(name: Name, kind: RecordType) -> Self {
+    pub(super) fn plain(name: Name, kind: RecordType) -> Self {
         Self { name, kind, dnssec_ok: false, checking_disabled: false }
     }
 

@@ -38,7 +38,7 @@ impl Routes {
         let mut wanted: Vec<(Name, SocketAddr)> = upstreams.iter().map(to_route).collect();
         if !wanted.iter().any(|(zone, _)| zone.is_root()) && !host_resolvers.is_empty() {
             let is_free = |(zone, _): &(Name, SocketAddr)| !wanted.iter().any(|(taken, _)| is_in_zone(taken, zone));
-            let zones: Vec<_> = policy.zones.iter().map(to_route).filter(is_free).collect();
+            let zones: Vec<_> = policy.zones.iter().filter(|route| is_free(route)).cloned().collect();
             let defaults = host_resolvers.iter().take(MAX_RESOLVERS).map(|address| (Name::root(), *address));
             wanted.extend(zones.into_iter().chain(defaults.filter(|(_, address)| policy.permits(*address))));
         }

@@ -4,7 +4,6 @@ use super::links::Link;
 use super::resolv_conf::{ResolvConf, Server, decode};
 use super::resolved_conf::{Level, ResolvedConf};
 use super::{DROP_IN, HostFiles, TLS_COMMENT};
-use crate::forward::Upstream;
 use hickory_proto::rr::Name;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +43,7 @@ pub(crate) struct Policy {
     /// The host's own search domains.
     pub search: Vec<Name>,
     /// The domains that systemd-resolved sends only to certain name servers.
-    pub zones: Vec<Upstream>,
+    pub zones: Vec<(Name, SocketAddr)>,
     /// A name with fewer dots is tried with the search domains first.
     ndots: Option<u32>,
     default_transport: Transport,
@@ -109,7 +108,7 @@ impl Policy {
     pub fn add_zones(&mut self, domains: &[String], servers: &[Server]) {
         for zone in domains.iter().filter_map(|domain| parse_domain(domain.trim_start_matches('~'))) {
             let addresses = servers.iter().filter_map(super::socket_address);
-            self.zones.extend(addresses.map(|address| Upstream { zone: Some(zone.clone()), address }));
+            self.zones.extend(addresses.map(|address| (zone.clone(), address)));
         }
         self.zones.truncate(MAX_ZONES);
     }

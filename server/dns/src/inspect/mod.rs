@@ -9,7 +9,6 @@ pub(crate) mod wire;
 
 pub use site::difference;
 
-use crate::forward::Question;
 use hickory_proto::op::{Edns, Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 use std::io;
@@ -99,7 +98,7 @@ pub fn is_own_address(address: IpAddr) -> bool {
 /// Fails if there is no response within `time_limit`.
 pub async fn ask(address: SocketAddr, request: &Request, time_limit: Duration) -> io::Result<Option<Report>> {
     let name = wire::request_name(request).ok_or(io::ErrorKind::InvalidInput)?;
-    let response = exchange(address, &Question::plain(name, RecordType::TXT), time_limit).await?;
+    let response = exchange(address, Query::query(name, RecordType::TXT), time_limit).await?;
     Ok(wire::decode(&response.answers))
 }
 
@@ -107,7 +106,7 @@ pub async fn ask(address: SocketAddr, request: &Request, time_limit: Duration) -
 pub async fn is_working(address: SocketAddr, domains: &[String], time_limit: Duration) -> bool {
     let names = domains.iter().filter_map(|domain| Name::from_ascii(format!("{domain}.")).ok()).chain([Name::root()]);
     let resolves = async |name: Name| {
-        let response = exchange(address, &Question::plain(name, RecordType::SOA), time_limit).await.map_err(drop)?;
+        let response = exchange(address, Query::query(name, RecordType::SOA), time_limit).await.map_err(drop)?;
         matches!(response.metadata.response_code, ResponseCode::NoError | ResponseCode::NXDomain)
             .then_some(())
             .ok_or(())
@@ -115,13 +114,13 @@ pub async fn is_working(address: SocketAddr, domains: &[String], time_limit: Dur
     futures::future::select_ok(names.map(|name| Box::pin(resolves(name)))).await.is_ok()
 }
 
-async fn exchange(address: SocketAddr, question: &Question, time_limit: Duration) -> io::Result<Message> {
+async fn exchange(address: SocketAddr, question: Query, time_limit: Duration) -> io::Result<Message> {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
-    query.add_query(Query::query(question.name.clone(), question.kind));
-    if question.kind == RecordType::TXT {
+    if question.query_type() == RecordType::TXT {
         query.edns.insert(Edns::new()).set_max_payload(MAX_RESPONSE_BYTES);
     }
+    query.add_query(question);
     let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let (socket, bytes) = (UdpSocket::bind((any, 0)).await?, query.to_vec().map_err(io::Error::other)?);
     socket.connect(address).await?;

@@ -47,7 +47,7 @@ impl Listeners {
     /// # Errors
     /// Returns [`DnsError::Bind`] if a socket cannot be bound.
     pub fn open(listen: SocketAddr, role: Role) -> Result<Self, DnsError> {
-        let is_node_local = role != Role::Server && listen.port() == crate::config::NODE_LOCAL_PORT;
+        let is_node_local = role != Role::Server && listen.port() == crate::node_local::NODE_LOCAL_PORT;
         // Bind TCP first and exclusively, so that a second server gets an error instead of sharing the UDP port.
         let tcp = tcp_socket(listen, is_node_local).map_err(|error| bind_error(listen, "TCP", error))?;
         let address = tcp.local_addr().map_err(|error| bind_error(listen, "TCP", error))?;

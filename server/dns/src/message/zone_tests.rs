@@ -195,10 +195,11 @@ fn reverse_lookups() {
     check("10.0.96.10.in-addr.arpa.", ANY, &["NOERROR", name]);
     check("10.0.96.10.in-addr.arpa.", A, &["NOERROR", &soa]);
     check("99.0.96.10.in-addr.arpa.", PTR, &["NXDOMAIN", &soa]);
-    // An endpoint of a Service with a ClusterIP, an address outside the cluster, and an incomplete address.
+    // An endpoint of a Service with a ClusterIP, an address outside the cluster, and names above addresses.
     check("2.1.244.10.in-addr.arpa.", PTR, &["REFUSED"]);
     check("1.2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
-    check("0.96.10.in-addr.arpa.", PTR, &["REFUSED"]);
+    check("2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
+    check("0.96.10.in-addr.arpa.", PTR, &["NOERROR", &soa]);
     let ipv6_name = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
     let response = render(&answer(&fixtures::state_v6(), &query(ipv6_name, PTR)));
     assert_eq!(response, format!("NOERROR\n{ipv6_name} PTR six.shop.svc.$"));

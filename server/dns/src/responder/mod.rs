@@ -12,13 +12,14 @@ pub(crate) use outside::Forward;
 
 use crate::barrier::{Barrier, Freshness};
 use crate::clients::TrustedClients;
-use crate::config::{Config, NODE_LOCAL_ADDRESS, Options, Role, StalePolicy};
+use crate::config::{Config, Options, Role, StalePolicy};
 use crate::data::ZoneData;
 use crate::forward::Forwarder;
 use crate::lookup::{self, Found, Resolution};
 use crate::message::{self, ExtendedError, Origin, Question, Received, ReplyOptions};
 use crate::metrics::ReplyMetrics;
 use crate::name::{self, ClusterName};
+use crate::node_local::NODE_LOCAL_ADDRESS;
 use crate::source::ZoneSource;
 use crate::{inspect, reverse};
 use fairlead_proto::mutant::{self, Mutant};

@@ -16,8 +16,7 @@ fn segment(code: ResponseCode, answers: Vec<Record>) -> Outcome {
 fn seconds_cached(outcome: &Outcome) -> u64 {
     let (mut cache, asked, start) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
     cache.insert(&asked, outcome, false, start);
-    let seconds = (0..4000).find(|age| cache.get(&asked, start + Duration::from_secs(*age)).is_none()).unwrap();
-    seconds
+    (0..4000).find(|age| cache.get(&asked, start + Duration::from_secs(*age)).is_none()).unwrap()
 }
 
 /// Inserts an answer with `size` bytes of data and returns its question.

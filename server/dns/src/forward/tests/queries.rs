@@ -116,12 +116,13 @@ async fn retries_over_tcp_and_never_uses_a_truncated_response() {
     })
     .await;
     let forwarder = start(&[upstream.entry()], limits());
-    for _ in 0..2 {
+    // The fifth answer comes from the cache, which has learned the order of the addresses by then.
+    for _ in 0..5 {
         assert_eq!(forwarder.resolve(&question("a.example.")).await.unwrap().answer.answers.len(), 200);
         assert_eq!(forwarder.resolve(&question("broken.example.")).await.unwrap().answer.code, ResponseCode::ServFail);
     }
     let transports: Vec<bool> = upstream.received_for("a.example.").iter().map(|received| received.over_tcp).collect();
-    assert_eq!(transports, [false, true]);
+    assert_eq!(transports, [false, true].repeat(4));
 }
 
 #[tokio::test]
