@@ -10,7 +10,7 @@ use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
 use super::routes::Routes;
 use crate::host_resolvers::{Policy, PolicyReader};
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, OptionFuture, Shared};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use std::collections::HashMap;
@@ -55,7 +55,8 @@ impl Forwarder {
     /// skipped. Explicit upstreams are not.
     #[must_use]
     pub fn new(config: ForwardConfig, is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>) -> Arc<Self> {
-        Self::with_limits(config, is_own, Limits::default(), Some(PolicyReader::default()))
+        let forwards = config.host_resolvers.is_some() || !config.upstreams.is_empty();
+        Self::with_limits(config, is_own, Limits::default(), forwards.then(PolicyReader::default))
     }
 
     /// Creates a forwarder for a few look-ups of this process, which resolves names as the host did before the set-up.
@@ -234,8 +235,8 @@ impl Forwarder {
             return;
         }
         // The addresses come first, so that no new name server is used without its settings.
-        let read = self.config.host_resolvers.unwrap_or(Vec::new);
-        let Ok(host_resolvers) = tokio::task::spawn_blocking(read).await else { return };
+        let read = OptionFuture::from(self.config.host_resolvers.map(tokio::task::spawn_blocking));
+        let Ok(host_resolvers) = read.await.unwrap_or(Ok(Vec::new())) else { return };
         let policy = match reader {
             Some(reader) => reader.read().await,
             None => Some(Policy::default()),
