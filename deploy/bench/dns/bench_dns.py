@@ -17,6 +17,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import dataset  # noqa: E402
 import peers  # noqa: E402
 import rows  # noqa: E402
+import short_name  # noqa: E402
 from dns_cluster import DnsCluster  # noqa: E402
 from lab import BenchError, Lab, Process, idle_cpu, run  # noqa: E402
 from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
@@ -25,6 +26,7 @@ from pinned_lab import PinnedLab  # noqa: E402
 
 TOOLS = ("dig", "dnsperf", "knotd", "nft", "taskset")
 WARM_UP_SECONDS = 0.3
+UPSTREAM = ("upstream", "Knot")
 # The DNS servers by place and program.
 Resolvers = dict[tuple[str, str], Resolver]
 
@@ -41,9 +43,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--services", type=partial(between, 100, 100_000), default=10_000, help="default: 10000")
     add("--outstanding", type=partial(between, 1, 10_000), default=100, help="queries in flight (default: 100)")
     arguments = parser.parse_args()
+    arguments.short_name = rows.SHORT_NAME in arguments.rows and "agent" in arguments.on
     selected = [row for row in rows.ROWS if row.group in arguments.rows and row.place in arguments.on]
     arguments.rows = [row for row in selected if row.peer != "baseline" or arguments.baseline]
-    if not arguments.rows:
+    if not arguments.rows and not arguments.short_name:
         parser.error("--rows and --on select no measurement")
     check_machine(parser, TOOLS, "bench-dns")
     return arguments
@@ -74,6 +77,12 @@ def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[s
             )
         if (place, "Knot") in needed:
             resolvers[place, "Knot"] = peers.start_knot(lab, host, on_node, dataset.zone_file(arguments.services))
+    if ("agent", "forwarding") in needed:
+        host = lab.add_host("upstream")
+        upstream = peers.start_knot(lab, host, False, dataset.outside_zone_file(), dataset.OUTSIDE_ZONE, 53)
+        agent = cluster.add_agent("a-forwarding", local=False, upstream=upstream.address)
+        coredns = peers.start_forwarding_coredns(lab, agent.host, conda_program("coredns"), upstream.address)
+        resolvers |= {("agent", "forwarding"): agent, ("agent", "CoreDNS forward"): coredns, UPSTREAM: upstream}
     return {key: resolver for key, resolver in resolvers.items() if key in needed}
 
 
@@ -93,19 +102,24 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     loads = {
         "throughput": Load(addresses, arguments.outstanding),
         "paced": Load(addresses, arguments.outstanding, rows.RATE),
+        "cached": Load(dataset.outside_queries(dataset.CACHED_NAMES), arguments.outstanding),
+        "uncached": Load(dataset.outside_queries(dataset.UNCACHED_NAMES), arguments.outstanding),
         "srv-tcp": Load(dataset.srv_queries(tcp=True)),
         "srv-udp": Load(dataset.srv_queries(tcp=False)),
     }
     cases = rows.cases(arguments.rows)
     lab = PinnedLab(work)
     print(f"loading {arguments.services:,} Services", file=sys.stderr)
-    resolvers = start_resolvers(lab, arguments, {(case.place, case.program) for case in cases})
+    needed = {(case.place, case.program) for case in cases}
+    needed |= {("agent", "forwarding"), UPSTREAM} if arguments.short_name else set()
+    resolvers = start_resolvers(lab, arguments, needed)
+    upstream = resolvers.pop(UPSTREAM, None)
     runs = [(case, resolvers[case.place, case.program], loads[case.load]) for case in cases]
     for _, resolver, load in runs:
         lab.wait_until(partial(check_answers, resolver, load.queries))
     wait_until_quiet(lab)
-    for resolver in resolvers.values():
-        measure(lab, resolver, loads["throughput"], WARM_UP_SECONDS)
+    for (_, program), resolver in resolvers.items():
+        measure(lab, resolver, loads["cached" if "forward" in program else "throughput"], WARM_UP_SECONDS)
 
     results: rows.Results = {case: [] for case in cases}
     for number in range(arguments.rounds):
@@ -115,8 +129,11 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
             results[case].append(measure(lab, resolver, load, arguments.seconds))
     for _, resolver, load in runs:
         check_answers(resolver, load.queries)
+    short_names = []
+    if upstream:
+        short_names = short_name.compare(lab, resolvers["agent", "forwarding"], upstream, arguments.rounds)
     groups: dict[str, list[Process]] = {
-        "Fairlead" if program in ("linearizable", "local") else program: resolver.charged
+        "Fairlead" if program in ("linearizable", "local", "forwarding") else program: resolver.charged
         for (_, program), resolver in resolvers.items()
     }
     idle = idle_cpu(groups, arguments.seconds)
@@ -128,7 +145,7 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     ]
     print(f"== DNS: {'; '.join(version.splitlines()[0] for version in versions)}; {os.cpu_count()} cores")
     print(f"{arguments.services:,} Services, median of {arguments.rounds} runs of {arguments.seconds} s")
-    print(rows.table(arguments.rows, results))
+    print(rows.table(arguments.rows, results), *short_names, sep="\n")
     print(f"Fairlead's CPU time is that of all its {len(groups['Fairlead'])} processes, and includes their idle cost.")
     print(f"Idle cost in µs per query at {rows.RATE:,}/s:", end=" ")
     print(", ".join(f"{name} {used / rows.RATE:.1f}" for name, used in idle.items()))

@@ -10,6 +10,9 @@ ENDPOINTS = 500
 HEADLESS = f"headless.default.svc.{ZONE}."
 SRV_NAME = f"_http._tcp.{HEADLESS}"
 PORT = 8080
+OUTSIDE_ZONE, OUTSIDE_ADDRESS = "corp.example", "192.0.2.80"
+# Fewer than either cache holds, and far more.
+CACHED_NAMES, UNCACHED_NAMES = 1_000, 200_000
 
 
 @dataclass(frozen=True)
@@ -37,6 +40,15 @@ def address_queries(services: int) -> Queries:
     # In sorted order, consecutive look-ups would find their path through a tree in the CPU's cache.
     random.Random(0).shuffle(answers)
     return Queries("A", dict(answers))
+
+
+def outside_queries(count: int) -> Queries:
+    return Queries("A", {f"host-{count}-{index:06}.{OUTSIDE_ZONE}.": {OUTSIDE_ADDRESS} for index in range(count)})
+
+
+def outside_zone_file() -> str:
+    header = f"$ORIGIN {OUTSIDE_ZONE}.\n$TTL 3600\n@ SOA ns hostmaster 1 7200 1800 86400 60\n@ NS ns\n"
+    return f"{header}* A {OUTSIDE_ADDRESS}\n"
 
 
 def srv_queries(tcp: bool) -> Queries:

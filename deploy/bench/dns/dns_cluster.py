@@ -43,7 +43,8 @@ class DnsCluster(Cluster):
     def local_server(self) -> Resolver:
         return self.resolver(self.hosts[2], self.hosts[2].address)
 
-    def add_agent(self, name: str, local: bool) -> Resolver:
+    def add_agent(self, name: str, local: bool, upstream: str = "none") -> Resolver:
         host = self.lab.add_host(name)
-        self.start_agent(host, name, "--listen-metrics", f"{host.address}:{METRICS_PORT}", *(LOCAL if local else []))
+        flags = ["--listen-metrics", f"{host.address}:{METRICS_PORT}", "--dns-upstream", upstream]
+        self.start_agent(host, name, *flags, *(LOCAL if local else []))
         return self.resolver(host, NODE_LOCAL_ADDRESS)

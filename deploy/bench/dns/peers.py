@@ -32,8 +32,17 @@ def start_coredns(lab: Lab, host: Host, on_node: bool, binary: Path, kubeconfig:
     return Resolver(host, address, query_port, process, [process])
 
 
-def start_knot(lab: Lab, host: Host, on_node: bool, zone: str) -> Resolver:
-    name, port = f"knot-{host.name}", 5302
+def start_forwarding_coredns(lab: Lab, host: Host, binary: Path, upstream: str) -> Resolver:
+    name, port = f"coredns-{host.name}", 5301
+    bind, address, query_port = listen_address(host, port, "169.254.74.54")
+    config = lab.work / f"{name}.conf"
+    config.write_text(f".:{port} {{\nbind {bind}\ncache\nforward . {upstream}\n}}\n")
+    process = lab.start(name, host, binary, "-conf", config)
+    return Resolver(host, address, query_port, process, [process])
+
+
+def start_knot(lab: Lab, host: Host, on_node: bool, zone: str, origin: str = ZONE, port: int = 5302) -> Resolver:
+    name = f"knot-{host.name}"
     bind, address, query_port = listen_address(host, port, "169.254.74.55" if on_node else None)
     directory = lab.work / name
     directory.mkdir()
@@ -48,7 +57,7 @@ server:
 database:
   storage: "{directory}"
 zone:
-  - domain: {ZONE}
+  - domain: {origin}
     file: "{directory}/zone"
 """)
     process = lab.start(name, host, "knotd", "--config", directory / "knot.conf")

@@ -45,12 +45,15 @@ ROWS = [
     Row("cpu-linearizable", "paced", "agent", "linearizable", "CoreDNS", 2),
     Row("cpu-local", "paced", "server", "local", "CoreDNS", 0.5),
     Row("cpu-local", "paced", "agent", "local", "CoreDNS", 0.5),
+    Row("forward", "cached", "agent", "forwarding", "CoreDNS forward", 2),
+    Row("forward", "uncached", "agent", "forwarding", "CoreDNS forward", 2),
     Row("srv", "srv-tcp", "server", "linearizable", "CoreDNS"),
     Row("srv", "srv-tcp", "server", "linearizable", "baseline", 0.1),
     Row("srv", "srv-udp", "server", "linearizable", "CoreDNS"),
     Row("srv", "srv-udp", "server", "linearizable", "baseline", 0.1),
 ]
-GROUPS = list(dict.fromkeys(row.group for row in ROWS))
+SHORT_NAME = "short-name"
+GROUPS = [*dict.fromkeys(row.group for row in ROWS), SHORT_NAME]
 PLACES = ["server", "agent"]
 
 Results = dict[Case, list[Sample]]
@@ -72,8 +75,8 @@ def busy(median: Callable[[Figure], float]) -> str:
 
 
 def latency(median: Callable[[Figure], float]) -> str:
-    rate = median(lambda sample: sample.rate)
-    shortfall = f" (at only {rate:,.0f}/s)" if rate < 0.95 * RATE else ""
+    achieved = median(rate)
+    shortfall = f" (at only {achieved:,.0f}/s)" if achieved < 0.95 * RATE else ""
     return f"{median(lambda sample: sample.latency):,.0f}{shortfall}"
 
 
@@ -81,12 +84,18 @@ def size(median: Callable[[Figure], float]) -> str:
     return f"{median(lambda sample: sample.response_bytes):,.0f}"
 
 
+def rate(sample: Sample) -> float:
+    return sample.rate
+
+
 def cpu(sample: Sample) -> float:
     return sample.cpu_per_query
 
 
 SECTIONS = {
-    "throughput": Section("Queries per second", lambda sample: sample.rate, "CPU use of server/dnsperf", busy),
+    "throughput": Section("Queries per second", rate, "CPU use of server/dnsperf", busy),
+    "cached": Section("Cached outside names per second", rate, "CPU use of server/dnsperf", busy),
+    "uncached": Section("Uncached outside names per second", rate, "CPU use of server/dnsperf", busy),
     "paced": Section(f"CPU per query at {RATE:,}/s (µs)", cpu, "mean latency (µs)", latency),
     "srv-tcp": Section("CPU per SRV query, TCP (µs)", cpu, "response (bytes)", size),
     "srv-udp": Section("CPU per SRV query, UDP (µs)", cpu, "response (bytes)", size),
@@ -110,7 +119,7 @@ def cells(row: Row, results: Results) -> list[str]:
     ratio = statistics.median(ratios)
     target = ""
     if row.target is not None:
-        sign, met = (">=", ratio >= row.target) if row.load == "throughput" else ("<=", ratio <= row.target)
+        sign, met = (">=", ratio >= row.target) if section.figure is rate else ("<=", ratio <= row.target)
         target = f"{sign} {row.target:g} {'met' if met else 'MISSED'}"
     place = "follower" if (row.place, row.consistency) == ("server", "linearizable") else row.place
     return [
