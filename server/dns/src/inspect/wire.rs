@@ -5,7 +5,7 @@ use hickory_proto::rr::rdata::TXT;
 use hickory_proto::rr::{Name, RData, Record};
 
 const ROOT_LABEL: &str = "fairlead-dns-check";
-/// Maximum length of a string in a TXT record, in characters of up to four bytes.
+/// Maximum length of a string in a TXT record, in bytes.
 const MAX_TEXT: usize = 255;
 
 pub(super) fn request_name(request: &Request) -> Option<Name> {
