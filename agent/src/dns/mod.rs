@@ -67,8 +67,8 @@ impl NodeDns {
         certificate: Arc<NodeCertificate>,
     ) -> Self {
         let namespace = config.netns.clone();
-        let local_networks =
-            move || in_namespace(namespace.as_deref(), host::local_networks).map_err(std::io::Error::other)?;
+        let read = if options.listen == DnsListen::NodeLocal { host::guest_networks } else { host::local_networks };
+        let local_networks = move || in_namespace(namespace.as_deref(), read).map_err(std::io::Error::other)?;
         let mut server_options =
             Options { role, local_networks: Some(Arc::new(local_networks)), ..options.server.clone() };
         server_options.allow_recursion.extend(config.pod_cidrs.iter().chain(&config.cluster_cidrs));

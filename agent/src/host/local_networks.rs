@@ -21,11 +21,21 @@ const NETWORK_ID_DIGITS: usize = 12;
 /// # Errors
 /// The interfaces or addresses cannot be read.
 pub fn local_networks() -> io::Result<Vec<IpNet>> {
-    let mut socket = RouteSocket::open()?;
-    Ok(select(&socket.links()?, &socket.all_addresses()?))
+    read(is_engine_bridge_name)
 }
 
-fn select(links: &BTreeMap<u32, Link>, addresses: &[Address]) -> Vec<IpNet> {
+/// Like [`local_networks`], with bridges of any name, such as `lxcbr0`. It is for a listener that only this host's guests
+/// have a route to: where the host is itself a container, its uplink looks like a guest's port.
+pub(crate) fn guest_networks() -> io::Result<Vec<IpNet>> {
+    read(|_| true)
+}
+
+fn read(is_wanted: fn(&str) -> bool) -> io::Result<Vec<IpNet>> {
+    let mut socket = RouteSocket::open()?;
+    Ok(select(&socket.links()?, &socket.all_addresses()?, is_wanted))
+}
+
+fn select(links: &BTreeMap<u32, Link>, addresses: &[Address], is_wanted: fn(&str) -> bool) -> Vec<IpNet> {
     // A bridge with any other kind of port extends beyond this host.
     let uplinked: BTreeSet<u32> = links.values().filter(|link| link.kind != "veth").map(|link| link.master).collect();
     let mut networks = BTreeSet::new();
@@ -37,8 +47,7 @@ fn select(links: &BTreeMap<u32, Link>, addresses: &[Address]) -> Vec<IpNet> {
             IpAddr::V6(_) => false,
         };
         networks.insert(IpNet::from(net.addr()));
-        if link.kind == "bridge" && is_engine_bridge_name(&link.name) && !uplinked.contains(interface) && !is_link_local
-        {
+        if link.kind == "bridge" && is_wanted(&link.name) && !uplinked.contains(interface) && !is_link_local {
             networks.insert(net.trunc());
         }
     }
@@ -61,7 +70,7 @@ mod tests {
             |name: &str, kind: &str, master| Link { name: name.into(), kind: kind.into(), master, ..Link::default() };
         let links = BTreeMap::from([(2, link(name, kind, 0)), (3, link("port", port_kind, 2))]);
         let address = Address { net: address.parse().unwrap(), interface: 2, is_stable: true };
-        select(&links, &[address]).iter().map(ToString::to_string).collect()
+        select(&links, &[address], is_engine_bridge_name).iter().map(ToString::to_string).collect()
     }
 
     #[test]

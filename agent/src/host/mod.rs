@@ -30,8 +30,8 @@ mod watch;
 pub use controller::{HostController, Invalidated};
 pub use dns_address::{Backend as DnsBackend, DnsAddress};
 pub(crate) use firewall::programs::tables as iptables_tables;
-pub(crate) use local_networks::is_engine_bridge_name;
 pub use local_networks::local_networks;
+pub(crate) use local_networks::{guest_networks, is_engine_bridge_name};
 pub(crate) use strict_arp::StrictArp;
 
 use crate::error::{AgentError, run_blocking};

@@ -101,7 +101,7 @@ pub fn warn_if_node_local_is_listed() {
 async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
     let mut host = inspect_host()?;
     let domains = own_search_domains(&host.files, &host.hostname);
-    if host.files.is_resolv_conf_installed() && !host.files.uses_resolved() {
+    if (host.files.is_resolv_conf_installed() || plan::is_copy_of_set_up(&host.files)) && !host.files.uses_resolved() {
         match upstreams::current(&host.files, &domains).await {
             Current::Working(servers) => host.current_servers = Some(servers),
             Current::NoneWorks => warn("none of the host's name servers responds; check /etc/resolv.conf afterwards"),

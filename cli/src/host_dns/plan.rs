@@ -9,7 +9,8 @@ use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server};
 use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
 use fairlead_server_dns::host_resolvers::{
-    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, RESOLV_CONF, ROLE_DROP_IN, own_search_domains,
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN, is_from_lease,
+    own_search_domains,
 };
 use std::fmt;
 use std::path::Path;
@@ -248,6 +249,15 @@ pub fn lists_node_local(files: &HostFiles) -> bool {
     servers.iter().any(|server| server.ip == NODE_LOCAL_ADDRESS)
 }
 
+/// Returns whether `/etc/resolv.conf` is a copy of the file in which systemd-resolved lists Fairlead.
+pub fn is_copy_of_set_up(files: &HostFiles) -> bool {
+    let (listed, fairlead) =
+        (ResolvConf::parse(files.resolv_conf.as_deref().unwrap_or_default()), files.fairlead_addresses());
+    files.resolv_conf_link.is_none()
+        && files.resolved_config(DROP_IN).is_some()
+        && listed.servers.iter().any(|server| fairlead.contains(&server.ip))
+}
+
 impl Plan {
     /// Adds the step that turns the `current` content of a file into the `desired` one. `None` is a missing file.
     fn set_file(&mut self, path: &'static str, current: Option<&[u8]>, desired: Option<&[u8]>) {
@@ -260,8 +270,11 @@ impl Plan {
         let files = &host.files;
         let original = ResolvConf::parse_effective(files.original_resolv_conf().unwrap_or_default());
         let leased = [files.recorded_lease().unwrap_or_default(), host.leased.clone()];
-        let leased = leased.into_iter().find(|leased| !leased.is_empty() && *leased == original.servers);
-        let text = render::resolv_conf(settings, &original, &host.hostname, leased.as_deref());
+        let leased = leased.into_iter().find(|leased| is_from_lease(&original.servers, leased));
+        let mut text = render::resolv_conf(settings, &original, &host.hostname, leased.as_deref());
+        if files.original_resolv_conf().is_none() && !files.is_backup_lost() {
+            text += &format!("{NO_ORIGINAL_COMMENT}\n");
+        }
         self.set_file(BACKUP, files.backup.as_deref(), files.original_resolv_conf());
         if files.resolv_conf.as_deref() == Some(text.as_bytes()) {
             self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(text.as_bytes()));
@@ -295,11 +308,14 @@ impl Plan {
         let files = &host.files;
         if files.is_resolv_conf_installed() {
             self.keep_edits(files);
-            let restored = self.updated_backup(host);
+            let restored = if files.is_backup_lost() { self.rebuilt(host) } else { self.updated_backup(host) };
             self.set_file(RESOLV_CONF, files.resolv_conf.as_deref(), restored.as_deref());
             if restored.is_none() {
                 self.warnings.push(format!("/{BACKUP} does not exist, so the host is left without /{RESOLV_CONF}"));
             }
+        } else if is_copy_of_set_up(files) {
+            let rebuilt = self.rebuilt(host);
+            self.steps.extend(rebuilt.map(|bytes| Step::Write(RESOLV_CONF, bytes)));
         } else if (files.backup.is_some() || files.installed_copy.is_some()) && files.resolv_conf != files.backup {
             self.warnings.push(format!("/{RESOLV_CONF} was replaced after the installation, so it is left as it is"));
         }
@@ -307,13 +323,19 @@ impl Plan {
         self.set_file(BACKUP, files.backup.as_deref(), None);
     }
 
+    /// Returns `/etc/resolv.conf` with working name servers instead of Fairlead, where there is no original to restore.
+    fn rebuilt(&mut self, host: &Host) -> Option<Vec<u8>> {
+        let (current, servers) = (host.files.resolv_conf.as_deref()?, host.current_servers.as_ref()?);
+        self.warnings.push(format!("/{RESOLV_CONF} has no saved original, so it now lists {}", render::join(servers)));
+        Some(render::with_name_servers(render::without_set_up(current).as_bytes(), servers).into_bytes())
+    }
+
     /// Returns the original `/etc/resolv.conf`, with the network's current name servers if those have changed.
     fn updated_backup(&mut self, host: &Host) -> Option<Vec<u8>> {
         let (files, backup) = (&host.files, host.files.backup.as_deref()?);
         let saved = ResolvConf::parse(backup).servers;
-        let has_changed = |current: &&Vec<Server>| {
-            !files.has_no_name_server() && current.iter().any(|server| !saved.contains(server))
-        };
+        let before = HostFiles { network_manager: None, ..files.clone() }.effective_servers(Vec::new);
+        let has_changed = |current: &&Vec<Server>| !files.has_no_name_server() && **current != before;
         let Some(current) = host.current_servers.as_ref().filter(has_changed) else { return Some(backup.to_vec()) };
         self.warnings.push(format!(
             "the network's name servers have changed, so /{RESOLV_CONF} lists {} instead of {}",

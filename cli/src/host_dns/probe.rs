@@ -1,22 +1,17 @@
 //! Tests the candidate name servers, so that the host never lists one that would break its lookups.
 
 use super::cluster::Cluster;
-use fairlead_agent::diagnostics::connectivity::dns::{self, Kind, Record};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{DNS_PORT, MAX_NAME_SERVERS};
 use fairlead_server_dns::inspect::{self, Request, UpstreamInfo};
 use futures::future::join_all;
-use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::net::UdpSocket;
 
 /// A daemon that has just started may need a moment before it answers, or before it knows this node.
 const ATTEMPTS: u32 = 4;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The RA flag in the fourth byte of a DNS header.
-const RECURSION_AVAILABLE: u8 = 0x80;
 
 /// What a name server must do for the host's outside names.
 pub struct Needs<'a> {
@@ -116,41 +111,21 @@ async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Resul
 }
 
 async fn test_once(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<(), String> {
-    let [high, low, ..] = uuid::Uuid::new_v4().into_bytes();
-    let id = u16::from_be_bytes([high, low]);
-    let query = dns::question(id, domain, Kind::Soa).ok_or_else(|| format!("{domain:?} is not a valid DNS name"))?;
-    let response = tokio::time::timeout(ATTEMPT_TIMEOUT, exchange(address, &query)).await;
-    let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
+    let status = inspect::zone_status(address, domain, ATTEMPT_TIMEOUT).await.map_err(|error| {
         format!(
             "no answer on UDP port {port} ({error}); check that it runs, that its --listen-dns uses port {port}, and \
              that no firewall blocks it",
             port = address.port()
         )
     })?;
-    judge(id, &response, domain, needs_recursion)
-}
-
-async fn exchange(address: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-    let any: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(address).await?;
-    socket.send(query).await?;
-    let mut response = vec![0; usize::from(dns::PAYLOAD)];
-    let length = socket.recv(&mut response).await?;
-    response.truncate(length);
-    Ok(response)
-}
-
-/// Decides from the response to a query for the cluster domain's SOA record whether the host can use the name server.
-fn judge(id: u16, response: &[u8], domain: &str, needs_recursion: bool) -> Result<(), String> {
-    let reply = dns::reply(id, response).ok_or("its response is not valid DNS; check which program uses the port")?;
-    if !reply.records.iter().any(|record| matches!(record, Record::Serial(_))) {
+    if let Some(failure) = status.failure {
         return Err(format!(
-            "it does not serve {domain} ({}); check --cluster-domain, and the cluster with `fairlead status`",
-            reply.code_name()
+            "it does not serve {domain} ({failure}); check --cluster-domain, and the cluster with `fairlead status`"
         ));
     }
-    if needs_recursion && response.get(3).is_none_or(|flags| flags & RECURSION_AVAILABLE == 0) {
+    if needs_recursion && !status.offers_recursion {
+        // This makes it read the host's name servers again, for the next attempt.
+        let _ = inspect::ask(address, &Request::List, ATTEMPT_TIMEOUT).await;
         return Err(
             "it does not offer recursion to this host, which would lose all other names; add this host to its \
                     --dns-allow-recursion, check its --dns-upstream, or upgrade it"
@@ -158,29 +133,4 @@ fn judge(id: u16, response: &[u8], domain: &str, needs_recursion: bool) -> Resul
         );
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns a response with ID 7, the given fourth header byte, and an SOA record if `has_soa`.
-    fn response(flags: u8, has_soa: bool) -> Vec<u8> {
-        let mut bytes = vec![0, 7, 0x84, flags, 0, 0, 0, u8::from(has_soa), 0, 0, 0, 0];
-        if has_soa {
-            bytes.extend([0, 0, 6, 0, 1, 0, 0, 0, 5, 0, 22]);
-            bytes.extend([0; 22]);
-        }
-        bytes
-    }
-
-    #[test]
-    fn requires_the_zone_and_recursion() {
-        let judge = |response: &[u8], needs_recursion| judge(7, response, "cluster.local", needs_recursion);
-        assert_eq!(judge(&response(0x80, true), true), Ok(()));
-        assert_eq!(judge(&response(0, true), false), Ok(()));
-        assert!(judge(&response(0, true), true).unwrap_err().contains("--dns-allow-recursion"));
-        assert!(judge(&response(0x83, false), true).unwrap_err().contains("does not serve cluster.local (NXDOMAIN)"));
-        assert!(judge(b"junk", false).unwrap_err().contains("not valid DNS"));
-    }
 }

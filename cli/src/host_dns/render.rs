@@ -62,6 +62,19 @@ pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str, l
     lines.join("\n") + "\n"
 }
 
+/// Returns a resolv.conf that lists Fairlead, without the set-up's comments and search domains.
+pub fn without_set_up(bytes: &[u8]) -> String {
+    let restore = |line: &str| match *line.split_whitespace().collect::<Vec<_>>() {
+        ["search", namespace, services, zone, ref own @ ..]
+            if services.strip_prefix("svc.") == Some(zone) && namespace.ends_with(services) =>
+        {
+            (!own.is_empty()).then(|| format!("search {}\n", own.join(" ")))
+        }
+        _ => (!line.starts_with('#')).then(|| format!("{line}\n")),
+    };
+    decode(bytes).lines().filter_map(restore).collect()
+}
+
 /// Keeps only the last value of each option. That is the one which glibc uses, while musl takes the first on a line.
 fn last_values(options: &[String]) -> Vec<&str> {
     let name = |option: &'_ str| option.split(':').next().unwrap_or_default().to_owned();

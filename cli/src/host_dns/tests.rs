@@ -221,6 +221,27 @@ fn follows_dhcp_only_if_it_supplied_the_original() {
 }
 
 #[test]
+fn uninstall_drops_a_withdrawn_name_server_and_survives_a_lost_original() {
+    let root = Root::with(&[]);
+    let uninstall = || {
+        let current_servers = Some(vec![Server::parse("192.0.2.2").unwrap()]);
+        root.run(plan::uninstall(&Host { current_servers, ..root.host() }).unwrap());
+        assert_eq!(root.text(RESOLV_CONF), "search corp.example\nnameserver 192.0.2.2\n");
+    };
+    root.write(RESOLV_CONF, "search corp.example\nnameserver 192.0.2.1\nnameserver 192.0.2.2\n");
+    root.install(NODE);
+    uninstall();
+    root.install(NODE);
+    let installed = root.text(RESOLV_CONF);
+    fs::remove_file(root.path(BACKUP)).unwrap();
+    assert!(root.host().files.needs_upstream());
+    uninstall();
+    // A VPN client restores the file that it had replaced.
+    root.write(RESOLV_CONF, installed);
+    uninstall();
+}
+
+#[test]
 fn replaced_resolv_conf_is_left_alone_or_becomes_the_original() {
     for reinstall in [false, true] {
         let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);

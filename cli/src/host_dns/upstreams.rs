@@ -14,9 +14,13 @@ const TIME_LIMIT: Duration = Duration::from_secs(4);
 const LOCAL_TIME_LIMIT: Duration = Duration::from_secs(1);
 /// dnsmasq without inotify looks at resolv.conf once a second.
 const RELOAD_TIME: Duration = Duration::from_millis(1_200);
-/// Files in which other programs keep the network's current name servers.
-const RESOLV_CONF_COPIES: [&str; 3] =
-    ["/run/NetworkManager/no-stub-resolv.conf", "/run/resolvconf/resolv.conf", "/run/systemd/resolve/resolv.conf"];
+/// Files in which an administrator or other programs keep the network's current name servers.
+const RESOLV_CONF_COPIES: [&str; 4] = [
+    "/etc/resolv.conf",
+    "/run/NetworkManager/no-stub-resolv.conf",
+    "/run/resolvconf/resolv.conf",
+    "/run/systemd/resolve/resolv.conf",
+];
 
 /// Returns the name servers that the host would ask without Fairlead. One that only a missing line implies must work.
 pub async fn own(files: &HostFiles) -> Vec<SocketAddr> {
@@ -74,7 +78,8 @@ pub async fn current(files: &HostFiles, domains: &[String]) -> Current {
         fairlead.iter().filter(|ip| **ip != fairlead_server_dns::NODE_LOCAL_ADDRESS || inspect::is_own_address(**ip));
     let forwarded = join_all(listeners.map(forwarded)).await.into_iter().flatten();
     for mut servers in [leased].into_iter().chain(copies).chain(forwarded) {
-        servers.retain(|server| server.port == DNS_PORT && !fairlead.contains(&server.ip));
+        servers
+            .retain(|server| server.port == DNS_PORT && !fairlead.contains(&server.ip) && !server.is_resolved_stub());
         if servers != own && any_works(&servers, domains).await {
             return Current::Working(servers);
         }

@@ -43,10 +43,17 @@ impl Answer {
         Self { code, answers: Vec::new(), authority: Vec::new(), additionals: Vec::new() }
     }
 
+    pub(crate) fn sections(&self) -> [&[Record]; 3] {
+        [&self.answers, &self.authority, &self.additionals]
+    }
+
+    pub(crate) fn sections_mut(&mut self) -> [&mut Vec<Record>; 3] {
+        [&mut self.answers, &mut self.authority, &mut self.additionals]
+    }
+
     /// Prevents caching by setting every TTL, including the SOA's negative-caching TTL, to 0.
     pub fn forbid_caching(&mut self) {
-        let answers = self.answers.iter_mut().chain(&mut self.additionals);
-        for record in answers.chain(&mut self.authority) {
+        for record in self.sections_mut().into_iter().flatten() {
             record.ttl = 0;
             if let RData::SOA(soa) = &mut record.data {
                 soa.minimum = 0;

@@ -29,6 +29,46 @@ const ROUND_BURST: u32 = 16;
 /// Number of waiting queries for which a round starts without that interval.
 const FULL_ROUND: usize = 32;
 
+/// Number of queries that one look-up sends at once: A and AAAA. A wait that gathers no more has delayed it for nothing.
+const ONE_LOOKUP: usize = 2;
+/// After this many such waits in a row, rounds start at once for [`UNPACED_TIME`].
+const MAX_FUTILE_WAITS: u32 = 4;
+const UNPACED_TIME: Duration = Duration::from_millis(250);
+
+/// Decides when the next round starts. Pure.
+struct Pace {
+    next_at: Instant,
+    futile_waits: u32,
+    unpaced_until: Instant,
+}
+
+impl Pace {
+    fn new(now: Instant) -> Self {
+        Self { next_at: now, futile_waits: 0, unpaced_until: now }
+    }
+
+    /// Returns until when a round that is wanted `now` waits for more queries.
+    fn wait_until(&self, now: Instant) -> Option<Instant> {
+        (self.next_at > now).then_some(self.next_at)
+    }
+
+    /// Records that a round which was wanted at `now` starts with this many queries.
+    fn record(&mut self, now: Instant, queries: usize) {
+        if queries > ONE_LOOKUP {
+            (self.futile_waits, self.unpaced_until) = (0, now);
+        } else if self.wait_until(now).is_some() {
+            self.futile_waits = self.futile_waits.saturating_add(1);
+            if self.futile_waits >= MAX_FUTILE_WAITS {
+                (self.next_at, self.unpaced_until) = (now, now + UNPACED_TIME);
+            }
+        }
+        if self.unpaced_until <= now {
+            let earliest = now.checked_sub(ROUND_INTERVAL * ROUND_BURST).unwrap_or(now);
+            self.next_at = self.next_at.max(earliest) + ROUND_INTERVAL;
+        }
+    }
+}
+
 /// The round that a query waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket(u64);
@@ -113,7 +153,7 @@ impl Barrier {
     /// knows the age of its zone.
     pub async fn run(&self, source: &dyn ZoneSource, check_interval: Duration) {
         let age = metrics::gauge!("fairlead_dns_snapshot_age_seconds");
-        let (mut paced_until, mut wait) = (Instant::now(), READ_WAIT);
+        let (mut pace, mut wait) = (Pace::new(Instant::now()), READ_WAIT);
         loop {
             let succeeded = self.round(source, &mut wait).await;
             age.set(self.outcome.borrow().confirmed_at.elapsed().as_secs_f64());
@@ -124,15 +164,14 @@ impl Barrier {
             }
             let _ = timeout(check_interval, self.until_waiting(1)).await;
             let now = Instant::now();
-            if paced_until > now {
+            if let Some(paced_until) = pace.wait_until(now) {
                 tokio::select! {
                     biased;
                     () = self.until_waiting(FULL_ROUND) => continue,
                     () = sleep_until(paced_until) => {}
                 }
             }
-            paced_until =
-                paced_until.max(now.checked_sub(ROUND_INTERVAL * ROUND_BURST).unwrap_or(now)) + ROUND_INTERVAL;
+            pace.record(now, self.next().waiting);
         }
     }
 
@@ -251,12 +290,24 @@ mod tests {
         }
         let start = Instant::now();
         for _ in 0..100 {
-            assert!(timed_query(&barrier).await.1 <= ROUND_INTERVAL);
+            barrier.wait(barrier.enter(ONE_LOOKUP + 1)).await;
         }
+        assert!(start.elapsed() <= 100 * ROUND_INTERVAL, "{:?}", start.elapsed());
         assert!(start.elapsed() >= 98 * ROUND_INTERVAL, "{:?}", start.elapsed());
         let start = Instant::now();
         barrier.wait(barrier.enter(FULL_ROUND)).await;
         assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_client_does_not_wait_for_others() {
+        let source = FakeSource::new(crate::fixtures::state());
+        let barrier = start(Consistency::Linearizable, &source);
+        let start = Instant::now();
+        for _ in 0..500 {
+            barrier.wait(barrier.enter(ONE_LOOKUP)).await;
+        }
+        assert!(start.elapsed() <= MAX_FUTILE_WAITS * ROUND_INTERVAL, "{:?}", start.elapsed());
     }
 
     #[tokio::test(start_paused = true)]

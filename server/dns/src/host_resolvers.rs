@@ -11,10 +11,11 @@ mod policy;
 mod reader;
 pub mod resolv_conf;
 pub mod resolved_conf;
+mod scopes;
 #[cfg(test)]
 mod tests;
 
-pub use dhcp::leased_servers;
+pub use dhcp::{is_from_lease, leased_servers};
 pub use files::{
     BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MAX_FILE_BYTES, RESOLV_CONF, RESOLVED_RUNTIME_DIR, ROLE_DROP_IN,
 };
@@ -38,6 +39,8 @@ pub const FALLBACK_COMMENT: &str = "# Upstreams while no link and no DNS= settin
 pub const TLS_COMMENT: &str = "# A link uses DNS over TLS.";
 /// Starts the comment in the installed `/etc/resolv.conf` that lists the original name servers if DHCP supplied them.
 pub const DHCP_COMMENT: &str = "# Fairlead follows the DHCP lease while the original lists:";
+/// A comment in the installed `/etc/resolv.conf`. Without it, a missing [`BACKUP`] has been lost.
+pub const NO_ORIGINAL_COMMENT: &str = "# The host had no such file.";
 /// The maximum number of name servers that [`read`] returns.
 pub const MAX_RESOLVERS: usize = 8;
 
@@ -69,7 +72,28 @@ impl HostFiles {
     pub fn has_no_name_server(&self) -> bool {
         let is_unreadable =
             self.problems.iter().any(|(path, _)| path == Path::new(RESOLV_CONF) || path == Path::new(BACKUP));
-        !self.uses_resolved() && !is_unreadable && self.effective_original().servers.is_empty()
+        !self.uses_resolved()
+            && !is_unreadable
+            && !self.is_backup_lost()
+            && self.effective_original().servers.is_empty()
+    }
+
+    /// Returns whether the host is set up, and nothing says what `/etc/resolv.conf` was before.
+    #[must_use]
+    pub fn is_backup_lost(&self) -> bool {
+        self.is_resolv_conf_installed()
+            && self.backup.is_none()
+            && !has_line(self.resolv_conf.as_deref(), NO_ORIGINAL_COMMENT)
+    }
+
+    /// Returns whether the host is set up, and is known to have had a name server before.
+    #[must_use]
+    pub fn needs_upstream(&self) -> bool {
+        self.is_installed() && (self.is_backup_lost() || self.records_tls() || !self.original_servers().is_empty())
+    }
+
+    fn records_tls(&self) -> bool {
+        has_line(self.resolved_config(DROP_IN), TLS_COMMENT)
     }
 
     fn effective_original(&self) -> ResolvConf {
@@ -90,8 +114,12 @@ impl HostFiles {
             return select_upstreams(vec![local], &excluded);
         }
         let mut listed = self.effective_original().servers;
-        let is_leased = self.recorded_lease().is_some_and(|recorded| recorded == listed);
-        let mut servers = select_upstreams(if is_leased { leased() } else { Vec::new() }, &excluded);
+        let is_leased = self.recorded_lease().is_some_and(|recorded| is_from_lease(&listed, &recorded));
+        let mut servers = if is_leased { leased() } else { Vec::new() };
+        if !servers.is_empty() {
+            servers.extend(listed.iter().filter(|server| server.ip.is_ipv6()).cloned());
+        }
+        let mut servers = select_upstreams(servers, &excluded);
         if servers.is_empty() {
             // Whatever is in the original file but takes no effect there is left out.
             let written = parse(self.original_resolv_conf()).servers;
@@ -216,6 +244,10 @@ impl HostFiles {
         let mut usable = sources.into_iter().map(|servers| select_upstreams(servers, &excluded));
         usable.find(|servers| !servers.is_empty()).unwrap_or_default()
     }
+}
+
+fn has_line(bytes: Option<&[u8]>, line: &str) -> bool {
+    resolv_conf::decode(bytes.unwrap_or_default()).lines().any(|other| other == line)
 }
 
 fn parse(bytes: Option<&[u8]>) -> ResolvConf {

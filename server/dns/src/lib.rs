@@ -2,7 +2,7 @@
 //!
 //! - `data` and `service` hold the zone's content, which a [`ZoneSource`] keeps current.
 //! - `name` and `reverse` parse names, `lookup` finds their records, and `wire` encodes them.
-//! - `message` decodes requests and encodes the other responses.
+//! - `message` decodes requests and encodes the other responses, whose records `record_writer` writes.
 //! - `barrier` confirms that the zone is current, and `clients` decides who may use recursion.
 //! - [`forward`] resolves other names, by default through the [`host_resolvers`].
 //! - [`inspect`] lets the host's own tools ask a listener about its upstreams.
@@ -31,6 +31,7 @@ pub mod message;
 pub mod metrics;
 mod name;
 mod node_local;
+mod record_writer;
 mod responder;
 mod reverse;
 mod server;

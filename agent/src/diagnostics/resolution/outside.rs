@@ -42,7 +42,7 @@ pub(in crate::diagnostics) fn examine(
     match in_namespace(namespace, ask).map_err(io::Error::other).flatten() {
         Ok(reports) => {
             answer.has_upstream = reports.own.iter().any(|upstream| upstream.zone.is_none());
-            answer.needs_upstream = files.is_installed() && !files.original_servers().is_empty();
+            answer.needs_upstream = files.needs_upstream();
             answer.upstreams = reports.own.iter().filter_map(to_test).collect();
             answer.other_sites = compare(&reports.own, &reports.servers);
             answer.names_left_out = u32::try_from(reports.hidden.left_out).unwrap_or(u32::MAX);

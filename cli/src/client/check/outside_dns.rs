@@ -47,8 +47,8 @@ fn forwarding(answer: &OutsideDnsAnswer) -> Vec<Finding> {
     let mut findings: Vec<Finding> = zones.iter().map(|(zone, tests)| judge_zone(zone, tests)).collect();
     if answer.needs_upstream && !answer.has_upstream {
         let text = "node-local DNS cannot forward: it has no upstream, although the host has name servers";
-        let cause =
-            "--dns-upstream is none, or systemd-resolved validates or encrypts in a way that Fairlead would bypass";
+        let cause = "--dns-upstream is none, /etc/fairlead/resolv.conf.before is missing, a link has lost its name \
+                     servers, or systemd-resolved validates or encrypts in a way that Fairlead would bypass";
         findings.push(Finding::wrong(text, INSTALL_COMMAND).with_details(vec![cause.to_owned()]));
     }
     findings

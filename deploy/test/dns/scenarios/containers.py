@@ -49,7 +49,8 @@ def containers(lab, engine_type, firewall):
     started = [("default network", start_container(engine, "plain"), True)]
     # Podman's own name server for such a network is behind the firewall too, and Podman does not open it.
     if engine_type is Docker or (engine_type is Podman and not firewall):
-        engine.cli("network", "create", "--subnet=172.30.0.0/24", "second")
+        bridge = ["--opt=com.docker.network.bridge.name=backend"] * (engine_type is Docker and not firewall)
+        engine.cli("network", "create", "--subnet=172.30.0.0/24", *bridge, "second")
         custom = start_container(engine, "custom", "--network=second")
         # Docker sets ndots:0 here unless it is told otherwise, and musl then ignores the search domains.
         started.append(("user-defined network", custom, engine_type is not Docker))

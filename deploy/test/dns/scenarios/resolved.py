@@ -1,11 +1,13 @@
 """A host with the real systemd-resolved."""
 
 import shutil
+from functools import partial
 from pathlib import Path
 
 from engines import Docker
 from lab import OWN_DOMAIN, RESOLV_CONF, TOOLS_ROOT, changed_files, resolver_files, scenario
 from sandbox import TOOLS, WORK
+from scripted import ScriptedUpstream, zone
 from system import run, spawn, wait_for
 
 from .containers import expect_container_resolves, start_container
@@ -84,3 +86,44 @@ def resolved(lab, global_dns, servers):
     for daemon in (lab.agent, *lab.servers):
         daemon.stop()
     lab.expect_lookups("outside names after uninstall", outside)
+
+
+@scenario("resolved-links", "global domains with two links, a hidden name of one link, and a copied resolv.conf")
+def resolved_links(lab):
+    lab.lan.connect("peer7", lab.n1, "vpn7")
+    lab.lan.configure("address add 10.9.0.1/24 dev peer7")
+    lab.n1.configure("address add 10.9.0.11/24 dev vpn7", "link set vpn7 up")
+    common = {"example.com": "192.0.2.1"}
+    lan = lab.add_scripted(zone(common | {"lan.corp.test": "192.0.2.10"}))
+    vpn = ScriptedUpstream(lab.lan, "10.9.0.1", zone(common | {"vpn.corp.test": "192.0.2.30"}), ("udp", "tcp"))
+    start_resolved(lab, global_dns=False)
+    lab.start()
+    names = ["lan.corp.test.", "vpn.corp.test.", "none.corp.test.", "*.example.com."]
+
+    def configure(settings, domain):
+        use_resolved(f"LLMNR=no\n{settings}\n", dns=[lan.address])
+        run("resolvectl", "dns", "vpn7", vpn.address)
+        run("resolvectl", "domain", "vpn7", domain)
+
+    def differences(before):
+        run("resolvectl", "flush-caches")
+        return [f"{key}: {result}" for key, result in lab.look_up(names).items() if result != before[key]]
+
+    for settings, domain in (("Domains=corp.test", ""), ("Domains=~.", ""), ("Domains=corp.test", "~.")):
+        configure(settings, domain)
+        before = lab.look_up(names)
+        lab.install()
+        lab.eventually(f"{settings}, and {domain!r} on the VPN", partial(differences, before))
+        lab.uninstall()
+
+    configure("", "corp.test")
+    lab.create_service("vpn")
+    output = lab.install().output
+    lab.expect("install warns of a link's hidden name", [output] * ("own name vpn (192.0.2.30)" not in output))
+    copy = Path("/run/systemd/resolve/resolv.conf").read_text()
+    RESOLV_CONF.unlink()
+    RESOLV_CONF.write_text(copy)
+    lab.uninstall()
+    lab.agent.stop()
+    lab.servers[0].stop()
+    lab.expect_lookups("after uninstall with a copied resolv.conf", {"*.example.com.": "192.0.2.1"})

@@ -1,9 +1,12 @@
 """What a host's resolver did before the install: patience, bursts, rotation, reverse names and encryption."""
 
 import itertools
+import os
 import select
+import signal
 import socket
 import time
+from pathlib import Path
 
 from daemons import etc_of
 from lab import NODE_LOCAL, OWN_DOMAIN, RESOLV_CONF, SERVICE, full_name, name_servers, scenario, uncached
@@ -176,6 +179,11 @@ def resolved_tls(lab):
     run("resolvectl", "dnsovertls", "eth0", "yes")
     lab.expect_check("fails for a listed server once the link needs TLS", 1, "clear text")
     expect_encrypted("when TLS is turned on later")
+    os.kill(int(Path("/run/test/resolved.pid").read_text()), signal.SIGTERM)
+    lab.agent.stop()
+    lab.agent.start()
+    lab.wait_for_agent()
+    expect_encrypted("while systemd-resolved is stopped", expected=())
     lab.uninstall()
 
     use_resolved("", dns=[upstream.address], dnssec=["yes"])

@@ -4,13 +4,14 @@
 //! encoded, which is compact and makes their size known. An expired entry stays until it is replaced or evicted, because
 //! its successor learns from it.
 
-use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
+use super::question::{ForwardError, Key, KeyMap, Outcome, Question, Resolved, Segment};
 use super::wire;
 use crate::answer::Answer;
+use crate::record_writer::RecordWriter;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, Record, RecordType};
-use hickory_proto::serialize::binary::{BinDecoder, BinEncodable, BinEncoder};
-use std::collections::{BTreeMap, HashMap};
+use hickory_proto::serialize::binary::BinDecoder;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// How long a failure is remembered, so that clients that retry do not multiply the load on upstreams. It doubles while
@@ -22,12 +23,12 @@ const SUBSTITUTE_LIFETIME: Duration = Duration::from_secs(1);
 /// The order of several addresses counts as fixed once the upstream has given it this many times in a row.
 const ORDER_SAMPLES: u8 = 4;
 /// The size of an entry in the two maps, without its heap data.
-const ENTRY_OVERHEAD: usize = 2 * size_of::<Question>() + size_of::<Entry>() + size_of::<u64>();
+const ENTRY_OVERHEAD: usize = 2 * size_of::<Key>() + size_of::<Question>() + size_of::<Entry>() + size_of::<u64>();
 
 pub(super) struct Cache {
-    entries: HashMap<Question, Entry>,
+    entries: KeyMap<Entry>,
     /// The keys of `entries`, by [`Entry::last_use`].
-    by_use: BTreeMap<u64, Question>,
+    by_use: BTreeMap<u64, Key>,
     uses: u64,
     bytes: usize,
     max_entries: usize,
@@ -56,14 +57,14 @@ struct EncodedSegment {
     code: ResponseCode,
     authentic_data: bool,
     next: Option<Name>,
-    answer_count: usize,
-    authority_count: usize,
+    /// The number of records in each section.
+    counts: [u16; 3],
     records: Box<[u8]>,
 }
 
 impl Cache {
     pub fn new(max_entries: usize, max_bytes: usize) -> Self {
-        Self { entries: HashMap::new(), by_use: BTreeMap::new(), uses: 0, bytes: 0, max_entries, max_bytes }
+        Self { entries: KeyMap::default(), by_use: BTreeMap::new(), uses: 0, bytes: 0, max_entries, max_bytes }
     }
 
     pub fn entry_count(&self) -> usize {
@@ -86,7 +87,7 @@ impl Cache {
 
     /// Returns the stored outcome, with its TTLs reduced by its age. Several addresses are returned only once it is known
     /// whether their order rotates.
-    pub fn get(&mut self, question: &Question, now: Instant) -> Option<Outcome> {
+    pub fn get(&mut self, question: &Key, now: Instant) -> Option<Outcome> {
         let entry = self.entries.get_mut(question)?;
         let age = now.saturating_duration_since(entry.stored);
         if age >= entry.lifetime || matches!(entry.order, Order::Same(..ORDER_SAMPLES)) {
@@ -111,7 +112,7 @@ impl Cache {
     }
 
     /// Stores `outcome` if it may be cached and fits. A substitute came from another upstream than the first.
-    pub fn insert(&mut self, question: &Question, outcome: &Outcome, is_substitute: bool, now: Instant) {
+    pub fn insert(&mut self, question: &Key, outcome: &Outcome, is_substitute: bool, now: Instant) {
         let previous = self.entries.get(question);
         let lifetime = if is_failure(outcome) {
             let lasts =
@@ -131,7 +132,7 @@ impl Cache {
             },
             Err(error) => Err(*error),
         };
-        let bytes = ENTRY_OVERHEAD + 2 * question.name.len() + outcome.as_ref().map_or(0, EncodedSegment::heap_bytes);
+        let bytes = ENTRY_OVERHEAD + question.name.len() + outcome.as_ref().map_or(0, EncodedSegment::heap_bytes);
         if bytes > self.max_bytes {
             return;
         }
@@ -148,7 +149,7 @@ impl Cache {
             .insert(question.clone(), Entry { outcome, stored: now, lifetime, order, last_use: self.uses, bytes });
     }
 
-    fn remove(&mut self, question: &Question) {
+    fn remove(&mut self, question: &Key) {
         if let Some(entry) = self.entries.remove(question) {
             self.by_use.remove(&entry.last_use);
             self.bytes -= entry.bytes;
@@ -211,7 +212,7 @@ fn lifetime(question: &Question, segment: &Segment) -> Option<Duration> {
     if !has_data && !has_soa && segment.next.is_none() {
         return None;
     }
-    let ttl = answer.answers.iter().chain(&answer.authority).map(|record| record.ttl).min()?;
+    let ttl = answer.sections().into_iter().flatten().map(|record| record.ttl).min()?;
     Some(Duration::from_secs(ttl.into()))
 }
 
@@ -220,28 +221,24 @@ impl EncodedSegment {
     fn encode(segment: &Segment) -> Option<Self> {
         let answer = &segment.resolved.answer;
         let mut records = Vec::new();
-        let mut encoder = BinEncoder::new(&mut records);
-        for record in answer.answers.iter().chain(&answer.authority) {
-            record.emit(&mut encoder).ok()?;
-        }
-        Some(Self {
+        let mut writer = RecordWriter::new(&mut records, u16::MAX.into());
+        let counts = answer.sections().map(|section| writer.records(section));
+        (counts.map(usize::from) == answer.sections().map(<[Record]>::len)).then(|| Self {
             code: answer.code,
             authentic_data: segment.resolved.authentic_data,
             next: segment.next.clone(),
-            answer_count: answer.answers.len(),
-            authority_count: answer.authority.len(),
+            counts,
             // A copy, because the encoder reserves more than most answers need.
-            records: Box::from(encoder.into_bytes().as_slice()),
+            records: Box::from(records.as_slice()),
         })
     }
 
     fn decode(&self, age_seconds: u32) -> Option<Segment> {
         let mut decoder = BinDecoder::new(&self.records);
         let mut answer = Answer::from_code(self.code);
-        answer.answers = wire::read_records(&mut decoder, self.answer_count)?;
-        answer.authority = wire::read_records(&mut decoder, self.authority_count)?;
-        for record in answer.answers.iter_mut().chain(&mut answer.authority) {
-            record.decrement_ttl(age_seconds);
+        for (section, count) in answer.sections_mut().into_iter().zip(self.counts) {
+            *section = wire::read_records(&mut decoder, count)?;
+            section.iter_mut().for_each(|record| record.ttl = record.ttl.saturating_sub(age_seconds));
         }
         Some(Segment { resolved: Resolved { answer, authentic_data: self.authentic_data }, next: self.next.clone() })
     }

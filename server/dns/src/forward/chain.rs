@@ -1,7 +1,7 @@
 //! Reduces an upstream's response to the records that answer the question.
 //!
-//! What remains is the CNAME and DNAME chain from the queried name, the records of the queried type at its end, and
-//! the SOA of a negative answer. With the DO flag, their signatures and denial records remain too.
+//! What remains is the CNAME and DNAME chain from the queried name, the records of the queried type at its end, the
+//! addresses of their targets, and the SOA of a negative answer. With the DO flag, their signatures and denial records remain too.
 
 use super::question::{Question, Resolved, Segment};
 use crate::answer::Answer;
@@ -34,14 +34,14 @@ enum End {
 /// responsible for. Returns `None` if the chain loops or the response contradicts itself.
 pub(super) fn extract(question: &Question, response: Resolved, is_trusted: &dyn Fn(&Name) -> bool) -> Option<Segment> {
     let mut received = response.answer;
-    for section in [&mut received.answers, &mut received.authority] {
+    for section in received.sections_mut() {
         section.retain(|record| record.dns_class == DNSClass::IN && !is_meta_type(record.record_type()));
     }
     let mut answer = Answer::from_code(received.code);
     let mut next = None;
     match follow(question, &received.answers, is_trusted, &mut answer.answers)? {
         End::Data if received.code == ResponseCode::NXDomain => return None,
-        End::Data => {}
+        End::Data => answer.additionals = target_addresses(&answer.answers, &received.additionals, is_trusted),
         End::Missing(name) => answer.authority.extend(enclosing_soa(&received.authority, &name)),
         End::Elsewhere(name) => {
             answer.code = ResponseCode::NoError;
@@ -50,6 +50,7 @@ pub(super) fn extract(question: &Question, response: Resolved, is_trusted: &dyn 
     }
     if question.dnssec_ok {
         add_signatures(&mut answer.answers, &received.answers);
+        add_signatures(&mut answer.additionals, &received.additionals);
         add_denials(&mut answer, &received.authority);
         add_signatures(&mut answer.authority, &received.authority);
     }
@@ -149,6 +150,19 @@ fn opaque_data(record: &Record, kind: RecordType) -> Option<&[u8]> {
     }
 }
 
+/// Returns the addresses in `received` of the hosts that `answers` name. HAProxy takes its servers from them.
+fn target_addresses(answers: &[Record], received: &[Record], is_trusted: &dyn Fn(&Name) -> bool) -> Vec<Record> {
+    let targets = answers.iter().filter_map(|record| match &record.data {
+        RData::SRV(srv) => Some(&srv.target),
+        RData::MX(mx) => Some(&mx.exchange),
+        RData::NS(ns) => Some(&ns.0),
+        _ => None,
+    });
+    let targets: HashSet<&Name> = targets.filter(|target| is_trusted(target)).collect();
+    let is_wanted = |record: &&Record| record.record_type().is_ip_addr() && targets.contains(&record.name);
+    received.iter().filter(is_wanted).cloned().collect()
+}
+
 /// Returns the SOA of a zone that contains `name`, with the TTL of the negative answer (RFC 2308, section 5).
 fn enclosing_soa(authority: &[Record], name: &Name) -> Option<Record> {
     authority.iter().find_map(|record| match &record.data {
@@ -188,7 +202,7 @@ fn add_denials(answer: &mut Answer, received: &[Record]) {
 }
 
 fn cap_ttls(answer: &mut Answer) {
-    for record in &mut answer.answers {
+    for record in answer.answers.iter_mut().chain(&mut answer.additionals) {
         record.ttl = valid_ttl(record.ttl).min(MAX_TTL_SECONDS);
     }
     let soa = answer.authority.iter().find(|record| record.record_type() == RecordType::SOA);

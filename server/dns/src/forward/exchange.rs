@@ -77,8 +77,8 @@ impl Exchange {
     pub async fn ask(&self, question: &Question, use_edns: bool) -> Result<Response, String> {
         let result = match self.transport {
             Transport::Udp => self.over_udp(question, use_edns).await,
-            Transport::Tcp => self.over_stream(question, use_edns, false).await,
-            Transport::Tls { is_strict: true, .. } => self.over_stream(question, use_edns, true).await,
+            Transport::Tcp => Box::pin(self.over_stream(question, use_edns, false)).await,
+            Transport::Tls { is_strict: true, .. } => Box::pin(self.over_stream(question, use_edns, true)).await,
             Transport::Tls { is_strict: false, .. } => Box::pin(self.over_optional_tls(question, use_edns)).await,
         };
         result.map_err(|closed| match closed {

@@ -1,6 +1,7 @@
 //! Asks the upstreams of a zone until one gives a usable answer, at the times that `order` sets.
 
 use super::chain;
+use super::health::Status;
 use super::name_server::{Failure, NameServer};
 use super::order::{self, Attempt, Next};
 use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
@@ -20,7 +21,13 @@ pub(super) async fn ask(routes: &Routes, question: &Question) -> (Outcome, bool)
         return (Err(ForwardError::Loop), false);
     }
     let deadline = Instant::now() + routes.limits.deadline(candidates.len());
-    let result = ask_in_order(routes, &candidates, question, deadline).await;
+    let mut result = ask_in_order(routes, &candidates, question, deadline).await;
+    if let Ok((index, segment)) = &mut result
+        && segment.is_nxdomain()
+        && let Some(found) = Box::pin(ask_later_scopes(routes, &candidates[*index..], question)).await
+    {
+        *segment = found;
+    }
     for server in &candidates {
         server.start_due_tests();
     }
@@ -31,6 +38,21 @@ pub(super) async fn ask(routes: &Routes, question: &Question) -> (Outcome, bool)
         Err(Failure::Unreachable) => Err(ForwardError::Unreachable),
     };
     (outcome, false)
+}
+
+/// Asks the scopes of systemd-resolved that follow the one of the first candidate, which has denied the name.
+async fn ask_later_scopes(routes: &Routes, candidates: &[Arc<NameServer>], question: &Question) -> Option<Segment> {
+    let scopes = candidates.chunk_by(|one, other| routes.scope_of(one) == routes.scope_of(other)).skip(1);
+    let working = scopes.filter(|scope| scope.iter().any(|server| server.status() == Status::Up));
+    // The denial must still reach the client in time.
+    let deadline = Instant::now() + routes.limits.timeout / 2;
+    let mut asked: FuturesUnordered<_> = working.map(|scope| ask_in_order(routes, scope, question, deadline)).collect();
+    while let Ok(Some(result)) = tokio::time::timeout_at(deadline.into(), asked.next()).await {
+        if let Some((_, segment)) = result.ok().filter(|(_, segment)| !segment.is_nxdomain()) {
+            return Some(segment);
+        }
+    }
+    None
 }
 
 /// Asks each candidate at most once. Returns an answer with the index of the one that gave it.
@@ -46,9 +68,7 @@ async fn ask_in_order(
     loop {
         let attempts = asked.iter().zip(candidates).map(|((asked_at, result), server)| match result {
             None => Attempt::Pending(*asked_at - started, server.liveness(*asked_at)),
-            Some(Ok(segment)) => {
-                Attempt::Answered { is_nxdomain: segment.resolved.answer.code == ResponseCode::NXDomain }
-            }
+            Some(Ok(segment)) => Attempt::Answered { is_nxdomain: segment.is_nxdomain() },
             Some(Err(_)) => Attempt::Failed,
         });
         let now = Instant::now();
@@ -61,7 +81,7 @@ async fn ask_in_order(
             Next::Ask(at) if started + at <= now => {
                 let index = asked.len();
                 asked.push((now, None));
-                in_flight.push(async move { (index, attempt(routes, &candidates[index], question).await) });
+                in_flight.push(Box::pin(async move { (index, attempt(routes, &candidates[index], question).await) }));
                 continue;
             }
             Next::Accept(_, at) | Next::Ask(at) => started + at,

@@ -6,14 +6,14 @@ use super::failover;
 use super::health::Status;
 use super::limits::Limits;
 use super::name_server::{NameServer, is_probe_name};
-use super::question::{ForwardError, Outcome, Question, Resolved, Segment};
+use super::question::{ForwardError, Key, KeyMap, Outcome, Question, Resolved, Segment};
 use super::routes::Routes;
 use crate::host_resolvers::{Policy, PolicyReader};
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, OptionFuture, Shared};
+use futures::future::{BoxFuture, FusedFuture as _, OptionFuture, Shared};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
-use std::collections::HashMap;
+use metrics::Counter;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -24,6 +24,19 @@ use tokio::sync::Semaphore;
 const MAX_ZONE_CHANGES: usize = 4;
 
 type SharedOutcome = Shared<BoxFuture<'static, Outcome>>;
+
+/// The queries that wait for a lookup drive it. If one gives up, a task finishes the lookup for the cache.
+struct Finish(SharedOutcome);
+
+impl Drop for Finish {
+    fn drop(&mut self) {
+        if !self.0.is_terminated()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(self.0.clone());
+        }
+    }
+}
 
 /// Resolves names outside the cluster through upstream name servers.
 pub struct Forwarder {
@@ -36,6 +49,8 @@ pub struct Forwarder {
     routes: RwLock<Arc<Routes>>,
     lookups: Mutex<Lookups>,
     waiting_queries: Semaphore,
+    cache_hits: Counter,
+    cache_misses: Counter,
     /// Reads how the host uses its name servers, and when it last did. Without it, the defaults apply.
     host: tokio::sync::Mutex<(Option<PolicyReader>, Option<Instant>)>,
 }
@@ -43,7 +58,7 @@ pub struct Forwarder {
 /// Finished and unfinished lookups. They share a lock so that a question moves from one to the other atomically.
 struct Lookups {
     cache: Cache,
-    in_flight: HashMap<Question, SharedOutcome>,
+    in_flight: KeyMap<SharedOutcome>,
     /// [`Routes::recoveries`] when the cached failures were last dropped.
     recoveries: u64,
 }
@@ -82,8 +97,10 @@ impl Forwarder {
             enabled: AtomicBool::new(false),
             has_policy: AtomicBool::new(reader.is_none()),
             routes: RwLock::default(),
-            lookups: Mutex::new(Lookups { cache, in_flight: HashMap::new(), recoveries: 0 }),
+            lookups: Mutex::new(Lookups { cache, in_flight: KeyMap::default(), recoveries: 0 }),
             waiting_queries: Semaphore::new(limits.waiting_queries),
+            cache_hits: metrics::counter!("fairlead_dns_cache_hits_total"),
+            cache_misses: metrics::counter!("fairlead_dns_cache_misses_total"),
             host: tokio::sync::Mutex::new((reader, None)),
         };
         forwarder
@@ -132,7 +149,7 @@ impl Forwarder {
     }
 
     async fn follow_chain(self: &Arc<Self>, question: &Question) -> Result<Resolved, ForwardError> {
-        let Segment { mut resolved, mut next } = self.lookup(question.about(&question.name)).await?;
+        let Segment { mut resolved, mut next } = self.lookup(Key::new(question, &question.name)).await?;
         let mut zone_changes = 0;
         // A chain that leads to a name without an upstream ends there.
         while let Some(name) = next.take().filter(|name| self.serves(name)) {
@@ -140,7 +157,7 @@ impl Forwarder {
             if zone_changes > MAX_ZONE_CHANGES {
                 return Ok(Resolved::from_code(ResponseCode::ServFail));
             }
-            let rest = self.lookup(question.about(&name)).await?;
+            let rest = self.lookup(Key::new(question, &name)).await?;
             if rest.resolved.answer.code == ResponseCode::ServFail {
                 return Ok(rest.resolved);
             }
@@ -148,27 +165,28 @@ impl Forwarder {
             resolved.answer.code = rest.resolved.answer.code;
             resolved.answer.answers.extend(rest.resolved.answer.answers);
             resolved.answer.authority.extend(rest.resolved.answer.authority);
+            resolved.answer.additionals.extend(rest.resolved.answer.additionals);
             next = rest.next;
         }
         Ok(resolved)
     }
 
     /// Resolves `question` within its zone.
-    async fn lookup(self: &Arc<Self>, question: Question) -> Outcome {
+    async fn lookup(self: &Arc<Self>, question: Key) -> Outcome {
         let (_permit, outcome) = {
             let mut lookups = self.lookups();
             let cached = lookups.cache.get(&question, Instant::now());
             if let Some(outcome) =
                 cached.filter(|outcome| !cache::is_failure(outcome) || !self.has_recovered(&mut lookups))
             {
-                metrics::counter!("fairlead_dns_cache_hits_total").increment(1);
+                self.cache_hits.increment(1);
                 return outcome;
             }
-            metrics::counter!("fairlead_dns_cache_misses_total").increment(1);
+            self.cache_misses.increment(1);
             let permit = self.waiting_queries.try_acquire().map_err(|_| ForwardError::Overload)?;
             (permit, self.join_or_start(&mut lookups, question)?)
         };
-        outcome.await
+        (&mut Finish(outcome).0).await
     }
 
     /// Returns true, and drops the cached failures, if an upstream has come back since the last call.
@@ -181,11 +199,7 @@ impl Forwarder {
         has_recovered
     }
 
-    fn join_or_start(
-        self: &Arc<Self>,
-        lookups: &mut Lookups,
-        question: Question,
-    ) -> Result<SharedOutcome, ForwardError> {
+    fn join_or_start(self: &Arc<Self>, lookups: &mut Lookups, question: Key) -> Result<SharedOutcome, ForwardError> {
         if let Some(outcome) = lookups.in_flight.get(&question) {
             return Ok(outcome.clone());
         }
@@ -198,13 +212,12 @@ impl Forwarder {
         if count >= limit || (count >= limit * 3 / 4 && !routes.is_healthy(&question.name)) {
             return Err(ForwardError::Overload);
         }
-        let task = tokio::spawn(Arc::clone(self).ask_and_store(routes, question.clone()));
-        let outcome = task.map(|joined| joined.unwrap_or(Err(ForwardError::Unreachable))).boxed().shared();
+        let outcome = Arc::clone(self).ask_and_store(routes, question.clone()).boxed().shared();
         lookups.in_flight.insert(question, outcome.clone());
         Ok(outcome)
     }
 
-    async fn ask_and_store(self: Arc<Self>, routes: Arc<Routes>, question: Question) -> Outcome {
+    async fn ask_and_store(self: Arc<Self>, routes: Arc<Routes>, question: Key) -> Outcome {
         let (outcome, is_substitute) = failover::ask(&routes, &question).await;
         let mut lookups = self.lookups();
         lookups.in_flight.remove(&question);
@@ -247,6 +260,11 @@ impl Forwarder {
         self.has_policy.store(true, Ordering::Release);
     }
 
+    /// Returns a forwarder that finds all of the host's own names, also those that systemd-resolved never sends here.
+    pub(crate) async fn for_host_names(self: &Arc<Self>) -> Arc<Self> {
+        if self.routes().policy.uses_resolved() { Self::like_host().await } else { Arc::clone(self) }
+    }
+
     /// Returns the cluster domain that the host has been set up with.
     pub(crate) fn cluster_domain(&self) -> Option<Name> {
         self.routes().policy.cluster_domain.clone()
@@ -259,7 +277,8 @@ impl Forwarder {
         self.config.upstreams.iter().any(|upstream| upstream.address == server.address && has_zone(&upstream.zone))
     }
 
-    fn update_routes(&self, mut host_resolvers: Vec<SocketAddr>, policy: Policy) {
+    fn update_routes(&self, mut host_resolvers: Vec<SocketAddr>, mut policy: Policy) {
+        policy.routes.retain(|route| self.config.host_resolvers.is_some() && !(self.is_own)(route.address));
         host_resolvers.retain(|address| !(self.is_own)(*address));
         let current = self.routes();
         let routes = current.updated(&self.config.upstreams, &host_resolvers, policy, self.limits);

@@ -9,6 +9,7 @@ use crate::host_resolvers::Transport;
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use hickory_proto::rr::{Name, RecordType};
+use metrics::Counter;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -43,13 +44,15 @@ pub(super) struct NameServer {
     /// without a route to the internet may be silent about all others.
     last_answered: Mutex<Option<(Question, Duration)>>,
     loop_found: Notify,
+    answered: Counter,
 }
 
 impl NameServer {
     pub fn new(zone: Name, address: SocketAddr, transport: Transport, limits: Limits) -> Arc<Self> {
         let (exchange, (health, last_answered, loop_found)) =
             (Exchange::new(address, transport.clone(), limits), Default::default());
-        Arc::new(Self { zone, address, transport, limits, exchange, health, last_answered, loop_found })
+        let answered = request_counter("answered");
+        Arc::new(Self { zone, address, transport, limits, exchange, health, last_answered, loop_found, answered })
     }
 
     fn last_answered(&self) -> MutexGuard<'_, Option<(Question, Duration)>> {
@@ -110,7 +113,7 @@ impl NameServer {
     }
 
     async fn exchange(self: &Arc<Self>, question: &Question) -> Result<Resolved, Failure> {
-        let mut request = Request { server: self, sent: Instant::now(), result: "unanswered" };
+        let mut request = Request { server: self, sent: Instant::now(), is_answered: None };
         let mut asking = std::pin::pin!(self.exchange.ask(question, true));
         let result = match tokio::time::timeout(self.limits.suspicion_delay, &mut asking).await {
             Ok(result) => result,
@@ -127,7 +130,7 @@ impl NameServer {
         })?;
         self.record_response();
         let resolved = self.exchange.complete(question, response).await;
-        request.finish(if resolved.is_some() { "answered" } else { "rejected" });
+        request.is_answered = Some(resolved.is_some());
         if resolved.is_some() && !is_probe_name(&question.name) {
             *self.last_answered() = Some((question.clone(), request.sent.elapsed()));
         }
@@ -233,22 +236,25 @@ impl NameServer {
     }
 }
 
+fn request_counter(result: &'static str) -> Counter {
+    metrics::counter!("fairlead_dns_forward_requests_total", "result" => result)
+}
+
 /// Accounts for a client's query to an upstream when it ends, also if it is abandoned.
 struct Request<'a> {
     server: &'a NameServer,
     sent: Instant,
-    result: &'static str,
-}
-
-impl Request<'_> {
-    fn finish(&mut self, result: &'static str) {
-        self.result = result;
-    }
+    /// Whether the response was usable, if there was one.
+    is_answered: Option<bool>,
 }
 
 impl Drop for Request<'_> {
     fn drop(&mut self) {
-        metrics::counter!("fairlead_dns_forward_requests_total", "result" => self.result).increment(1);
+        match self.is_answered {
+            Some(true) => self.server.answered.increment(1),
+            Some(false) => request_counter("rejected").increment(1),
+            None => request_counter("unanswered").increment(1),
+        }
         // This has no effect if the upstream has responded to this query or to a later one.
         if self.sent.elapsed() >= self.server.limits.failover_delay {
             self.server.health().record_silence(self.sent);

@@ -3,6 +3,10 @@
 use crate::answer::Answer;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, Hash, Hasher, RandomState};
+use std::ops::Deref;
+use std::sync::{Arc, LazyLock};
 
 /// A query of class IN, with the flags that change its answer. Names compare without regard to case.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -22,12 +26,64 @@ impl Question {
     pub(super) fn plain(name: Name, kind: RecordType) -> Self {
         Self { name, kind, dnssec_ok: false, checking_disabled: false }
     }
+}
 
-    /// Returns the same question about `name` in lower case, so that no client's case reaches the cache.
-    pub(super) fn about(&self, name: &Name) -> Self {
+/// A question as the key of maps. Each query passes several, so it is hashed once and never copied.
+#[derive(Clone, Debug)]
+pub(super) struct Key {
+    hash: u64,
+    question: Arc<Question>,
+}
+
+/// A map whose hasher takes the hash of a [`Key`] as it is.
+pub(super) type KeyMap<V> = HashMap<Key, V, BuildHasherDefault<KeyHasher>>;
+
+impl Key {
+    /// Returns the key of `question` about `name` in lower case, so that no client's case reaches the cache.
+    pub fn new(question: &Question, name: &Name) -> Self {
+        static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let mut name = name.to_lowercase();
         name.set_fqdn(true);
-        Self { name, kind: self.kind, dnssec_ok: self.dnssec_ok, checking_disabled: self.checking_disabled }
+        let mut hasher = SEED.build_hasher();
+        name.iter().for_each(|label| label.hash(&mut hasher));
+        u16::from(question.kind).hash(&mut hasher);
+        Self { hash: hasher.finish(), question: Arc::new(Question { name, ..*question }) }
+    }
+}
+
+impl Deref for Key {
+    type Target = Question;
+
+    fn deref(&self) -> &Question {
+        &self.question
+    }
+}
+
+impl PartialEq for Key {
+    fn eq(&self, other: &Self) -> bool {
+        // `Arc` compares the pointers first.
+        self.hash == other.hash && self.question == other.question
+    }
+}
+
+impl Eq for Key {}
+
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u64(self.hash);
+    }
+}
+
+#[derive(Default)]
+pub(super) struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = bytes.first_chunk().copied().map_or(0, u64::from_ne_bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
     }
 }
 
@@ -81,6 +137,12 @@ pub(super) struct Segment {
     pub resolved: Resolved,
     /// The name at which the CNAME chain leaves the zone, if it does.
     pub next: Option<Name>,
+}
+
+impl Segment {
+    pub fn is_nxdomain(&self) -> bool {
+        self.resolved.answer.code == ResponseCode::NXDomain
+    }
 }
 
 /// The result of asking the upstreams of one zone.

@@ -36,11 +36,14 @@ impl Routes {
             (zone, upstream.address)
         };
         let mut wanted: Vec<(Name, SocketAddr)> = upstreams.iter().map(to_route).collect();
-        if !wanted.iter().any(|(zone, _)| zone.is_root()) && !host_resolvers.is_empty() {
-            let is_free = |(zone, _): &(Name, SocketAddr)| !wanted.iter().any(|(taken, _)| is_in_zone(taken, zone));
-            let zones: Vec<_> = policy.zones.iter().filter(|route| is_free(route)).cloned().collect();
-            let defaults = host_resolvers.iter().take(MAX_RESOLVERS).map(|address| (Name::root(), *address));
-            wanted.extend(zones.into_iter().chain(defaults.filter(|(_, address)| policy.permits(*address))));
+        if !wanted.iter().any(|(zone, _)| zone.is_root()) {
+            let is_free = |zone: &Name| !wanted.iter().any(|(taken, _)| is_in_zone(taken, zone));
+            let routes = policy.routes.iter().filter(|route| is_free(&route.zone));
+            let mut own: Vec<_> = routes.map(|route| (route.zone.clone(), route.address)).collect();
+            if !own.iter().any(|(zone, _)| zone.is_root()) {
+                own.extend(host_resolvers.iter().take(MAX_RESOLVERS).map(|address| (Name::root(), *address)));
+            }
+            wanted.extend(own.into_iter().filter(|(_, address)| policy.permits(*address)));
         }
         let mut routes = Self { limits: limits.for_host(&policy), policy, ..Self::default() };
         for (zone, address) in wanted {
@@ -90,6 +93,13 @@ impl Routes {
             others.rotate_left(first.unwrap_or(0));
         }
         others
+    }
+
+    /// Returns the scope of systemd-resolved that `server` belongs to, if the policy routes its zone.
+    pub fn scope_of(&self, server: &NameServer) -> Option<usize> {
+        let route =
+            self.policy.routes.iter().find(|route| route.address == server.address && route.zone == server.zone);
+        route.map(|route| route.scope)
     }
 
     /// Returns true if an upstream for `name` is up.

@@ -17,7 +17,7 @@ const NAME_LIST_TYPES: [u16; 8] = [3, 4, 7, 8, 9, 14, 17, 39];
 /// A response that matches a query.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Response {
-    /// NOERROR or NXDOMAIN, with the answer and authority sections as the upstream sent them.
+    /// NOERROR or NXDOMAIN, with the records as the upstream sent them.
     Complete(Resolved),
     /// The response is truncated or malformed. It has the answers that could be read.
     Incomplete(Vec<Record>),
@@ -88,7 +88,7 @@ fn read_leading(decoder: &mut BinDecoder<'_>, count: u16) -> Vec<Record> {
 fn read_rest(decoder: &mut BinDecoder<'_>, header: &Header, answers: Vec<Record>) -> Response {
     let authority = read_leading(decoder, header.counts.authorities);
     let is_intact = authority.len() == usize::from(header.counts.authorities);
-    let additionals = read_leading(decoder, if is_intact { header.counts.additionals } else { 0 });
+    let mut additionals = read_leading(decoder, if is_intact { header.counts.additionals } else { 0 });
     let metadata = header.metadata;
     // The top byte of the OPT record's TTL extends the response code.
     let has_extended_code =
@@ -103,12 +103,13 @@ fn read_rest(decoder: &mut BinDecoder<'_>, header: &Header, answers: Vec<Record>
     if has_extended_code || is_referral {
         return Response::Rejected;
     }
-    let answer = Answer { code: metadata.response_code, answers, authority, additionals: Vec::new() };
+    additionals.retain(|record| record.record_type() != RecordType::OPT);
+    let answer = Answer { code: metadata.response_code, answers, authority, additionals };
     Response::Complete(Resolved { answer, authentic_data: metadata.authentic_data })
 }
 
 /// Reads `count` records, which can then be encoded in any other message.
-pub(super) fn read_records(decoder: &mut BinDecoder<'_>, count: usize) -> Option<Vec<Record>> {
+pub(super) fn read_records(decoder: &mut BinDecoder<'_>, count: u16) -> Option<Vec<Record>> {
     (0..count).map(|_| read_record(decoder)).collect()
 }
 

@@ -84,7 +84,7 @@ impl HostFiles {
 }
 
 /// Reads one byte more than [`MAX_FILE_BYTES`] at most.
-pub(super) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     // Opening a FIFO would block.
     if !fs::metadata(path)?.is_file() {
         let is_masked = fs::canonicalize(path)? == Path::new("/dev/null");

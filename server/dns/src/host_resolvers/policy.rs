@@ -1,9 +1,10 @@
 //! How the host used its name servers before the set-up: its options, search list and transports. Pure.
 
 use super::links::Link;
-use super::resolv_conf::{ResolvConf, Server, decode};
+use super::resolv_conf::ResolvConf;
 use super::resolved_conf::{Level, ResolvedConf};
-use super::{DROP_IN, HostFiles, TLS_COMMENT};
+use super::scopes::{self, Route};
+use super::{DROP_IN, HostFiles};
 use hickory_proto::rr::Name;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,8 +14,6 @@ use std::time::Duration;
 const CLUSTER_DOMAINS: usize = 3;
 /// The number of search domains that are used.
 const MAX_SEARCH_DOMAINS: usize = 16;
-/// The number of routing domains of systemd-resolved that are used, times their name servers.
-const MAX_ZONES: usize = 32;
 
 /// How queries travel to an upstream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,7 +42,9 @@ pub(crate) struct Policy {
     /// The host's own search domains.
     pub search: Vec<Name>,
     /// The domains that systemd-resolved sends only to certain name servers.
-    pub zones: Vec<(Name, SocketAddr)>,
+    pub routes: Vec<Route>,
+    /// Its global settings without the set-up, and then its links.
+    scopes: Vec<Link>,
     /// A name with fewer dots is tried with the search domains first.
     ndots: Option<u32>,
     default_transport: Transport,
@@ -51,7 +52,7 @@ pub(crate) struct Policy {
     /// Name servers whose answers only systemd-resolved may use, because it validates them.
     pub validated: Vec<(IpAddr, String)>,
     /// Whether a link is known to use TLS, but not which.
-    lacks_links: bool,
+    pub(super) lacks_links: bool,
 }
 
 impl Policy {
@@ -85,41 +86,42 @@ impl Policy {
 
     fn add_resolved(&mut self, files: &HostFiles, links: Option<&[Link]>) {
         let original = files.original_resolved_conf();
-        self.add_zones(&original.domains, &original.servers);
-        let drop_in = files.resolved_config(DROP_IN).map(decode).unwrap_or_default();
-        self.lacks_links = links.is_none() && drop_in.lines().any(|line| line == TLS_COMMENT);
-        let Some((global, links)) = links.and_then(<[Link]>::split_first) else {
-            self.default_transport = transport(if original.requires_tls { Level::Required } else { Level::Off }, None);
-            return;
-        };
+        self.lacks_links = links.is_none() && files.records_tls();
+        let tls = if original.requires_tls { Level::Required } else { Level::Off };
+        let unknown = [Link { tls, ..Link::default() }];
+        let Some((global, links)) = links.unwrap_or(&unknown).split_first() else { return };
         self.default_transport = transport(global.tls, None);
         // An address that several links have gets the strictest of their settings.
-        let mut links: Vec<&Link> = links.iter().filter(|link| link.is_default_route).collect();
-        links.sort_by_key(|link| link.tls);
-        for link in links {
+        let mut default_routes: Vec<&Link> = links.iter().filter(|link| link.is_default_route).collect();
+        default_routes.sort_by_key(|link| link.tls);
+        for link in default_routes {
             for (server, name) in &link.servers {
                 self.transports.insert(server.ip, transport(link.tls, name.clone()));
                 self.validated.extend((link.dnssec > global.dnssec).then(|| (server.ip, link.name.clone())));
             }
         }
+        let servers = original.servers.into_iter().map(|server| (server, None)).collect();
+        let global = Link { servers, domains: original.domains, is_default_route: true, ..global.clone() };
+        self.scopes = std::iter::once(global).chain(links.iter().cloned()).collect();
+        self.set_routes(scopes::for_listener(&self.scopes));
     }
 
-    /// Routes the names in `domains`, which are in the syntax of `Domains=`, to `servers`.
-    pub fn add_zones(&mut self, domains: &[String], servers: &[Server]) {
-        for zone in domains.iter().filter_map(|domain| parse_domain(domain.trim_start_matches('~'))) {
-            let addresses = servers.iter().filter_map(super::socket_address);
-            self.zones.extend(addresses.map(|address| (zone.clone(), address)));
-        }
-        self.zones.truncate(MAX_ZONES);
+    /// Also routes the names that systemd-resolved would send to its links itself.
+    pub fn route_all_names(&mut self) {
+        self.set_routes(scopes::for_all_names(&self.scopes));
     }
 
-    /// Uses a link's name servers for its own domains, with its transport.
-    pub fn add_link_zones(&mut self, link: &Link) {
-        let servers: Vec<Server> = link.servers.iter().map(|(server, _)| server.clone()).collect();
-        self.add_zones(&link.domains, &servers);
-        for (server, name) in &link.servers {
-            self.transports.entry(server.ip).or_insert_with(|| transport(link.tls, name.clone()));
+    fn set_routes(&mut self, routes: Vec<Route>) {
+        for link in routes.iter().filter_map(|route| self.scopes.get(route.scope)) {
+            for (server, name) in &link.servers {
+                self.transports.entry(server.ip).or_insert_with(|| transport(link.tls, name.clone()));
+            }
         }
+        self.routes = routes;
+    }
+
+    pub fn uses_resolved(&self) -> bool {
+        !self.scopes.is_empty()
     }
 
     pub fn transport(&self, address: SocketAddr) -> Transport {

@@ -8,6 +8,7 @@ use zbus::Connection;
 
 /// Time limit for asking systemd-resolved.
 const BUS_TIMEOUT: Duration = Duration::from_secs(2);
+const SAVED_LINKS: [&str; 2] = ["/run/systemd/resolve/netif", "/run/systemd/netif/links"];
 
 #[derive(Default)]
 pub(crate) struct PolicyReader {
@@ -18,7 +19,7 @@ pub(crate) struct PolicyReader {
 }
 
 impl PolicyReader {
-    /// Returns a reader whose policy routes each link's own domains. A listener needs none of that, because
+    /// Returns a reader whose policy routes each link's own domains. A listener does not need that, because
     /// systemd-resolved does not send it those names, and containers never had them.
     pub fn with_link_zones() -> Self {
         Self { has_link_zones: true, ..Self::default() }
@@ -33,7 +34,12 @@ impl PolicyReader {
             tracing::debug!(error, "cannot read the link settings of systemd-resolved");
         }
         let mut policy = Policy::new(&files, &hostname(), self.links.as_deref());
-        self.links.iter().flatten().filter(|_| self.has_link_zones).for_each(|link| policy.add_link_zones(link));
+        if self.links.is_none() && policy.uses_resolved() {
+            policy.lacks_links |= tokio::task::spawn_blocking(has_saved_tls_link).await.ok()?;
+        }
+        if self.has_link_zones {
+            policy.route_all_names();
+        }
         Some(policy)
     }
 
@@ -49,6 +55,13 @@ impl PolicyReader {
         self.bus = Some(bus);
         Ok(self.links.insert(links))
     }
+}
+
+/// Returns whether the link settings that systemd-resolved or systemd-networkd has saved demand TLS.
+fn has_saved_tls_link() -> bool {
+    let entries = SAVED_LINKS.iter().flat_map(|directory| std::fs::read_dir(directory).into_iter().flatten().flatten());
+    let mut texts = entries.filter_map(|entry| std::fs::read_to_string(entry.path()).ok());
+    texts.any(|text| text.lines().any(|line| matches!(line, "DNSOVERTLS=yes" | "DNS_OVER_TLS=yes")))
 }
 
 fn hostname() -> String {

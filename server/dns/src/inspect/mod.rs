@@ -102,6 +102,30 @@ pub async fn ask(address: SocketAddr, request: &Request, time_limit: Duration) -
     Ok(wire::decode(&response.answers))
 }
 
+/// What a name server says about a zone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ZoneStatus {
+    /// The response code's description, unless the answer has the zone's SOA record.
+    pub failure: Option<String>,
+    /// Whether it offers recursion to this host.
+    pub offers_recursion: bool,
+}
+
+/// Asks `address` for the SOA record of `zone`.
+///
+/// # Errors
+/// Fails if `zone` is not a name, or there is no valid response within `time_limit`.
+pub async fn zone_status(address: SocketAddr, zone: &str, time_limit: Duration) -> io::Result<ZoneStatus> {
+    let name = Name::from_ascii(zone).and_then(|name| name.append_domain(&Name::root())).map_err(io::Error::other)?;
+    let Message { metadata, answers, .. } = exchange(address, Query::query(name, RecordType::SOA), time_limit).await?;
+    let has_soa = answers.iter().any(|record| record.record_type() == RecordType::SOA);
+    Ok(ZoneStatus {
+        failure: (!has_soa).then(|| metadata.response_code.to_string()),
+        offers_recursion: metadata.recursion_available,
+    })
+}
+
 /// Returns whether the name server at `address` resolves the root or one of `domains` within `time_limit`.
 pub async fn is_working(address: SocketAddr, domains: &[String], time_limit: Duration) -> bool {
     let names = domains.iter().filter_map(|domain| Name::from_ascii(format!("{domain}.")).ok()).chain([Name::root()]);

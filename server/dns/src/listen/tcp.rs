@@ -125,25 +125,26 @@ impl Connection {
             let (room, is_idle) = (self.activity.share().saturating_sub(in_flight.len()), in_flight.is_empty());
             self.activity.is_busy.store(!is_idle, Ordering::Relaxed);
             tokio::select! {
-                           biased;
-                           // One at a time, because a reply can have 64 KiB.
-                           Some(reply) = in_flight.next() => {
-            self.activity.is_busy.store(!in_flight.is_empty(), Ordering::Relaxed);
-            self.write(Vec::as_slice(&reply)).await?; }
-                           messages = self.read_messages(&mut buffer, room), if is_reading && room > 0 => {
-                               let (messages, received) = (messages?, Instant::now());
-                               is_reading = !messages.is_empty();
-                               self.activity.record();
-                               let start = |work| reply_to(&responder, work, origin, received);
-                               let waiting = responder.admit(messages, |step, _| in_flight.push(start(Either::Left(step))));
-                               // They share one round of the barrier.
-                               let ticket = (!waiting.is_empty()).then(|| responder.barrier.enter(waiting.len()));
-                               let waiting = waiting.into_iter().filter_map(|(question, _)| Some((question, ticket?)));
-                               in_flight.extend(waiting.map(|work| start(Either::Right(work))));
-                           }
-                           () = cancel.cancelled(), if is_reading => is_reading = false,
-                           () = tokio::time::sleep(IDLE_TIMEOUT), if is_idle => break,
-                       }
+                biased;
+                // One at a time, because a reply can have 64 KiB.
+                Some(reply) = in_flight.next() => {
+                    self.activity.is_busy.store(!in_flight.is_empty(), Ordering::Relaxed);
+                    self.write(Vec::as_slice(&reply)).await?;
+                }
+                messages = self.read_messages(&mut buffer, room), if is_reading && room > 0 => {
+                    let (messages, received) = (messages?, Instant::now());
+                    is_reading = !messages.is_empty();
+                    self.activity.record();
+                    let start = |work| reply_to(&responder, work, origin, received);
+                    let waiting = responder.admit(messages, |step, _| in_flight.push(start(Either::Left(step))));
+                    // They share one round of the barrier.
+                    let ticket = (!waiting.is_empty()).then(|| responder.barrier.enter(waiting.len()));
+                    let waiting = waiting.into_iter().filter_map(|(question, _)| Some((question, ticket?)));
+                    in_flight.extend(waiting.map(|work| start(Either::Right(work))));
+                }
+                () = cancel.cancelled(), if is_reading => is_reading = false,
+                () = tokio::time::sleep(IDLE_TIMEOUT), if is_idle => break,
+            }
         }
         Ok(())
     }

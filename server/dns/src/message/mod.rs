@@ -16,6 +16,7 @@ mod zone_tests;
 use crate::answer::{Answer, Query};
 use crate::data::ZoneData;
 use crate::lookup::{self, Resolution};
+use crate::record_writer::RecordWriter;
 use crate::wire::{self, Envelope};
 use hickory_proto::op::{Edns, Header, HeaderCounts, Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
@@ -23,7 +24,6 @@ use hickory_proto::rr::{DNSClass, Record, RecordType};
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder, BinEncodable, BinEncoder};
 use hickory_server::net::xfer::Protocol;
 use hickory_server::server::Request;
-use hickory_server::zone_handler::MessageResponseBuilder;
 use std::net::{IpAddr, SocketAddr};
 
 /// Maximum size of a UDP reply to an untrusted client in bytes, chosen to avoid IP fragmentation (DNS flag day 2020).
@@ -32,6 +32,7 @@ pub const MAX_UDP_BYTES: u16 = 1232;
 const MAX_TRUSTED_UDP_BYTES: u16 = 65_507;
 /// Maximum size of a UDP reply to a client without EDNS, in bytes (RFC 1035 4.2.1).
 const MAX_PLAIN_UDP_BYTES: u16 = 512;
+const HEADER_BYTES: usize = 12;
 /// The EDNS option code of extended DNS errors (RFC 8914).
 const EXTENDED_ERROR: u16 = 15;
 
@@ -156,13 +157,13 @@ pub fn answer(data: &ZoneData, query: &Query) -> Answer {
 impl Question {
     /// Encodes the result of a lookup in the cluster zone. A reply that is marked stale has a TTL of 0.
     pub(crate) fn zone_reply(&self, data: &ZoneData, resolution: &Resolution<'_>, options: ReplyOptions) -> Vec<u8> {
-        let (metadata, opt) = (&self.request.metadata, self.edns(options).map(|edns| encode_opt(&edns)));
+        let (metadata, opt) = (&self.request.metadata, self.opt_record(resolution.code(), options));
         let envelope = Envelope {
             id: metadata.id,
             recursion_desired: metadata.recursion_desired,
             recursion_available: options.recursion_available,
             checking_disabled: metadata.checking_disabled,
-            opt: opt.as_deref().unwrap_or_default(),
+            opt: &opt,
             limit: self.size_limit(options).into(),
             forbid_caching: options.extended_error.is_some(),
         };
@@ -176,38 +177,28 @@ impl Question {
 
     /// Encodes a reply from any records, such as an upstream's answer.
     pub(crate) fn reply(&self, answer: &Answer, options: ReplyOptions) -> Vec<u8> {
-        let (request, edns, limit) = (&self.request, self.edns(options), self.size_limit(options));
-        let mut metadata = Metadata::response_from_request(&request.metadata);
+        let mut metadata = Metadata::response_from_request(&self.request.metadata);
         metadata.response_code = answer.code;
         metadata.authoritative = options.is_authoritative;
         metadata.recursion_available = options.recursion_available;
         // Only a client that shows it understands the AD bit receives it (RFC 6840 5.8).
-        metadata.authentic_data = options.authentic_data && (request.metadata.authentic_data || self.dnssec_ok());
-        let mut sections =
-            Sections { answers: &answer.answers, authority: &answer.authority, additionals: &answer.additionals };
-        let complete = sections.len() + usize::from(edns.is_some());
-        let count = |counts: HeaderCounts| {
-            [counts.answers, counts.authorities, counts.additionals].map(usize::from).iter().sum::<usize>()
-        };
-        match encode(request, &metadata, &sections, edns.as_ref(), limit) {
-            Some((bytes, counts)) if count(counts) == complete => return bytes,
-            _ => {}
+        metadata.authentic_data = options.authentic_data && (self.request.metadata.authentic_data || self.dnssec_ok());
+        let opt = self.opt_record(answer.code, options);
+        // The OPT record comes last and must not be truncated.
+        let room = usize::from(self.size_limit(options)) - opt.len();
+        let mut bytes = Vec::with_capacity(MAX_PLAIN_UDP_BYTES.into());
+        bytes.resize(HEADER_BYTES, 0);
+        let mut writer = RecordWriter::new(&mut bytes, room);
+        if self.request.queries.queries().iter().try_for_each(|query| writer.question(query.original())).is_err() {
+            return header_only_reply(&self.request.metadata, ResponseCode::ServFail);
         }
-        if sections.len() > 0 {
-            // Reserve space for the OPT record: it is encoded last and must not be truncated.
-            let opt_bytes = edns.as_ref().map_or(0, |edns| u16::try_from(encode_opt(edns).len()).unwrap_or(u16::MAX));
-            let Some((_, counts)) = encode(request, &metadata, &sections, None, limit.saturating_sub(opt_bytes)) else {
-                return header_only_reply(&request.metadata, ResponseCode::ServFail);
-            };
-            // Omitting glue records does not count as truncation (RFC 2181 9).
-            metadata.truncation = usize::from(counts.answers) < sections.answers.len()
-                || usize::from(counts.authorities) < sections.authority.len();
-            sections = sections.truncate_to(counts);
-        }
-        match encode(request, &metadata, &sections, edns.as_ref(), limit) {
-            Some((bytes, _)) => bytes,
-            None => header_only_reply(&request.metadata, ResponseCode::ServFail),
-        }
+        let [answers, authorities, additionals] = answer.sections().map(|section| writer.records(section));
+        // Omitting glue records does not count as truncation (RFC 2181 9).
+        metadata.truncation = usize::from(answers + authorities) < answer.answers.len() + answer.authority.len();
+        bytes.extend(&opt);
+        let additionals = additionals + u16::from(!opt.is_empty());
+        write_header(&mut bytes, metadata, HeaderCounts { queries: 1, answers, authorities, additionals });
+        bytes
     }
 
     pub(crate) fn dnssec_ok(&self) -> bool {
@@ -223,15 +214,19 @@ impl Question {
         }
     }
 
-    fn edns(&self, options: ReplyOptions) -> Option<Edns> {
-        self.request.edns.as_ref()?;
+    /// Returns the encoded OPT record of the reply, which is empty if the request had none.
+    fn opt_record(&self, code: ResponseCode, options: ReplyOptions) -> Vec<u8> {
+        if self.request.edns.is_none() {
+            return Vec::new();
+        }
         let mut edns = Edns::new();
-        edns.set_max_payload(MAX_UDP_BYTES);
+        edns.set_max_payload(MAX_UDP_BYTES).set_rcode_high(code.high());
         edns.set_dnssec_ok(self.dnssec_ok()); // The DO bit is copied from the request (RFC 3225 3).
         if let Some(error) = options.extended_error {
             edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, (error as u16).to_be_bytes().to_vec()));
         }
-        Some(edns)
+        // Writing one small record to a `Vec` cannot fail.
+        Record::from(&edns).to_bytes().unwrap_or_default()
     }
 }
 
@@ -239,55 +234,13 @@ impl Question {
 fn header_only_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
     let mut metadata = Metadata::response_from_request(request);
     metadata.response_code = code;
-    let header = Header { metadata, counts: HeaderCounts::default() };
-    let mut bytes = Vec::with_capacity(12);
+    let mut bytes = Vec::with_capacity(HEADER_BYTES);
+    write_header(&mut bytes, metadata, HeaderCounts::default());
+    bytes
+}
+
+/// Overwrites the start of `bytes`.
+fn write_header(bytes: &mut Vec<u8>, metadata: Metadata, counts: HeaderCounts) {
     // Writing twelve bytes to a `Vec` cannot fail.
-    let _ = header.emit(&mut BinEncoder::new(&mut bytes));
-    bytes
-}
-
-#[derive(Clone, Copy)]
-struct Sections<'a> {
-    answers: &'a [Record],
-    authority: &'a [Record],
-    additionals: &'a [Record],
-}
-
-impl<'a> Sections<'a> {
-    fn len(&self) -> usize {
-        self.answers.len() + self.authority.len() + self.additionals.len()
-    }
-
-    fn truncate_to(self, counts: HeaderCounts) -> Self {
-        let prefix = |records: &'a [Record], count: u16| &records[..usize::from(count).min(records.len())];
-        Self {
-            answers: prefix(self.answers, counts.answers),
-            authority: prefix(self.authority, counts.authorities),
-            additionals: prefix(self.additionals, counts.additionals),
-        }
-    }
-}
-
-/// Encodes as many records as fit in `limit` bytes. Returns `None` if even the question does not fit.
-fn encode(
-    request: &Request,
-    metadata: &Metadata,
-    sections: &Sections<'_>,
-    edns: Option<&Edns>,
-    limit: u16,
-) -> Option<(Vec<u8>, HeaderCounts)> {
-    let response = MessageResponseBuilder::new(&request.queries, edns);
-    let response = response.build(*metadata, sections.answers, sections.authority, &[][..], sections.additionals);
-    let mut bytes = Vec::with_capacity(512);
-    let mut encoder = BinEncoder::new(&mut bytes);
-    encoder.set_max_size(limit);
-    let counts = response.destructive_emit(&mut encoder).ok()?.counts();
-    Some((bytes, counts))
-}
-
-fn encode_opt(edns: &Edns) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    // Writing one small record to a `Vec` cannot fail.
-    let _ = Record::from(edns).emit(&mut BinEncoder::new(&mut bytes));
-    bytes
+    let _ = Header { metadata, counts }.emit(&mut BinEncoder::new(bytes));
 }

@@ -7,6 +7,7 @@ use crate::zone::Zone;
 use hickory_proto::op::Query as WireQuery;
 use hickory_proto::rr::{Name, RData};
 use proptest::prelude::*;
+use std::net::Ipv4Addr;
 
 fn zone() -> Zone {
     Zone::new("cluster.local", 5).unwrap()
@@ -52,6 +53,21 @@ fn extended_error(message: &Message) -> Option<u16> {
         EdnsOption::Unknown(EXTENDED_ERROR, bytes) => Some(u16::from_be_bytes([bytes[0], bytes[1]])),
         _ => None,
     })
+}
+
+#[test]
+fn forwarded_records_take_no_more_room_than_at_the_upstream() {
+    let query = request("Many.hosts.corp.example.", RecordType::A);
+    let address =
+        |host: u32| Record::from_rdata(query.queries[0].name().clone(), 5, RData::A(Ipv4Addr::from(host).into()));
+    for (protocol, sent, received) in [(Protocol::Udp, 29, 29), (Protocol::Udp, 30, 29), (Protocol::Tcp, 4_000, 4_000)]
+    {
+        let Received::Question(question) = decode(query.to_vec().unwrap(), origin(protocol)) else { panic!() };
+        let answer = Answer { answers: (0..sent).map(address).collect(), ..Answer::from_code(ResponseCode::NoError) };
+        let reply = Message::from_vec(&question.reply(&answer, ReplyOptions::default())).unwrap();
+        assert_eq!(reply.answers, answer.answers[..received]);
+        assert_eq!(reply.metadata.truncation, received < answer.answers.len());
+    }
 }
 
 #[test]

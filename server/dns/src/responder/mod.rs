@@ -26,7 +26,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use outside::{Action, BRIEF_OVERRULE_TIME};
+use outside::{Action, BRIEF_OVERRULE_TIME, Ready};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -145,12 +145,7 @@ impl Responder {
     ) -> Step {
         let (name, apex) = (&question.query.name, &data.zone().apex);
         if !data.is_initialized() {
-            // Whether a reverse name is the cluster's is not known yet, but the host has other addresses to look up.
-            let is_outside = !name::is_in_zone(apex, name) && (self.may_forward(name, options) || !is_reverse(name));
-            return match is_outside {
-                true => self.outside(question, options),
-                false => self.fail_unless_hosts_name(apex, question, ExtendedError::NotReady, options),
-            };
+            return self.answer_without_zone(apex, question, options);
         }
         let resolution = lookup::resolve(data, &question.query);
         let is_outside = matches!(resolution.found, Found::Outside);
@@ -158,17 +153,10 @@ impl Responder {
             return self.outside(question, options);
         }
         let overlap = Overlap::of(data, name, &resolution);
-        let is_hosts_address = overlap == Overlap::Address && self.may_forward(name, options);
         let extended_error = match freshness {
             Freshness::Fresh => None,
             Freshness::Stale(age) if !self.may_answer_stale(age, &resolution, overlap) => {
-                let error = ExtendedError::NoReachableAuthority;
-                let failure = ReplyOptions { extended_error: Some(error), ..options };
-                return match overlap {
-                    Overlap::Address if is_hosts_address => self.outside(question, options),
-                    Overlap::Missing | Overlap::Branch => self.fail_unless_hosts_name(apex, question, error, options),
-                    _ => Step::Reply(self.error(&question, ResponseCode::ServFail, failure)),
-                };
+                return self.answer_too_stale(apex, question, overlap, options);
             }
             Freshness::Stale(_) if mutant::is_on(Mutant::DnsUnmarked) => None,
             Freshness::Stale(_) => Some(ExtendedError::stale(resolution.code())),
@@ -184,7 +172,37 @@ impl Responder {
             return forward(question, options, action);
         }
         let own = (resolution.code(), question.zone_reply(data, &resolution, options));
-        if is_hosts_address {
+        self.send_or_yield(own, (question, origin), overlap, options)
+    }
+
+    fn answer_without_zone(&self, apex: &Name, question: Box<Question>, options: ReplyOptions) -> Step {
+        let name = &question.query.name;
+        // Whether a reverse name is the cluster's is not known yet, but the host has other addresses to look up.
+        match !name::is_in_zone(apex, name) && (self.may_forward(name, options) || !is_reverse(name)) {
+            true => self.outside(question, options),
+            false => self.fail_unless_hosts_name(apex, question, ExtendedError::NotReady, options),
+        }
+    }
+
+    fn answer_too_stale(&self, apex: &Name, question: Box<Question>, overlap: Overlap, options: ReplyOptions) -> Step {
+        let error = ExtendedError::NoReachableAuthority;
+        let failure = ReplyOptions { extended_error: Some(error), ..options };
+        match overlap {
+            Overlap::Address if self.may_forward(&question.query.name, options) => self.outside(question, options),
+            Overlap::Missing | Overlap::Branch => self.fail_unless_hosts_name(apex, question, error, options),
+            _ => Step::Reply(self.error(&question, ResponseCode::ServFail, failure)),
+        }
+    }
+
+    /// Sends the zone's `own` reply, unless it may stand in the way of one of the host's names.
+    fn send_or_yield(
+        &self,
+        own: Ready,
+        (question, origin): (Box<Question>, Origin),
+        overlap: Overlap,
+        options: ReplyOptions,
+    ) -> Step {
+        if overlap == Overlap::Address && self.may_forward(&question.query.name, options) {
             return forward(question, options, Action::PreferUpstream(own));
         }
         if overlap == Overlap::Branch && self.may_be_search(&question, options) {

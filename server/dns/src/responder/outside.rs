@@ -150,7 +150,7 @@ impl Responder {
 
 /// Removes an upstream's records for cluster names. If its CNAME chain leads into the zone, returns the name there.
 fn cut_at_cluster_name(answer: &mut Answer, apex: &Name) -> Option<Name> {
-    for section in [&mut answer.answers, &mut answer.authority, &mut answer.additionals] {
+    for section in answer.sections_mut() {
         section.retain(|record| !name::is_in_zone(apex, &record.name));
     }
     let cluster_target = |(index, record): (usize, &Record)| match &record.data {

@@ -8,6 +8,8 @@ use rand::seq::SliceRandom as _;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// The only name with an address that is not a Service's or a pod's, relative to the zone.
+const NAME_SERVER: &str = "ns.dns";
 /// Maximum number of names that one request looks up, and that all nodes together look up for a sample.
 const MAX_NAMES: usize = 2_000;
 /// A sample has at least this many names, however large the cluster is.
@@ -50,17 +52,18 @@ impl Responder {
         let (apex, mut names, nodes) = {
             let data = self.source.zone().read();
             let short = data.service_names().filter_map(|name| name.strip_suffix(namespace)?.strip_suffix('.'));
-            let names: Vec<String> = short.chain(data.service_names()).map(str::to_owned).collect();
+            let names: Vec<String> =
+                short.chain(data.service_names()).chain([NAME_SERVER]).map(str::to_owned).collect();
             (data.zone().apex.clone(), names, data.node_count())
         };
         let mut report = Report { left_out: names.len(), ..Report::default() };
         names.shuffle(&mut rand::rng());
         names.sort_by_key(|name| name.contains('.'));
         names.truncate(if is_sample { MIN_SAMPLE.max(MAX_NAMES / nodes.max(1)) } else { MAX_NAMES });
-        let apex = &apex;
+        let (apex, forwarder) = (&apex, &self.forwarder.for_host_names().await);
         let search = |text: String| async move {
             let Ok(name) = Name::from_ascii(&text) else { return (text, Vec::new()) };
-            (text, self.forwarder.search(&name, Some(apex)).await.unwrap_or_default())
+            (text, forwarder.search(&name, Some(apex)).await.unwrap_or_default())
         };
         let mut results = futures::stream::iter(names).map(search).buffer_unordered(CONCURRENT_LOOKUPS);
         while report.hidden.len() < MAX_HIDDEN

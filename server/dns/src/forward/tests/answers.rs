@@ -1,18 +1,18 @@
 //! Which records of a response are accepted.
 
-use super::{address, cname, name, opaque, question, resolved, response, soa};
+use super::{address, cname, key, name, opaque, question, resolved, response, soa};
 use crate::forward::cache::Cache;
 use crate::forward::chain::{MAX_NEGATIVE_TTL_SECONDS, MAX_TTL_SECONDS, extract};
 use crate::forward::question::{Question, Segment};
 use crate::forward::wire::{self, Response};
 use hickory_proto::op::ResponseCode::{NXDomain, NoError};
 use hickory_proto::op::{Edns, Message, ResponseCode};
-use hickory_proto::rr::rdata::NS;
+use hickory_proto::rr::rdata::{NS, SRV};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_proto::serialize::binary::BinEncodable;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 const ID: u16 = 7;
 
@@ -54,6 +54,20 @@ fn keeps_only_the_chain_in_order() {
     ];
     let segment = from_corp(&question("a.corp."), NoError, answers, vec![soa("corp.", 300, 300)]).unwrap();
     assert_eq!(segment, Segment { resolved: resolved(NoError, chain, Vec::new()), next: None });
+}
+
+#[test]
+fn keeps_and_caches_the_addresses_of_targets_in_the_zone() {
+    let asked = Question::plain(name("_db._tcp.corp."), RecordType::SRV);
+    let srv = |target| Record::from_rdata(asked.name.clone(), 300, RData::SRV(SRV::new(0, 0, 5432, name(target))));
+    let mut received = resolved(NoError, vec![srv("a.corp."), srv("bank.example.")], Vec::new());
+    received.answer.additionals = ["a.corp.", "other.corp.", "bank.example."].map(|owner| address(owner, 9, 1)).into();
+    let segment = extract(&asked, received, &is_in_corp).unwrap();
+    assert_eq!(segment.resolved.answer.additionals, [address("a.corp.", 9, 1)]);
+    let (mut cache, now) = (Cache::new(10, 1 << 20), Instant::now());
+    cache.insert(&key(&asked), &Ok(segment.clone()), false, now);
+    assert_eq!(cache.get(&key(&asked), now), Some(Ok(segment)));
+    assert_eq!(cache.get(&key(&asked), now + Duration::from_secs(9)), None);
 }
 
 #[test]
@@ -230,9 +244,9 @@ proptest! {
             && let Some(segment) = extract(&asked, received, &is_in_corp)
         {
             // Several addresses are served only after their order has been seen a few times.
-            (0..4).for_each(|_| cache.insert(&asked, &Ok(segment.clone()), false, now));
+            (0..4).for_each(|_| cache.insert(&key(&asked), &Ok(segment.clone()), false, now));
         }
-        let cached = cache.get(&asked, now);
+        let cached = cache.get(&key(&asked), now);
         prop_assert_eq!(cache.entry_count(), usize::from(cached.is_some()));
         if let Some(outcome) = cached {
             assert_related(&asked, &outcome.unwrap());

@@ -9,6 +9,7 @@ mod queries;
 
 use super::health::Status;
 use super::limits::Limits;
+use super::question::Key;
 use super::{ForwardConfig, Forwarder, Question, Resolved};
 use hickory_proto::op::{Message, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{CNAME, NULL, SOA};
@@ -27,6 +28,10 @@ fn name(text: &str) -> Name {
 
 fn question(text: &str) -> Question {
     Question::plain(name(text), RecordType::A)
+}
+
+fn key(question: &Question) -> Key {
+    Key::new(question, &question.name)
 }
 
 /// Returns an A record for 192.0.2.`host`.

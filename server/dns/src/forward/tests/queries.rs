@@ -53,7 +53,7 @@ async fn cached_answers_have_each_clients_case() {
 }
 
 #[tokio::test]
-async fn passes_flags_and_unknown_types_but_no_additional_records() {
+async fn passes_flags_and_unknown_types_but_no_unrelated_records() {
     let kind = RecordType::from(65_280);
     let record = move || opaque("a.example.", kind, vec![0xc0, 12, 0, 255]);
     let upstream = Mock::start(move |received| {
