@@ -49,8 +49,17 @@ const MANIFEST_MESSAGES: &[&str] = &[
 ];
 
 /// The messages of the record kinds, which consist of metadata and `extra_json`.
-const RECORD_MESSAGES: &[&str] =
-    &["Deployment", "StatefulSet", "DaemonSet", "ConfigMap", "Secret", "Lease", "Ingress", "IngressClass"];
+const RECORD_MESSAGES: &[&str] = &[
+    "Deployment",
+    "StatefulSet",
+    "DaemonSet",
+    "ConfigMap",
+    "Secret",
+    "Lease",
+    "Ingress",
+    "IngressClass",
+    "ResourceQuota",
+];
 
 /// Fields whose JSON name is not the camel case of their proto name.
 const SPECIAL_NAMES: &[(&str, &str)] = &[

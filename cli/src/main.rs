@@ -65,7 +65,7 @@ fn main() -> ExitCode {
             let arguments: Vec<String> =
                 std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
             match help::kubectl::advice(&parse_error, &arguments) {
-                Some(advice) => eprintln!("{advice}"),
+                Some(advice) => console::write_lines(std::io::stderr(), &advice),
                 None => drop(parse_error.print()),
             }
             // Help and version exit with 0. Usage errors exit with 1 like kubectl, not with clap's 2, except for
@@ -121,7 +121,7 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: {error:#}");
+            console::write_lines(std::io::stderr(), &format!("error: {error:#}"));
             ExitCode::FAILURE
         }
     }

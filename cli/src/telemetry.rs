@@ -4,11 +4,13 @@
 //! invalid one never stops a daemon. An unreachable collector only causes spans to be dropped.
 
 mod connector;
+mod escaping;
 mod exporter;
 mod otlp_config;
 
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
+use crate::telemetry::escaping::{EscapedFields, EscapedStderr};
 use crate::telemetry::exporter::Exporter;
 use crate::telemetry::otlp_config::{ConfiguredEndpoint, Environment};
 use anyhow::Context as _;
@@ -86,11 +88,11 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let filter = EnvFilter::try_new(&filter).with_context(|| {
         format!("FAIRLEAD_LOG={filter:?} is not a log filter such as \"info\" or \"fairlead_server=debug\"")
     })?;
-    let text = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_target(false)
-        .with_ansi(std::io::stderr().is_terminal());
-    let text = if settings.format == LogFormat::Json { text.json().boxed() } else { text.boxed() };
+    let text = tracing_subscriber::fmt::layer().with_target(false).with_ansi(std::io::stderr().is_terminal());
+    let text = match settings.format {
+        LogFormat::Json => text.json().with_writer(|| EscapedStderr).boxed(),
+        LogFormat::Text => text.fmt_fields(EscapedFields).with_writer(std::io::stderr).boxed(),
+    };
     // Exclude the exported spans from log lines.
     let no_trace =
         format!("{}=off", trace::TARGET).parse().context("failed to build the log filter for trace spans")?;

@@ -18,7 +18,7 @@ for purpose in "$@"; do
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils) ;;
     vm) packages+=(user-mode-linux kmod ipset ipvsadm gcc) ;;
     demo) packages+=(nginx curl bind9-dnsutils procps) ;;
-    test) packages+=(conntrack dbus-daemon curl bind9-dnsutils faketime openssl procps prometheus python3-venv) ;;
+    test) packages+=(age conntrack dbus-daemon curl bind9-dnsutils faketime openssl procps prometheus python3-venv) ;;
     kubectl) packages+=(python3-venv) ;;
     jepsen) packages+=(faketime) ;;
     lint) packages+=(git python3-venv shellcheck) ;;

@@ -8,7 +8,7 @@ use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, ResourceQuota, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events;
 use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
@@ -26,7 +26,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     add_schemas!(Endpoints, Event, Namespace, Node, Pod, Service, EndpointSlice, Lease, IPAddress, ServiceCIDR);
     add_schemas!(Deployment, StatefulSet, DaemonSet, ReplicaSet, Scale);
-    add_schemas!(ConfigMap, Secret, Ingress, IngressClass, events::v1::Event);
+    add_schemas!(ConfigMap, Secret, Ingress, IngressClass, ResourceQuota, events::v1::Event);
     add_schemas!(
         SelfSubjectAccessReview,
         SelfSubjectRulesReview,

@@ -36,6 +36,13 @@ impl SetDigest {
         self.0.map(u64::to_be_bytes).as_flattened().to_vec()
     }
 
+    /// Parses the result of [`Self::to_hex`].
+    #[must_use]
+    pub fn from_hex(text: &str) -> Option<Self> {
+        let lane = |index: usize| u64::from_str_radix(text.get(16 * index..16 * (index + 1))?, 16).ok();
+        (text.len() == 64).then_some(Self([lane(0)?, lane(1)?, lane(2)?, lane(3)?]))
+    }
+
     /// Returns the digest as 64 hex digits.
     #[must_use]
     pub fn to_hex(self) -> String {

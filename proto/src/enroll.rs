@@ -5,7 +5,7 @@ use crate::tls::{self, Credentials, SERVER_NAME, TlsError, Transport};
 use crate::token::JoinToken;
 use crate::v1::bootstrap_client::BootstrapClient;
 use crate::v1::members_client::MembersClient;
-use crate::v1::{EnrollRequest, JoinRequest, JoinResponse, RenewRequest};
+use crate::v1::{EnrollRequest, EnrollResponse, JoinRequest, JoinResponse, RenewRequest};
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
@@ -16,6 +16,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum number of join attempts.
 const MAX_JOIN_ATTEMPTS: u32 = 30;
+/// Maximum number of times that an enrollment is sent to one server.
+const MAX_ENROLL_ATTEMPTS: u32 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An error from enrolling, renewing a certificate or joining the cluster.
@@ -47,21 +49,31 @@ pub enum EnrollError {
 /// # Errors
 /// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
 pub async fn enroll_node(server: &str, token: &JoinToken, name: &str) -> Result<Credentials, EnrollError> {
-    let (key, request) = tls::certificate_request(&[])?;
+    let (key, certificate_request) = tls::certificate_request(&[])?;
+    enroll_node_with_key(server, token, name, key, certificate_request).await
+}
+
+/// Like [`enroll_node`], with a private key and its CSR from [`tls::certificate_request`]. A retry with the same pair, on
+/// any server, does not use the token again.
+///
+/// # Errors
+/// See [`enroll_node`].
+pub async fn enroll_node_with_key(
+    server: &str,
+    token: &JoinToken,
+    name: &str,
+    key: String,
+    certificate_request: String,
+) -> Result<Credentials, EnrollError> {
     let request = EnrollRequest {
         token_id: token.id.clone(),
         token_secret: token.secret.clone(),
         role: "agent".into(),
         name: name.into(),
-        certificate_request: request,
+        certificate_request,
         ..EnrollRequest::default()
     };
-    let response = connect_pinned(server, token)
-        .await?
-        .enroll(request)
-        .await
-        .map_err(|status| rejection_error(server, &status))?;
-    let response = response.into_inner();
+    let response = enroll(server, token, &request).await?;
     Ok(Credentials { ca: response.ca, certificate: response.certificate, key })
 }
 
@@ -86,12 +98,7 @@ pub async fn enroll_server(
         certificate_request: request,
         peer_certificate_request: peer_request,
     };
-    let response = connect_pinned(server, token)
-        .await?
-        .enroll(request)
-        .await
-        .map_err(|status| rejection_error(server, &status))?;
-    let response = response.into_inner();
+    let response = enroll(server, token, &request).await?;
     Ok([
         Credentials { ca: response.peer_ca, certificate: response.peer_certificate, key: peer_key },
         Credentials { ca: response.ca, certificate: response.certificate, key },
@@ -141,6 +148,24 @@ pub async fn join(server: &str, transport: &Transport, request: &JoinRequest) ->
         }
     }
     Err(last_error.unwrap_or_else(|| EnrollError::Refused { server: server.to_owned(), why: "no response".into() }))
+}
+
+/// Sends an enrollment, and repeats it while it may have used the token without delivering the certificate.
+async fn enroll(server: &str, token: &JoinToken, request: &EnrollRequest) -> Result<EnrollResponse, EnrollError> {
+    let mut attempt = 1;
+    loop {
+        let status = match connect_pinned(server, token).await?.enroll(request.clone()).await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) => status,
+        };
+        // Errors of the connection have a source, and those of the server do not.
+        let is_outcome_unknown = status.code() == tonic::Code::Unknown || std::error::Error::source(&status).is_some();
+        if !is_outcome_unknown || attempt == MAX_ENROLL_ATTEMPTS {
+            return Err(rejection_error(server, &status));
+        }
+        attempt += 1;
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
 }
 
 async fn connect_pinned(server: &str, token: &JoinToken) -> Result<BootstrapClient<Channel>, EnrollError> {

@@ -77,7 +77,8 @@ pub struct PodProber {
     pub config: ProbeConfig,
     reporter: Arc<PodReporter>,
     workers: JoinSet<()>,
-    is_terminating: bool,
+    /// When the deletion was first seen, and the shortest grace period since.
+    termination: Option<(Instant, Duration)>,
 }
 
 impl PodProber {
@@ -138,28 +139,32 @@ impl PodProber {
         if !initially_ready || has_no_probes(&reporter) {
             reporter.report();
         }
-        let mut prober = Self { config, reporter, workers, is_terminating: false };
+        let mut prober = Self { config, reporter, workers, termination: None };
         prober.observe_deletion(pod);
         prober
     }
 
     /// Starts the grace period if the pod is marked for deletion. Probing continues, and the pod is reported as
-    /// terminated when the period ends.
+    /// terminated when the period ends. A shorter period replaces it, and counts from the same start.
     pub fn observe_deletion(&mut self, pod: &Pod) {
         let metadata = pod.metadata.as_ref();
-        if self.is_terminating || metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
+        if metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
             return;
         }
-        self.is_terminating = true;
         let spec_seconds = self.config.spec.termination_grace_period_seconds;
         let seconds = metadata
             .and_then(|metadata| metadata.deletion_grace_period_seconds)
             .or(spec_seconds)
             .unwrap_or(DEFAULT_GRACE_SECONDS);
         let grace = Duration::from_secs(u64::try_from(seconds).unwrap_or(0));
+        if self.termination.is_some_and(|(_, current)| current <= grace) {
+            return;
+        }
+        let since = self.termination.map_or_else(Instant::now, |(since, _)| since);
+        self.termination = Some((since, grace));
         let reporter = self.reporter.clone();
         self.workers.spawn(async move {
-            tokio::time::sleep(grace).await;
+            tokio::time::sleep(grace.saturating_sub(since.elapsed())).await;
             reporter.lock().terminated = true;
             reporter.report();
         });
@@ -506,6 +511,27 @@ mod tests {
         assert_eq!(Timing::from_probe(&Probe::default()), defaults);
         assert_eq!(Timing::from_probe(&Probe { period_seconds: -1, ..Probe::default() }), defaults);
         assert_eq!(Timing::from_probe(&Probe { period_seconds: 2, ..Probe::default() }).period, seconds(2));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn earliest_deletion_deadline_wins() {
+        let deleted = |grace_seconds: i64| {
+            let mut pod = Pod::default();
+            let metadata = pod.metadata.get_or_insert_default();
+            metadata.deletion_timestamp = "2030-01-01T00:00:00Z".into();
+            metadata.deletion_grace_period_seconds = Some(grace_seconds);
+            pod
+        };
+        for (second_grace, expected) in [(10, 10), (2, 4), (60, 30)] {
+            let start = Instant::now();
+            let (mut prober, reports) = start_prober(&deleted(30), None);
+            tokio::time::sleep(Duration::from_secs(4)).await;
+            prober.observe_deletion(&deleted(second_grace));
+            while !reports.take_unsent(1).pop().is_some_and(|report| report.terminated) {
+                reports.changed().await;
+            }
+            assert_eq!(start.elapsed().as_secs(), expected, "30 s, then {second_grace} s");
+        }
     }
 
     #[tokio::test]

@@ -67,6 +67,8 @@ pub struct NodeCertificate {
     is_rejected: AtomicBool,
     /// When a failure to replace the certificate was last logged.
     last_warning: Mutex<Option<Instant>>,
+    /// The private key and CSR of an unfinished join. Retries reuse them, so that a lost response spends no token.
+    pending_key: Mutex<Option<(String, String)>>,
 }
 
 impl NodeCertificate {
@@ -94,6 +96,7 @@ impl NodeCertificate {
             rejoin_requested: AtomicBool::new(false),
             is_rejected: AtomicBool::new(false),
             last_warning: Mutex::new(None),
+            pending_key: Mutex::new(None),
         })
     }
 
@@ -179,8 +182,12 @@ impl NodeCertificate {
     }
 
     async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, CertificateError> {
-        let issued = enroll::enroll_node(server, token, &self.node).await?;
+        let pending_key = || self.pending_key.lock().unwrap_or_else(PoisonError::into_inner);
+        let new_key = tls::certificate_request(&[])?;
+        let (key, request) = pending_key().get_or_insert(new_key).clone();
+        let issued = enroll::enroll_node_with_key(server, token, &self.node, key, request).await?;
         self.save(&issued)?;
+        *pending_key() = None;
         tracing::info!(server, node = self.node, "joined the cluster with the join token");
         Ok(issued)
     }

@@ -11,7 +11,6 @@ use fairlead_proto::token::UserToken;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
-use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
     ApplyRequest, CanIRequest, CanIResponse, Consistency, CreateRequest, DataplaneRequest, DataplaneResponse,
@@ -250,7 +249,7 @@ impl ServerPool {
             .await
     }
 
-    /// Makes a call to the `Access` service, which manages tokens, certificates and role bindings.
+    /// Makes a call to the `Access` service that changes nothing. Changes use [`Self::send_admin_change`].
     ///
     /// # Errors
     /// Fails if the request is rejected or no server responds in time.
@@ -273,21 +272,6 @@ impl ServerPool {
     pub async fn can_i(&self, verb: &str, namespace: &str) -> Result<CanIResponse, Failure> {
         let request = CanIRequest { verb: verb.to_owned(), namespace: namespace.to_owned() };
         self.access(request, async |mut client, request| client.can_i(request).await).await
-    }
-
-    /// Makes a call to the `Members` service, which changes the cluster's membership.
-    ///
-    /// # Errors
-    /// Fails if the request is rejected or no server responds in time.
-    pub async fn members<Q: Clone, A>(
-        &self,
-        request: Q,
-        call: impl AsyncFn(MembersClient<InterceptedChannel>, Q) -> Result<Response<A>, Status>,
-    ) -> Result<A, Failure> {
-        self.send(request, RequestKind::Sequential, async |channel, request| {
-            call(MembersClient::new(channel), request).await
-        })
-        .await
     }
 
     /// Returns recent events.

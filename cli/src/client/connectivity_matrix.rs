@@ -1,6 +1,7 @@
 //! Renders the results of `connectivity test` as a table, JSON or JUnit XML. Pure.
 
 use crate::client::table::Aligner;
+use crate::console::escape_line;
 use fairlead_proto::v1::ReachResult;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -94,7 +95,7 @@ pub fn render_matrix(matrix: &Matrix) -> String {
     let failed: Vec<String> =
         matrix.iter().flat_map(|(node, node_results)| failure_lines(node, node_results)).collect();
     for line in failed.iter().take(MAX_LISTED_FAILURES) {
-        text.push_str(&format!("  {line}\n"));
+        text.push_str(&format!("  {}\n", escape_line(line)));
     }
     if failed.len() > MAX_LISTED_FAILURES {
         text.push_str(&format!("  and {} more; use -o json to see all\n", failed.len() - MAX_LISTED_FAILURES));

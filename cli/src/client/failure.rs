@@ -4,6 +4,7 @@
 //!
 //! Invariant: an unknown outcome is always reported as unknown, with exit code 3.
 
+use crate::console::escape_line;
 pub use fairlead_proto::enroll::root_cause;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
@@ -213,24 +214,24 @@ fn reason_for_code(code: Code) -> &'static str {
 }
 
 fn format_server_error(problem: &Problem) -> String {
-    format!("Error from server ({}): {}", problem.reason, problem.message)
+    format!("Error from server ({}): {}", problem.reason, escape_line(&problem.message))
 }
 
 /// Formats a validation error as `The Service "web" is invalid: …`, with one line per cause if there are several.
 fn format_invalid(problem: &Problem) -> String {
     let Some(key) = &problem.key else {
-        return format!("The request is invalid: {}", problem.message);
+        return format!("The request is invalid: {}", escape_line(&problem.message));
     };
     let prefix = format!("The {} {:?} is invalid", key.kind().title(), key.name);
     let mut seen = BTreeSet::new();
     let causes: Vec<String> = problem
         .causes
         .iter()
-        .map(|cause| format!("{}: {}", cause.field, cause.message))
+        .map(|cause| format!("{}: {}", escape_line(&cause.field), escape_line(&cause.message)))
         .filter(|cause| seen.insert(cause.clone()))
         .collect();
     match causes.as_slice() {
-        [] => format!("{prefix}: {}", problem.message),
+        [] => format!("{prefix}: {}", escape_line(&problem.message)),
         [single] => format!("{prefix}: {single}"),
         multiple => {
             format!("{prefix}: \n{}", multiple.iter().map(|cause| format!("* {cause}")).collect::<Vec<_>>().join("\n"))

@@ -2,6 +2,7 @@
 
 use crate::client::failure::Failure;
 use crate::client::output::to_json_string;
+use crate::console::escape_line;
 use serde_json::{Value, json};
 
 /// The severity of a [`Finding`].
@@ -95,13 +96,13 @@ impl Finding {
 
     /// Renders the finding as indented lines, including the hint if `with_hint` is true.
     pub fn render(&self, with_hint: bool) -> String {
-        let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.label()), self.text);
+        let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.label()), escape_line(&self.text));
         for detail in &self.details {
-            text.push_str(&format!("            {detail}\n"));
+            text.push_str(&format!("            {}\n", escape_line(detail)));
         }
         if with_hint && !self.hint.is_empty() {
             let reference = if self.topic.is_empty() { String::new() } else { format!(" (CHECKS.md#{})", self.topic) };
-            text.push_str(&format!("          hint: {}{reference}\n", self.hint));
+            text.push_str(&format!("          hint: {}{reference}\n", escape_line(&self.hint)));
         }
         text
     }

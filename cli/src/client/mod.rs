@@ -24,6 +24,7 @@ mod programmed;
 mod progress;
 mod retry;
 mod revisions;
+mod scope;
 mod table;
 mod targets;
 mod ui;
@@ -31,6 +32,7 @@ mod unserved;
 mod verbs;
 mod why;
 
+use crate::console;
 use crate::options::GlobalOptions;
 use crate::telemetry;
 use clap::{Command, Subcommand};
@@ -226,7 +228,7 @@ pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn
         Err(failure) => {
             let text = failure.text();
             if !text.is_empty() {
-                eprintln!("{text}");
+                console::write_lines(std::io::stderr(), &text);
             }
             ExitCode::from(failure.exit_code())
         }

@@ -118,6 +118,17 @@ impl Format {
             Self::Table { .. } => Ok(String::new()),
         }
     }
+
+    /// Writes text in this format to standard output. A file or pipe receives the exact result of a template.
+    ///
+    /// # Errors
+    /// See [`print`].
+    pub fn print(&self, text: &str) -> Result<(), Failure> {
+        match self {
+            Self::JsonPath(_) => console::write_exact(std::io::stdout().lock(), text).map_err(write_failure),
+            _ => print(text),
+        }
+    }
 }
 
 /// Wraps `objects` in a Kubernetes `List`.
@@ -162,12 +173,44 @@ pub fn to_json_string(value: &Value) -> Result<String, Failure> {
 /// Passes on serializer errors, which a [`Value`] does not cause.
 pub fn to_yaml_string(value: &Value) -> Result<String, Failure> {
     let options = serde_saphyr::ser_options! { compact_list_indent: true, folded_wrap_chars: usize::MAX };
-    let mut text = serde_saphyr::to_string_with_options(&with_sorted_keys(value), options)
+    let marked = serde_saphyr::to_string_with_options(&mark_bidi_controls(with_sorted_keys(value)), options)
         .map_err(|error| Failure::local(error.to_string()))?;
+    let mut text = String::with_capacity(marked.len());
+    for piece in marked.split_inclusive(is_bidi_control) {
+        match piece.rsplit_once("\\0").filter(|_| piece.ends_with(is_bidi_control)) {
+            Some((before, control)) => text.extend([before, console::escape(control).as_ref()]),
+            None => text.push_str(piece),
+        }
+    }
     if !text.ends_with('\n') {
         text.push('\n');
     }
     Ok(text)
+}
+
+/// Returns true for the control characters that the YAML serializer does not escape.
+fn is_bidi_control(character: char) -> bool {
+    console::is_control(character) && !character.is_control() && !matches!(character, '\u{2028}' | '\u{2029}')
+}
+
+/// Puts a NUL before each bidirectional control. The serializer then double-quotes the string, the only YAML style that
+/// has escapes, and writes the NUL as `\0`.
+fn mark_bidi_controls(value: Value) -> Value {
+    let mark = |text: String| match text.contains(is_bidi_control) {
+        true => text
+            .chars()
+            .flat_map(|letter| is_bidi_control(letter).then_some('\0').into_iter().chain([letter]))
+            .collect(),
+        false => text,
+    };
+    match value {
+        Value::String(text) => Value::String(mark(text)),
+        Value::Array(list) => Value::Array(list.into_iter().map(mark_bidi_controls).collect()),
+        Value::Object(map) => {
+            Value::Object(map.into_iter().map(|(key, value)| (mark(key), mark_bidi_controls(value))).collect())
+        }
+        other => other,
+    }
 }
 
 /// Returns the string at a JSON pointer, or `""` if there is none.
@@ -204,16 +247,19 @@ pub fn sorted_pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
     pairs
 }
 
-/// Writes `text` to standard output.
+/// Writes `text` to standard output, with control characters escaped.
 ///
 /// # Errors
 /// Fails if the write fails. A closed pipe (`| head`) gives [`Failure::Silent`], so the process exits quietly like
 /// kubectl.
 pub fn print(text: &str) -> Result<(), Failure> {
-    match console::write(std::io::stdout().lock(), text) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::Silent),
-        Err(error) => Err(Failure::local(format!("failed to write to standard output: {error}"))),
+    console::write(std::io::stdout().lock(), text).map_err(write_failure)
+}
+
+fn write_failure(error: std::io::Error) -> Failure {
+    match error.kind() {
+        std::io::ErrorKind::BrokenPipe => Failure::Silent,
+        _ => Failure::local(format!("failed to write to standard output: {error}")),
     }
 }
 
@@ -271,10 +317,13 @@ mod tests {
             "{a",
             "\u{1b}[31m",
             "tab\there",
+            "a\u{202e}b\n\\0\u{2066}\0\u{200f}\n",
+            "\u{7f}\u{9b}\r\u{2028}",
             "é",
         ] {
             let value = json!({"k": text, "list": [text, [], {}], text: 1});
             let rendered = to_yaml_string(&value).unwrap();
+            assert_eq!(console::escape(&rendered), rendered);
             let parsed: Value = serde_saphyr::from_str(&rendered).unwrap();
             assert_eq!(parsed, value, "{rendered}");
         }

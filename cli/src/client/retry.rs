@@ -1,7 +1,7 @@
 //! Retries and failover: sends a request to each server in turn until one responds or the request times out.
 //!
-//! Invariants for [`RequestKind::Write`]:
-//! - Every retry carries the same request ID.
+//! Invariants for [`RequestKind::Write`] and [`RequestKind::AdminChange`]:
+//! - Every retry carries the same request ID or idempotency key.
 //! - Once an attempt may have been executed, the outcome is reported as unknown unless a later response settles it.
 
 use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, ServerPool};
@@ -9,15 +9,17 @@ use crate::client::failure::{self, CERTIFICATE_REJECTED, Failure};
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, RequestId};
+use fairlead_server::api::guard::IDEMPOTENCY_KEY_HEADER;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 /// Timeout for one attempt when there are other servers to try.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,10 +41,12 @@ const HEDGE_DELAY: Duration = Duration::from_secs(1);
 pub(super) enum RequestKind {
     /// A request without side effects. It may be in flight on several servers at once.
     Read,
-    /// A request without a request ID that is sent to one server at a time. Retries are not deduplicated.
+    /// A request that changes nothing, but is sent to one server at a time.
     Sequential,
     /// A write whose retries the servers deduplicate by this request ID.
     Write(RequestId),
+    /// A request from [`ServerPool::send_admin_change`].
+    AdminChange,
 }
 
 impl RequestKind {
@@ -51,9 +55,17 @@ impl RequestKind {
         id.map_or(Self::Read, Self::Write)
     }
 
-    fn request_id(&self) -> Option<&RequestId> {
+    /// Returns the message for an unknown outcome with the given cause, or `None` if the request changes nothing.
+    fn unknown_outcome_message(&self, cause: &str) -> Option<String> {
         match self {
-            Self::Write(id) => Some(id),
+            Self::Write(id) => Some(format!(
+                "{cause}. The write may or may not have been applied; a retry with the same request ID (client {}, \
+                 sequence {}) is executed at most once",
+                id.client, id.sequence
+            )),
+            Self::AdminChange => Some(format!(
+                "{cause}. The change may or may not have been applied; check before you run the command again"
+            )),
             Self::Read | Self::Sequential => None,
         }
     }
@@ -112,11 +124,7 @@ impl ServerPool {
                     return Ok(response);
                 }
                 Attempt::Rejected(status) => {
-                    return Err(rejection_failure(
-                        &status,
-                        unknown_outcome.filter(|_| kind.request_id().is_some()),
-                        kind.request_id(),
-                    ));
+                    return Err(rejection_failure(&status, unknown_outcome, &kind));
                 }
                 Attempt::Retryable(message) => (last_error, connected, has_server_error) = (message, true, true),
                 // A server's error is more informative than a connection failure or a timeout, so do not overwrite it.
@@ -146,12 +154,26 @@ impl ServerPool {
                 tokio::time::sleep(backoff.min(remaining - MIN_ATTEMPT_TIME)).await;
             }
         }
-        match (kind, unknown_outcome) {
-            (RequestKind::Write(id), Some(message)) => {
-                Err(Failure::UnknownOutcome(unknown_outcome_message(&message, &id)))
-            }
-            _ => Err(Failure::Connection(last_error)),
-        }
+        let message = unknown_outcome.and_then(|cause| kind.unknown_outcome_message(&cause));
+        Err(message.map_or(Failure::Connection(last_error), Failure::UnknownOutcome))
+    }
+
+    /// Sends a change of credentials, role bindings or members. All attempts carry one idempotency key.
+    pub(super) async fn send_admin_change<Q: Clone, A>(
+        &self,
+        request: Q,
+        call: impl AsyncFn(InterceptedChannel, Request<Q>) -> Result<Response<A>, Status>,
+    ) -> Result<A, Failure> {
+        let key = uuid::Uuid::new_v4().to_string().parse::<MetadataValue<Ascii>>();
+        let mut key = key.map_err(|error| Failure::local(error.to_string()))?;
+        // The secret of a new token is derived from the key.
+        key.set_sensitive(true);
+        self.send(request, RequestKind::AdminChange, async |channel, message| {
+            let mut request = Request::new(message);
+            request.metadata_mut().insert(IDEMPOTENCY_KEY_HEADER, key.clone());
+            call(channel, request).await
+        })
+        .await
     }
 
     /// Sends a request once to the server at `index` and classifies the result.
@@ -288,23 +310,13 @@ async fn accepts_certificate(channel: &Channel) -> bool {
 ///
 /// If an earlier attempt of a write had an unknown outcome, the rejection applies only to the latest attempt and the
 /// outcome stays unknown. The exception is an invalid request, which every attempt would have had rejected.
-fn rejection_failure(status: &Status, unknown_outcome: Option<String>, request_id: Option<&RequestId>) -> Failure {
+fn rejection_failure(status: &Status, unknown_outcome: Option<String>, kind: &RequestKind) -> Failure {
     let problem = failure::problem_from_status(status);
-    match (unknown_outcome, request_id) {
-        (Some(message), Some(id)) if !matches!(problem.reason.as_str(), "Invalid" | "BadRequest") => {
-            Failure::RejectedAfterUnknown(
-                Box::new(problem),
-                unknown_outcome_message(&format!("an earlier attempt may still be executed ({message})"), id),
-            )
-        }
-        _ => Failure::from_status(status),
+    let message = unknown_outcome
+        .filter(|_| !matches!(problem.reason.as_str(), "Invalid" | "BadRequest"))
+        .and_then(|cause| kind.unknown_outcome_message(&format!("an earlier attempt may still be executed ({cause})")));
+    match message {
+        Some(message) => Failure::RejectedAfterUnknown(Box::new(problem), message),
+        None => Failure::from_status(status),
     }
-}
-
-fn unknown_outcome_message(message: &str, id: &RequestId) -> String {
-    format!(
-        "{message}. The write may or may not have been applied; a retry with the same request ID (client {}, \
-             sequence {}) is executed at most once",
-        id.client, id.sequence
-    )
 }

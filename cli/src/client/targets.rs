@@ -33,6 +33,9 @@ impl Targets {
         if names.is_empty() {
             return Ok(Self { named: Vec::new(), types });
         }
+        if names.iter().any(String::is_empty) {
+            return Err(Failure::local("resource name may not be empty"));
+        }
         if kinds.split(',').any(|kind| kind == "all") {
             return Err(Failure::local("you must specify only one resource"));
         }
@@ -126,6 +129,7 @@ mod tests {
             (&["svc/"], "must have a single resource and name"),
             (&["/a"], "must have a single resource and name"),
             (&["svc/a/b"], "must have a single resource and name"),
+            (&["svc", "a", ""], "resource name may not be empty"),
             (&[","], "resource type"),
             (&["all", "x"], "only one resource"),
         ] {

@@ -21,8 +21,11 @@ pub use facts::ServiceFacts;
 use crate::client::check::topic;
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
+use fairlead_server::machine::expansion::is_oversized;
 use missing::{diagnose_missing_service, edit_distance};
-use pods::{has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason};
+use pods::{
+    address_conflict_reason, has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -192,8 +195,15 @@ impl<'a> ServiceChecks<'a> {
         details.extend((omitted > 0).then(|| format!("and {omitted} more")));
         // A dual-stack pod has two endpoints, so count pod names.
         let ready = self.ready_endpoints().map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
-        let total = self.selected_pods.len();
-        if ready == 0 {
+        let (total, ports) = (self.selected_pods.len(), self.spec.ports.len());
+        if is_oversized(ports as u64, total as u64) {
+            let text = format!("{ports} ports on each of {total} pods are too many, so the endpoints have no ports");
+            findings.push(Finding::wrong(text, format!("fairlead edit service {} -n {namespace}", self.facts.name)));
+        } else if ready == 0 && unavailable.is_empty() && self.endpoints.is_empty() {
+            let text = format!("selector {selector} matches {total} ready pod(s), but none is an endpoint");
+            let cause = "their nodes do not exist, or have the condition PodCIDRConflict".to_owned();
+            findings.push(Finding::wrong(text, "fairlead describe nodes").with_details(vec![cause]));
+        } else if ready == 0 {
             let next = unavailable.into_iter().next().map(|(_, _, next)| next);
             let next = next.unwrap_or_else(|| self.describe_command("service", &self.facts.name));
             let text = format!("selector {selector} matches {total} pod(s), but none is ready");
@@ -228,7 +238,8 @@ impl<'a> ServiceChecks<'a> {
     fn unavailable_pods(&self) -> Vec<(&'a str, String, String)> {
         let unready_entry = |pod: &&'a Pod| {
             let name = pod_name(pod);
-            let reason = not_ready_reason(pod).or_else(|| wrong_family_reason(pod, &self.spec.ip_families))?;
+            let reason = not_ready_reason(pod).or_else(|| address_conflict_reason(pod));
+            let reason = reason.or_else(|| wrong_family_reason(pod, &self.spec.ip_families))?;
             Some((name, reason, self.describe_command("pod", name)))
         };
         let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();

@@ -17,6 +17,7 @@ use fairlead_server::maintenance::backups::Schedule;
 use fairlead_server::maintenance::quota::Limits;
 use fairlead_server::metrics::METRICS;
 use fairlead_server::raft::{Consensus, Timing};
+use fairlead_server::storage::encryption::Recipients;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -155,8 +156,8 @@ pub struct ServerArgs {
     /// deletions are accepted; 0 disables the check [default: 256]
     #[arg(long, env = "FAIRLEAD_MIN_FREE_MIB")]
     min_free_mib: Option<u64>,
-    /// Directory for scheduled backups, which `fairlead snapshot restore` can restore. Backups contain the CA keys
-    /// [default: no backups]
+    /// Directory for scheduled backups, which `fairlead snapshot restore` can restore. Backups contain the CA keys and
+    /// all Secrets; see --backup-recipient [default: no backups]
     #[arg(long, env = "FAIRLEAD_BACKUP_DIR")]
     backup_dir: Option<PathBuf>,
     /// Interval between backups, such as 30m; requires --backup-dir [default: 1h]
@@ -165,6 +166,12 @@ pub struct ServerArgs {
     /// Number of backups to keep, at least 1; requires --backup-dir [default: 24]
     #[arg(long, env = "FAIRLEAD_BACKUP_KEEP")]
     backup_keep: Option<usize>,
+    /// Comma-separated age public keys (age1…) to encrypt backups to; requires --backup-dir [default: no encryption]
+    #[arg(long, env = "FAIRLEAD_BACKUP_RECIPIENT", value_delimiter = ',', value_name = "KEY")]
+    backup_recipient: Option<Vec<String>>,
+    /// File with more age public keys to encrypt backups to, one per line; read at startup; requires --backup-dir
+    #[arg(long, env = "FAIRLEAD_BACKUP_RECIPIENTS_FILE", value_name = "FILE")]
+    backup_recipients_file: Option<PathBuf>,
     /// TOML equivalent of the global `--otlp-endpoint` flag.
     #[arg(skip)]
     otlp_endpoint: Option<String>,
@@ -245,6 +252,7 @@ fn run_options(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_
         Some(text) => Some(settings::parse_duration_setting(text).context("--keep-endpoints")?),
     };
     options.advertise_peer = args.advertise_peer.clone().or_else(|| file.advertise_peer.clone());
+    options.backup_recipients = backup_recipients(args, file)?;
     let defaults = Timing::default();
     options.timing = Timing::new(
         args.heartbeat_interval.or(file.heartbeat_interval).map_or(defaults.heartbeat_interval(), |value| value.0),
@@ -370,6 +378,20 @@ fn backup_schedule(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Optio
     let keep = keep.unwrap_or(DEFAULT_BACKUP_COUNT);
     anyhow::ensure!(keep > 0, "--backup-keep must be at least 1");
     Ok(Some(Schedule { folder, every, keep }))
+}
+
+fn backup_recipients(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Option<Recipients>> {
+    let keys = args.backup_recipient.as_deref().or(file.backup_recipient.as_deref());
+    let key_file = args.backup_recipients_file.clone().or_else(|| file.backup_recipients_file.clone());
+    if keys.is_none() && key_file.is_none() {
+        return Ok(None);
+    }
+    let has_folder = args.backup_dir.is_some() || file.backup_dir.is_some();
+    anyhow::ensure!(has_folder, "--backup-recipient and --backup-recipients-file require --backup-dir");
+    let recipients = Recipients::load(keys.unwrap_or_default(), key_file.as_slice());
+    let recipients = recipients.context("invalid --backup-recipient or --backup-recipients-file")?;
+    // An empty setting must not turn encryption off unnoticed.
+    recipients.context("backup-recipient is empty; remove the setting to write unencrypted backups").map(Some)
 }
 
 fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_server::TlsConfig> {

@@ -23,7 +23,6 @@ use clap::{Args, Subcommand};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::{HostFiles, own_search_domains};
 use plan::{Host, Mode, Step};
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use upstreams::Current;
 use verify::Baseline;
@@ -160,5 +159,5 @@ fn warn(message: &str) {
 
 /// Prints a line and ignores errors, because a closed pipe must not interrupt the steps.
 fn print_line(line: &str) {
-    let _ = writeln!(std::io::stdout(), "{line}");
+    crate::console::write_lines(std::io::stdout(), line);
 }

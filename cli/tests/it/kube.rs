@@ -3,7 +3,7 @@
 //!
 //! Requires curl.
 
-use crate::common::{Cluster, eventually, service, text};
+use crate::common::{Cluster, FAIRLEAD, eventually, run, service, text, write};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -320,6 +320,73 @@ fn oversized_body_is_rejected_over_http1_and_http2() {
         let combined = format!("{version}: {} {}", text(&output.stdout), text(&output.stderr));
         assert!(output.status.success() && combined.contains("limit is 3145728"), "{combined}");
     }
+}
+
+#[test]
+fn large_lists_are_streamed_in_every_format() {
+    let (cluster, api) = start_cluster();
+    let path = "/api/v1/namespaces/default/configmaps";
+    for index in 0..12 {
+        let metadata = json!({"name": format!("c{index:02}"), "annotations": {"note": "x".repeat(200_000)}});
+        assert_eq!(
+            api.write("POST", path, "application/json", json!({"metadata": metadata}).to_string().into()).0,
+            201
+        );
+    }
+    let count = |list: &Value, field: &str| list[field].as_array().unwrap().len();
+    let whole = api.get(path).1;
+    assert_eq!(count(&whole, "items"), 12);
+    assert!(api.get(&format!("{path}?pretty=true")).1["items"] == whole["items"]);
+    let page = api.get(&format!("{path}?limit=8")).1;
+    assert_eq!((count(&page, "items"), &page["metadata"]["remainingItemCount"]), (8, &json!(4)));
+    let table = Request { accept: "application/json;as=Table;v=v1;g=meta.k8s.io", ..Request::default() };
+    assert_eq!(count(&api.json(path, &table).1, "rows"), 12);
+    let yaml = text(&api.send(path, &Request { accept: "application/yaml", ..Request::default() }).1);
+    assert!(Value::from(fairlead_proto::manifest::documents(&yaml).unwrap()) == whole["items"]);
+    let mut watch = api.watch_at(path, "");
+    assert_eq!((0..12).map(|_| watch.next().1).last().unwrap(), "c11");
+    assert_eq!(cluster.ok(&["get", "configmaps", "-o", "name"], "").lines().count(), 12);
+    assert_eq!(count(&api.write("DELETE", path, "", Vec::new()).1, "items"), 12);
+}
+
+#[test]
+fn role_is_checked_before_the_input_and_limits_its_destinations() {
+    let cluster = Cluster::start_secure(1, &[]);
+    let users = ["guest", "editor"].map(|name| {
+        let config = write(cluster.dir.path(), &format!("{name}.yaml"), &cluster.ok(&["user", "create", name], ""));
+        let token = eventually("a token", || {
+            let created = cluster.run(&["user", "token", "create", name], "");
+            created.status.success().then(|| text(&created.stdout))
+        });
+        (config, format!("Authorization: Bearer {}", token.trim()))
+    });
+    cluster.ok(&["auth", "bind", "user:editor", "--role", "editor", "-n", "default"], "");
+    let pod = |containers: Value, address: &str| {
+        let (spec, status) = (json!({"containers": containers}), json!({"podIP": address}));
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec, "status": status})
+            .to_string()
+    };
+    let plain = json!({"name": "a", "image": "a"});
+    let probed = json!({"name": "a", "image": "a", "readinessProbe": {"tcpSocket": {"host": "localhost", "port": 1}}});
+    let at_loopback = pod(json!([plain]), "127.0.0.1");
+    let url = format!("https://{}/api/v1/namespaces/default/pods", cluster.https(0));
+    for (manifest, refusal) in [
+        (&pod(vec![plain; 1_001].into(), "10.0.0.1"), "the limit is 1000"),
+        (&pod(json!([probed]), "10.0.0.1"), "may probe another host"),
+        (&at_loopback, "may use a loopback"),
+    ] {
+        for ((config, header), expected) in users.iter().zip(["does not have the editor role", refusal]) {
+            let grpc = run(Command::new(FAIRLEAD).arg("--config").arg(config).args(["apply", "-f", "-"]), manifest);
+            assert!(text(&grpc.stderr).contains(expected), "{expected}: {}", text(&grpc.stderr));
+            let mut curl = Command::new("curl");
+            curl.args(["-sk", "-H", header, "-H", "Content-Type: application/json", "--data-binary", "@-", &url]);
+            let rest = text(&run(&mut curl, manifest).stdout);
+            assert!(rest.contains(expected), "{expected}: {rest}");
+        }
+    }
+    cluster.ok(&["apply", "-f", "-"], &at_loopback);
+    let label = run(Command::new(FAIRLEAD).arg("--config").arg(&users[1].0).args(["label", "pod", "p", "a=b"]), "");
+    assert!(label.status.success(), "{}", text(&label.stderr));
 }
 
 #[test]

@@ -405,9 +405,9 @@ fn kubectl_is_subject_to_certificates_and_roles() {
     };
     let (right, wrong) = (guess("YWJj"), guess("eHl6"));
     assert!(right == wrong && right.contains("Forbidden"), "{right}\n{wrong}");
-    // The audit log records every write, including denied ones.
+    // The audit log records every write, including denied ones. The body of those is not read, so a POST has no name.
     let log = std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
-    assert!(log.contains("namespaces//team") && log.contains("services/team/web"), "{log}");
+    assert!(log.contains("namespaces//team") && log.contains("services/team/\""), "{log}");
 }
 
 #[test]

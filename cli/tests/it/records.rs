@@ -1,7 +1,9 @@
 //! End-to-end tests of what all record kinds share: storage, backups, the quota, and harmless Lease renewals.
 
-use crate::common::{Cluster, eventually, text};
+use crate::common::{Cluster, eventually, run, service, text};
+use crate::kubectl::kubectl_dir;
 use serde_json::{Value, json};
+use std::process::Command;
 
 const KINDS: &str = "deployments,statefulsets,daemonsets,configmaps,secrets,leases,ingresses,ingressclasses";
 
@@ -30,6 +32,36 @@ fn contents(cluster: &Cluster) -> Vec<[Value; 3]> {
     let list: Value = serde_json::from_str(&cluster.ok(&["get", KINDS, "-o", "json"], "")).unwrap();
     let content = |item: &Value| [&item["metadata"]["uid"], &item["spec"], &item["data"]].map(Value::clone);
     list["items"].as_array().unwrap().iter().map(content).collect()
+}
+
+#[test]
+fn resource_quota_limits_kubectl_and_the_cli() {
+    let cluster = Cluster::start_secure(1, &[]);
+    cluster.ok(&["create", "namespace", "team"], "");
+    let (kubeconfig, _) = cluster.kubeconfigs("default");
+    let kubectl = |line: &str, stdin: &str| {
+        let mut command = Command::new(kubectl_dir().join("1.34/kubectl"));
+        command.arg("--kubeconfig").arg(&kubeconfig).args(["-n", "team"]).args(line.split(' '));
+        let output = run(command.env("HOME", cluster.dir.path()), stdin);
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        printed.split_whitespace().collect::<Vec<_>>().join(" ")
+    };
+    let expect = |output: String, expected: &str| assert!(output.contains(expected), "{output}");
+    expect(kubectl("create quota counts --hard=services=1,pods=1000,cpu=2", ""), "does not count them: cpu");
+    cluster.ok(&["apply", "-n", "team", "-f", "-"], &service("a"));
+    let rejection = "exceeded quota: counts, requested: services=1, used: services=1, limited: services=1";
+    expect(kubectl("create service clusterip b --tcp=80", ""), rejection);
+    expect(text(&cluster.run(&["apply", "-n", "team", "-f", "-"], &service("b")).stderr), rejection);
+    expect(kubectl("get quota", ""), "counts cpu: 0/2, pods: 0/1k, services: 1/1");
+    expect(kubectl("describe quota counts", ""), "services 1 1");
+    expect(cluster.ok(&["get", "quota", "-n", "team"], ""), "services: 1/1");
+    expect(cluster.ok(&["describe", "quota", "counts", "-n", "team"], ""), "<not enforced>");
+
+    let raised = manifest("v1", "ResourceQuota", "counts", ("spec", &json!({"hard": {"services": 2}}))).to_string();
+    expect(kubectl("apply -f -", &raised), "resourcequota/counts configured");
+    expect(kubectl("create service clusterip b --tcp=80", ""), "service/b created");
+    cluster.ok(&["apply", "-n", "team", "-f", "-"], &raised);
+    expect(cluster.ok(&["apply", "-n", "team", "-f", "-"], &raised), "unchanged");
 }
 
 #[test]

@@ -272,3 +272,42 @@ fn secret_values_stay_out_of_logs_traces_bundles_and_diffs() {
         assert_no_marker("a server's log", &log);
     }
 }
+
+#[test]
+fn audit_log_has_denied_reads_and_dry_runs_but_no_copied_value() {
+    let cluster = Cluster::start_secure(1, &[]);
+    create_secret(&cluster);
+    let (viewer, editor) = (User::new(&cluster, "eye", "viewer", None), User::new(&cluster, "pen", "editor", None));
+    let read_log = || std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
+    let only_line_of = |request: &dyn Fn()| -> Value {
+        let logged_bytes = read_log().len();
+        request();
+        let lines = read_log().split_off(logged_bytes);
+        serde_json::from_str(&lines).unwrap_or_else(|error| panic!("{error}: {lines}"))
+    };
+    let login = format!("{SECRETS}/login");
+    for (method, path, rpc, object) in [
+        ("GET", login.clone(), "Get", "secrets/team/login"),
+        ("GET", SECRETS.to_owned(), "List", "secrets/team/"),
+        ("GET", format!("{SECRETS}?watch=true"), "Watch", "secrets/team/"),
+        ("DELETE", login.clone(), "Delete", "secrets/team/login"),
+    ] {
+        let line = only_line_of(&|| assert_eq!(viewer.rest(method, &path, None).0, 403));
+        assert!(line["rpc"] == rpc && line["object"] == object && line["outcome"] == "PermissionDenied", "{line}");
+    }
+    for field in ["/type", "/metadata/uid", "/metadata/name", "/metadata/namespace", "/metadata/generateName"] {
+        let patch = json!([{"op": "copy", "from": "/data/password", "path": field}]);
+        editor.cli(&format!("patch secret login --type json -p {patch}"), "");
+        editor.rest("PATCH", &login, Some(("json-patch+json", &patch)));
+    }
+    assert!(read_log().contains("InvalidArgument"));
+    assert_no_marker("the audit log", &read_log());
+    for line in [
+        only_line_of(&|| assert!(editor.cli("delete secret login --dry-run=server", "").0)),
+        only_line_of(&|| assert_eq!(editor.rest("DELETE", &format!("{login}?dryRun=All"), None).0, 200)),
+    ] {
+        assert!(line["dryRun"] == true && line["outcome"] == "ok" && line["revision"] == 0, "{line}");
+    }
+    let line = only_line_of(&|| assert!(editor.cli("delete secret login", "").0));
+    assert!(line["dryRun"].is_null() && line["revision"] != 0, "{line}");
+}

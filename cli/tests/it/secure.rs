@@ -1,5 +1,8 @@
-//! End-to-end tests of TLS, tokens and roles, with real servers and agents. Includes an access check of every RPC with
-//! every kind of identity.
+//! End-to-end tests of TLS, tokens and roles, with real servers and agents. Includes an access check of every RPC and
+//! route with every kind of identity.
+
+mod rest_routes;
+mod retries;
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE};
@@ -353,6 +356,31 @@ fn deleting_namespace_removes_roles_history_and_watches() {
 }
 
 #[test]
+fn empty_argument_widens_no_request() {
+    let cluster = Cluster::start_secure(1, &[]);
+    cluster.ok(&["auth", "bind", "user:ann", "--role", "viewer"], "");
+    let bindings = cluster.ok(&["auth", "list"], "");
+    for args in [
+        &["auth", "bind", "user:eve", "--role", "admin", "-n", ""][..],
+        &["auth", "unbind", "user:ann", "-n", ""],
+        &["operator", "transfer-leader", ""],
+    ] {
+        let output = cluster.run(args, "");
+        assert!(!output.status.success() && !text(&output.stderr).contains("from server"), "{args:?}: {output:?}");
+    }
+    assert_eq!(cluster.ok(&["auth", "list"], ""), bindings);
+    let admin = admin_credentials(&cluster);
+    let identity = crate::common::write(cluster.dir.path(), "admin.pem", &(admin.certificate + &admin.key));
+    for path in ["namespaces//secrets", "namespaces/default/secrets/"] {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "-X", "DELETE", "--cert"]).arg(&identity);
+        curl.arg("--cacert").arg(cluster.data_dir(0).join("pki/client-ca.pem"));
+        let response = combined_output(&run(curl.arg(format!("https://{}/api/v1/{path}", cluster.https(0))), ""));
+        assert!(response.contains("BadRequest") && response.contains("empty"), "{path}: {response}");
+    }
+}
+
+#[test]
 fn limits_ca_generations_and_keeps_oldest_usable() {
     let cluster = Cluster::start_secure(1, &[]);
     let join_token = create_join_token(&cluster, &[]);
@@ -589,7 +617,38 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Workloads/WritePod", "w"),
     ("Workloads/DeletePod", "w"),
     ("Workloads/Tell", "w"),
+    ("Health/Check", "nowmstvdeqa"),
+    ("Health/List", "owmstvdeqa"),
+    ("Health/Watch", "owmstvdeqa"),
+    ("ServerReflection/ServerReflectionInfo", "owmstvdeqa"),
 ];
+
+fn admin_credentials(cluster: &Cluster) -> Credentials {
+    let config: serde_json::Value =
+        serde_json::from_str(&std::fs::read_to_string(cluster.admin.as_ref().unwrap()).unwrap()).unwrap();
+    let data = |value: &serde_json::Value| {
+        String::from_utf8(data_encoding::BASE64.decode(value.as_str().unwrap().as_bytes()).unwrap()).unwrap()
+    };
+    let user = &config["users"][0]["user"];
+    Credentials {
+        ca: std::fs::read_to_string(cluster.data_dir(0).join("pki/client-ca.pem")).unwrap(),
+        certificate: data(&user["client-certificate-data"]),
+        key: data(&user["client-key-data"]),
+    }
+}
+
+/// Returns the path of every RPC in the descriptors, including those of the standard services and the peer port.
+fn rpc_paths() -> Vec<String> {
+    let sets = [fairlead_proto::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET];
+    let mut paths = vec!["/grpc.reflection.v1.ServerReflection/ServerReflectionInfo".to_owned()];
+    for file in sets.into_iter().flat_map(|set| FileDescriptorSet::decode(set).unwrap().file) {
+        for service in &file.service {
+            let path = |method: &str| format!("/{}.{}/{method}", file.package(), service.name());
+            paths.extend(service.method.iter().map(|method| path(method.name())));
+        }
+    }
+    paths
+}
 
 async fn connect(address: &str, credentials: &Credentials) -> Result<Channel, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_timeout(Duration::from_secs(5));
@@ -642,7 +701,7 @@ async fn create_bearer_token(admin: &mut AccessClient<Channel>, name: &str, grou
 }
 
 #[test]
-fn every_rpc_allows_exactly_the_expected_identities() {
+fn every_rpc_and_route_allows_exactly_the_expected_identities() {
     let cluster = Cluster::start_secure(1, &[]);
     let address = cluster.grpc(0);
     cluster.ok(&["create", "namespace", "team"], "");
@@ -661,17 +720,7 @@ fn every_rpc_allows_exactly_the_expected_identities() {
     let file = |name: &str| std::fs::read_to_string(pki.join(name)).unwrap();
     let member = Credentials { ca: file("client-ca.pem"), certificate: file("server.pem"), key: file("server.pem") };
     let peer = Credentials { ca: file("client-ca.pem"), certificate: file("peer.pem"), key: file("peer.pem") };
-    let config: serde_json::Value =
-        serde_json::from_str(&std::fs::read_to_string(cluster.admin.as_ref().unwrap()).unwrap()).unwrap();
-    let data = |value: &serde_json::Value| {
-        String::from_utf8(data_encoding::BASE64.decode(value.as_str().unwrap().as_bytes()).unwrap()).unwrap()
-    };
-    let user = &config["users"][0]["user"];
-    let root = Credentials {
-        ca: file("client-ca.pem"),
-        certificate: data(&user["client-certificate-data"]),
-        key: data(&user["client-key-data"]),
-    };
+    let root = admin_credentials(&cluster);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut admin = AccessClient::new(connect(&address, &root).await.unwrap());
@@ -693,7 +742,7 @@ fn every_rpc_allows_exactly_the_expected_identities() {
             let credentials = issue_user_certificate(&mut admin, letter, group, 0).await;
             identities.push((letter.chars().next().unwrap(), credentials));
         }
-        let descriptors = FileDescriptorSet::decode(fairlead_proto::DESCRIPTORS).unwrap();
+        let read_audit_log = || std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
         let mut call_count = 0;
         // Wait for token X and the certificate of `late` to expire.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
@@ -702,50 +751,44 @@ fn every_rpc_allows_exactly_the_expected_identities() {
         identities.extend(with_tokens);
         for (letter, credentials, token) in &identities {
             let channel = connect(&address, credentials).await.unwrap();
-            for file in &descriptors.file {
-                for service in &file.service {
-                    for method in &service.method {
-                        let rpc = format!("{}/{}", service.name(), method.name());
-                        let path = format!("/{}.{rpc}", file.package());
-                        // Peer RPCs are not served on the client port.
-                        let is_allowed = if file.package() == "fairlead.v1" {
-                            let entry = ALLOWED_CALLERS.iter().find(|(name, _)| *name == rpc);
-                            let identity = letter.to_ascii_lowercase();
-                            entry
-                                .unwrap_or_else(|| panic!("{rpc} is missing from the table of allowed callers"))
-                                .1
-                                .contains(identity)
-                        } else {
-                            false
-                        };
-                        // An authorized CA change would affect every other identity, so only denials are tested for
-                        // these RPCs.
-                        if is_allowed && matches!(rpc.as_str(), "Access/RotateAuthority" | "Access/RetireAuthority") {
-                            continue;
-                        }
-                        let response = call(&channel, token, &path, sample_request(&rpc)).await;
-                        let rejected = response.as_ref().err().is_some_and(|status| match status.code() {
-                            Code::PermissionDenied => true,
-                            // Enroll is open to everyone. Its Unauthenticated for a bad join token is not an access
-                            // denial, but one for a bad bearer token is.
-                            Code::Unauthenticated => {
-                                rpc != "Bootstrap/Enroll" || status.message().contains("bearer token")
-                            }
-                            _ => false,
-                        });
-                        assert_eq!(rejected, !is_allowed, "{letter} {path}: {response:?}");
-                        call_count += 1;
-                    }
+            for path in rpc_paths() {
+                let (_, rpc) = path.rsplit_once('.').unwrap();
+                // Peer RPCs are not served on the client port.
+                let is_peer_rpc = path.starts_with("/fairlead.internal.");
+                let is_allowed = !is_peer_rpc && {
+                    let entry = ALLOWED_CALLERS.iter().find(|(name, _)| *name == rpc);
+                    let (_, allowed) =
+                        entry.unwrap_or_else(|| panic!("{rpc} is missing from the table of allowed callers"));
+                    allowed.contains(letter.to_ascii_lowercase())
+                };
+                let logged_bytes = read_audit_log().len();
+                let response = call(&channel, token, &path, sample_request(rpc)).await;
+                let rejected = response.as_ref().err().is_some_and(|status| match status.code() {
+                    Code::PermissionDenied => true,
+                    // Enroll is open to everyone. Its Unauthenticated for a bad join token is not an access denial, but
+                    // one for a bad bearer token is.
+                    Code::Unauthenticated => rpc != "Bootstrap/Enroll" || status.message().contains("bearer token"),
+                    _ => false,
+                });
+                assert_eq!(rejected, !is_allowed, "{letter} {path}: {response:?}");
+                if rejected && !is_peer_rpc && !"nX".contains(*letter) {
+                    let lines = read_audit_log().split_off(logged_bytes);
+                    let line: serde_json::Value = serde_json::from_str(&lines).unwrap_or_default();
+                    let (_, method) = rpc.split_once('/').unwrap();
+                    let is_denial = line["rpc"] == method && line["outcome"] == "PermissionDenied";
+                    assert!(is_denial, "{letter} {path} must add one line to the audit log: {lines}");
                 }
+                call_count += 1;
             }
         }
         assert!(call_count > 300, "{call_count}");
-        let log = std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
-        let is_denial = |line: &str| {
-            let line: serde_json::Value = serde_json::from_str(line).unwrap();
-            line["identity"] == "user:v" && line["rpc"] == "Drain" && line["outcome"] == "PermissionDenied"
-        };
-        assert!(log.lines().any(is_denial), "the denial must be in the audit log");
+        let wrong_responses: Vec<String> = identities
+            .iter()
+            .flat_map(|(letter, credentials, token)| {
+                rest_routes::wrong_responses(&cluster, *letter, credentials, token)
+            })
+            .collect();
+        assert!(wrong_responses.is_empty(), "{wrong_responses:#?}");
         // Certificates that are expired or from another CA are rejected. On the client port, the peer CA counts as
         // another CA.
         let foreign = Cluster::start_secure(1, &[]);

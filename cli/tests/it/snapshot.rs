@@ -149,3 +149,97 @@ fn restored_cluster_continues_from_backup() {
     let new_ip = new.ok(&["get", "svc", "after", "-o", "jsonpath={.spec.clusterIP}"], "");
     assert_ne!(new_ip, ip);
 }
+
+/// Runs a program of Debian's `age` package and returns its output.
+fn age(program: &str, args: &[&str]) -> Vec<u8> {
+    let output = run(Command::new(program).args(args), "");
+    assert!(output.status.success(), "{program} {args:?}: {}", text(&output.stderr));
+    output.stdout
+}
+
+/// Creates an identity file and returns its public key.
+fn generate_key(path: &str) -> String {
+    age("age-keygen", &["-o", path]);
+    text(&age("age-keygen", &["-y", path])).trim().to_owned()
+}
+
+#[test]
+fn encrypted_snapshots_interoperate_with_age() {
+    let mut cluster = Cluster::start(1);
+    let [key, other_key, ours, plain, theirs, truncated, data] =
+        ["key", "other-key", "ours.age", "plain", "theirs.age", "truncated.age", "restored"]
+            .map(|name| cluster.dir.path().join(name).to_str().unwrap().to_owned());
+    let recipient = generate_key(&key);
+    generate_key(&other_key);
+    cluster.ok(&["apply", "-f", "-"], &service("confidential"));
+    let error_of = |args: &[&str]| {
+        let output = cluster.run(args, "");
+        assert_eq!(output.status.code(), Some(1), "{args:?}: {}", combined_output(&output));
+        text(&output.stderr)
+    };
+    cluster.ok(&["snapshot", "save", &ours, "--recipient", &recipient], "");
+    let bytes = std::fs::read(&ours).unwrap();
+    assert!(!String::from_utf8_lossy(&bytes).contains("confidential"));
+    assert!(error_of(&["snapshot", "save", &ours, "--force", "--recipient", ""]).contains("recipient 1 is empty"));
+    assert!(error_of(&["snapshot", "save", &ours, "--force", "-R", &key]).contains("is a private key"));
+    assert_eq!(std::fs::read(&ours).unwrap(), bytes);
+    age("age", &["--decrypt", "-i", &key, "-o", &plain, &ours]);
+    age("age", &["--armor", "-r", &recipient, "-o", &theirs, &plain]);
+    let [of_plain, of_ours, of_theirs] = [&plain, &ours, &theirs].map(|file| {
+        let status = cluster.ok(&["snapshot", "status", file, "-i", &other_key, "-i", &key, "-o", "json"], "");
+        serde_json::from_str::<serde_json::Value>(&status).unwrap()
+    });
+    assert_eq!(of_ours, of_theirs);
+    assert_eq!(of_ours["sha256"], of_plain["sha256"]);
+    assert!(of_ours["encrypted"] == true && of_plain["encrypted"] == false);
+    std::fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
+    let restore = ["snapshot", "restore", "--data-dir", &data];
+    assert!(error_of(&[&restore[..], &[&ours]].concat()).contains("pass --identity"));
+    assert!(error_of(&[&restore[..], &[&ours, "-i", &other_key]].concat()).contains("not encrypted to any"));
+    assert!(error_of(&[&restore[..], &[&truncated, "-i", &key]].concat()).contains("truncated or damaged"));
+    assert!(!std::path::Path::new(&data).exists());
+    cluster.servers[0].as_mut().unwrap().kill_9();
+    std::fs::remove_dir_all(cluster.data_dir(0)).unwrap();
+    let mut command = Command::new(FAIRLEAD);
+    command.args(["snapshot", "restore", &ours, "-i", &key, "--name", "n1"]);
+    command.args(["--initial-cluster", &cluster.initial_cluster(), "--data-dir"]).arg(cluster.data_dir(0));
+    let restored = run(&mut command, "");
+    assert!(restored.status.success(), "{}", combined_output(&restored));
+    cluster.start_all();
+    cluster.ok(&["get", "svc", "confidential"], "");
+}
+
+#[test]
+fn scheduled_backups_follow_the_recipients() {
+    let mut cluster = Cluster::prepare(1);
+    let [folder, first_key, second_key] =
+        ["backups", "first", "second"].map(|name| cluster.dir.path().join(name).to_str().unwrap().to_owned());
+    let flags = |more: &[&str]| -> Vec<String> {
+        let schedule = ["--backup-dir", &folder, "--backup-every", "1s", "--backup-keep", "1"];
+        schedule.iter().chain(more).map(|&flag| flag.to_owned()).collect()
+    };
+    let only_backup = || {
+        let files: Vec<_> = std::fs::read_dir(&folder).ok()?.map(|entry| entry.unwrap().path()).collect();
+        let [file] = files.as_slice() else { return None };
+        file.to_str().map(str::to_owned)
+    };
+    for (recipient, expected) in [("", "is empty"), ("age1x", "not a valid age public key")] {
+        cluster.flags = flags(&["--backup-recipient", recipient]);
+        let output = cluster.server_command(0).output().unwrap();
+        assert!(!output.status.success() && text(&output.stderr).contains(expected), "{}", combined_output(&output));
+    }
+    cluster.flags = flags(&[]);
+    cluster.start_all();
+    eventually("an unencrypted backup", || only_backup().filter(|file| file.ends_with(".snapshot")));
+    // The state does not change, yet each new recipient gets a backup, which replaces the earlier one.
+    for key in [&first_key, &second_key] {
+        cluster.servers[0].as_mut().unwrap().kill_9();
+        cluster.flags = flags(&["--backup-recipient", &generate_key(key)]);
+        cluster.start_all();
+        eventually("a backup that age opens with the new key", || {
+            let file = only_backup().filter(|file| file.ends_with(".snapshot.age"))?;
+            let decrypted = run(Command::new("age").args(["--decrypt", "-i", key, &file]), "");
+            (decrypted.status.success() && decrypted.stdout.starts_with(b"FAIRLEAD-SNAPSHOT")).then_some(())
+        });
+    }
+}

@@ -252,6 +252,29 @@ fn workload_pod(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
 }
 
 #[test]
+fn node_registers_a_pod_after_users_have_filled_the_storage_quota() {
+    let cluster = Cluster::start_secure(1, &["--quota-mib", "1"]);
+    let join_token: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
+    let apply = |name: &str| {
+        let value = "x".repeat(600_000);
+        let manifest = format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\ndata: {{a: {value}}}\n");
+        text(&cluster.run(&["apply", "-f", "-"], &manifest).stderr)
+    };
+    eventually("users' writes are refused", || {
+        (apply("a") + apply("b").as_str()).contains("--quota-mib").then_some(())
+    });
+    let address = cluster.grpc(0);
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.block_on(async {
+        let credentials = fairlead_proto::enroll::enroll_node(&address, &join_token, "n1").await.unwrap();
+        let mut node = WorkloadsClient::new(connect(&address, &credentials).await);
+        let pod = Some(workload_pod("db-n1", "n1", |_| {}));
+        node.write_pod(WritePodRequest { node: "n1".into(), pod, uid: String::new() }).await.unwrap();
+    });
+    cluster.ok(&["get", "pod", "db-n1"], "");
+}
+
+#[test]
 fn node_can_write_only_its_own_workloads() {
     let cluster = Cluster::start_secure(1, &[]);
     let join_token: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();

@@ -1,5 +1,6 @@
 ---
 # A new cluster of the inventory's servers, made of a backup: -e fairlead_backup=FILE.snapshot. Also on hosts that lost everything.
+# An encrypted backup also needs -e fairlead_backup_identity=FILE.
 # What the servers had is kept beside it, in /var/lib/fairlead/server.before-….
 - name: Check the backup
   hosts: localhost
@@ -14,6 +15,19 @@
 
 - name: Prepare every host
   ansible.builtin.import_playbook: fairlead.fairlead.prepare
+
+- name: Verify the snapshot while the servers still run
+  hosts: servers
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  roles:
+    - role: fairlead.fairlead.fairlead
+  tasks:
+    - name: Upload and verify the snapshot
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.server
+        tasks_from: upload_snapshot
 
 - name: Stop the servers
   hosts: servers

@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 
 /// Maximum total size of an object's annotations, in bytes.
 const MAX_ANNOTATION_BYTES: usize = 256 * 1024;
+/// The number of problems at which the rest of a list is not checked. A message is much larger than a bad item.
+pub(super) const MAX_PROBLEMS: usize = 1_000;
 
 /// Validates the name, namespace, labels, annotations, finalizers and owner references.
 pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
@@ -43,11 +45,17 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     validate_annotations(&metadata.annotations, problems);
     fairlead_annotations::validate(kind, metadata, problems);
     for (index, finalizer) in metadata.finalizers.iter().enumerate() {
+        if problems.len() >= MAX_PROBLEMS {
+            return;
+        }
         for problem in names::qualified_name_problems(finalizer) {
             problems.push(Invalid::invalid(format!("metadata.finalizers[{index}]"), finalizer, &problem));
         }
     }
     for (index, owner) in metadata.owner_references.iter().enumerate() {
+        if problems.len() >= MAX_PROBLEMS {
+            return;
+        }
         for (field, value) in
             [("apiVersion", &owner.api_version), ("kind", &owner.kind), ("name", &owner.name), ("uid", &owner.uid)]
         {
@@ -65,6 +73,9 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
 /// Validates the keys and values of labels or of a selector.
 pub fn validate_labels(field: &str, labels: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
     for (key, value) in labels {
+        if problems.len() >= MAX_PROBLEMS {
+            return;
+        }
         problems.extend(
             names::qualified_name_problems(key).into_iter().map(|problem| Invalid::invalid(field, key, &problem)),
         );
@@ -74,6 +85,9 @@ pub fn validate_labels(field: &str, labels: &BTreeMap<String, String>, problems:
 
 fn validate_annotations(annotations: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
     for key in annotations.keys() {
+        if problems.len() >= MAX_PROBLEMS {
+            return;
+        }
         let details = names::qualified_name_problems(&key.to_lowercase());
         problems.extend(details.into_iter().map(|problem| Invalid::invalid("metadata.annotations", key, &problem)));
     }

@@ -117,6 +117,9 @@ pub fn warnings(object: &Object) -> Vec<String> {
     if let Some(inner) = object.as_endpoints() {
         return endpoints::warnings(inner);
     }
+    if object.as_resource_quota().is_some() {
+        return record::quota::warnings(object);
+    }
     let slice_warnings = object.as_slice().map(slice::warnings).unwrap_or_default();
     object.as_service().map(service::warnings).unwrap_or(slice_warnings)
 }

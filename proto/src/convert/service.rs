@@ -156,6 +156,9 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
     let (mut names_seen, mut ports_seen, mut node_ports_seen) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in spec.ports.iter().enumerate() {
+        if problems.len() >= meta::MAX_PROBLEMS {
+            return;
+        }
         let field = format_args!("spec.ports[{index}]");
         validate_port(field, port, spec, problems);
         if !port.name.is_empty() && !names_seen.insert(&port.name) {
@@ -290,6 +293,9 @@ fn validate_families(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
     let mut seen = BTreeSet::new();
     for (index, family) in spec.ip_families.iter().enumerate() {
+        if problems.len() >= meta::MAX_PROBLEMS {
+            return;
+        }
         let field = || format!("spec.ipFamilies[{index}]");
         if family != "IPv4" && family != "IPv6" {
             problems.push(Invalid::not_supported(field(), family, &["IPv4", "IPv6"]));

@@ -38,9 +38,9 @@ pub fn decode_in_place(value: &mut Value) -> Result<Decoded, Vec<Invalid>> {
     }
     let unknown = schema::unknown_fields(kind, value).map_err(|problem| vec![problem])?;
     for path in &unknown {
-        remove_field(value, path);
+        path.remove_from(value);
     }
-    Ok(Decoded { object: to_message(kind, value)?, unknown })
+    Ok(Decoded { object: to_message(kind, value)?, unknown: unknown.iter().map(ToString::to_string).collect() })
 }
 
 /// Decodes the result of merging documents that [`decode`] has accepted, without repeating the schema check.
@@ -172,53 +172,20 @@ pub fn drop_nulls(value: &mut Value) {
     }
 }
 
-/// Removes the field at a path from the schema check, such as `spec.ports[0].portz`.
-fn remove_field(value: &mut Value, path: &str) {
-    let mut current = value;
-    let steps: Vec<PathStep> = split_path(current, path);
-    let Some((last, parents)) = steps.split_last() else { return };
-    for step in parents {
-        let next = match step {
-            PathStep::Key(key) => current.get_mut(key),
-            PathStep::Index(index) => current.get_mut(*index),
-        };
-        match next {
-            Some(next) => current = next,
-            None => return,
-        }
-    }
-    if let (PathStep::Key(key), Some(map)) = (last, current.as_object_mut()) {
-        map.remove(key);
-    }
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
 
-enum PathStep {
-    Key(String),
-    Index(usize),
-}
-
-/// Splits a path into steps by walking the document, because keys may contain dots.
-fn split_path(root: &Value, path: &str) -> Vec<PathStep> {
-    let (mut steps, mut current, mut rest) = (Vec::new(), root, path);
-    while !rest.is_empty() {
-        rest = rest.strip_prefix('.').unwrap_or(rest);
-        if let Some(inner) = rest.strip_prefix('[')
-            && let Some((index, after)) = inner.split_once(']')
-            && let Ok(index) = index.parse::<usize>()
-        {
-            steps.push(PathStep::Index(index));
-            let Some(next) = current.get(index) else { break };
-            (current, rest) = (next, after);
-            continue;
-        }
-        let Some(map) = current.as_object() else { break };
-        let is_next_key = |key: &&String| {
-            rest.strip_prefix(key.as_str()).is_some_and(|after| after.is_empty() || after.starts_with(['.', '[']))
-        };
-        let Some(key) = map.keys().filter(is_next_key).max_by_key(|key| key.len()) else { break };
-        steps.push(PathStep::Key(key.clone()));
-        rest = &rest[key.len()..];
-        current = &map[key];
+    #[test]
+    fn removes_unknown_fields_whose_names_look_like_paths() {
+        let mut manifest = json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec.ports": 1,
+            "spec": {"ports": [{"port": 80, "x": 1}], "ports[0]": {"port": 1}},
+        });
+        let decoded = decode_in_place(&mut manifest).unwrap();
+        assert_eq!(decoded.unknown, ["spec.ports", "spec.ports[0].x", "spec.ports[0]"]);
+        assert_eq!(manifest["spec"], json!({"ports": [{"port": 80}]}));
+        assert_eq!(decoded.object.extra_json(), "");
     }
-    steps
 }

@@ -266,6 +266,17 @@ mod tests {
     }
 
     #[test]
+    fn aliases_in_a_body_expand_in_proportion_to_its_size() {
+        let repeated = |value: &str, times: usize| format!("a: &a {value}\nb: [{}]\n", "*a, ".repeat(times));
+        let (text, list) = ("x".repeat(100_000), format!("[{}]", "1,".repeat(1_000)));
+        assert!(raw_documents(&repeated(&text, 10)).is_ok() && raw_documents(&repeated(&list, 10)).is_ok());
+        let error = raw_documents(&repeated(&text, 20)).unwrap_err().to_string();
+        assert!(error.contains("bytes of keys and values"), "{error}");
+        let error = raw_documents(&repeated(&list, 20)).unwrap_err().to_string();
+        assert!(error.contains("aliases expand to more than"), "{error}");
+    }
+
+    #[test]
     fn syntax_errors_give_the_position_but_no_values() {
         for (text, expected) in [
             ("kind: A\ndata: 7e7777x\nkind: B\n", "duplicate key \"kind\" (missing ---?) at line 3, column 1"),

@@ -9,7 +9,7 @@
 
 use crate::manifest::merge_keys::{self, Merge};
 use serde_json::{Map, Value};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Merges `manifest` into `live`, removing the fields that `last_applied` has and `manifest` omits.
 #[must_use]
@@ -60,9 +60,11 @@ fn merge_arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest:
         Some(Merge::Merged(keys) | Merge::Retained(keys)) => merge_by_key(path, last, live, manifest, keys),
         Some(Merge::AtomicMerged(key)) => merge_by_key(path, last, live, manifest, &[key]),
         Some(Merge::MergedSet) => {
-            let is_dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
-            let kept = live.iter().filter(|value| !is_dropped(value));
-            let added = manifest.iter().filter(|value| !live.contains(value));
+            let texts = |list: &[Value]| list.iter().map(Value::to_string).collect::<BTreeSet<_>>();
+            let (in_live, in_manifest) = (texts(live), texts(manifest));
+            let dropped = &last.map(|last| texts(last)).unwrap_or_default() - &in_manifest;
+            let kept = live.iter().filter(|value| !dropped.contains(&value.to_string()));
+            let added = manifest.iter().filter(|value| !in_live.contains(&value.to_string()));
             kept.chain(added).cloned().collect()
         }
         _ => Value::Array(manifest.to_vec()),
@@ -72,12 +74,13 @@ fn merge_arrays(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest:
 /// Merges a list whose elements are identified by `keys`, in O(n log n). The result has the manifest's elements in
 /// order, followed by the live elements that are in neither the new nor the last applied manifest.
 fn merge_by_key(path: &str, last: Option<&Vec<Value>>, live: &[Value], manifest: &[Value], keys: &[&str]) -> Value {
-    let (manifest_by_key, live_by_key) = (index_by_key(manifest, keys), index_by_key(live, keys));
+    let (manifest_by_key, mut live_by_key) = (index_by_key(manifest, keys), index_by_key(live, keys));
     let last = last.map(|last| index_by_key(last, keys)).unwrap_or_default();
     let mut merged = Vec::new();
     for element in manifest {
         let key = element_key(element, keys);
-        merged.push(match live_by_key.get(&key) {
+        // Only the first element with a key is merged, so that repeating a key cannot multiply the live element.
+        merged.push(match live_by_key.remove(&key) {
             Some(live) => merge(path, last.get(&key).copied().unwrap_or(&Value::Null), live, element),
             None => element.clone(),
         });
@@ -154,6 +157,14 @@ mod tests {
             merged["spec"]["containers"][0]["volumeDevices"],
             json!([{"devicePath": "/dev/b"}, {"devicePath": "/dev/a"}])
         );
+    }
+
+    #[test]
+    fn repeated_key_does_not_copy_the_live_element() {
+        let live = json!({"spec": {"containers": [{"name": "a", "args": ["x"]}]}});
+        let manifest = json!({"spec": {"containers": [{"name": "a"}, {"name": "a"}]}});
+        let merged = three_way(None, &live, &manifest);
+        assert_eq!(merged["spec"]["containers"], json!([{"name": "a", "args": ["x"]}, {"name": "a"}]));
     }
 
     fn arbitrary_value() -> impl Strategy<Value = Value> {

@@ -99,7 +99,9 @@ impl<'de> Visitor<'de> for DocumentVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<ParsedDocument, A::Error> {
         let (mut list, mut document) = (Vec::new(), ParsedDocument::default());
         while let Some(item) = items.next_element::<ParsedDocument>()? {
-            document.record_nested_duplicates(&format!("[{}]", list.len()), item.duplicates);
+            if !item.duplicates.is_empty() {
+                document.record_nested_duplicates(&format!("[{}]", list.len()), item.duplicates);
+            }
             list.push(item.value);
         }
         document.value = Value::Array(list);

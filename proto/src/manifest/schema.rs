@@ -7,6 +7,7 @@ use crate::v1::Kind;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::Value;
+use std::fmt;
 
 /// The schema types that the table of kinds names.
 mod api {
@@ -14,11 +15,56 @@ mod api {
     pub(super) use k8s_openapi::api::{apps, coordination, core, discovery, networking};
 }
 
+/// The location of a field in a manifest.
+pub struct FieldPath(Vec<Step>);
+
+enum Step {
+    Key(String),
+    Index(usize),
+}
+
+impl FieldPath {
+    fn new(path: &Path<'_>) -> Self {
+        let (parent, step) = match path {
+            Path::Root => return Self(Vec::new()),
+            Path::Seq { parent, index } => (parent, Some(Step::Index(*index))),
+            Path::Map { parent, key } => (parent, Some(Step::Key(key.clone()))),
+            Path::Some { parent } | Path::NewtypeStruct { parent } | Path::NewtypeVariant { parent } => (parent, None),
+        };
+        let mut path = Self::new(parent);
+        path.0.extend(step);
+        path
+    }
+
+    /// Removes the field from `manifest`.
+    pub fn remove_from(&self, manifest: &mut Value) {
+        let Some((Step::Key(name), parents)) = self.0.split_last() else { return };
+        let parent = parents.iter().try_fold(manifest, |value, step| match step {
+            Step::Key(key) => value.get_mut(key),
+            Step::Index(index) => value.get_mut(*index),
+        });
+        if let Some(Value::Object(fields)) = parent {
+            fields.remove(name);
+        }
+    }
+}
+
+/// Kubernetes' notation, such as `spec.ports[0].portz`.
+impl fmt::Display for FieldPath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().enumerate().try_for_each(|(position, step)| match step {
+            Step::Key(key) if position == 0 => f.write_str(key),
+            Step::Key(key) => write!(f, ".{key}"),
+            Step::Index(index) => write!(f, "[{index}]"),
+        })
+    }
+}
+
 /// Returns the paths of the fields that are not in the schema of `kind`.
 ///
 /// # Errors
 /// Returns the problem if a field has the wrong type.
-pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Invalid> {
+pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<FieldPath>, Invalid> {
     macro_rules! check_by_kind {
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
@@ -30,36 +76,11 @@ pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Inval
     stored_kinds!(check_by_kind)
 }
 
-fn ignored_fields<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, Invalid> {
+fn ignored_fields<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<FieldPath>, Invalid> {
     let mut ignored = Vec::new();
-    let result: Result<T, _> = serde_ignored::deserialize(manifest, |path| {
-        let mut text = String::new();
-        write_path(&path, &mut text);
-        ignored.push(text);
-    });
+    let result: Result<T, _> = serde_ignored::deserialize(manifest, |path| ignored.push(FieldPath::new(&path)));
     // Tracking the path costs time, so only a failed manifest is decoded again to locate its error.
     result.map(|_| ignored).map_err(|_| type_error(manifest, typed::deserialize::<T>(manifest).err()))
-}
-
-/// Appends `path` in Kubernetes notation, such as `spec.ports[0].portz`.
-fn write_path(path: &Path<'_>, text: &mut String) {
-    match path {
-        Path::Root => {}
-        Path::Seq { parent, index } => {
-            write_path(parent, text);
-            text.push_str(&format!("[{index}]"));
-        }
-        Path::Map { parent, key } => {
-            write_path(parent, text);
-            if !text.is_empty() {
-                text.push('.');
-            }
-            text.push_str(key);
-        }
-        Path::Some { parent } | Path::NewtypeStruct { parent } | Path::NewtypeVariant { parent } => {
-            write_path(parent, text);
-        }
-    }
 }
 
 fn type_error(manifest: &Value, error: Option<FieldError>) -> Invalid {

@@ -13,12 +13,23 @@ use std::borrow::Cow;
 const BYTES_PER_BUDGET: usize = 3 * 1024 * 1024;
 /// Maximum number of bytes that are parsed again because of comments with no space before them.
 const MAX_REPARSED_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum number of keys and values in a request body.
+const MAX_BODY_NODES: usize = 500_000;
+/// Maximum size of the keys and values in a request body, in bytes, with aliases expanded.
+const MAX_BODY_SCALAR_BYTES: usize = 4 * 1024 * 1024;
 
-/// Parses the documents of a request body, and passes duplicate keys on to `T`.
+/// Parses the documents of a request body, and passes duplicate keys on to `T`. What aliases may expand to is
+/// proportional to the text, so a small body is always cheap.
 pub(super) fn parse_body<T: DeserializeOwned>(text: &str) -> Result<Vec<T>, YamlProblem> {
-    let budget = budget(text.len());
-    serde_saphyr::from_multiple_with_options(text, options(DuplicateKeyPolicy::PassThrough, &budget))
-        .map_err(|error| describe(&error, &budget))
+    let max_alias_events = 10_000 + text.len().min(MAX_BODY_NODES);
+    let mut budget = budget(text.len());
+    budget.max_nodes = MAX_BODY_NODES;
+    budget.max_total_scalar_bytes = (64 * 1024 + 16 * text.len()).min(MAX_BODY_SCALAR_BYTES);
+    budget.max_recorded_anchor_events = max_alias_events;
+    budget.max_recorded_anchor_bytes = budget.max_total_scalar_bytes;
+    let mut options = options(DuplicateKeyPolicy::PassThrough, &budget);
+    options.alias_limits.max_total_replayed_events = max_alias_events;
+    serde_saphyr::from_multiple_with_options(text, options).map_err(|error| describe(&error, &budget))
 }
 
 /// Parses the documents of a file, and rejects duplicate keys.

@@ -30,7 +30,7 @@ pub struct KindInfo {
     pub has_status: bool,
     /// Whether the REST API serves `deletecollection`.
     pub deletes_collections: bool,
-    /// Whether the kind is only stored for other tools. All its fields except the metadata are then in `extra_json`.
+    /// Whether the kind does not affect traffic. All its fields except the metadata are then in `extra_json`.
     pub is_record: bool,
     /// Whether objects hold credentials. Reading them requires write access, and their changes generate no Events.
     pub is_confidential: bool,
@@ -234,6 +234,14 @@ macro_rules! stored_kinds {
                 selectable_fields: &["metadata.name"],
                 is_record: true,
             }
+            ResourceQuota, as_resource_quota, core::v1::ResourceQuota {
+                plural: "resourcequotas",
+                singular: "resourcequota",
+                short_names: &["quota"],
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
         }
     };
 }
@@ -289,7 +297,7 @@ impl Kind {
         if self.group().is_empty() { name.to_owned() } else { format!("{name}.{}", self.group()) }
     }
 
-    /// Returns true for a kind that is only stored for other tools, such as `ConfigMap` or `Deployment`.
+    /// Returns true for a kind that does not affect traffic, such as `ConfigMap` or `Deployment`.
     #[must_use]
     pub fn is_record(self) -> bool {
         self.info().is_record

@@ -32,7 +32,7 @@ pub fn apply_partial(state: &mut State, entry: Entry) -> Applied {
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
     let (old_version, old_rules) = (state.machine_version(), state.rules());
     let mut txn = Transaction::new(state);
-    let mut applied = match execute(&mut txn, command) {
+    let mut applied = match execute(&mut txn, &by, command) {
         Ok(result) => {
             txn.upgrade_from(old_version, old_rules);
             txn.reconcile();
@@ -52,7 +52,7 @@ pub fn apply_partial(state: &mut State, entry: Entry) -> Applied {
     applied
 }
 
-fn execute(txn: &mut Transaction<'_>, command: Option<command::Kind>) -> Result<CommandResult, Rejection> {
+fn execute(txn: &mut Transaction<'_>, by: &str, command: Option<command::Kind>) -> Result<CommandResult, Rejection> {
     let (active_version, required_version) =
         (txn.state.machine_version(), command.as_ref().map_or(1, version::required_version));
     if required_version > active_version {
@@ -66,7 +66,7 @@ fn execute(txn: &mut Transaction<'_>, command: Option<command::Kind>) -> Result<
         return Err(outcome::unsupported("the command is empty or requires a newer version of fairlead"));
     };
     match command {
-        command::Kind::Put(put) => put::put(txn, put),
+        command::Kind::Put(put) => put::put(txn, by, put),
         command::Kind::Delete(delete) => delete::delete(txn, &delete),
         command::Kind::ReportPods(report) => nodes::report_pods(txn, &report),
         command::Kind::ReportHost(report) => hosts::report_host(txn, &report),

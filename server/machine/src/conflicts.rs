@@ -2,7 +2,8 @@
 //! is common because every Podman or Docker host has its own 10.88.0.2.
 //!
 //! A conflict is detected in the entry that creates it, before any endpoint uses the address. It is reported as a
-//! condition on the object that came later, and the earlier object keeps serving.
+//! condition on the object that came later, and the earlier object keeps serving. Only a pod whose node
+//! [owns](crate::node_addresses) the address takes it from an earlier one.
 //!
 //! Invariants: among the pods that claim an address, those of exactly one existing node lack the conflict condition
 //! ([`address_conflict_type`]). No two nodes without [`CIDR_CONFLICT`] overlap. The conditions are therefore also the
@@ -14,10 +15,12 @@ use crate::derive::CIDR_CONFLICT;
 use crate::derive::IPV6_CONFLICT;
 use crate::derive::address_conflict_type;
 use crate::derive::{self, claimed_addresses, has_condition, node_of};
+use crate::node_addresses::{Ownership, ownership};
 use crate::ranges::Stack;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Kind, Node, Pod};
 use ipnet::IpNet;
+use std::cmp::Reverse;
 use std::net::IpAddr;
 
 /// Sets or removes the conflict conditions of a pod that is about to be written.
@@ -73,11 +76,8 @@ pub(super) fn pods_to_update(state: &State, address: IpAddr, now: &str) -> Vec<P
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let pods: Vec<&Pod> = claimants.iter().filter_map(|object| object.as_pod()).collect();
     let claiming_pods = || pods.iter().copied().filter(|pod| node_exists(state, pod));
-    let oldest = claiming_pods()
-        .filter(|pod| !is_blocked(pod, condition_type))
-        .min_by_key(|pod| creation_order(pod))
-        .or_else(|| claiming_pods().min_by_key(|pod| creation_order(pod)));
-    let holder_node = oldest.and_then(node_of);
+    let rank = |pod: &&Pod| (Reverse(claim(state, pod, address)), is_blocked(pod, condition_type), creation_order(pod));
+    let holder_node = claiming_pods().min_by_key(rank).and_then(node_of);
     let holder_pod = claiming_pods().find(|pod| node_of(pod) == holder_node);
     let mut changed = Vec::new();
     for pod in &pods {
@@ -161,7 +161,10 @@ fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<St
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let others = claimants.iter().filter_map(|object| object.as_pod());
     let mut candidates = others.filter(|other| {
-        node_of(other) != node_of(pod) && !is_blocked(other, condition_type) && node_exists(state, other)
+        node_of(other) != node_of(pod)
+            && !is_blocked(other, condition_type)
+            && node_exists(state, other)
+            && claim(state, other, address) >= claim(state, pod, address)
     });
     candidates.next().map(|other| conflict_message(pod, other, address))
 }
@@ -197,7 +200,7 @@ fn find_cidr_conflict(state: &State, node: &Node) -> Option<String> {
     None
 }
 
-fn pod_cidrs(node: &Node) -> Vec<IpNet> {
+pub(super) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
     let Some(spec) = &node.spec else {
         return Vec::new();
     };
@@ -214,6 +217,10 @@ fn pod_cidrs(node: &Node) -> Vec<IpNet> {
 /// Returns true if a node's pod CIDRs changed, which may have resolved a conflict.
 pub(super) fn pod_cidrs_differ(old: Option<&Node>, new: Option<&Node>) -> bool {
     old.map(pod_cidrs).unwrap_or_default() != new.map(pod_cidrs).unwrap_or_default()
+}
+
+fn claim(state: &State, pod: &Pod, address: IpAddr) -> Ownership {
+    ownership(state, node_of(pod).unwrap_or_default(), address)
 }
 
 fn is_blocked(pod: &Pod, condition: &str) -> bool {

@@ -6,13 +6,14 @@
 use crate::balancer::pools;
 use crate::derive;
 use crate::outcome::CommandResult;
-use crate::transaction::Transaction;
+use crate::transaction::{MAX_UNIX_SECONDS, Transaction};
+use crate::version::LIMITS_VERSION;
 use crate::{State, outcome};
 use fairlead_proto::internal::v1::{Delete, Rejection};
 use fairlead_proto::manifest;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::v1::{Kind, NamespaceStatus, Object, WriteEffect, object};
+use fairlead_proto::v1::{Kind, NamespaceStatus, Object, ObjectMeta, WriteEffect, object};
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
@@ -155,13 +156,23 @@ fn marked_for_deletion(txn: &Transaction<'_>, current: &ObjectRef, grace: Option
     };
     let is_shorter = metadata.deletion_grace_period_seconds.is_none_or(|old| seconds < old);
     if metadata.deletion_timestamp.is_empty() || is_shorter {
-        metadata.deletion_timestamp = timestamp;
+        let earlier = earlier_deadline(metadata, seconds).filter(|_| txn.state.machine_version() >= LIMITS_VERSION);
+        metadata.deletion_timestamp = earlier.unwrap_or(timestamp);
         metadata.deletion_grace_period_seconds = Some(seconds);
     }
     if let Some(object::Kind::Namespace(namespace)) = &mut object.kind {
         namespace.status = Some(NamespaceStatus { phase: "Terminating".to_owned() });
     }
     object
+}
+
+/// Returns the deadline of a terminating object with a shorter grace period, which still counts from the first deletion.
+fn earlier_deadline(metadata: &ObjectMeta, seconds: i64) -> Option<String> {
+    let deadline: jiff::Timestamp = metadata.deletion_timestamp.parse().ok()?;
+    let old_seconds = metadata.deletion_grace_period_seconds?;
+    // The deadline of a grace period of thousands of years has been cut short, and no longer tells its start.
+    let start = deadline.as_second().checked_sub(old_seconds).filter(|_| deadline.as_second() < MAX_UNIX_SECONDS)?;
+    Some(jiff::Timestamp::from_second(start.saturating_add(seconds)).ok()?.to_string())
 }
 
 /// Returns the kinds that are deleted after Pods and Services when their namespace is deleted.

@@ -178,7 +178,8 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
     let spec_in_subdomain =
         spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
     let ports = service.spec.iter().flat_map(|spec| &spec.ports);
-    let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, location)).collect();
+    let pod_ports = PodPorts::new(pod, location);
+    let mut ports: Vec<EndpointPort> = ports.filter_map(|port| pod_ports.resolve(port)).collect();
     // Most endpoints have one port, but a new `Vec` has capacity for four. That wastes megabytes in a large cluster.
     ports.shrink_to_fit();
     Some(Endpoint {
@@ -293,31 +294,55 @@ fn has_address(node: &Node, address: IpAddr) -> bool {
     entries.filter_map(|entry| entry.address.parse::<IpAddr>().ok()).any(|parsed| parsed == address)
 }
 
-/// Resolves a Service port for one pod. Returns `None` if the target is a named port that the pod does not have.
-fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<EndpointPort> {
-    let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
-    let protocol = protocol(&port.protocol);
-    let number = match target {
-        Some(int_or_string::Value::Str(name)) if !name.is_empty() => {
-            containers(pod)
-                .flat_map(|container| &container.ports)
-                .find(|candidate| candidate.name == *name && self::protocol(&candidate.protocol) == protocol)?
-                .container_port
-        }
-        Some(int_or_string::Value::Int(number)) if *number != 0 => *number,
-        _ => port.port,
-    };
-    let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
-    let published = host_ports(pod)
-        .filter(|candidate| candidate.container_port == number && self::protocol(&candidate.protocol) == protocol)
-        .min_by_key(|candidate| location.rank(candidate))
-        .filter(|_| location.at_node && !host_network);
-    Some(EndpointPort {
-        name: port.name.clone(),
-        port: published.map_or(number, |mapping| mapping.host_port),
-        protocol: protocol.to_owned(),
-        app_protocol: port.app_protocol.clone(),
-    })
+/// A pod's ports, sorted so that resolving a Service's ports does not cost the product of both numbers.
+struct PodPorts<'a> {
+    /// By name and protocol, and then as declared.
+    named: Vec<&'a ContainerPort>,
+    /// Those that are reached at their `hostPort`: by number and protocol, and then by [`Location::rank`].
+    published: Vec<&'a ContainerPort>,
+}
+
+impl<'a> PodPorts<'a> {
+    fn new(pod: &'a Pod, location: Location) -> Self {
+        let ports = containers(pod).flat_map(|container| &container.ports);
+        let mut named: Vec<_> = ports.filter(|port| !port.name.is_empty()).collect();
+        named.sort_by_key(|&port| (port.name.as_str(), protocol(&port.protocol)));
+        let is_mapped = location.at_node && !pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+        let mut published: Vec<_> = host_ports(pod).take_while(|_| is_mapped).collect();
+        published.sort_by_key(|&port| (port.container_port, protocol(&port.protocol), location.rank(port)));
+        Self { named, published }
+    }
+
+    /// Resolves a Service port. Returns `None` if the target is a named port that the pod does not have.
+    fn resolve(&self, port: &ServicePort) -> Option<EndpointPort> {
+        let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
+        let wanted = protocol(&port.protocol);
+        let number = match target {
+            Some(int_or_string::Value::Str(name)) if !name.is_empty() => {
+                first_with(&self.named, &(name.as_str(), wanted), |it| (it.name.as_str(), protocol(&it.protocol)))?
+                    .container_port
+            }
+            Some(int_or_string::Value::Int(number)) if *number != 0 => *number,
+            _ => port.port,
+        };
+        let published =
+            first_with(&self.published, &(number, wanted), |it| (it.container_port, protocol(&it.protocol)));
+        Some(EndpointPort {
+            name: port.name.clone(),
+            port: published.map_or(number, |mapping| mapping.host_port),
+            protocol: wanted.to_owned(),
+            app_protocol: port.app_protocol.clone(),
+        })
+    }
+}
+
+/// Returns the first of `ports`, which are sorted by `key`, that has the `wanted` key.
+fn first_with<'a, K: Ord>(
+    ports: &[&'a ContainerPort],
+    wanted: &K,
+    key: impl Fn(&'a ContainerPort) -> K,
+) -> Option<&'a ContainerPort> {
+    ports.get(ports.partition_point(|port| key(port) < *wanted)).copied().filter(|port| key(port) == *wanted)
 }
 
 /// Returns the container ports that are published on the host.

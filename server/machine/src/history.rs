@@ -36,6 +36,8 @@ pub const MAX_HISTORY_BYTES: usize = 256 << 20;
 /// The number of newest events that are cached decoded. Thousands of up-to-date watchers and nodes read these, and
 /// would otherwise each decode them.
 const DECODED_EVENTS: u64 = 1_024;
+/// The encoded size of those events, unless only the newest is cached.
+const DECODED_BYTES: usize = 8 << 20;
 
 /// The recent changes of a cluster, in revision order.
 #[derive(Clone, Debug, Default)]
@@ -43,6 +45,8 @@ pub struct History {
     events: ChunkedQueue<Arc<Event>>,
     compacted: u64,
     bytes: usize,
+    /// The number of newest events that are cached decoded, and their [`Event::decoded_bytes`].
+    decoded: (u64, usize),
     /// The revision of the latest deletion of each namespace that was deleted within the history.
     deleted_namespaces: RedBlackTreeMapSync<String, u64>,
 }
@@ -100,6 +104,14 @@ impl Event {
     /// Returns true if this event deleted a namespace.
     fn is_namespace_deletion(&self) -> bool {
         self.key.kind == Kind::Namespace && self.new.is_none()
+    }
+
+    /// Returns the encoded size of what the decoded change holds.
+    fn decoded_bytes(&self) -> usize {
+        match &self.partial {
+            Some(_) => self.size_bytes(),
+            None => self.old.iter().chain(&self.new).map(Packed::size_bytes).sum(),
+        }
     }
 
     /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
@@ -161,10 +173,16 @@ impl History {
 
     fn add(&mut self, revision: u64, event: Event) -> Option<u64> {
         let before = self.compacted;
+        let (mut count, mut bytes) = (self.decoded.0 + 1, self.decoded.1 + event.decoded_bytes());
         self.insert(revision, event);
-        if let Some(event) = revision.checked_sub(DECODED_EVENTS).and_then(|aged_out| self.events.get(aged_out)) {
-            event.decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
+        while count > 1 && (count > DECODED_EVENTS || bytes > DECODED_BYTES) {
+            count -= 1;
+            if let Some(event) = self.events.get(revision.saturating_sub(count)) {
+                event.decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
+                bytes = bytes.saturating_sub(event.decoded_bytes());
+            }
         }
+        self.decoded = (count, bytes);
         while self.len() > MAX_HISTORY_EVENTS || (self.bytes > MAX_HISTORY_BYTES && self.len() > 1) {
             let Some((revision, event)) = self.events.pop_front() else { break };
             self.bytes = self.bytes.saturating_sub(event.size_bytes());

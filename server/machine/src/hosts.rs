@@ -6,7 +6,7 @@
 use crate::conflicts::set_condition;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::{State, outcome};
+use crate::{State, node_addresses, outcome};
 use fairlead_proto::internal::v1::{Rejection, ReportHost};
 use fairlead_proto::model::{Key, host};
 use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
@@ -19,7 +19,7 @@ const INTERNAL_IP: &str = "InternalIP";
 pub(super) fn report_host(txn: &mut Transaction<'_>, command: &ReportHost) -> Result<CommandResult, Rejection> {
     let node = reporting_node(txn.state, &command.node, &command.stream, "host")?;
     let report = command.report.as_ref().map(host::normalize).unwrap_or_default();
-    let node = with_report(node, report, &txn.now());
+    let node = with_report(txn.state, node, report, &txn.now());
     Ok(CommandResult::configured(txn.write(node.into()).is_some()))
 }
 
@@ -45,7 +45,7 @@ pub(super) fn reporting_node<'a>(
 /// Returns true if storing a normalized report would not change the node.
 #[must_use]
 pub fn is_stored(state: &State, node: &str, report: &HostReport) -> bool {
-    state.node(node).is_some_and(|node| with_report(node, report.clone(), "") == *node)
+    state.node(node).is_some_and(|node| with_report(state, node, report.clone(), "") == *node)
 }
 
 /// Returns the node's primary addresses: those in its agent's latest `Hello` message.
@@ -66,8 +66,10 @@ pub(super) fn set_primary_addresses(node: &mut Node, name: &str, primary: &[Stri
     node.host_report = report.encode_to_vec();
 }
 
-fn with_report(node: &Node, mut report: HostReport, now: &str) -> Node {
-    let old = host::stored_report(node);
+fn with_report(state: &State, node: &Node, mut report: HostReport, now: &str) -> Node {
+    let (old, name) = (host::stored_report(node), node.metadata.as_ref().map_or("", |metadata| &metadata.name));
+    let is_taken = |address| node_addresses::other_owner(state, name, address).is_some();
+    report.addresses.retain(|text| !text.parse().is_ok_and(is_taken));
     remove_primary(&mut report, &primary_addresses(node));
     let mut node = node.clone();
     let status = node.status.get_or_insert_default();

@@ -12,8 +12,9 @@ use crate::derive;
 use crate::outcome::CommandResult;
 use crate::ranges::{Stack, family_of};
 use crate::transaction::Transaction;
-use crate::version::HOST_NETWORKS_VERSION;
-use crate::{State, hosts, outcome, readdress};
+use crate::version::{HOST_NETWORKS_VERSION, LIMITS_VERSION};
+use crate::{State, hosts, node_addresses, outcome, readdress};
+use fairlead_proto::convert::{label_value_problem, qualified_name_problems};
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEffect};
@@ -30,6 +31,7 @@ const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 pub(super) fn node_up(txn: &mut Transaction<'_>, command: &NodeUp) -> Result<CommandResult, Rejection> {
     validate_node_up(command)?;
     let key = Key::new(Kind::Node, "", &command.node);
+    check_claims(txn.state, &key, command)?;
     let current = txn.state.get(&key);
     let now = txn.now();
     let mut node = match current.as_ref().and_then(|object| object.as_node()) {
@@ -38,6 +40,9 @@ pub(super) fn node_up(txn: &mut Transaction<'_>, command: &NodeUp) -> Result<Com
     };
     let old_addresses = hosts::primary_addresses(&node);
     update_node(&mut node, command, &now);
+    if txn.state.machine_version() >= LIMITS_VERSION {
+        remove_invalid_labels(&mut node);
+    }
     let lease_changed = open_lease(txn, command);
     let written = txn.write(node.into());
     if txn.state.machine_version() >= HOST_NETWORKS_VERSION {
@@ -151,6 +156,29 @@ fn validate_node_up(command: &NodeUp) -> Result<(), Rejection> {
         }
     }
     if problems.is_empty() { Ok(()) } else { Err(outcome::invalid_command(&problems)) }
+}
+
+/// Rejects an address or a pod CIDR that has an address of another node.
+fn check_claims(state: &State, key: &Key, command: &NodeUp) -> Result<(), Rejection> {
+    for address in command.addresses.iter().filter_map(|text| text.parse().ok()) {
+        if let Some(other) = node_addresses::other_owner(state, &key.name, address) {
+            let remedy = "set --node-ip, or stop that node's agent and wait until the node is not ready";
+            return Err(outcome::conflict(key, &format!("address {address} belongs to node {other:?}; {remedy}")));
+        }
+    }
+    for cidr in [&command.pod_cidr, &command.other_pod_cidr].into_iter().filter_map(|text| text.parse().ok()) {
+        if let Some((other, address)) = node_addresses::other_in_range(state, &key.name, cidr) {
+            let message = format!("pod CIDR {cidr} has the address {address} of node {other:?}; correct --pod-cidr");
+            return Err(outcome::conflict(key, &message));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the labels that would make every edit of the Node invalid, such as a host name above 63 bytes.
+fn remove_invalid_labels(node: &mut Node) {
+    let labels = &mut node.metadata.get_or_insert_default().labels;
+    labels.retain(|label, value| qualified_name_problems(label).is_empty() && label_value_problem(value).is_none());
 }
 
 fn new_node(command: &NodeUp, now: &str) -> Node {

@@ -14,6 +14,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 /// Maximum number of objects in a [`DecodeCache`].
 const CACHE_CAPACITY: usize = 512;
+/// Objects with a larger encoding are not cached, so that the cache is bounded in bytes too.
+const MAX_CACHED_BYTES: usize = 32 << 10;
 /// Associativity of a [`DecodeCache`]: the number of entries in each set.
 const CACHE_WAYS: usize = 4;
 
@@ -231,6 +233,9 @@ impl DecodeCache {
     }
 
     fn set_for(&self, packed: &Packed) -> Option<&CacheSet> {
+        if packed.size_bytes() > MAX_CACHED_BYTES {
+            return None;
+        }
         // Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4). Neighbouring allocations differ by multiples
         // of their size; multiplying by 2^64 divided by the golden ratio spreads them over the upper bits.
         let hash = (packed.address() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;

@@ -8,8 +8,9 @@ use crate::balancer::{pools, status};
 use crate::delete::check_endpoints_writable;
 use crate::delete::{self, Removable};
 use crate::outcome::CommandResult;
+use crate::quota;
 use crate::transaction::Transaction;
-use crate::{outcome, service, slices};
+use crate::{expansion, outcome, service, slices};
 use fairlead_proto::convert::record;
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
@@ -17,11 +18,6 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{EndpointSlice, Kind, NamespaceStatus, Object, WriteEffect, object};
 use fairlead_proto::{convert, manifest};
 
-/// Maximum number of client-written Events in the state.
-pub const MAX_EVENTS: usize = 8_192;
-
-/// Maximum number of client-written EndpointSlices in the state.
-pub const MAX_SLICES: usize = 16_384;
 /// Maximum total size of one Service's EndpointSlices, counted as endpoints times ports.
 pub const MAX_SERVICE_SLICE_SIZE: usize = 20_000;
 
@@ -30,7 +26,7 @@ pub const MAX_SERVICE_SLICE_SIZE: usize = 20_000;
 const STATUS_EXTRAS_VERSION: u32 = 5;
 
 /// Executes a Put command.
-pub(super) fn put(txn: &mut Transaction<'_>, mut put: Put) -> Result<CommandResult, Rejection> {
+pub(super) fn put(txn: &mut Transaction<'_>, by: &str, mut put: Put) -> Result<CommandResult, Rejection> {
     let object = put.object.take().filter(|object| object.kind.is_some());
     let Some(object) = object else {
         return Err(outcome::invalid_command(&[Invalid::required("object", "")]));
@@ -48,7 +44,7 @@ pub(super) fn put(txn: &mut Transaction<'_>, mut put: Put) -> Result<CommandResu
             if matches!(put.precondition, Some(Precondition::ExpectRevision(_) | Precondition::Exists(true))) {
                 return Err(outcome::not_found(&key));
             }
-            create(txn, &key, *object)
+            create(txn, by, &key, *object)
         }
         Some(current) => {
             check_preconditions(&put, &key, &object, &current)?;
@@ -77,8 +73,9 @@ fn check_preconditions(put: &Put, key: &Key, object: &Object, current: &ObjectRe
     Ok(())
 }
 
-fn create(txn: &mut Transaction<'_>, key: &Key, mut object: Object) -> Result<CommandResult, Rejection> {
+fn create(txn: &mut Transaction<'_>, by: &str, key: &Key, mut object: Object) -> Result<CommandResult, Rejection> {
     check_namespace(txn, key)?;
+    expansion::check(txn.state, key, None, &object)?;
     match &mut object.kind {
         Some(object::Kind::Service(new)) => {
             service::complete(txn.state, new, None).map_err(|error| error.into_rejection(key))?;
@@ -87,12 +84,12 @@ fn create(txn: &mut Transaction<'_>, key: &Key, mut object: Object) -> Result<Co
         Some(object::Kind::AddressPool(new)) => pools::complete(txn.state, key, new)?,
         Some(object::Kind::Endpoints(new)) => *new = txn.merge_manual_endpoints(std::mem::take(new), key, None),
         Some(object::Kind::Namespace(new)) => new.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
-        Some(object::Kind::Event(_)) => check_event_limit(txn, key)?,
-        Some(object::Kind::EndpointSlice(new)) => check_slice_limits(txn, key, new, true)?,
+        Some(object::Kind::EndpointSlice(new)) => check_slice_limits(txn, key, new)?,
         Some(object::Kind::Node(new)) => new.host_report.clear(),
-        Some(object::Kind::Pod(_)) | None => {}
+        Some(object::Kind::Pod(_) | object::Kind::Event(_)) | None => {}
         Some(_) => record::reset_status(&mut object),
     }
+    quota::check_create(txn.state, key, &object, by)?;
     if let Some(metadata) = object.metadata_mut() {
         metadata.namespace.clone_from(&key.namespace);
         metadata.creation_timestamp = txn.now();
@@ -126,13 +123,14 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
         (Some(object::Kind::Endpoints(new)), Some(object::Kind::Endpoints(old))) => {
             *new = txn.merge_manual_endpoints(std::mem::take(new), &key, Some(old));
         }
-        (Some(object::Kind::EndpointSlice(new)), Some(_)) => check_slice_limits(txn, &key, new, false)?,
+        (Some(object::Kind::EndpointSlice(new)), Some(_)) => check_slice_limits(txn, &key, new)?,
         _ => {}
     }
     problems.extend(convert::validate_update(&object, current));
     if !problems.is_empty() {
         return Err(outcome::invalid(&key, &problems));
     }
+    expansion::check(txn.state, &key, Some(current), &object)?;
     if let (Some(object::Kind::Service(new)), Some(old)) = (&mut object.kind, current.as_service()) {
         service::complete(txn.state, new, Some(old)).map_err(|error| error.into_rejection(&key))?;
     }
@@ -144,6 +142,7 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
     {
         metadata.generation = metadata.generation.saturating_add(1);
     }
+    quota::check_resource_quotas(txn.state, &key, Some(current.as_ref()), &object)?;
     Ok(write_or_remove(txn, object, &key))
 }
 
@@ -185,6 +184,7 @@ fn update_status(txn: &mut Transaction<'_>, object: &Object, current: &ObjectRef
             metadata.managed_fields.clone_from(managed_fields);
         }
     }
+    quota::check_resource_quotas(txn.state, &key, Some(current.as_ref()), &new)?;
     Ok(write_or_remove(txn, new, &key))
 }
 
@@ -227,29 +227,9 @@ fn check_namespace(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
     Err(outcome::forbidden(key, &message))
 }
 
-/// Enforces [`MAX_EVENTS`], so that a client that creates many Events cannot exhaust the memory.
-fn check_event_limit(txn: &Transaction<'_>, key: &Key) -> Result<(), Rejection> {
-    if txn.state.count_of(Kind::Event) < MAX_EVENTS {
-        return Ok(());
-    }
-    let message = format!("the limit of {MAX_EVENTS} events is reached");
-    let hint = Invalid::forbidden(
-        "metadata.name",
-        "events expire one hour after their last occurrence; retry later or delete some",
-    )
-    .to_wire();
-    Err(outcome::exhausted(key, &message, hint))
-}
-
-/// Enforces [`MAX_SLICES`] and [`MAX_SERVICE_SLICE_SIZE`]. The latter is needed because the endpoints of all of a
+/// Enforces [`MAX_SERVICE_SLICE_SIZE`], which is needed because the endpoints of all of a
 /// Service's slices are copied into a single Endpoints object.
-fn check_slice_limits(txn: &Transaction<'_>, key: &Key, slice: &EndpointSlice, is_new: bool) -> Result<(), Rejection> {
-    if is_new && txn.state.slice_count() >= MAX_SLICES {
-        return Err(outcome::forbidden(
-            key,
-            &format!("the limit of {MAX_SLICES} EndpointSlices is reached; delete some first"),
-        ));
-    }
+fn check_slice_limits(txn: &Transaction<'_>, key: &Key, slice: &EndpointSlice) -> Result<(), Rejection> {
     let Some(service) = slices::service_of(slice) else { return Ok(()) };
     let others = txn.state.slices_of(&key.namespace, service);
     let others = others.filter(|other| other.metadata().name != key.name);

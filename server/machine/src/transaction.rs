@@ -11,9 +11,12 @@ mod upgrade;
 
 use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
+use crate::state::Selection;
+use crate::version::LIMITS_VERSION;
 use crate::{Applied, Change, State, TouchedRecords};
+use crate::quota;
 use crate::{access, conflicts};
-use crate::{derive, slices};
+use crate::{derive, node_addresses, slices};
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{AddressAssignment, EndpointSlice, Kind, Node, Object, Pod, Service, object};
@@ -23,7 +26,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The latest timestamp that jiff supports, 9999-12-30T22:00:00Z, in seconds since the Unix epoch.
-const MAX_UNIX_SECONDS: i64 = 253_402_207_200;
+pub(super) const MAX_UNIX_SECONDS: i64 = 253_402_207_200;
 
 /// The changes that one log entry is making to a [`State`].
 pub(super) struct Transaction<'a> {
@@ -45,6 +48,8 @@ struct DirtySet {
     pod_cidrs_changed: bool,
     /// Namespaces from which an object was removed.
     namespaces: BTreeSet<String>,
+    /// Namespaces whose ResourceQuotas may have an outdated status.
+    quotas: BTreeSet<String>,
     /// LoadBalancer addresses and their owners.
     balancers: Backlog,
 }
@@ -90,12 +95,13 @@ impl<'a> Transaction<'a> {
         timestamp(self.state.at_ms(), seconds)
     }
 
-    /// Creates or replaces an object, updating its conflict conditions and assigning its revision. Returns `None` if it
-    /// equals the stored object.
+    /// Creates or replaces an object, updating its conflict conditions or quota status and assigning its revision.
+    /// Returns `None` if it equals the stored object.
     pub(super) fn write(&mut self, mut object: Object) -> Option<ObjectRef> {
         match &mut object.kind {
             Some(object::Kind::Pod(pod)) => conflicts::update_pod_conditions(self.state, pod, &self.now()),
             Some(object::Kind::Node(node)) => conflicts::update_node_condition(self.state, node, &self.now()),
+            Some(object::Kind::ResourceQuota(_)) => quota::set_status(self.state, &mut object),
             Some(_) => {}
             None => return None,
         }
@@ -205,6 +211,11 @@ impl<'a> Transaction<'a> {
             self.reconcile_service(&namespace, &name, &scope);
         }
         self.reconcile_balancers();
+        for namespace in std::mem::take(&mut self.dirty.quotas) {
+            for object in quota::with_current_status(self.state, &namespace) {
+                self.store(object);
+            }
+        }
         for namespace in std::mem::take(&mut self.dirty.namespaces) {
             let key = Key::new(Kind::Namespace, "", &namespace);
             let is_terminating = self.state.peek(&key).is_some_and(|object| {
@@ -252,6 +263,9 @@ impl<'a> Transaction<'a> {
         if new.is_none() && change.key.kind.is_namespaced() {
             self.dirty.namespaces.insert(change.key.namespace.clone());
         }
+        if quota::outdates_status(self.state, &change) {
+            self.dirty.quotas.insert(change.key.namespace.clone());
+        }
         self.dirty.balancers.record(self.state, &change);
         self.changes.push(change);
     }
@@ -267,7 +281,9 @@ impl<'a> Transaction<'a> {
         };
         let [old, new] = [old, new].map(|pod| pod.map(claims).unwrap_or_default());
         if old != new {
-            self.dirty.addresses.extend(old.into_iter().map(|(address, _)| address));
+            // A pod on the node that owns an address takes it from the pods that came first.
+            let new = new.into_iter().filter(|_| self.state.machine_version() >= LIMITS_VERSION);
+            self.dirty.addresses.extend(old.into_iter().chain(new).map(|(address, _)| address));
         }
     }
 
@@ -277,7 +293,9 @@ impl<'a> Transaction<'a> {
         };
         let addresses = derive::pod_addresses(pod, self.state.rules());
         for service in self.state.services_selecting(pod) {
-            if let DirtyScope::Pods(ids) = self.mark_endpoints(&metadata.namespace, &service) {
+            if self.state.selection(&metadata.namespace, &service).is_some_and(Selection::is_at_threshold) {
+                self.dirty.services.insert((metadata.namespace.clone(), service), DirtyScope::All);
+            } else if let DirtyScope::Pods(ids) = self.mark_endpoints(&metadata.namespace, &service) {
                 ids.extend(addresses.iter().map(|address| (address.to_string(), metadata.name.clone())));
             }
         }
@@ -314,13 +332,14 @@ impl<'a> Transaction<'a> {
     /// Services of its pods.
     fn mark_node(&mut self, name: &str, old: Option<&Node>, new: Option<&Node>) {
         self.dirty.pod_cidrs_changed |= conflicts::pod_cidrs_differ(old, new);
-        if derive::same_for_endpoints(old, new, self.state.rules()) {
+        let owns_others = self.state.machine_version() >= LIMITS_VERSION && node_addresses::differ(old, new);
+        if !owns_others && derive::same_for_endpoints(old, new, self.state.rules()) {
             return;
         }
         let pods: Vec<ObjectRef> = self.state.pods_on_node(name).collect();
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
-            if old.is_some() != new.is_some() {
+            if owns_others || old.is_some() != new.is_some() {
                 self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.rules()));
             }
         }

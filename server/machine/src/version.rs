@@ -17,7 +17,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 13;
+pub const MACHINE_VERSION: u32 = 14;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -39,11 +39,21 @@ pub const RECORDS_VERSION: u32 = 12;
 /// owners takes unserved Services and terminating endpoints into account.
 pub const TAKEOVER_VERSION: u32 = 13;
 
+/// The machine version from which a namespace has limits, a node owns its addresses, and no request postpones a
+/// deletion.
+pub const LIMITS_VERSION: u32 = 14;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
     match command {
+        command::Kind::Put(put) if put.object.as_deref().and_then(Object::as_resource_quota).is_some() => {
+            LIMITS_VERSION
+        }
+        command::Kind::Delete(delete) if delete.key.as_ref().is_some_and(|key| key.kind() == Kind::ResourceQuota) => {
+            LIMITS_VERSION
+        }
         command::Kind::ReportAddresses(_) => TAKEOVER_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_takeover_fields) => TAKEOVER_VERSION,
         command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.object_kind().is_record()) => {

@@ -4,6 +4,7 @@ use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Role, Verb};
 use crate::api::ca_rotation::caller_issuer;
 use crate::api::guard::caller;
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::{status, user_tokens};
 use crate::cluster::Nodes;
 use crate::machine::State;
@@ -14,7 +15,7 @@ use crate::pki::authority::{self, Purpose, SignError, Subject};
 use crate::pki::identity::{ADMINS_GROUP, Identity, RESERVED_PREFIXES, name_error};
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
-use crate::runtime::time::{now_ms, rfc3339};
+use crate::runtime::time::{now_ms, rfc3339, stamp};
 use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::internal::v1::{
     AccessRecord, Authority, Binding, DeleteAccess, JoinToken as StoredToken, PutAccess, access_record, command,
@@ -71,7 +72,7 @@ impl AccessService {
 
     /// Waits up to [`CA_WAIT_TIMEOUT`] for the first leader to store the client CA, so that creating a token right
     /// after starting a cluster needs no retry.
-    async fn wait_for_client_ca(&self) {
+    pub(super) async fn wait_for_client_ca(&self) {
         let mut states = self.consensus.subscribe();
         let ca_stored = states.wait_for(|snapshot| !authorities(&snapshot.state, Purpose::Client).is_empty());
         let _ = tokio::time::timeout(CA_WAIT_TIMEOUT, ca_stored).await;
@@ -86,8 +87,10 @@ impl AccessService {
         })
     }
 
-    pub(super) async fn propose(&self, command: command::Kind) -> Result<(), Status> {
-        let outcome = self.writer.propose(command).await.map_err(|error| status::proposal_failed(&error))?;
+    /// Executes `command`, unless an earlier attempt with `key` has succeeded.
+    pub(super) async fn propose(&self, key: &IdempotencyKey, command: command::Kind) -> Result<(), Status> {
+        let outcome = self.consensus.propose(stamp(command, Some(key.request_id()))).await;
+        let outcome = outcome.map_err(|error| status::proposal_failed(&error))?;
         match outcome.rejection {
             Some(rejection) => Err(status::rejected(rejection, outcome.revision)),
             None => Ok(()),
@@ -119,7 +122,16 @@ impl AccessService {
         Ok(cas)
     }
 
-    async fn create_join_token(&self, id: &str, request: &CreateTokenRequest) -> Result<CreateTokenResponse, Status> {
+    /// Returns the newest generation of the client CA. See [`Self::require_cas`].
+    pub(super) fn signing_ca(state: &State) -> Result<Authority, Status> {
+        Ok(Self::require_cas(state, Purpose::Client)?.pop().unwrap_or_default())
+    }
+
+    async fn create_join_token(
+        &self,
+        key: &IdempotencyKey,
+        request: &CreateTokenRequest,
+    ) -> Result<CreateTokenResponse, Status> {
         if !matches!(request.role.as_str(), "agent" | "server") {
             return Err(status::bad_request("the token role must be agent or server"));
         }
@@ -129,19 +141,15 @@ impl AccessService {
         self.require_tls()?;
         self.wait_for_client_ca().await;
         let state = self.read_state().await?;
-        let authorities = Self::require_cas(&state, Purpose::Client)?;
-        let newest = authorities.last().map(|authority| authority.certificate_pem.as_str()).unwrap_or_default();
-        let chain = tls::parse_certificates(newest, "the CA").map_err(|error| Status::internal(error.to_string()))?;
-        let ca_sha256 = chain.first().map(tls::sha256).unwrap_or_default();
-        let secret = random_hex(SECRET_DIGITS);
+        let token = derive_join_token(key, &Self::signing_ca(&state)?)?;
         let now = now_ms();
         self.delete_expired(
             join_tokens(&state).filter(|token| is_expired(token, now)).map(|token| token_key(&token.id)),
         )
         .await;
         let stored = StoredToken {
-            id: id.to_owned(),
-            secret_hash: JoinToken::hash(id, &secret).to_vec(),
+            id: token.id.clone(),
+            secret_hash: JoinToken::hash(&token.id, &token.secret).to_vec(),
             role: request.role.clone(),
             expires_at_ms: match request.ttl_seconds {
                 0 => 0,
@@ -153,20 +161,21 @@ impl AccessService {
             ..StoredToken::default()
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Token(stored)) });
-        self.propose(command::Kind::PutAccess(PutAccess { record, create: true })).await?;
-        Ok(CreateTokenResponse { token: JoinToken { ca_sha256, id: id.to_owned(), secret }.to_string() })
+        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: true })).await?;
+        let token = created_join_token(&self.read_state().await?, key).unwrap_or(token);
+        Ok(CreateTokenResponse { token: token.to_string() })
     }
 
-    /// Deletes the token stored under `key`, which is `None` if the caller's ID was malformed.
+    /// Deletes the token stored under `record_key`, which is `None` if the caller's ID was malformed.
     ///
     /// The error does not repeat the ID: the caller may have passed a whole token, whose secret must not be logged.
-    async fn delete_token_record(&self, key: Option<String>) -> Result<(), Status> {
-        let key = key.ok_or_else(|| {
+    async fn delete_token_record(&self, key: &IdempotencyKey, record_key: Option<String>) -> Result<(), Status> {
+        let record_key = record_key.ok_or_else(|| {
             status::bad_request(
                 "invalid token ID; run `fairlead token list` or `fairlead user token list` to find the ID",
             )
         })?;
-        self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
+        self.propose(key, command::Kind::DeleteAccess(DeleteAccess { key: record_key })).await
     }
 
     /// Deletes up to [`MAX_EXPIRED_DELETIONS`] expired records.
@@ -174,10 +183,10 @@ impl AccessService {
     /// Failures do not fail the request: a concurrent request may be deleting the same records, and a later one removes
     /// whatever is left.
     pub(super) async fn delete_expired(&self, keys: impl Iterator<Item = String>) {
-        let delete = |key| self.propose(command::Kind::DeleteAccess(DeleteAccess { key }));
+        let delete = |key| self.writer.propose(command::Kind::DeleteAccess(DeleteAccess { key }));
         for result in futures::future::join_all(keys.take(MAX_EXPIRED_DELETIONS).map(delete)).await {
-            if let Err(status) = result {
-                tracing::debug!("failed to delete an expired token: {}", status.message());
+            if let Err(error) = result {
+                tracing::debug!(%error, "failed to delete an expired token");
             }
         }
     }
@@ -198,7 +207,12 @@ impl AccessService {
         Ok(IssueUserResponse { certificate, ca: authority::bundle(&authorities) })
     }
 
-    async fn bind_subject(&self, identity: &Identity, binding: &RoleBinding) -> Result<BindResponse, Status> {
+    async fn bind_subject(
+        &self,
+        key: &IdempotencyKey,
+        identity: &Identity,
+        binding: &RoleBinding,
+    ) -> Result<BindResponse, Status> {
         let subject_name = binding.subject.strip_prefix("user:").or_else(|| binding.subject.strip_prefix("group:"));
         let problem = match subject_name {
             None => Some("the subject must be user:NAME or group:NAME".to_owned()),
@@ -214,20 +228,37 @@ impl AccessService {
             return Err(status::bad_request(format!("{:?} is not a valid namespace name", binding.namespace)));
         }
         let state = self.read_state().await?;
-        authz::authorize(&state, identity, Verb::Admin, &binding.namespace)?;
+        authorize_binding_change(&state, key, identity, &binding.namespace)?;
         let stored = Binding {
             subject: binding.subject.clone(),
             role: binding.role.clone(),
             namespace: binding.namespace.clone(),
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Binding(stored)) });
-        self.propose(command::Kind::PutAccess(PutAccess { record, create: false })).await?;
+        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: false })).await?;
         let namespace_exists = |name: &str| name.is_empty() || state.has(&Key::new(Kind::Namespace, "", name));
         let warning = match binding.namespace.as_str() {
             name if namespace_exists(name) => String::new(),
             name => format!("namespace {name:?} does not exist yet"),
         };
         Ok(BindResponse { warning })
+    }
+
+    async fn unbind_subject(
+        &self,
+        key: &IdempotencyKey,
+        identity: &Identity,
+        subject: &str,
+        namespace: &str,
+    ) -> Result<(), Status> {
+        authorize_binding_change(&self.read_state().await?, key, identity, namespace)?;
+        if subject.strip_prefix("group:") == Some(ADMINS_GROUP) && namespace.is_empty() {
+            return Err(status::bad_request(
+                "this role binding is built in and cannot be removed; members of the group always have full access",
+            ));
+        }
+        let delete = DeleteAccess { key: format!("{BINDING_PREFIX}{subject}/{namespace}") };
+        self.propose(key, command::Kind::DeleteAccess(delete)).await
     }
 }
 
@@ -238,8 +269,9 @@ impl access_server::Access for AccessService {
         request: Request<CreateTokenRequest>,
     ) -> Result<Response<CreateTokenResponse>, Status> {
         let identity = caller(&request);
-        let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
-        let result = self.create_join_token(&id, &request).await;
+        let key = IdempotencyKey::from_request(&request, "CreateToken")?;
+        let (id, request) = (token_id(&key), request.into_inner());
+        let result = self.create_join_token(&key, &request).await;
         self.audit_and_respond(
             &identity,
             "CreateToken",
@@ -270,7 +302,8 @@ impl access_server::Access for AccessService {
     ) -> Result<Response<DeleteTokenResponse>, Status> {
         let identity = caller(&request);
         let id = parse_token_id(&request.get_ref().id);
-        let result = self.delete_token_record(id.map(token_key)).await;
+        let key = IdempotencyKey::from_request(&request, "DeleteToken")?;
+        let result = self.delete_token_record(&key, id.map(token_key)).await;
         self.audit_and_respond(&identity, "DeleteToken", id.unwrap_or("?"), result.map(|()| DeleteTokenResponse {}))
     }
 
@@ -288,8 +321,9 @@ impl access_server::Access for AccessService {
         request: Request<CreateUserTokenRequest>,
     ) -> Result<Response<CreateUserTokenResponse>, Status> {
         let identity = caller(&request);
-        let (id, request) = (random_hex(ID_DIGITS), request.into_inner());
-        let result = self.issue_user_token(&identity, &id, &request).await;
+        let key = IdempotencyKey::from_request(&request, "CreateUserToken")?;
+        let (id, request) = (token_id(&key), request.into_inner());
+        let result = self.issue_user_token(&key, &identity, &request).await;
         self.audit_and_respond(
             &identity,
             "CreateUserToken",
@@ -311,7 +345,8 @@ impl access_server::Access for AccessService {
     ) -> Result<Response<DeleteUserTokenResponse>, Status> {
         let identity = caller(&request);
         let id = parse_token_id(&request.get_ref().id);
-        let result = self.delete_token_record(id.map(user_token_key)).await;
+        let key = IdempotencyKey::from_request(&request, "DeleteUserToken")?;
+        let result = self.delete_token_record(&key, id.map(user_token_key)).await;
         self.audit_and_respond(
             &identity,
             "DeleteUserToken",
@@ -322,6 +357,7 @@ impl access_server::Access for AccessService {
 
     async fn bind(&self, request: Request<BindRequest>) -> Result<Response<BindResponse>, Status> {
         let identity = caller(&request);
+        let key = IdempotencyKey::from_request(&request, "Bind")?;
         let binding = request.into_inner().binding.unwrap_or_default();
         let target = format!(
             "{:?} {} in {:?}",
@@ -329,24 +365,15 @@ impl access_server::Access for AccessService {
             truncate_for_log(&binding.role),
             truncate_for_log(&binding.namespace)
         );
-        let result = self.bind_subject(&identity, &binding).await;
+        let result = self.bind_subject(&key, &identity, &binding).await;
         self.audit_and_respond(&identity, "Bind", &target, result)
     }
 
     async fn unbind(&self, request: Request<UnbindRequest>) -> Result<Response<UnbindResponse>, Status> {
         let identity = caller(&request);
+        let key = IdempotencyKey::from_request(&request, "Unbind")?;
         let UnbindRequest { subject, namespace } = request.into_inner();
-        let result = match authz::authorize(&self.read_state().await?, &identity, Verb::Admin, &namespace) {
-            Ok(()) if subject == format!("group:{ADMINS_GROUP}") && namespace.is_empty() => Err(status::bad_request(
-                "this role binding is built in and cannot be removed; members of the group always have full \
-                     access",
-            )),
-            Ok(()) => {
-                let key = format!("{BINDING_PREFIX}{subject}/{namespace}");
-                self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
-            }
-            Err(denied) => Err(denied),
-        };
+        let result = self.unbind_subject(&key, &identity, &subject, &namespace).await;
         let target = format!("{:?} in {:?}", truncate_for_log(&subject), truncate_for_log(&namespace));
         self.audit_and_respond(&identity, "Unbind", &target, result.map(|()| UnbindResponse {}))
     }
@@ -403,7 +430,8 @@ impl access_server::Access for AccessService {
         request: Request<RotateAuthorityRequest>,
     ) -> Result<Response<RotateAuthorityResponse>, Status> {
         let identity = caller(&request);
-        let result = self.rotate(&request.get_ref().purpose).await;
+        let key = IdempotencyKey::from_request(&request, "RotateAuthority")?;
+        let result = self.rotate(&key, &request.get_ref().purpose).await;
         self.audit_and_respond(&identity, "RotateAuthority", truncate_for_log(&request.get_ref().purpose), result)
     }
 
@@ -412,10 +440,49 @@ impl access_server::Access for AccessService {
         request: Request<RetireAuthorityRequest>,
     ) -> Result<Response<RetireAuthorityResponse>, Status> {
         let identity = caller(&request);
-        let result = self.retire(request.get_ref(), &caller_issuer(&request)).await;
+        let key = IdempotencyKey::from_request(&request, "RetireAuthority")?;
+        let result = self.retire(&key, request.get_ref(), &caller_issuer(&request)).await;
         let target = format!("{} {}", truncate_for_log(&request.get_ref().purpose), request.get_ref().generation);
         self.audit_and_respond(&identity, "RetireAuthority", &target, result)
     }
+}
+
+/// Checks that `identity` may change the role bindings of `namespace`. A retry is allowed if the change is made, because
+/// it may have removed the caller's own role.
+fn authorize_binding_change(
+    state: &State,
+    key: &IdempotencyKey,
+    identity: &Identity,
+    namespace: &str,
+) -> Result<(), Status> {
+    if key.is_executed(state) { Ok(()) } else { authz::authorize(state, identity, Verb::Admin, namespace) }
+}
+
+/// Returns the ID of the token that the request creates.
+pub(super) fn token_id(key: &IdempotencyKey) -> String {
+    key.derive("token ID", ID_DIGITS)
+}
+
+/// Returns the secret of the token that the request creates. Computing it takes both the caller's key, which is not
+/// stored, and the CA's private key, so a guessable idempotency key does not make the token guessable.
+pub(super) fn token_secret(key: &IdempotencyKey, ca: &Authority) -> String {
+    key.with(&ca.key_pem).derive("token secret", SECRET_DIGITS)
+}
+
+fn derive_join_token(key: &IdempotencyKey, ca: &Authority) -> Result<JoinToken, Status> {
+    let chain =
+        tls::parse_certificates(&ca.certificate_pem, "the CA").map_err(|error| Status::internal(error.to_string()))?;
+    let ca_sha256 = chain.first().map(tls::sha256).unwrap_or_default();
+    Ok(JoinToken { ca_sha256, id: token_id(key), secret: token_secret(key, ca) })
+}
+
+/// Returns the token that any attempt of the request stored. The CA may have been rotated since.
+fn created_join_token(state: &State, key: &IdempotencyKey) -> Option<JoinToken> {
+    let id = token_id(key);
+    let stored = join_tokens(state).find(|token| token.id == id)?;
+    let cas = authorities(state, Purpose::Client);
+    let mut candidates = cas.iter().filter_map(|ca| derive_join_token(key, ca).ok());
+    candidates.find(|token| JoinToken::matches(&token.id, &token.secret, &stored.secret_hash))
 }
 
 pub(super) fn join_tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {

@@ -4,10 +4,16 @@
 
 use crate::api::pool_status;
 use crate::machine::State;
+use fairlead_proto::model::Key;
 use fairlead_proto::model::annotations::LOAD_BALANCER_IPS;
 use fairlead_proto::v1::{Kind, Object, Service};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+
+/// The number of warnings after which further addresses are not reported.
+const MAX_WARNINGS: usize = 100;
+/// For up to this many addresses, searching a Service's encoding for each is cheaper than decoding it.
+const MAX_SEARCHED_ADDRESSES: usize = 8;
 
 /// Returns warnings about the addresses of a Service that was just written. `can_read_namespace` returns whether the
 /// caller may read a namespace; Services in namespaces that it cannot read are not named.
@@ -19,8 +25,15 @@ pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&st
     let mut warnings: Vec<String> = pending.into_iter().collect();
     warnings.extend(ignored_request_warning(service));
     // The state machine has already checked the addresses that it assigned.
-    let is_assigned = |address: &&str| service.assignments.iter().any(|assignment| assignment.ip == *address);
-    for address in external_addresses(service).into_iter().filter(|address| !is_assigned(address)) {
+    let mut addresses = external_addresses(service);
+    for assignment in &service.assignments {
+        addresses.remove(assignment.ip.as_str());
+    }
+    let conflicts = conflicts(state, &key, service, &addresses);
+    for address in addresses {
+        if warnings.len() >= MAX_WARNINGS {
+            break;
+        }
         if address.parse::<IpAddr>().is_ok_and(|address| state.address_pool_at(address).is_some()) {
             warnings.push(format!(
                 "{address} belongs to an address pool, but nodes announce only addresses that the pool assigned; request \
@@ -34,13 +47,7 @@ pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&st
             ));
             continue;
         }
-        let others = state.list_stored_after(Kind::Service, "", None).filter(|(other, _)| **other != key);
-        let conflicts = others.filter(|(_, entry)| entry.may_contain(&[address])).filter(|(_, entry)| {
-            let other = entry.object();
-            let has_address = other.as_service().is_some_and(|other| external_addresses(other).contains(address));
-            has_address && other.as_service().is_some_and(|other| !ports(other).is_disjoint(&ports(service)))
-        });
-        if let Some((conflict, _)) = conflicts.into_iter().next() {
+        if let Some(conflict) = conflicts.get(address) {
             let description = match can_read_namespace(&conflict.namespace) {
                 true => format!("service {}/{}", conflict.namespace, conflict.name),
                 false => "a service in another namespace".to_owned(),
@@ -52,6 +59,26 @@ pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&st
         }
     }
     warnings
+}
+
+/// Returns, for each of `addresses`, the first other Service that has it on one of the ports of `service`.
+fn conflicts<'a>(state: &State, key: &Key, service: &Service, addresses: &BTreeSet<&'a str>) -> BTreeMap<&'a str, Key> {
+    let mut conflicts = BTreeMap::new();
+    if addresses.is_empty() {
+        return conflicts;
+    }
+    let own_ports = ports(service);
+    for (other_key, entry) in state.list_stored_after(Kind::Service, "", None).filter(|(other, _)| *other != key) {
+        if addresses.len() <= MAX_SEARCHED_ADDRESSES && !addresses.iter().any(|address| entry.may_contain(&[address])) {
+            continue;
+        }
+        let other = entry.object();
+        let Some(other) = other.as_service().filter(|other| !ports(other).is_disjoint(&own_ports)) else { continue };
+        for address in external_addresses(other).into_iter().filter_map(|address| addresses.get(address)) {
+            conflicts.entry(*address).or_insert_with(|| other_key.clone());
+        }
+    }
+    conflicts
 }
 
 /// Returns a warning if a pool assigned an address without regard to `spec.loadBalancerIP`, which Kubernetes does not

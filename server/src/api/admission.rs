@@ -3,6 +3,10 @@
 //! Admission can reject a write early, but only the state machine can accept one. The gRPC and REST APIs share this
 //! code.
 
+pub(in crate::api) mod destinations;
+pub(crate) mod size;
+pub(in crate::api) mod wire;
+
 use crate::api::pool_status;
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, put};
@@ -45,6 +49,9 @@ impl Admitted {
 
 /// The `managedFields` value that clears all field ownership. An empty string keeps the current owners instead.
 const CLEAR_MANAGED_FIELDS: &str = "[]";
+/// Maximum number of unknown fields reported for one manifest, as in Kubernetes.
+const MAX_UNKNOWN_FIELDS: usize = 100;
+const MISSING_INPUT: &str = "a write request must contain an object or a manifest";
 
 /// Random values that the proposer generates beforehand, so that admission stays deterministic.
 pub struct RandomValues {
@@ -59,8 +66,24 @@ pub struct RandomValues {
 /// # Errors
 /// Returns an [`AdmissionError`] that lists every problem found.
 pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, AdmissionError> {
-    match input.and_then(|input| input.form) {
-        None => Err(AdmissionError::BadRequest("a write request must contain an object or a manifest".into())),
+    decode_replacing(input, options, None)
+}
+
+/// Like [`decode`], but the input may be as large as the `stored` object.
+pub(in crate::api) fn decode_replacing(
+    input: Option<Input>,
+    options: &WriteOptions,
+    stored: Option<&Object>,
+) -> Result<Admitted, AdmissionError> {
+    let form = input.and_then(|input| input.form);
+    if let Some(input::Form::Object(object)) = &form {
+        size::check_json(object.extra_json().as_bytes())?;
+        size::check_json(object.metadata().last_applied.as_bytes())?;
+    }
+    let decode_checked =
+        |value: Value| size::check_manifest(&value, stored).and_then(|()| decode_value(value, options));
+    match form {
+        None => Err(AdmissionError::BadRequest(MISSING_INPUT.into())),
         Some(input::Form::Object(mut object)) if is_plain_service(&object) => {
             set_namespace(&mut object, options);
             pool_status::clear_assignments(&mut object);
@@ -72,19 +95,21 @@ pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, 
         Some(input::Form::Object(mut object)) => {
             // Manifests do not carry `last_applied`, but a client that restores an object sends it, so preserve it.
             let last_applied = object.metadata_mut().map(|metadata| std::mem::take(&mut metadata.last_applied));
-            let mut admitted = decode_value(manifest::render(&without_slice_endpoints(&object)), options)?;
+            let mut admitted = decode_checked(manifest::render(&without_slice_endpoints(&object)))?;
             if let Some(metadata) = admitted.object.metadata_mut() {
                 metadata.last_applied = last_applied.unwrap_or_default();
             }
             Ok(admitted)
         }
         Some(input::Form::ManifestJson(text)) => {
-            let value = serde_json::from_str(&text);
-            let value = value
-                .map_err(|error| AdmissionError::BadRequest(format!("the manifest is not valid JSON: {error}")))?;
-            decode_value(value, options)
+            size::check_json(text.as_bytes())?;
+            decode_checked(serde_json::from_str(&text).map_err(|error| invalid_json(&error))?)
         }
     }
+}
+
+fn invalid_json(error: &serde_json::Error) -> AdmissionError {
+    AdmissionError::BadRequest(format!("the manifest is not valid JSON: {error}"))
 }
 
 /// Returns whether `object` is a Service that uses only typed protobuf fields.
@@ -154,9 +179,12 @@ fn set_namespace(object: &mut Object, options: &WriteOptions) {
     if !namespaced {
         metadata.namespace.clear();
     } else if metadata.namespace.is_empty() {
-        let default = Some(options.default_namespace.as_str()).filter(|default| !default.is_empty());
-        default.unwrap_or(DEFAULT_NAMESPACE).clone_into(&mut metadata.namespace);
+        namespace_or_default("", options).clone_into(&mut metadata.namespace);
     }
+}
+
+fn namespace_or_default<'a>(namespace: &'a str, options: &'a WriteOptions) -> &'a str {
+    [namespace, &options.default_namespace].into_iter().find(|name| !name.is_empty()).unwrap_or(DEFAULT_NAMESPACE)
 }
 
 fn check_unknown_fields(
@@ -164,7 +192,7 @@ fn check_unknown_fields(
     unknown: &[String],
     options: &WriteOptions,
 ) -> Result<Vec<String>, AdmissionError> {
-    let issues = unknown.iter().map(|path| format!("unknown field {path:?}")).collect();
+    let issues = unknown.iter().take(MAX_UNKNOWN_FIELDS).map(|path| format!("unknown field {path:?}")).collect();
     apply_field_validation(object.object_kind().title(), issues, options.field_validation())
 }
 
@@ -221,8 +249,9 @@ pub fn create(admitted: &Admitted, random: RandomValues) -> Result<Put, Admissio
     let mut problems = convert::validate_create(&object);
     problems.extend(check_secondary_cluster_ip(&object));
     problems.extend(convert::validate_new_pod_ips(&object, None));
+    problems.extend(size::check_object(&object, None, false));
     if !problems.is_empty() {
-        return Err(AdmissionError::Invalid(object.key(), problems));
+        return Err(rejected(object.key(), problems));
     }
     Ok(Put { object: Some(object.into()), precondition: Some(put::Precondition::Create(true)), status_only: false })
 }
@@ -239,13 +268,13 @@ pub fn update(admitted: &Admitted, live: &Object, status_only: bool) -> Result<P
     drop_duplicate_owners(&mut object);
     convert::normalize_update(&mut object, live);
     convert::default_object(&mut object);
-    let mut problems = validate_replacement(&object, live);
+    let mut problems = validate_replacement(&object, live, status_only);
     let uid = &admitted.object.metadata().uid;
     if !uid.is_empty() && *uid != live.metadata().uid {
         problems.push(Invalid::invalid("metadata.uid", uid, "field is immutable"));
     }
     if !problems.is_empty() {
-        return Err(AdmissionError::Invalid(object.key(), problems));
+        return Err(rejected(object.key(), problems));
     }
     let precondition = if requested_revision == 0 {
         put::Precondition::Exists(true)
@@ -280,6 +309,7 @@ pub fn apply(
         if previous_manifest.is_empty() { None } else { serde_json::from_str(previous_manifest).ok() };
     let live_json = manifest::render(live);
     let merged = manifest::three_way(previous_manifest.as_ref(), &live_json, &without_server_fields(&manifest));
+    size::check_manifest(&merged, Some(live))?;
     let mut object =
         manifest::decode_merged(merged).map_err(|problems| AdmissionError::Invalid(live.key(), problems))?;
     keep_server_fields(&mut object, live);
@@ -289,9 +319,9 @@ pub fn apply(
     drop_duplicate_owners(&mut object);
     convert::normalize_update(&mut object, live);
     convert::default_object(&mut object);
-    let problems = validate_replacement(&object, live);
+    let problems = validate_replacement(&object, live, status_only);
     if !problems.is_empty() {
-        return Err(AdmissionError::Invalid(object.key(), problems));
+        return Err(rejected(object.key(), problems));
     }
     // The merge is valid only for the live revision, so a concurrent write forces another merge. A `resourceVersion` in
     // the manifest takes precedence.
@@ -301,13 +331,21 @@ pub fn apply(
     Ok((Put { object: Some(object.into()), precondition, status_only }, WriteEffect::Configured))
 }
 
+/// Returns the error for an object's first problems. The response repeats each of them several times.
+fn rejected(key: Key, mut problems: Vec<Invalid>) -> AdmissionError {
+    const MAX_PROBLEMS: usize = 1_000;
+    problems.truncate(MAX_PROBLEMS);
+    AdmissionError::Invalid(key, problems)
+}
+
 /// Returns all validation errors for replacing `live` with `object`.
-fn validate_replacement(object: &Object, live: &Object) -> Vec<Invalid> {
+fn validate_replacement(object: &Object, live: &Object, status_only: bool) -> Vec<Invalid> {
     let mut problems = convert::validate_update(object, live);
     let extra_field_error = convert::validate_extra_fields_update(object, live)
         .filter(|extra_field_error| !problems.contains(extra_field_error));
     problems.extend(extra_field_error);
     problems.extend(convert::validate_new_pod_ips(object, Some(live)));
+    problems.extend(size::check_object(object, Some(live), status_only));
     problems.extend(check_secondary_cluster_ip(object).filter(|_| check_secondary_cluster_ip(live).is_none()));
     problems
 }
@@ -353,7 +391,7 @@ pub fn check_external_addresses(
     let is_allowed =
         |ip: &str| ip.parse::<IpAddr>().is_ok_and(|address| policy.ranges.iter().any(|range| range.contains(&address)));
     let mut problems = Vec::new();
-    let existing = live.map_or(&[][..], external_ips);
+    let existing: BTreeSet<&String> = live.into_iter().flat_map(external_ips).collect();
     for (index, ip) in
         external_ips(object).iter().enumerate().filter(|(_, ip)| !existing.contains(ip) && !is_allowed(ip))
     {
@@ -362,7 +400,7 @@ pub fn check_external_addresses(
     }
     // Only creates and status updates can change the status.
     if !policy.balancers && (live.is_none() || put.status_only) {
-        let existing: Vec<&str> = live.into_iter().flat_map(ingress_ips).collect();
+        let existing: BTreeSet<&str> = live.into_iter().flat_map(ingress_ips).collect();
         let requested = ingress_ips(object).enumerate();
         for (index, ip) in requested.filter(|(_, ip)| !ip.is_empty() && !existing.contains(ip) && !is_allowed(ip)) {
             let detail = format!(
@@ -372,7 +410,7 @@ pub fn check_external_addresses(
             problems.push(Invalid::forbidden(format!("status.loadBalancer.ingress[{index}].ip"), &detail));
         }
     }
-    if problems.is_empty() { Ok(()) } else { Err(AdmissionError::Invalid(object.key(), problems)) }
+    if problems.is_empty() { Ok(()) } else { Err(rejected(object.key(), problems)) }
 }
 
 fn external_ips(object: &Object) -> &[String] {

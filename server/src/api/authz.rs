@@ -225,6 +225,10 @@ pub fn authorize_object(state: &State, identity: &Identity, verb: Verb, key: &Ke
     if key.kind.info().is_confidential && verb == Verb::Read {
         return authorize(state, identity, Verb::Write, namespace);
     }
+    // A quota limits the users of its namespace, so they must not be able to change it.
+    if key.kind == Kind::ResourceQuota && verb != Verb::Read {
+        return authorize(state, identity, Verb::Admin, "");
+    }
     // A pool makes nodes claim addresses on their networks, which could take traffic from other hosts.
     let verb = if key.kind == Kind::AddressPool && verb == Verb::Write { Verb::Admin } else { verb };
     authorize(state, identity, verb, namespace)
@@ -327,6 +331,19 @@ mod tests {
         let pool = Key::new(Kind::AddressPool, "default", "lan");
         for (name, expected) in [("editor", [true, false]), ("admin", [true, true]), ("team-admin", [false, false])] {
             let is_allowed = |verb| authorize_object(&world.snapshot.state, &user(name, &[]), verb, &pool).is_ok();
+            assert_eq!([Verb::Read, Verb::Write].map(is_allowed), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn only_cluster_administrators_write_resource_quotas() {
+        let mut world = World::new();
+        bind(&mut world, "user:editor", Role::Editor, "");
+        bind(&mut world, "user:admin", Role::Admin, "");
+        bind(&mut world, "user:team-admin", Role::Admin, "team");
+        let quota = Key::new(Kind::ResourceQuota, "team", "counts");
+        for (name, expected) in [("editor", [true, false]), ("admin", [true, true]), ("team-admin", [true, false])] {
+            let is_allowed = |verb| authorize_object(&world.snapshot.state, &user(name, &[]), verb, &quota).is_ok();
             assert_eq!([Verb::Read, Verb::Write].map(is_allowed), expected, "{name}");
         }
     }

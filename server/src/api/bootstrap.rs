@@ -2,6 +2,7 @@
 
 use crate::api::access::{AccessService, is_expired, join_tokens, sign, truncate_for_log};
 use crate::api::guard::caller;
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::status;
 use crate::machine::State;
 use crate::pki::authority::{self, Purpose, Subject};
@@ -13,11 +14,17 @@ use fairlead_proto::token::JoinToken;
 use fairlead_proto::v1::{EnrollRequest, EnrollResponse, RenewRequest, bootstrap_server};
 use tonic::{Request, Response, Status};
 
+/// An enrollment can be repeated until the end of the next period of this length.
+const RETRY_PERIOD_MS: u64 = 300_000;
+
 impl AccessService {
     async fn issue_enrollment(&self, request: &EnrollRequest) -> Result<EnrollResponse, Status> {
         let lifetime = self.require_tls()?.lifetime();
         let state = self.read_state().await?;
-        let token = validate_join_token(&state, request)?;
+        let [key, previous_key] = enrollment_keys(&state, request, now_ms());
+        // A retry gets another certificate for the same private key, and does not use the token again.
+        let is_retry = key.is_executed(&state) || previous_key.is_executed(&state);
+        let token = if is_retry { None } else { Some(validate_join_token(&state, request)?) };
         validate_joiner_name(&state, request)?;
         if request.role == "agent" && self.has_recent_heartbeat(&state, &request.name).await {
             return Err(Status::already_exists(format!(
@@ -41,7 +48,9 @@ impl AccessService {
         // Record the use in the Raft log last, but before returning the certificate, so that a single-use token yields
         // only one.
         let by = format!("{}:{}", if request.role == "server" { "member" } else { "node" }, request.name);
-        self.propose(command::Kind::UseToken(UseToken { id: token.id, secret_hash: token.secret_hash, by })).await?;
+        if let Some(StoredToken { id, secret_hash, .. }) = token {
+            self.propose(&key, command::Kind::UseToken(UseToken { id, secret_hash, by })).await?;
+        }
         Ok(response)
     }
 
@@ -93,6 +102,17 @@ impl bootstrap_server::Bootstrap for AccessService {
         let ca = authority::bundle(&authorities);
         Ok(Response::new(EnrollResponse { certificate, ca, ..EnrollResponse::default() }))
     }
+}
+
+/// Returns the keys of an enrollment in this period and the previous one. The request's CSR makes them unique.
+///
+/// They change with a revocation or a CA rotation, so that a spent token cannot be replayed to outlast either.
+fn enrollment_keys(state: &State, request: &EnrollRequest, now_ms: u64) -> [IdempotencyKey; 2] {
+    let revocation = Subject::Node(request.name.clone()).revocation_id(state).unwrap_or_default();
+    let generations = Purpose::ALL.map(|purpose| authority::authorities(state, purpose).last().map(|ca| ca.generation));
+    let key = IdempotencyKey::from_message(request).with(format!("Enroll {revocation} {generations:?}"));
+    let period = now_ms / RETRY_PERIOD_MS;
+    [period, period.saturating_sub(1)].map(|period| key.with(period.to_be_bytes()))
 }
 
 /// Returns the request's join token if it is valid for the requested role. The error does not give the exact reason,

@@ -1,13 +1,14 @@
 //! CA rotation and retirement, and the certificate listing.
 
 use crate::api::access::{AccessService, sign_error_status};
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::status;
 use crate::machine::access::AUTHORITY_PREFIX;
 use crate::pki::authority::authorities;
 use crate::pki::authority::{self, Purpose};
 use crate::runtime::time::{now_ms, rfc3339};
 use crate::transport::listener::Caller;
-use fairlead_proto::internal::v1::{AccessRecord, DeleteAccess, PutAccess, access_record, command};
+use fairlead_proto::internal::v1::{AccessRecord, Authority, DeleteAccess, PutAccess, access_record, command};
 use fairlead_proto::tls;
 use fairlead_proto::token::hex;
 use fairlead_proto::v1::*;
@@ -15,10 +16,15 @@ use tonic::{Request, Status};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 impl AccessService {
-    pub(super) async fn rotate(&self, purpose: &str) -> Result<RotateAuthorityResponse, Status> {
+    pub(super) async fn rotate(&self, key: &IdempotencyKey, purpose: &str) -> Result<RotateAuthorityResponse, Status> {
         let purpose = parse_purpose(purpose)?;
         self.require_tls()?;
         let cas = Self::require_cas(&self.read_state().await?, purpose)?;
+        // The name of the new CA identifies the request that created it.
+        let suffix = key.derive("CA name", authority::SUFFIX_DIGITS);
+        if let Some(created) = cas.iter().find(|ca| subject(ca).ends_with(&suffix)) {
+            return Ok(RotateAuthorityResponse { generation: created.generation });
+        }
         if let Some(oldest) = cas.first().filter(|_| cas.len() >= authority::MAX_GENERATIONS) {
             return Err(Status::failed_precondition(format!(
                 "cannot rotate the CA: the limit of {} trusted generations is reached, and clients that trust \
@@ -28,21 +34,27 @@ impl AccessService {
                 oldest.generation
             )));
         }
-        let new_ca = authority::new_authority(purpose, cas.last(), now_ms()).map_err(sign_error_status)?;
+        let new_ca =
+            authority::new_authority_with_suffix(purpose, cas.last(), &suffix, now_ms()).map_err(sign_error_status)?;
         let generation = new_ca.generation;
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(new_ca)) });
-        self.propose(command::Kind::PutAccess(PutAccess { record, create: true })).await?;
+        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: true })).await?;
         Ok(RotateAuthorityResponse { generation })
     }
 
     pub(super) async fn retire(
         &self,
+        key: &IdempotencyKey,
         request: &RetireAuthorityRequest,
         issuer: &str,
     ) -> Result<RetireAuthorityResponse, Status> {
         let purpose = parse_purpose(&request.purpose)?;
         let lifetime = self.require_tls()?.lifetime();
-        let cas = Self::require_cas(&self.read_state().await?, purpose)?;
+        let state = self.read_state().await?;
+        if key.is_executed(&state) {
+            return Ok(RetireAuthorityResponse {});
+        }
+        let cas = Self::require_cas(&state, purpose)?;
         let index = cas.iter().position(|authority| authority.generation == request.generation).ok_or_else(|| {
             Status::not_found(format!("{} CA generation {} does not exist", purpose.name(), request.generation))
         })?;
@@ -62,9 +74,7 @@ impl AccessService {
                 purpose.name()
             )));
         }
-        let retiring_subject =
-            describe_certificate(&cas[index].certificate_pem, "").map(|info| info.subject).unwrap_or_default();
-        if !request.force && retiring_subject == issuer {
+        if !request.force && subject(&cas[index]) == issuer {
             return Err(Status::failed_precondition(
                 "this CA generation signed your client certificate, so retiring it would lock you out; create \
                      a new certificate with `fairlead user create`, or use admin.yaml from a server's data \
@@ -81,8 +91,8 @@ impl AccessService {
                 rfc3339(in_use_until_ms)
             )));
         }
-        let key = format!("{}{}/{:010}", AUTHORITY_PREFIX, purpose.name(), request.generation);
-        self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await?;
+        let record_key = format!("{}{}/{:010}", AUTHORITY_PREFIX, purpose.name(), request.generation);
+        self.propose(key, command::Kind::DeleteAccess(DeleteAccess { key: record_key })).await?;
         Ok(RetireAuthorityResponse {})
     }
 
@@ -112,6 +122,10 @@ impl AccessService {
 pub(super) fn caller_issuer<T>(request: &Request<T>) -> String {
     let caller = request.extensions().get::<Caller>();
     caller.and_then(|caller| caller.issuer.as_deref()).unwrap_or_default().to_owned()
+}
+
+fn subject(ca: &Authority) -> String {
+    describe_certificate(&ca.certificate_pem, "").map(|info| info.subject).unwrap_or_default()
 }
 
 fn parse_purpose(name: &str) -> Result<Purpose, Status> {

@@ -41,10 +41,19 @@ const READ_ONLY_RPCS: [&str; 7] = [
     "fairlead.v1.Cluster/History",
     "fairlead.v1.Maintenance/Diagnose",
 ];
+/// RPCs that check the caller again in their service, which does not audit them.
+const RECHECKED_RPCS: [&str; 4] = [
+    "fairlead.v1.Access/ListBindings",
+    "fairlead.v1.Cluster/History",
+    "fairlead.v1.NodeSync/Sync",
+    "fairlead.v1.Workloads/Tell",
+];
 /// The snapshot RPC. Its response is streamed through a small buffer, so it does not count towards the byte limits.
 const SNAPSHOT_RPC: &str = "fairlead.v1.Maintenance/SaveSnapshot";
 /// How long a caller at its limit should wait before retrying, in milliseconds.
 const RETRY_DELAY_MS: &str = "100";
+/// The request header that makes the retries of an administrative change take effect once.
+pub const IDEMPOTENCY_KEY_HEADER: &str = "idempotency-key";
 
 /// A [`Layer`] that wraps services in [`Guarded`].
 #[derive(Clone)]
@@ -148,11 +157,7 @@ where
                     if *identity == Identity::Anonymous {
                         tracing::debug!(rpc = request.uri().path(), "rejected an unauthenticated call");
                     } else {
-                        tracing::info!(%identity, rpc = request.uri().path(), "denied a call: {}", error.message());
-                        if let Some(audit) = &self.guard.audit {
-                            let (_, method) = rpc.rsplit_once('/').unwrap_or_default();
-                            audit.record_outcome(identity, method, "", Err(&error));
-                        }
+                        record_denial(self.guard.audit.as_deref(), identity, rpc, &error);
                     }
                     Err(error)
                 }
@@ -162,10 +167,17 @@ where
             Err(error) => return Box::pin(std::future::ready(Ok(rejection_response(&error)))),
         };
         let (started, identity) = (Instant::now(), identity.clone());
+        let audit = self.guard.audit.as_ref().filter(|_| RECHECKED_RPCS.contains(&rpc)).cloned();
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = response.await?;
             record_call_metrics(rpc, &response, started.elapsed());
+            if let Some(audit) = audit
+                && let Some(error) = Status::from_header_map(response.headers())
+                && error.code() == Code::PermissionDenied
+            {
+                record_denial(Some(&audit), &identity, rpc, &error);
+            }
             if LONG_RUNNING_RPCS.contains(&rpc) {
                 return Ok(response);
             }
@@ -179,6 +191,14 @@ where
             }
             Ok(http::Response::from_parts(head, Body::new(PermitBody::new(body, permit))))
         })
+    }
+}
+
+fn record_denial(audit: Option<&Audit>, identity: &Identity, rpc: &str, error: &Status) {
+    tracing::info!(%identity, rpc, "denied a call");
+    if let Some(audit) = audit {
+        let (_, method) = rpc.rsplit_once('/').unwrap_or(("", rpc));
+        audit.record_outcome(identity, method, "", Err(error));
     }
 }
 
@@ -241,6 +261,7 @@ mod tests {
             LONG_RUNNING_RPCS
                 .iter()
                 .chain(&READ_ONLY_RPCS)
+                .chain(&RECHECKED_RPCS)
                 .chain([&SNAPSHOT_RPC])
                 .all(|rpc| authz::rpc_name(rpc) == *rpc)
         );

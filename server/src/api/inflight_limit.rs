@@ -77,6 +77,11 @@ pub struct InflightPermit {
 }
 
 impl InflightPermit {
+    /// Returns the identity that the request counts against.
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
     /// Reserves `bytes` for the response. Returns `false` if that would exceed a byte limit.
     ///
     /// Always succeeds for a write, whose result must be reported.

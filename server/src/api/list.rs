@@ -4,11 +4,12 @@
 //! page. If the history no longer reaches back that far, the list fails with `Expired` rather than mixing revisions.
 
 use crate::api::watch::events;
-use crate::machine::{Snapshot, State, StoredObject};
+use crate::machine::{Packed, Snapshot, State, StoredObject};
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ListRequest, ListResponse};
 use prost::Message as _;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 #[doc(hidden)]
@@ -170,7 +171,59 @@ pub struct ListPage {
     pub remaining: u64,
 }
 
-impl ListPage {
+/// A listed object. It shares its memory with the state, so a list of any size costs only a few words per object.
+pub(crate) enum ListItem {
+    Decoded(ObjectRef),
+    Packed(Packed),
+}
+
+impl From<StoredObject<'_>> for ListItem {
+    fn from(stored: StoredObject<'_>) -> Self {
+        match stored {
+            StoredObject::Whole(object) => Self::Decoded(object.clone()),
+            StoredObject::Packed(packed) => Self::Packed(packed.clone()),
+        }
+    }
+}
+
+impl ListItem {
+    pub(crate) fn object(&self) -> ObjectRef {
+        match self {
+            Self::Decoded(object) => object.clone(),
+            Self::Packed(packed) => packed.decode(),
+        }
+    }
+
+    pub(crate) fn encoding(&self) -> Cow<'_, [u8]> {
+        match self {
+            Self::Decoded(object) => object.encode_to_vec().into(),
+            Self::Packed(packed) => packed.encoding(),
+        }
+    }
+
+    pub(crate) fn encoded_len(&self) -> usize {
+        match self {
+            Self::Decoded(object) => object.encoded_len(),
+            Self::Packed(packed) => packed.encoding().len(),
+        }
+    }
+}
+
+/// A [`ListPage`] whose objects are not decoded yet.
+pub(crate) struct StoredPage {
+    pub items: Vec<ListItem>,
+    pub revision: u64,
+    pub token: String,
+    pub remaining: u64,
+}
+
+impl StoredPage {
+    /// Decodes all objects into a gRPC response.
+    pub(crate) fn into_response(self) -> ListResponse {
+        let items = self.items.iter().map(|item| ObjectRef::unwrap_or_clone(item.object())).collect();
+        ListResponse { items, revision: self.revision, continue_token: self.token, remaining: self.remaining }
+    }
+
     /// Ends the page with the object that reaches `max_bytes`, and leaves the others for the next page.
     fn truncate_to_bytes(&mut self, max_bytes: usize) {
         let mut bytes = 0;
@@ -179,7 +232,7 @@ impl ListPage {
             bytes >= max_bytes
         });
         let Some((index, last)) = last.filter(|(index, _)| index + 1 < self.items.len()) else { return };
-        self.token = ContinueToken { revision: self.revision, after: last.key() }.render();
+        self.token = ContinueToken { revision: self.revision, after: last.object().key() }.render();
         self.remaining += self.items.split_off(index + 1).len() as u64;
     }
 }
@@ -189,9 +242,14 @@ impl ListPage {
 /// # Errors
 /// See [`ListError`].
 pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, ListError> {
+    stored_list(snapshot, request, since).map(StoredPage::into_response)
+}
+
+/// Like [`list`], without decoding the objects.
+pub(crate) fn stored_list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<StoredPage, ListError> {
     let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
     let selection = Selection { since, ..Selection::parse(request.kind(), &request.namespace, selectors)? };
-    let mut result = page(
+    let mut result = stored_page(
         snapshot,
         &[selection],
         &PageRequest { limit: request.limit, token: request.continue_token.clone(), at: None },
@@ -199,8 +257,7 @@ pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<Li
     if request.limit > 0 {
         result.truncate_to_bytes(MAX_PAGE_BYTES);
     }
-    let items = result.items.iter().map(|object| (**object).clone()).collect();
-    Ok(ListResponse { items, revision: result.revision, continue_token: result.token, remaining: result.remaining })
+    Ok(result)
 }
 
 /// Returns one page of the merged results of `selections`, which can be of different kinds.
@@ -208,6 +265,16 @@ pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<Li
 /// # Errors
 /// See [`ListError`].
 pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &PageRequest) -> Result<ListPage, ListError> {
+    let StoredPage { items, revision, token, remaining } = stored_page(snapshot, selections, page)?;
+    Ok(ListPage { items: items.iter().map(ListItem::object).collect(), revision, token, remaining })
+}
+
+/// Like [`page`], without decoding the objects.
+pub(crate) fn stored_page(
+    snapshot: &Snapshot,
+    selections: &[Selection],
+    page: &PageRequest,
+) -> Result<StoredPage, ListError> {
     let token = if page.token.is_empty() { None } else { Some(ContinueToken::parse(&page.token)?) };
     if token.as_ref().is_some_and(|token| !selections.iter().any(|selection| token.belongs_to(selection))) {
         return Err(ContinueToken::invalid());
@@ -246,16 +313,16 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &PageRequest) -
         {
             let object = entry.object();
             if selections.iter().any(|selection| selection.matches(&object)) {
-                builder.push(|| object);
+                builder.push(*entry);
             }
         }
     }
     let PageBuilder { items, remaining, .. } = builder;
     let token = match items.last() {
-        Some(last) if remaining > 0 => ContinueToken { revision, after: last.key() }.render(),
+        Some(last) if remaining > 0 => ContinueToken { revision, after: last.object().key() }.render(),
         _ => String::new(),
     };
-    Ok(ListPage { items, revision, token, remaining })
+    Ok(StoredPage { items, revision, token, remaining })
 }
 
 /// An object's sort key in a list: namespace, name, kind.
@@ -283,7 +350,7 @@ pub fn inconsistent_token(token: &str) -> Option<String> {
 
 /// Collects the objects of one page.
 struct PageBuilder {
-    items: Vec<ObjectRef>,
+    items: Vec<ListItem>,
     remaining: u64,
     /// Maximum number of objects, or 0 for no limit.
     limit: usize,
@@ -291,9 +358,9 @@ struct PageBuilder {
 
 impl PageBuilder {
     /// Adds the next selected object, or only counts it if the page is full.
-    fn push(&mut self, object: impl FnOnce() -> ObjectRef) {
+    fn push(&mut self, object: StoredObject<'_>) {
         if self.limit == 0 || self.items.len() < self.limit {
-            self.items.push(object());
+            self.items.push(object.into());
         } else {
             self.remaining += 1;
         }
@@ -315,18 +382,13 @@ fn collect_single_kind(
     let mut old_objects = old_objects.filter(|(_, old)| selection.matches(old)).peekable();
     for (key, entry) in selection.candidates(&snapshot.state, after).filter(|(key, _)| !overrides.contains_key(key)) {
         while let Some((_, old)) = old_objects.next_if(|(old_key, _)| *old_key < key) {
-            builder.push(|| old.clone());
+            builder.push(StoredObject::Whole(old));
         }
-        if selection.selects_all() {
-            builder.push(|| entry.object());
-        } else {
-            let object = entry.object();
-            if selection.matches(&object) {
-                builder.push(|| object);
-            }
+        if selection.selects_all() || selection.matches(&entry.object()) {
+            builder.push(entry);
         }
     }
-    old_objects.for_each(|(_, old)| builder.push(|| old.clone()));
+    old_objects.for_each(|(_, old)| builder.push(StoredObject::Whole(old)));
 }
 
 /// Returns the value at `revision` of every object of a selected kind that has changed since. `None` means that it did
@@ -387,9 +449,9 @@ mod tests {
         let services = [Selection::parse(Kind::Service, "default", ("", "")).unwrap()];
         let mut request = PageRequest { limit: 500, ..PageRequest::default() };
         for (name, remaining) in [("a", 2), ("b", 1), ("c", 0)] {
-            let mut next = page(&world.snapshot, &services, &request).unwrap();
+            let mut next = stored_page(&world.snapshot, &services, &request).unwrap();
             next.truncate_to_bytes(1);
-            assert_eq!((next.items.len(), next.items[0].metadata().name.as_str()), (1, name));
+            assert_eq!((next.items.len(), next.items[0].object().metadata().name.as_str()), (1, name));
             assert_eq!((next.remaining, next.token.is_empty()), (remaining, remaining == 0));
             request.token = next.token;
         }

@@ -2,6 +2,7 @@
 
 use crate::api::access::{AccessService, is_expired, join_tokens, random_hex, truncate_for_log, user_error};
 use crate::api::guard::caller;
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::{status, user_tokens};
 use crate::machine::State;
 use crate::machine::version::OPERATIONS_VERSION;
@@ -24,7 +25,12 @@ const ID_DIGITS: usize = 16;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AccessService {
-    async fn revoke(&self, identity: &Identity, subject: &str) -> Result<RevokeCertificatesResponse, Status> {
+    async fn revoke(
+        &self,
+        key: &IdempotencyKey,
+        identity: &Identity,
+        subject: &str,
+    ) -> Result<RevokeCertificatesResponse, Status> {
         self.require_tls()?;
         if let Some(message) = subject_error(subject) {
             return Err(status::bad_request(message));
@@ -40,13 +46,14 @@ impl AccessService {
         let state = self.read_state_with_revocations().await?;
         let revocation = Revocation {
             subject: subject.to_owned(),
+            // Not derived from the key: a repeated ID would make revoked certificates valid again.
             id: random_hex(ID_DIGITS),
             made_at_ms: now_ms(),
             made_by: identity.to_string(),
             ..Revocation::default()
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Revocation(revocation)) });
-        self.propose(command::Kind::PutAccess(PutAccess { record, create: false })).await?;
+        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: false })).await?;
         self.require_tls()?.load_revocations(&self.consensus);
         Ok(RevokeCertificatesResponse { warnings: warnings(&state, subject, now_ms()) })
     }
@@ -76,7 +83,8 @@ impl revocations_server::Revocations for AccessService {
         request: Request<RevokeCertificatesRequest>,
     ) -> Result<Response<RevokeCertificatesResponse>, Status> {
         let (identity, subject) = (caller(&request), &request.get_ref().subject);
-        let result = self.revoke(&identity, subject).await;
+        let key = IdempotencyKey::from_request(&request, "RevokeCertificates")?;
+        let result = self.revoke(&key, &identity, subject).await;
         self.audit_and_respond(&identity, "RevokeCertificates", truncate_for_log(subject), result)
     }
 

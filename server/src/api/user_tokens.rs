@@ -1,13 +1,17 @@
 //! Creates and lists user bearer tokens. Only a hash of each secret is stored.
 
-use crate::api::access::{AccessService, description_error, random_hex, user_error};
+use crate::api::access::{AccessService, description_error, token_id, token_secret, user_error};
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::status;
 use crate::machine::State;
 use crate::machine::access::{MAX_RECORDS_PER_KIND, USER_TOKEN_PREFIX, user_token_key};
-use crate::pki::Identity;
+use crate::pki::authority::authorities;
+use crate::pki::{Identity, Purpose};
 use crate::runtime::time::{now_ms, rfc3339};
-use fairlead_proto::internal::v1::{AccessRecord, PutAccess, UserToken as StoredToken, access_record, command};
-use fairlead_proto::token::{SECRET_DIGITS, UserToken};
+use fairlead_proto::internal::v1::{
+    AccessRecord, Authority, PutAccess, UserToken as StoredToken, access_record, command,
+};
+use fairlead_proto::token::UserToken;
 use fairlead_proto::v1::{
     CreateUserTokenRequest, CreateUserTokenResponse, ListUserTokensResponse, Problem, UserTokenStatus,
 };
@@ -20,8 +24,8 @@ impl AccessService {
     /// Creates a token for a user, first deleting expired tokens to free their slots.
     pub(super) async fn issue_user_token(
         &self,
+        key: &IdempotencyKey,
         identity: &Identity,
-        id: &str,
         request: &CreateUserTokenRequest,
     ) -> Result<CreateUserTokenResponse, Status> {
         if let Some(message) = request_error(request) {
@@ -29,14 +33,15 @@ impl AccessService {
         }
         // Without TLS every caller already has full access, so a token would be useless.
         self.require_tls()?;
+        self.wait_for_client_ca().await;
         let (state, now) = (self.read_state().await?, now_ms());
         let (expired, unexpired): (Vec<_>, Vec<_>) =
             stored_tokens(&state).partition(|token| token.expires_at_ms <= now);
-        if unexpired.len() >= MAX_RECORDS_PER_KIND {
+        if unexpired.len() >= MAX_RECORDS_PER_KIND && !key.is_executed(&state) {
             return Err(token_limit_status());
         }
         self.delete_expired(expired.into_iter().map(|token| user_token_key(&token.id))).await;
-        let token = UserToken { id: id.to_owned(), secret: random_hex(SECRET_DIGITS) };
+        let token = derive_token(key, &Self::signing_ca(&state)?);
         let expires_at_ms = now.saturating_add(request.ttl_seconds.saturating_mul(1_000));
         let stored = StoredToken {
             id: token.id.clone(),
@@ -49,9 +54,22 @@ impl AccessService {
             made_by: identity.to_string(),
         };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::UserToken(stored)) });
-        self.propose(command::Kind::PutAccess(PutAccess { record, create: true })).await?;
+        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: true })).await?;
+        let (token, expires_at_ms) = created_token(&self.read_state().await?, key).unwrap_or((token, expires_at_ms));
         Ok(CreateUserTokenResponse { token: token.to_string(), expires: rfc3339(expires_at_ms) })
     }
+}
+
+fn derive_token(key: &IdempotencyKey, ca: &Authority) -> UserToken {
+    UserToken { id: token_id(key), secret: token_secret(key, ca) }
+}
+
+/// Returns the token that any attempt of the request stored, and its expiry.
+fn created_token(state: &State, key: &IdempotencyKey) -> Option<(UserToken, u64)> {
+    let id = token_id(key);
+    let stored = stored_tokens(state).find(|token| token.id == id)?;
+    let mut candidates = authorities(state, Purpose::Client).into_iter().map(|ca| derive_token(key, &ca));
+    candidates.find(|token| token.matches(&stored.secret_hash)).map(|token| (token, stored.expires_at_ms))
 }
 
 /// Lists all user tokens, without their secrets.

@@ -61,7 +61,7 @@ impl WorkloadsService {
     }
 
     async fn propose(&self, node: &str, command: command::Kind) -> Result<Outcome, Status> {
-        if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.rejection_reason()) {
+        if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.node_rejection_reason()) {
             return Err(status::storage_full(&message));
         }
         self.writer

@@ -8,6 +8,7 @@ use crate::maintenance::backups::Schedule;
 use crate::maintenance::quota::Limits;
 use crate::raft::Timing;
 use crate::runtime::metrics::RenderMetrics;
+use crate::storage::encryption::Recipients;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
 use serde_json::{Value, json};
@@ -137,6 +138,8 @@ pub struct RunOptions {
     pub timing: Timing,
     /// This member's peer address, if it is not the one in the initial cluster.
     pub advertise_peer: Option<String>,
+    /// The age recipients of scheduled backups; `None` leaves them unencrypted.
+    pub backup_recipients: Option<Recipients>,
 }
 
 /// How the leader decides that a node has failed.

@@ -1,5 +1,7 @@
 //! Decodes JSON, YAML and Kubernetes protobuf request bodies into a JSON value, within size and depth limits. Pure.
 
+use crate::api::admission::size;
+use crate::api::status::admission_failed;
 use crate::kube::failure::Failure;
 use fairlead_kube::protobuf;
 use fairlead_proto::manifest::{self, ManifestError, ParsedDocument};
@@ -46,6 +48,7 @@ pub fn decode(media_type: &str, body: &[u8]) -> Result<ParsedDocument, Failure> 
 /// # Errors
 /// Returns 400 if the body is not valid JSON.
 pub fn decode_json(body: &[u8]) -> Result<ParsedDocument, Failure> {
+    size::check_json(body).map_err(admission_failed)?;
     serde_json::from_slice(body).map_err(|error| {
         Failure::bad_request(format!("the object provided is unrecognized (must be of type JSON): {error}"))
     })
@@ -53,6 +56,9 @@ pub fn decode_json(body: &[u8]) -> Result<ParsedDocument, Failure> {
 
 fn decode_yaml(body: &[u8]) -> Result<ParsedDocument, Failure> {
     let text = std::str::from_utf8(body).map_err(|_| Failure::bad_request("the request body is not valid UTF-8"))?;
+    if text.trim_start().starts_with(['{', '[']) {
+        size::check_json(body).map_err(admission_failed)?;
+    }
     let invalid_yaml = |error: ManifestError| Failure::bad_request(format!("error converting YAML to JSON: {error}"));
     let mut documents = manifest::raw_documents(text).map_err(invalid_yaml)?;
     match documents.len() {

@@ -1,19 +1,22 @@
 //! The `delete` and `deletecollection` verbs. `DeleteOptions` are translated into a [`DeleteRequest`], which takes the
 //! same path as a gRPC delete.
 
-use crate::api::authz::Verb;
 use crate::api::list::{self, PageRequest};
 use crate::kube::failure::{self, Failure};
-use crate::kube::read::parse_selector;
+use crate::kube::list_body::{ListBody, StartedList};
+use crate::kube::read::{list_head, parse_selector};
+use crate::kube::render::render_text;
 use crate::kube::request::{QueryOptions, parse_dry_run};
 use crate::kube::response::ApiResponse;
-use crate::kube::view::{self, View};
+use crate::kube::view::View;
 use crate::kube::write::WriteRequest;
 use crate::kube::{RestApi, derived};
 use crate::machine;
+use bytes::Bytes;
+use fairlead_kube::accept::ResponseFormat;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::v1::{DeleteRequest, Kind, WriteEffect};
-use serde_json::{Value, json};
+use serde_json::Value;
 use uuid::Uuid;
 
 impl RestApi {
@@ -48,37 +51,32 @@ impl RestApi {
         &self,
         context: &WriteRequest<'_>,
         options: &Value,
-    ) -> Result<ApiResponse, Failure> {
+    ) -> Result<StartedList, Failure> {
         let kind = context.writable_kind()?;
         let view = View::Own(kind);
-        self.authorize_read(context.identity, view, context.target)?;
         let selector = parse_selector(view, context.target, context.query)?;
         let snapshot = self.snapshot(&QueryOptions::default()).await?;
-        let page = list::page(&snapshot, &selector.bases, &PageRequest::default());
+        let page = list::stored_page(&snapshot, &selector.bases, &PageRequest::default());
         let page = page.map_err(|_| Failure::new(500, "InternalError", "failed to list the objects to delete"))?;
-        // Skip derived objects only for callers with write access. Other callers must reach the first delete, whatever
-        // its object, so that they are rejected and the rejection is audited.
-        let can_write = self
-            .objects
-            .authorize(context.identity, Verb::Write, &Key::new(kind, &context.target.namespace, ""))
-            .is_ok();
-        let should_delete = |object: &ObjectRef| !can_write || derived::lookup(&snapshot, &object.key()).is_none();
         let mut deleted = Vec::new();
-        for object in page.items.into_iter().filter(should_delete) {
+        for item in page.items {
+            let object = item.object();
+            if derived::lookup(&snapshot, &object.key()).is_some() {
+                continue;
+            }
             let mut request = build_delete_request(context, &object.key(), options)?;
             request.uid.clone_from(&object.metadata().uid);
             match self.objects.delete_for(context.identity, request).await.map_err(Failure::from) {
-                Ok(response) => deleted.push(view::render(&response.decode())),
+                Ok(response) => deleted.push(response),
                 // The object was deleted or replaced concurrently, or the servers protect it from deletion.
-                Err(failure) if matches!(failure.code, 404 | 409) || (can_write && failure.code == 403) => {}
+                Err(failure) if matches!(failure.code, 403 | 404 | 409) => {}
                 Err(failure) => return Err(failure),
             }
         }
-        let resource = context.target.resource;
-        Ok(ApiResponse::json(&json!({
-            "kind": format!("{}List", resource.kind), "apiVersion": resource.api_version(),
-            "metadata": {"resourceVersion": self.consensus.local_snapshot().state.revision().to_string()}, "items": deleted,
-        })))
+        let head = list_head(context.target, ResponseFormat::Json, self.consensus.local_snapshot().state.revision());
+        let held_bytes = deleted.iter().map(|response| response.object.len()).sum();
+        let items = deleted.into_iter().map(|response| Bytes::from(render_text(&response.decode())));
+        self.build_list(context.identity, move || ListBody::new(head, items, held_bytes).start()).await
     }
 }
 

@@ -265,6 +265,11 @@ pub fn already_exists(resource: &kinds::Kind, name: &str) -> Failure {
     Failure { code: 409, reason: "AlreadyExists".into(), message, ..missing }
 }
 
+/// Returns the 429 failure for a caller who is at one of its limits.
+pub(super) fn too_many_requests() -> Failure {
+    Failure::new(429, "TooManyRequests", "too many requests, please try again later").retry_after(1)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

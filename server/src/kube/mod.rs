@@ -6,7 +6,7 @@
 //! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`] or a [`Failure`]. `request_body`
 //! receives request bodies and `body` decodes them, `view` maps resources to stored objects, `synthetic` builds the
 //! objects that are not stored, `events_api` and `scale` translate to and from stored kinds, `derived` handles writes to
-//! derived objects, and `render_cache` shares serialized objects.
+//! derived objects, `render_cache` shares serialized objects, and `list_body` streams large lists.
 //!
 //! Content negotiation, tables, patches, server-side apply, OpenAPI, discovery and protobuf decoding are implemented in
 //! the [`fairlead_kube`] crate.
@@ -18,12 +18,14 @@ pub mod request;
 pub mod response;
 pub mod view;
 
+mod audit;
 mod delete;
 mod derived;
 mod document;
 mod events_api;
 mod impersonate;
 mod leases;
+mod list_body;
 mod live_object;
 mod read;
 mod render;
@@ -43,7 +45,8 @@ use crate::api::inflight_limit::{InflightLimiter, InflightPermit, PermitBody};
 use crate::api::objects::ObjectsService;
 use crate::api::status;
 use crate::cluster::Nodes;
-use crate::kube::failure::Failure;
+use crate::kube::failure::{Failure, too_many_requests};
+use crate::kube::list_body::{ListBody, StartedList, Syntax};
 use crate::kube::render_cache::RenderCache;
 use crate::kube::request::{ApiPath, QueryOptions, Target};
 use crate::kube::request_body::RequestBody;
@@ -70,6 +73,9 @@ use tonic::Code;
 
 #[doc(hidden)]
 pub use crate::compat::kube::*;
+
+/// Maximum size in bytes of a review, which a caller without any role may send.
+const MAX_REVIEW_BYTES: usize = 16 * 1024;
 
 /// The Kubernetes REST API of one server.
 pub struct RestApi {
@@ -126,6 +132,13 @@ async fn serve(
         Ok((verb, Reply::Buffered(api_response), permit)) => {
             buffered_response(api_response, headers, permit).await.map(|response| (verb, response))
         }
+        Ok((verb, Reply::List(list), mut permit)) => match permit.try_reserve(list.held_bytes) {
+            true => {
+                let response = list.into_http(headers, api.objects.clone(), permit.identity().clone());
+                Ok((verb, response.map(|body| Body::new(PermitBody::new(body, permit)))))
+            }
+            false => Err(too_many_requests()),
+        },
         Ok((verb, Reply::Stream(response), _)) => Ok((verb, response)),
         Err(failure) => Err(failure),
     };
@@ -137,10 +150,6 @@ async fn serve(
     metrics::counter!("fairlead_kube_requests_total", "verb" => verb, "code" => code).increment(1);
     metrics::histogram!("fairlead_kube_request_seconds", "verb" => verb).record(started.elapsed().as_secs_f64());
     body.finish(&parts, response)
-}
-
-fn too_many_requests() -> Failure {
-    Failure::new(429, "TooManyRequests", "too many requests, please try again later").retry_after(1)
 }
 
 fn error_response(failure: Failure, headers: &HeaderMap) -> Response<Body> {
@@ -181,10 +190,20 @@ fn is_deprecated(path: &str) -> bool {
     matches!(request::parse_path(path), Ok(ApiPath::Objects(target)) if target.resource.kind == "Endpoints")
 }
 
-/// A handler's result: a complete response or a watch stream.
+/// A handler's result: a complete response, a large list or a watch stream.
 enum Reply {
     Buffered(ApiResponse),
+    List(ListBody),
     Stream(Response<Body>),
+}
+
+impl From<StartedList> for Reply {
+    fn from(list: StartedList) -> Self {
+        match list {
+            StartedList::Complete(response) => Self::Buffered(response),
+            StartedList::Partial(body) => Self::List(body),
+        }
+    }
 }
 
 impl RestApi {
@@ -216,17 +235,19 @@ impl RestApi {
         let route = if query.watch { RouteKind::Watch } else { RouteKind::Objects };
         let format = negotiate(accept_header, route)?;
         let verb = resolve_verb(&parts.method, &target, &query)?;
+        if verb == "deletecollection" && parts.uri.path().ends_with('/') {
+            return Err(Failure::bad_request("the name is empty; to delete the whole collection, remove the final /"));
+        }
         let effective_identity =
-            impersonate::effective_identity(&self.consensus.local_snapshot().state, identity, &parts.headers)?;
+            impersonate::effective_identity(&self.consensus.local_snapshot().state, identity, &parts.headers)
+                .inspect_err(|failure| self.audit_denial(identity, "impersonate", &target, failure))?;
         check_format(verb, format)?;
         let result = match verb {
             "watch" => {
                 let stream = self.watch(&effective_identity, &target, &query, format).await;
                 stream.map(|stream| Reply::Stream(self.end_when_token_invalid(identity, stream)))
             }
-            "list" => {
-                self.list_with_node_leases(&effective_identity, &target, &query, format).await.map(Reply::Buffered)
-            }
+            "list" => self.list(&effective_identity, &target, &query, format).await.map(Reply::from),
             "get" if target.subresource == scale::SUBRESOURCE => {
                 let scale = self.get_scale(&effective_identity, &target).await;
                 scale.map(|scale| Reply::Buffered(ApiResponse::json(&scale)))
@@ -242,9 +263,10 @@ impl RestApi {
                     format,
                     manager,
                 };
-                self.write(&context, parts, body, core_events.is_some()).await.map(Reply::Buffered)
+                self.write(&context, parts, body, core_events.is_some()).await
             }
         };
+        let result = result.inspect_err(|failure| self.audit_denial(&effective_identity, verb, &target, failure));
         let reply = result.map_err(|failure| format_forbidden(failure, &effective_identity, verb, &target))?;
         let reply = if core_events.is_some() { translate_events(reply).await? } else { reply };
         Ok((verb, apply_output_format(reply, &query, format)))
@@ -266,60 +288,65 @@ impl RestApi {
         })
     }
 
+    /// Authorizes a write by its path, and only then reads and decodes its body.
     async fn write(
         &self,
         context: &WriteRequest<'_>,
         parts: &axum::http::request::Parts,
         body: &mut RequestBody,
         is_events_api: bool,
-    ) -> Result<ApiResponse, Failure> {
+    ) -> Result<Reply, Failure> {
         let media_type =
             body::media_type(parts.headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()));
-        let verb = context.verb;
-        let mut decoded_body = decode_write_body(verb, &media_type, &body.read().await?)?;
-        if matches!(verb, "delete" | "deletecollection") {
-            let options = decoded_body.value;
-            return if verb == "delete" {
-                self.delete(context, &options).await
-            } else {
-                self.delete_collection(context, &options).await
-            };
+        let (verb, identity, target) = (context.verb, context.identity, context.target);
+        if review::is_review(target.resource.plural) {
+            let document = body::decode(&media_type, &body.read(MAX_REVIEW_BYTES, |_| true).await?)?;
+            let warnings = duplicate_field_warnings(context, &document)?;
+            let (review, snapshot) = (write::with_type_meta(document.value, target)?, self.consensus.local_snapshot());
+            let result = review::evaluate(&snapshot.state, identity, target.resource.plural, review);
+            let result = result.ok_or_else(Failure::method_not_allowed)??;
+            return Ok(Reply::Buffered(ApiResponse::json(&result).with_code(201).with_warnings(warnings)));
+        }
+        let key = Key::new(context.writable_kind()?, &target.namespace, &target.name);
+        let rpc = match verb {
+            "create" => "Create",
+            "update" | "patch" => "Update",
+            _ => "Delete",
+        };
+        self.objects.authorize_audited(identity, rpc, Verb::Write, &key)?;
+        let mut received = self.objects.receive(identity);
+        let bytes = body.read(body::MAX_BODY, |bytes| received.try_add(bytes)).await?;
+        let _permit = self.objects.acquire_write_permit(identity, &key, bytes.len()).await;
+        let mut document = decode_write_body(verb, &media_type, &bytes)?;
+        match verb {
+            "delete" => return self.delete(context, &document.value).await.map(Reply::Buffered),
+            "deletecollection" => return self.delete_collection(context, &document.value).await.map(Reply::from),
+            "patch" => {}
+            _ => {
+                let stored = self.consensus.local_snapshot().state.get(&key);
+                admission::size::check_manifest(&document.value, stored.as_deref())
+                    .map_err(status::admission_failed)?;
+            }
         }
         if is_events_api {
-            events_api::body_to_core(&mut decoded_body.value);
+            events_api::body_to_core(&mut document.value);
         }
-        let resource = context.target.resource;
-        let duplicate_fields = decoded_body.duplicates.iter().map(|path| format!("duplicate field {path:?}")).collect();
-        let warnings = admission::apply_field_validation(resource.kind, duplicate_fields, context.query.validation)
-            .map_err(status::admission_failed)?;
-        let api_response = match verb {
-            "create" => {
-                let decoded_body = write::with_type_meta(decoded_body.value, context.target)?;
-                let state = self.consensus.local_snapshot();
-                match review::evaluate(&state.state, context.identity, resource.plural, decoded_body.clone()) {
-                    Some(review_result) => ApiResponse::json(&review_result?).with_code(201),
-                    None => self.create(context, decoded_body).await?,
-                }
-            }
-            _ => self.modify(context, &media_type, decoded_body.value).await?,
+        let (warnings, body) = (duplicate_field_warnings(context, &document)?, document.value);
+        let response = match verb {
+            _ if target.subresource == scale::SUBRESOURCE => self.write_scale(context, &media_type, &body).await?,
+            "create" => self.create(context, write::with_type_meta(body, target)?).await?,
+            "update" => self.update(context, body).await?,
+            _ => self.patch(context, &media_type, body).await?,
         };
-        Ok(api_response.with_warnings(warnings))
+        Ok(Reply::Buffered(response.with_warnings(warnings)))
     }
+}
 
-    /// Updates or patches an object.
-    async fn modify(&self, context: &WriteRequest<'_>, media_type: &str, body: Value) -> Result<ApiResponse, Failure> {
-        let target = context.target;
-        let key = Key::new(context.writable_kind()?, &target.namespace, &target.name);
-        let authorized = self.objects.authorize(context.identity, Verb::Write, &key);
-        let result = match context.verb {
-            _ if target.subresource == scale::SUBRESOURCE => self.write_scale(context, media_type, &body).await,
-            "update" => self.update(context, body).await,
-            _ => self.patch(context, media_type, body).await,
-        };
-        // A patch is applied to the live object before the write is authorized and audited. Its errors, such as a failed
-        // `test` operation, would reveal the object's content to a caller who has no access.
-        result.map_err(|failure| authorized.err().map_or(failure, Failure::from))
-    }
+/// Applies the request's field validation to the duplicate fields of its body.
+fn duplicate_field_warnings(context: &WriteRequest<'_>, document: &ParsedDocument) -> Result<Vec<String>, Failure> {
+    let issues = document.duplicates.iter().map(|path| format!("duplicate field {path:?}")).collect();
+    let warnings = admission::apply_field_validation(context.target.resource.kind, issues, context.query.validation);
+    Ok(warnings.map_err(status::admission_failed)?)
 }
 
 /// Fails with 406 if the metadata format is the one for a list and the request is for an object, or the reverse.
@@ -333,10 +360,14 @@ fn check_format(verb: &str, format: ResponseFormat) -> Result<(), Failure> {
     }
 }
 
-/// Translates a buffered response to `events.k8s.io`. A watch translates its own events.
+/// Translates a response to `events.k8s.io`. A watch translates its own events.
 async fn translate_events(reply: Reply) -> Result<Reply, Failure> {
-    let Reply::Buffered(response) = reply else { return Ok(reply) };
-    // A list can hold the whole history, so keep it off the async worker threads.
+    let response = match reply {
+        Reply::Buffered(response) => response,
+        Reply::List(list) => return Ok(Reply::List(list.map_items(events_api::response_from_core))),
+        Reply::Stream(_) => return Ok(reply),
+    };
+    // A list can hold many Events, so keep it off the async worker threads.
     let translate = move || ApiResponse { body: events_api::response_from_core(&response.body), ..response };
     let translated = tokio::task::spawn_blocking(translate).await;
     translated.map(Reply::Buffered).map_err(|error| Failure::new(500, "InternalError", error.to_string()))
@@ -398,11 +429,15 @@ fn resolve_verb(method: &Method, target: &Target, query: &QueryOptions) -> Resul
     }
 }
 
-/// Converts a buffered response to YAML or indented JSON if the client requested that.
+/// Converts a response to YAML or indented JSON if the client requested that.
 fn apply_output_format(reply: Reply, query: &QueryOptions, format: ResponseFormat) -> Reply {
     match reply {
         Reply::Buffered(api_response) if format == ResponseFormat::Yaml => Reply::Buffered(api_response.into_yaml()),
         Reply::Buffered(api_response) if query.pretty => Reply::Buffered(api_response.into_pretty()),
+        Reply::List(mut list) if format == ResponseFormat::Yaml || query.pretty => {
+            list.syntax = if format == ResponseFormat::Yaml { Syntax::Yaml } else { Syntax::IndentedJson };
+            Reply::List(list)
+        }
         reply => reply,
     }
 }

@@ -1,9 +1,10 @@
 //! The `get` and `list` verbs: select objects from one snapshot and render them in the negotiated format.
 
 use crate::api::authz::Verb;
-use crate::api::list::{self, ListError, PageRequest};
+use crate::api::list::{self, ListError, ListItem, PageRequest};
 use crate::api::{history, status};
 use crate::kube::failure::{self, Failure};
+use crate::kube::list_body::{ListBody, StartedList};
 use crate::kube::render_cache::{self, ItemFormat, RenderCache};
 use crate::kube::request::{QueryOptions, ReadRevision, Target};
 use crate::kube::response::ApiResponse;
@@ -13,20 +14,13 @@ use crate::machine::Snapshot;
 use crate::pki::Identity;
 use crate::runtime::time::now_ms;
 use bytes::Bytes;
-use fairlead_kube::accept::{MetaVersion, ResponseFormat};
+use fairlead_kube::accept::ResponseFormat;
 use fairlead_kube::table::{self, IncludeObject, TableOptions};
 use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 use std::sync::Arc;
-
-/// One page of a list, with its items already serialized.
-struct RenderedPage {
-    bytes: Vec<Bytes>,
-    revision: u64,
-    token: String,
-    remaining: Option<u64>,
-}
 
 impl RestApi {
     /// Returns a snapshot that satisfies the query's `resourceVersion`.
@@ -52,11 +46,8 @@ impl RestApi {
         format: ResponseFormat,
     ) -> Result<ApiResponse, Failure> {
         let Some(view) = View::for_resource(target.resource) else {
-            let synthetic = self.list_synthetic(identity, target, query).await?;
-            let found = synthetic
-                .items
-                .into_iter()
-                .find(|item| item.pointer("/metadata/name") == Some(&target.name.clone().into()));
+            let mut items = self.list_synthetic(identity, target, query).await?.items;
+            let found = items.find(|item| item["metadata"]["name"] == target.name);
             let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
             return Ok(object_response(&found, target, format, query));
         };
@@ -90,42 +81,53 @@ impl RestApi {
         target: &Target,
         query: &QueryOptions,
         format: ResponseFormat,
-    ) -> Result<ApiResponse, Failure> {
-        let now = now_seconds();
-        let item_format = item_format_for(format, query.include, now);
-        let rendered_page = match View::for_resource(target.resource) {
-            Some(view) => {
-                self.authorize_read(identity, view, target)?;
-                let mut selector = parse_selector(view, target, query)?;
-                let snapshot = match list::token_revision(&query.token).map_err(list_failure)? {
-                    0 => self.snapshot(query).await?,
-                    list_revision => self.objects.wait_for_revision(list_revision).await?,
-                };
-                selector.set_since(history::hidden_through(&snapshot, identity, &target.namespace));
-                let page = requested_page(query);
-                let cache = self.render_cache.clone();
-                let is_unfiltered = query.labels.is_empty() && query.fields.is_empty();
-                let _permit = self.objects.acquire_list_permit(identity).await?;
-                let result = tokio::task::spawn_blocking(move || {
-                    let result = list::page(&snapshot, &selector.bases, &page)?;
-                    let bytes = match view {
-                        View::Own(_) => cache.get_or_render(view, item_format, &result.items),
-                        View::Slices | View::Addresses => render_derived(&selector, &cache, item_format, &result.items),
-                    };
-                    let remaining = (is_unfiltered && result.remaining > 0).then_some(result.remaining);
-                    Ok(RenderedPage { bytes, revision: result.revision, token: result.token, remaining })
-                });
-                let result = result.await.map_err(|error| Failure::new(500, "InternalError", error.to_string()))?;
-                result.map_err(|list_error| page_failure(list_error, &query.token))?
-            }
-            None => {
-                let synthetic = self.list_synthetic(identity, target, query).await?;
-                let bytes =
-                    synthetic.items.iter().map(|item| render_synthetic(synthetic.table, item_format, item)).collect();
-                RenderedPage { bytes, revision: synthetic.revision, token: String::new(), remaining: None }
-            }
+    ) -> Result<StartedList, Failure> {
+        let item_format = item_format_for(format, query.include, now_seconds());
+        let Some(view) = View::for_resource(target.resource) else {
+            let SyntheticList { items, revision, table } = self.list_synthetic(identity, target, query).await?;
+            let items = items.map(move |item| render_cache::serialize(table, item_format, &item));
+            let list = ListBody::new(list_head(target, format, revision), items, 0);
+            return self.build_list(identity, move || list.start()).await;
         };
-        Ok(list_response(target, format, item_format, &rendered_page))
+        self.authorize_read(identity, view, target)?;
+        let mut selector = parse_selector(view, target, query)?;
+        let snapshot = match list::token_revision(&query.token).map_err(list_failure)? {
+            0 => self.snapshot(query).await?,
+            list_revision => self.objects.wait_for_revision(list_revision).await?,
+        };
+        selector.set_since(history::hidden_through(&snapshot, identity, &target.namespace));
+        let mut node_leases = self.node_leases(identity, target, query).await?;
+        let (request, cache, target) = (requested_page(query), self.render_cache.clone(), target.clone());
+        let is_unfiltered = query.labels.is_empty() && query.fields.is_empty();
+        let build = move || {
+            let page = list::stored_page(&snapshot, &selector.bases, &request)?;
+            let mut head = list_head(&target, format, page.revision);
+            if !page.token.is_empty() {
+                head["metadata"]["continue"] = page.token.into();
+                // They are on the last page.
+                node_leases.clear();
+            }
+            if is_unfiltered && page.remaining > 0 {
+                head["metadata"]["remainingItemCount"] = page.remaining.into();
+            }
+            let held_bytes = page.items.iter().map(ListItem::encoded_len).sum();
+            let items = page.items.into_iter();
+            let items = items.flat_map(move |item| render_items(&selector, &cache, item_format, &item.object()));
+            let leases = node_leases.into_iter();
+            let leases = leases.map(move |lease| render_cache::serialize(table::TableKind::Lease, item_format, &lease));
+            Ok(ListBody::new(head, items.chain(leases), held_bytes).start())
+        };
+        self.build_list(identity, build).await?.map_err(|error| page_failure(error, &query.token))
+    }
+
+    /// Runs `build` with a list permit, off the runtime threads.
+    pub(super) async fn build_list<T: Send + 'static>(
+        &self,
+        identity: &Identity,
+        build: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let _permit = self.objects.acquire_list_permit(identity).await?;
+        spawn_blocking(build).await.map_err(|error| Failure::new(500, "InternalError", error.to_string()))
     }
 
     /// Lists the synthetic objects that the request selects.
@@ -134,17 +136,16 @@ impl RestApi {
         identity: &Identity,
         target: &Target,
         query: &QueryOptions,
-    ) -> Result<SyntheticList, Failure> {
-        let mut synthetic = self.synthesize(identity, target, query).await?;
-        if !query.labels.is_empty() || !query.fields.is_empty() {
-            let selector = ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?;
-            synthetic.items.retain(|item| selector.matches(item));
-        }
-        synthetic.items.retain(|item| {
-            let namespace = item.pointer("/metadata/namespace").and_then(Value::as_str).unwrap_or_default();
-            target.namespace.is_empty() || namespace == target.namespace
-        });
-        Ok(synthetic)
+    ) -> Result<SyntheticList<LazyItems>, Failure> {
+        let synthetic = self.synthesize(identity, target, query).await?;
+        let is_filtered = !query.labels.is_empty() || !query.fields.is_empty();
+        let selector = is_filtered.then(|| ViewSelector::for_synthetic((&query.labels, &query.fields)));
+        let (selector, namespace) = (selector.transpose().map_err(list_failure)?, target.namespace.clone());
+        let is_selected = move |item: &Value| {
+            (namespace.is_empty() || item["metadata"]["namespace"] == namespace)
+                && selector.as_ref().is_none_or(|selector| selector.matches(item))
+        };
+        Ok(SyntheticList { items: Box::new(synthetic.items.filter(is_selected)), ..synthetic })
     }
 }
 
@@ -158,10 +159,13 @@ pub(super) fn authorization_key(view: View, target: &Target) -> Key {
     }
 }
 
+/// Synthetic objects that are built one at a time.
+pub(super) type LazyItems = Box<dyn Iterator<Item = Value> + Send>;
+
 /// Objects that are synthesized on each read instead of being stored.
-pub struct SyntheticList {
+pub struct SyntheticList<Items = Vec<Value>> {
     /// The objects, as JSON.
-    pub items: Vec<Value>,
+    pub items: Items,
     /// The revision of the snapshot they were built from.
     pub revision: u64,
     /// The table that displays them.
@@ -205,27 +209,20 @@ fn requested_page(query: &QueryOptions) -> PageRequest {
     PageRequest { limit: query.limit, token: query.token.clone(), at }
 }
 
-/// Renders the items of a view in which one stored object can yield several items. Objects that the view serves
-/// directly go through the cache; derived items are filtered by `selector`.
-fn render_derived(
+/// Renders the items that one stored object yields. Objects that the view serves directly go through the cache; derived
+/// items are filtered by `selector`.
+fn render_items(
     selector: &ViewSelector,
     cache: &RenderCache,
     item_format: ItemFormat,
-    objects: &[ObjectRef],
+    object: &ObjectRef,
 ) -> Vec<Bytes> {
     let view = selector.view;
-    let render_object = |object: &ObjectRef| {
-        if view.serves_directly(object.object_kind()) {
-            return cache.get_or_render(view, item_format, std::slice::from_ref(object));
-        }
-        let matching = view.render(object).into_iter().filter(|value| selector.matches(value));
-        matching.map(|value| render_cache::serialize(view.table_kind(), item_format, &value)).collect()
-    };
-    objects.iter().flat_map(render_object).collect()
-}
-
-fn render_synthetic(table_kind: table::TableKind, item_format: ItemFormat, item: &Value) -> Bytes {
-    render_cache::serialize(table_kind, item_format, item)
+    if matches!(view, View::Own(_)) || view.serves_directly(object.object_kind()) {
+        return cache.get_or_render(view, item_format, std::slice::from_ref(object));
+    }
+    let matching = view.render(object).into_iter().filter(|value| selector.matches(value));
+    matching.map(|value| render_cache::serialize(view.layout(), item_format, &value)).collect()
 }
 
 /// Returns how each item must be rendered for a response in `format`.
@@ -272,63 +269,24 @@ pub(super) fn object_response(
 }
 
 /// Returns the table that displays the target's resource.
-pub(super) fn table_kind_for(target: &Target) -> table::TableKind {
-    View::for_resource(target.resource).map_or_else(|| synthetic::table_kind(target.resource), View::table_kind)
+pub(super) fn table_kind_for(target: &Target) -> table::Layout {
+    View::for_resource(target.resource).map_or_else(|| synthetic::table_kind(target.resource).into(), View::layout)
 }
 
-fn serialize_table(table_kind: table::TableKind, version: MetaVersion, metadata: &Value, rows: &[Bytes]) -> Bytes {
-    let prefix = format!(
-        "{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"columnDefinitions\":{},\"rows\":",
-        version.api_version(),
-        table::column_definitions(table_kind)
-    );
-    join_items(&prefix, rows)
-}
-
-/// Appends `items` to `prefix` as a JSON array and closes the enclosing object.
-fn join_items(prefix: &str, items: &[Bytes]) -> Bytes {
-    let length = items.iter().map(|item| item.len() + 1).sum::<usize>() + prefix.len() + 4;
-    let mut buffer = Vec::with_capacity(length);
-    buffer.extend_from_slice(prefix.as_bytes());
-    buffer.push(b'[');
-    for (index, item) in items.iter().enumerate() {
-        if index > 0 {
-            buffer.push(b',');
+/// Returns the fields of a list at `revision`, apart from its items.
+pub(super) fn list_head(target: &Target, format: ResponseFormat, revision: u64) -> Value {
+    let metadata = json!({"resourceVersion": revision.to_string()});
+    match format {
+        ResponseFormat::Table { version } => json!({
+            "kind": "Table", "apiVersion": version.api_version(), "metadata": metadata,
+            "columnDefinitions": table::column_definitions(table_kind_for(target)),
+        }),
+        ResponseFormat::PartialObjectMetadata { version } | ResponseFormat::PartialObjectMetadataList { version } => {
+            json!({"kind": "PartialObjectMetadataList", "apiVersion": version.api_version(), "metadata": metadata})
         }
-        buffer.extend_from_slice(item);
-    }
-    buffer.extend_from_slice(b"]}\n");
-    Bytes::from(buffer)
-}
-
-fn list_response(target: &Target, format: ResponseFormat, item_format: ItemFormat, page: &RenderedPage) -> ApiResponse {
-    let mut metadata = json!({"resourceVersion": page.revision.to_string()});
-    if !page.token.is_empty() {
-        metadata["continue"] = page.token.clone().into();
-    }
-    if let Some(remaining) = page.remaining {
-        metadata["remainingItemCount"] = remaining.into();
-    }
-    let resource = target.resource;
-    let body = match (format, item_format) {
-        (ResponseFormat::Table { version }, _) => {
-            serialize_table(table_kind_for(target), version, &metadata, &page.bytes)
+        _ => {
+            let (kind, version) = (format!("{}List", target.resource.kind), target.resource.api_version());
+            json!({"kind": kind, "apiVersion": version, "metadata": metadata})
         }
-        (_, ItemFormat::Partial(version)) => join_items(
-            &format!(
-                "{{\"kind\":\"PartialObjectMetadataList\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":",
-                version.api_version()
-            ),
-            &page.bytes,
-        ),
-        _ => join_items(
-            &format!(
-                "{{\"kind\":\"{}List\",\"apiVersion\":\"{}\",\"metadata\":{metadata},\"items\":",
-                resource.kind,
-                resource.api_version()
-            ),
-            &page.bytes,
-        ),
-    };
-    ApiResponse::json_bytes(body)
+    }
 }

@@ -5,7 +5,7 @@ use crate::kube::render::render_text;
 use crate::kube::view::View;
 use bytes::Bytes;
 use fairlead_kube::accept::MetaVersion;
-use fairlead_kube::table::{self, IncludeObject, TableKind};
+use fairlead_kube::table::{self, IncludeObject, Layout};
 use fairlead_proto::model::ObjectRef;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -80,7 +80,7 @@ impl RenderCache {
                     // The exact size, because the cache counts it.
                     [Bytes::copy_from_slice(&render_text(object))].into()
                 } else {
-                    view.render(object).iter().map(|value| serialize(view.table_kind(), format, value)).collect()
+                    view.render(object).iter().map(|value| serialize(view.layout(), format, value)).collect()
                 };
                 new_entries.push(((view, format, object.metadata().revision), items.clone()));
                 *slot = Some(items);
@@ -98,13 +98,11 @@ impl RenderCache {
 
 /// Serializes a rendered object in `format`.
 #[must_use]
-pub fn serialize(table_kind: TableKind, format: ItemFormat, value: &Value) -> Bytes {
+pub fn serialize(layout: impl Into<Layout>, format: ItemFormat, value: &Value) -> Bytes {
     let text = match format {
         ItemFormat::Whole => value.to_string(),
         ItemFormat::Partial(version) => table::partial_metadata(value, version).to_string(),
-        ItemFormat::Row(include, version, now) => {
-            table::render_row(table_kind, value, include, version, now).to_string()
-        }
+        ItemFormat::Row(include, version, now) => table::render_row(layout, value, include, version, now).to_string(),
     };
     Bytes::from(text)
 }

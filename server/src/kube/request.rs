@@ -42,6 +42,10 @@ pub enum ApiPath {
 /// Returns 404 for an unknown resource. Returns 400 if a segment is not UTF-8, is `.` or `..`, or contains `/`, `%` or
 /// NUL after decoding.
 pub fn parse_path(raw: &str) -> Result<ApiPath, Failure> {
+    // Skipping an empty namespace or name would make the path mean another object.
+    if raw.split_once("/v1").is_some_and(|(_, resource_path)| resource_path.contains("//")) {
+        return Err(Failure::bad_request("the request path has an empty segment"));
+    }
     let mut segments = Vec::new();
     for segment in raw.split('/').filter(|segment| !segment.is_empty()) {
         let segment = percent_decode_str(segment)
@@ -351,6 +355,7 @@ mod tests {
             assert_eq!(parse_path(raw).unwrap_err().code, 404, "{raw}");
         }
         for raw in [
+            "/api/v1/namespaces//services",
             "/api/v1/namespaces/a/services/..",
             "/api/v1/namespaces/%2e%2e/services",
             "/api/v1/namespaces/a%2fb/services",

@@ -3,8 +3,7 @@
 //! Many clients read the response only after they have sent the whole request. If the server stopped reading, they
 //! would report a broken connection instead of its error.
 
-use crate::kube::body::MAX_BODY;
-use crate::kube::failure::Failure;
+use crate::kube::failure::{Failure, too_many_requests};
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Response, Version, header};
@@ -25,13 +24,18 @@ impl RequestBody {
         Self((!body.is_end_stream()).then_some(body))
     }
 
-    /// Reads the whole body. Fails with 413 as soon as it is known to exceed [`MAX_BODY`].
-    pub(super) async fn read(&mut self) -> Result<Vec<u8>, Failure> {
+    /// Reads the whole body. Fails with 413 as soon as it is known to exceed `max_bytes`, and with 429 if `accept`
+    /// refuses the size of a chunk.
+    pub(super) async fn read(
+        &mut self,
+        max_bytes: usize,
+        accept: impl FnMut(usize) -> bool,
+    ) -> Result<Vec<u8>, Failure> {
         let Some(body) = &mut self.0 else { return Ok(Vec::new()) };
-        let result = tokio::time::timeout(BODY_TIMEOUT, read_limited(body))
+        let result = tokio::time::timeout(BODY_TIMEOUT, read_limited(body, max_bytes, accept))
             .await
             .unwrap_or_else(|_| Err(Failure::new(408, "Timeout", "timed out after 30s waiting for the request body")));
-        if !result.as_ref().is_err_and(|failure| failure.code == 413) {
+        if !result.as_ref().is_err_and(|failure| matches!(failure.code, 413 | 429)) {
             self.0 = None;
         }
         result
@@ -62,18 +66,25 @@ impl Drop for RequestBody {
     }
 }
 
-async fn read_limited(body: &mut Body) -> Result<Vec<u8>, Failure> {
+async fn read_limited(
+    body: &mut Body,
+    max_bytes: usize,
+    mut accept: impl FnMut(usize) -> bool,
+) -> Result<Vec<u8>, Failure> {
     let too_large =
-        || Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {MAX_BODY}"));
-    if body.size_hint().lower() > MAX_BODY as u64 {
+        || Failure::new(413, "RequestEntityTooLarge", format!("Request entity too large: limit is {max_bytes}"));
+    if body.size_hint().lower() > max_bytes as u64 {
         return Err(too_large());
     }
     let mut buffer = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
         let chunk = frame.into_data().unwrap_or_default();
-        if buffer.len() + chunk.len() > MAX_BODY {
+        if buffer.len() + chunk.len() > max_bytes {
             return Err(too_large());
+        }
+        if !accept(chunk.len()) {
+            return Err(too_many_requests());
         }
         buffer.extend_from_slice(&chunk);
     }
@@ -92,6 +103,7 @@ async fn drain(mut body: Body) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kube::body::MAX_BODY;
     use bytes::Bytes;
     use tokio::sync::mpsc;
     use tokio_stream::wrappers::ReceiverStream;
@@ -103,8 +115,14 @@ mod tests {
 
     #[tokio::test]
     async fn accepts_exactly_the_limit() {
-        assert_eq!(RequestBody::new(vec![0_u8; MAX_BODY].into()).read().await.unwrap().len(), MAX_BODY);
-        assert_eq!(RequestBody::new(vec![0_u8; MAX_BODY + 1].into()).read().await.unwrap_err().code, 413);
+        assert_eq!(
+            RequestBody::new(vec![0_u8; MAX_BODY].into()).read(MAX_BODY, |_| true).await.unwrap().len(),
+            MAX_BODY
+        );
+        assert_eq!(
+            RequestBody::new(vec![0_u8; MAX_BODY + 1].into()).read(MAX_BODY, |_| true).await.unwrap_err().code,
+            413
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -117,7 +135,7 @@ mod tests {
             }
             sent
         });
-        assert_eq!(body.read().await.unwrap_err().code, 413);
+        assert_eq!(body.read(MAX_BODY, |_| true).await.unwrap_err().code, 413);
         drop(body);
         let sent = sending.await.unwrap();
         assert!((MAX_DRAIN_BYTES..MAX_DRAIN_BYTES + 5 * MAX_BODY).contains(&sent), "{sent}");

@@ -89,11 +89,10 @@ impl ApiResponse {
     #[must_use]
     pub fn into_http(self, request_headers: &HeaderMap) -> Response<Body> {
         let compressed = (self.is_large() && accepts_gzip(request_headers)).then(|| gzip(&self.body)).flatten();
-        let mut response = Response::new(Body::empty());
+        let is_compressed = compressed.is_some();
+        let mut response = with_body(Body::from(compressed.unwrap_or(self.body)), self.media_type, is_compressed);
         *response.status_mut() = axum::http::StatusCode::from_u16(self.code).unwrap_or_default();
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(self.media_type));
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
         let mut remaining = MAX_WARNING_BYTES;
         for warning in &self.warnings {
             let Some(rest) = remaining.checked_sub(warning.len()) else { break };
@@ -102,13 +101,21 @@ impl ApiResponse {
                 headers.append(header::WARNING, value);
             }
         }
-        if compressed.is_some() {
-            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-            headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
-        }
-        *response.body_mut() = Body::from(compressed.unwrap_or(self.body));
         response
     }
+}
+
+/// Builds a 200 response with the headers that describe `body`.
+pub(super) fn with_body(body: Body, media_type: &'static str, is_compressed: bool) -> Response<Body> {
+    let mut response = Response::new(body);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    if is_compressed {
+        headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+    }
+    response
 }
 
 impl From<Failure> for ApiResponse {
@@ -131,7 +138,7 @@ fn quote(text: &str) -> String {
     quoted
 }
 
-fn accepts_gzip(request_headers: &HeaderMap) -> bool {
+pub(super) fn accepts_gzip(request_headers: &HeaderMap) -> bool {
     let accepted =
         request_headers.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
     accepted.split(',').any(|coding| {

@@ -15,22 +15,33 @@ const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 const EVENTS_GROUP: &str = "events.k8s.io";
 const READ_VERBS: &[&str] = &["get", "list", "watch"];
 /// The kinds for which a role in the request's namespace does not decide access in the usual way.
-const SPECIAL_KINDS: [Kind; 3] = [Kind::AddressPool, Kind::IngressClass, Kind::Secret];
+const SPECIAL_KINDS: [Kind; 4] = [Kind::AddressPool, Kind::IngressClass, Kind::ResourceQuota, Kind::Secret];
 
 /// Evaluates a review of the caller's own access or identity. Returns `None` if `plural` is not a review resource.
 #[must_use]
 pub fn evaluate(state: &State, identity: &Identity, plural: &str, review: Value) -> Option<Result<Value, Failure>> {
-    let handler = match plural {
-        "selfsubjectaccessreviews" => access_review,
-        "selfsubjectrulesreviews" => rules_review,
-        "selfsubjectreviews" => subject_review,
-        _ => return None,
-    };
+    let handler = handler_for(plural)?;
     // The response is the submitted object with a status added.
     let Value::Object(_) = review else {
         return Some(Err(Failure::bad_request("the request body must be a review object")));
     };
     Some(handler(state, identity, review))
+}
+
+/// Returns whether `plural` is a review resource, which needs no role.
+pub(super) fn is_review(plural: &str) -> bool {
+    handler_for(plural).is_some()
+}
+
+type Handler = fn(&State, &Identity, Value) -> Result<Value, Failure>;
+
+fn handler_for(plural: &str) -> Option<Handler> {
+    match plural {
+        "selfsubjectaccessreviews" => Some(access_review),
+        "selfsubjectrulesreviews" => Some(rules_review),
+        "selfsubjectreviews" => Some(subject_review),
+        _ => None,
+    }
 }
 
 /// Maps a Kubernetes verb to the [`Verb`] that it requires.
@@ -96,15 +107,18 @@ fn rules_review(state: &State, identity: &Identity, mut review: Value) -> Result
         Some(Role::Admin) => &["*"],
     };
     let rule = |verbs: &[&str], groups: &[&str]| json!({"verbs": verbs, "apiGroups": groups, "resources": ["*"]});
-    let may_write_pools = authz::authorize(state, identity, Verb::Admin, "").is_ok();
+    let is_cluster_admin = authz::authorize(state, identity, Verb::Admin, "").is_ok();
     let resources: Vec<Value> = match role {
         None => Vec::new(),
         // A rule cannot exclude a resource, so these two cases name all others.
         Some(Role::Viewer) => viewer_rules(),
-        Some(Role::Editor | Role::Admin) if !may_write_pools => {
+        Some(Role::Editor | Role::Admin) if !is_cluster_admin => {
             let groups = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced()).map(Kind::group);
-            let groups: BTreeSet<&str> = groups.chain([EVENTS_GROUP]).collect();
-            vec![rule(verbs, &Vec::from_iter(groups)), rule(READ_VERBS, &["*"])]
+            let groups: BTreeSet<&str> = groups.filter(|group| !group.is_empty()).chain([EVENTS_GROUP]).collect();
+            let core = Kind::ALL.into_iter().filter(|kind| kind.group().is_empty() && *kind != Kind::ResourceQuota);
+            let core: Vec<&str> = core.map(Kind::plural).collect();
+            let core_rule = json!({"verbs": verbs, "apiGroups": [""], "resources": core});
+            vec![rule(verbs, &Vec::from_iter(groups)), core_rule, rule(READ_VERBS, &["*"])]
         }
         Some(_) => vec![rule(verbs, &["*"])],
     };

@@ -3,11 +3,12 @@
 
 use crate::api::authz::Verb;
 use crate::api::history;
+use crate::api::list::ListItem;
 use crate::kube::failure::Failure;
-use crate::kube::read::{SyntheticList, item_format_for, now_seconds, object_response};
+use crate::kube::read::{LazyItems, SyntheticList, object_response};
 use crate::kube::request::{QueryOptions, Target};
 use crate::kube::response::ApiResponse;
-use crate::kube::{RestApi, leases, render_cache, replica_sets, service_cidrs};
+use crate::kube::{RestApi, leases, replica_sets, service_cidrs};
 use crate::pki::Identity;
 use crate::runtime::time::now_ms;
 use fairlead_kube::accept::ResponseFormat;
@@ -43,20 +44,25 @@ impl RestApi {
         identity: &Identity,
         target: &Target,
         query: &QueryOptions,
-    ) -> Result<SyntheticList, Failure> {
+    ) -> Result<SyntheticList<LazyItems>, Failure> {
         self.objects.authorize(identity, Verb::Read, &authorization_key(target))?;
         let snapshot = self.snapshot(query).await?;
         let (revision, table) = (snapshot.state.revision(), table_kind(target.resource));
-        let items = match table {
-            TableKind::Lease => return Ok(leases::synthesize(&snapshot, &self.nodes.overview().await.nodes, now_ms())),
-            TableKind::ServiceCidr => return Ok(service_cidrs::synthesize(&snapshot)),
+        let items: LazyItems = match table {
+            TableKind::Lease => {
+                let nodes = self.nodes.overview().await.nodes;
+                Box::new(leases::synthesize(&snapshot, &nodes, now_ms()).items.into_iter())
+            }
+            TableKind::ServiceCidr => Box::new(service_cidrs::synthesize(&snapshot).items.into_iter()),
             TableKind::ReplicaSet => {
                 let since = history::hidden_through(&snapshot, identity, &target.namespace);
-                let deployments = snapshot.state.list(Kind::Deployment, &target.namespace);
-                let visible = deployments.filter(|deployment| deployment.metadata().revision > since);
-                visible.map(|deployment| replica_sets::synthesize(&deployment)).collect()
+                let stored = snapshot.state.list_stored_after(Kind::Deployment, &target.namespace, None);
+                let stored: Vec<ListItem> = stored.map(|(_, stored)| stored.into()).collect();
+                let deployments = stored.into_iter().map(|item| item.object());
+                let visible = deployments.filter(move |deployment| deployment.metadata().revision > since);
+                Box::new(visible.map(|deployment| replica_sets::synthesize(&deployment)))
             }
-            _ => Vec::new(),
+            _ => Box::new(std::iter::empty()),
         };
         Ok(SyntheticList { items, revision, table })
     }
@@ -75,9 +81,8 @@ impl RestApi {
         {
             return Ok(Vec::new());
         }
-        let mut items = self.list_synthetic(identity, target, query).await?.items;
-        items.retain(|item| target.name.is_empty() || item["metadata"]["name"] == target.name);
-        Ok(items)
+        let items = self.list_synthetic(identity, target, query).await?.items;
+        Ok(items.filter(|item| target.name.is_empty() || item["metadata"]["name"] == target.name).collect())
     }
 
     /// Like [`Self::get`], but also finds node leases.
@@ -92,28 +97,5 @@ impl RestApi {
             Some(lease) => Ok(object_response(lease, target, format, query)),
             None => self.get(identity, target, query, format).await,
         }
-    }
-
-    /// Like [`Self::list`], but adds the node leases to the last page.
-    pub(super) async fn list_with_node_leases(
-        &self,
-        identity: &Identity,
-        target: &Target,
-        query: &QueryOptions,
-        format: ResponseFormat,
-    ) -> Result<ApiResponse, Failure> {
-        let response = self.list(identity, target, query, format).await?;
-        let node_leases = self.node_leases(identity, target, query).await?;
-        if node_leases.is_empty() {
-            return Ok(response);
-        }
-        let mut page: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let is_last = page["metadata"]["continue"].is_null();
-        let field = if matches!(format, ResponseFormat::Table { .. }) { "rows" } else { "items" };
-        let (true, Some(Value::Array(items))) = (is_last, page.get_mut(field)) else { return Ok(response) };
-        let item_format = item_format_for(format, query.include, now_seconds());
-        let serialized = node_leases.iter().map(|lease| render_cache::serialize(TableKind::Lease, item_format, lease));
-        items.extend(serialized.filter_map(|item| serde_json::from_slice::<Value>(&item).ok()));
-        Ok(ApiResponse::json(&page))
     }
 }

@@ -11,7 +11,7 @@ use crate::api::watch::stream::watch_event;
 use crate::kube::events_api;
 use crate::machine::{Change, State};
 use fairlead_kube::kinds;
-use fairlead_kube::table::TableKind;
+use fairlead_kube::table::{Layout, TableKind};
 use fairlead_proto::manifest;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::model::{Key, ObjectRef};
@@ -78,6 +78,11 @@ impl View {
     }
 
     /// Returns the table that displays this view.
+    pub(super) fn layout(self) -> Layout {
+        if let Self::Own(kind) = self { Layout::stored(kind) } else { self.table_kind().into() }
+    }
+
+    /// Returns the kind of table that displays this view, which is `Generic` if [`TableKind`] has none for it.
     #[must_use]
     pub fn table_kind(self) -> TableKind {
         match self {

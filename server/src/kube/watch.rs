@@ -6,7 +6,7 @@ use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
 use crate::api::watch::wait_for_access_loss;
 use crate::kube::failure::Failure;
 use crate::kube::read::{
-    authorization_key, item_format_for, list_failure, now_seconds, parse_selector, table_kind_for,
+    LazyItems, authorization_key, item_format_for, list_failure, now_seconds, parse_selector, table_kind_for,
 };
 use crate::kube::render_cache::{self, ItemFormat, RenderCache};
 use crate::kube::request::{QueryOptions, ReadRevision, Target};
@@ -24,8 +24,8 @@ use fairlead_proto::v1::EventType;
 use futures::StreamExt as _;
 use rand::Rng as _;
 use serde_json::{Value, json};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,12 +33,14 @@ use tokio_stream::wrappers::ReceiverStream;
 /// A watch without `timeoutSeconds` ends after a random number of seconds in this range (one to two times
 /// kube-apiserver's `--min-request-timeout`).
 const DEFAULT_TIMEOUT_SECONDS: std::ops::Range<u64> = 1_800..3_600;
+/// An event of more than this many bytes waits until the earlier ones have been sent.
+const LARGE_EVENT_BYTES: usize = 16 * 1024;
 
 /// Encodes the events of one watch as lines of JSON.
 struct EventEncoder {
     selector: ViewSelector,
     /// Synthetic items, which are sent with the initial state and never updated.
-    synthetic: Vec<Value>,
+    synthetic: Mutex<Option<LazyItems>>,
     cache: Arc<RenderCache>,
     format: ResponseFormat,
     include: IncludeObject,
@@ -49,7 +51,7 @@ struct EventEncoder {
     bookmarks: bool,
     /// Whether to send a bookmark at the end of the initial events.
     mark_initial_end: bool,
-    table_kind: table::TableKind,
+    table_kind: table::Layout,
     /// Whether the table's column definitions have been sent.
     columns_sent: AtomicBool,
 }
@@ -67,7 +69,9 @@ impl RestApi {
         let (mut selector, synthetic) = match View::for_resource(target.resource) {
             Some(view) => {
                 self.authorize_read(identity, view, target)?;
-                (parse_selector(view, target, query)?, self.node_leases(identity, target, &local_query).await?)
+                let selector = parse_selector(view, target, query)?;
+                let leases = self.node_leases(identity, target, &local_query).await?;
+                (selector, Box::new(leases.into_iter()) as LazyItems)
             }
             None => {
                 let synthetic = self.list_synthetic(identity, target, &local_query).await?;
@@ -78,7 +82,7 @@ impl RestApi {
         selector.set_since(history::hidden_through(&self.consensus.local_snapshot(), identity, &target.namespace));
         let encoder = EventEncoder {
             selector,
-            synthetic,
+            synthetic: Mutex::new(Some(synthetic)),
             cache: self.render_cache.clone(),
             format,
             include: query.include,
@@ -187,13 +191,18 @@ impl WatchView for EventEncoder {
         true
     }
 
+    fn is_large(&self, line: &Bytes) -> bool {
+        line.len() > LARGE_EVENT_BYTES
+    }
+
     fn since(&self) -> u64 {
         self.selector.bases.first().map_or(0, |selection| selection.since)
     }
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Bytes> + Send + 'a> {
         let view = self.selector.view;
-        let synthetic = self.synthetic.iter().map(|value| self.encode_value(EventType::Added, value));
+        let synthetic = self.synthetic.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let synthetic = synthetic.into_iter().flatten().map(|value| self.encode_value(EventType::Added, &value));
         let objects =
             self.selector.bases.iter().flat_map(move |selection| stream::selected_objects(selection, snapshot));
         Box::new(synthetic.chain(objects.flat_map(move |object| {

@@ -1,11 +1,12 @@
 //! The `create`, `update` and `patch` verbs. The request body is admitted as an object, which then takes the same path
 //! as a gRPC write.
 //!
+//! The caller has been authorized for the path before any function here runs.
+//!
 //! Invariant: a write computed from an existing object is conditional on that object's revision, so no concurrent
 //! change is lost.
 
 use crate::api::admission::{self, Admitted};
-use crate::api::authz::Verb;
 use crate::api::encoded_response::EncodedObjectResponse;
 use crate::api::status;
 use crate::kube::failure::{self, Failure};
@@ -128,7 +129,6 @@ impl RestApi {
         }
         let key = admitted.object.key();
         if derived::lookup(&self.consensus.local_snapshot(), &key).is_some() {
-            self.objects.authorize(context.identity, Verb::Write, &key)?;
             return Err(failure::already_exists(context.target.resource, &key.name));
         }
         self.update_managed_fields(context, None, submitted.as_ref(), &mut admitted);
@@ -167,7 +167,6 @@ impl RestApi {
                 if attempt == 0 {
                     continue;
                 }
-                self.objects.authorize(context.identity, Verb::Write, &key)?;
                 return Err(failure::uid_conflict(context.target.resource, &key.name, uid, live_uid));
             }
             let mut body = body.clone();
@@ -255,6 +254,7 @@ impl RestApi {
             let message = "the name of the object does not match the name on the URL".to_owned();
             return Err(Failure::bad_request(message));
         }
+        admission::size::check_manifest(&after, live.map(|live| &*live.object)).map_err(status::admission_failed)?;
         let (mut admitted, submitted) = admit_body(context, after)?;
         match change {
             PatchBody::Apply(_) => {

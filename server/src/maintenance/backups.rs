@@ -6,6 +6,7 @@
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
 use crate::storage::backup;
+use crate::storage::encryption::Recipients;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -15,6 +16,8 @@ use std::time::{Duration, SystemTime};
 use tokio_util::sync::CancellationToken;
 
 const SUFFIX: &str = ".snapshot";
+/// Follows [`SUFFIX`] in the name of an encrypted backup.
+const ENCRYPTED_SUFFIX: &str = ".age";
 const PARTIAL_SUFFIX: &str = ".partial";
 /// The format of the time in a file name, which sorts chronologically.
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
@@ -47,6 +50,7 @@ struct BackupFile {
     /// The time in its name, in [`TIME_FORMAT`].
     time: String,
     revision: u64,
+    is_encrypted: bool,
 }
 
 impl BackupNaming {
@@ -55,17 +59,19 @@ impl BackupNaming {
     }
 
     /// Returns the file name for a backup, which contains its time to the second and its revision.
-    fn file_name(&self, at: jiff::Timestamp, revision: u64) -> String {
-        format!("{}{}-r{revision}{SUFFIX}", self.prefix, at.strftime(TIME_FORMAT))
+    fn file_name(&self, at: jiff::Timestamp, revision: u64, is_encrypted: bool) -> String {
+        let encrypted_suffix = if is_encrypted { ENCRYPTED_SUFFIX } else { "" };
+        format!("{}{}-r{revision}{SUFFIX}{encrypted_suffix}", self.prefix, at.strftime(TIME_FORMAT))
     }
 
     /// Parses a file name. Returns `None` unless it is a backup of this member and cluster.
     fn parse(&self, name: &str) -> Option<BackupFile> {
-        let rest = name.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
+        let stem = name.strip_suffix(ENCRYPTED_SUFFIX);
+        let rest = stem.unwrap_or(name).strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let (time, revision) = rest.split_once("-r")?;
         let is_time = time.len() == 16 && time.bytes().all(|byte| byte.is_ascii_digit() || b"TZ".contains(&byte));
         let revision = revision.parse().ok().filter(|_| is_time)?;
-        Some(BackupFile { name: name.to_owned(), time: time.to_owned(), revision })
+        Some(BackupFile { name: name.to_owned(), time: time.to_owned(), revision, is_encrypted: stem.is_some() })
     }
 }
 
@@ -73,7 +79,8 @@ impl BackupNaming {
 /// otherwise displace every new backup.
 fn oldest_first(mut backups: Vec<BackupFile>, now: jiff::Timestamp) -> Vec<BackupFile> {
     let now = now.strftime(TIME_FORMAT).to_string();
-    backups.sort_by_cached_key(|backup| (backup.time <= now, backup.time.clone(), backup.revision));
+    backups
+        .sort_by_cached_key(|backup| (backup.time <= now, backup.time.clone(), backup.revision, backup.is_encrypted));
     backups
 }
 
@@ -84,14 +91,28 @@ fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp)
     backups
 }
 
-/// Writes backups on schedule until cancelled, and raises the `backup` alarm while they fail.
+/// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail.
 pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
+    run_with(consensus, schedule, None, alarms, cancel).await;
+}
+
+/// Like [`run`], but encrypts the backups if there are `recipients`.
+pub(crate) async fn run_with(
+    consensus: Consensus,
+    schedule: Schedule,
+    recipients: Option<Recipients>,
+    alarms: Arc<Alarms>,
+    cancel: CancellationToken,
+) {
+    // A file does not show its recipients, and they may have changed since an earlier run wrote it.
+    let mut can_reuse = recipients.is_none();
     let check_interval = (schedule.every / 10).clamp(CHECK_INTERVAL_BOUNDS.1, CHECK_INTERVAL_BOUNDS.0);
     loop {
         let result = tokio::select! {
             () = cancel.cancelled() => return,
-            result = back_up_if_due(&consensus, &schedule) => result,
+            result = back_up_if_due(&consensus, &schedule, recipients.clone(), can_reuse) => result,
         };
+        can_reuse |= result == Ok(true);
         let folder = schedule.folder.display();
         let alarm_message =
             |error| format!("{}: failed to write a backup to {folder}: {error}", consensus.status().name);
@@ -103,19 +124,28 @@ pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, 
     }
 }
 
-/// Writes a backup if one is due.
-async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<(), String> {
+/// Writes a backup if one is due, and returns whether it was. With `can_reuse`, the newest file stands in for a backup
+/// of the same revision.
+async fn back_up_if_due(
+    consensus: &Consensus,
+    schedule: &Schedule,
+    recipients: Option<Recipients>,
+    can_reuse: bool,
+) -> Result<bool, String> {
     let cluster = consensus.local_snapshot().state.settings().cluster_id.clone();
     if cluster.is_empty() {
-        return Ok(()); // The cluster is not initialized yet.
+        return Ok(false); // The cluster is not initialized yet.
     }
     let naming = BackupNaming::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
-    let backups = list_backups(&folder, &naming).map_err(|error| error.to_string())?;
-    let newest = oldest_first(backups.clone(), jiff::Timestamp::now()).pop();
+    let mut backups = list_backups(&folder, &naming).map_err(|error| error.to_string())?;
+    // Switching encryption on or off makes a backup due. Retention counts both kinds.
+    let is_wanted_kind = |backup: &BackupFile| backup.is_encrypted == recipients.is_some();
+    let newest = oldest_first(backups.clone(), jiff::Timestamp::now()).pop().filter(is_wanted_kind);
+    backups.retain(is_wanted_kind);
     // Files with a modification time in the future are ignored: the clock was wrong when they were written.
     if backups.iter().filter_map(|entry| age(&folder.join(&entry.name))).any(|age| age < schedule.every) {
-        return Ok(());
+        return Ok(false);
     }
     let confirmed = tokio::time::timeout(QUORUM_READ_TIMEOUT, consensus.read()).await;
     confirmed
@@ -125,13 +155,20 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
     let revision = snapshot.state.revision();
     let keep = schedule.keep;
     let work = move || -> io::Result<()> {
-        if let Some(newest) = newest.filter(|newest| newest.revision == revision) {
+        if let Some(newest) = newest.filter(|newest| can_reuse && newest.revision == revision) {
             // The state is unchanged, so mark the existing backup as fresh instead of writing another.
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
         let now = jiff::Timestamp::now();
-        let name = naming.file_name(now, revision);
-        write_atomically(&folder, &name, |file| backup::write(file, &snapshot, position))?;
+        let name = naming.file_name(now, revision, recipients.is_some());
+        write_atomically(&folder, &name, |file| match &recipients {
+            None => backup::write(file, &snapshot, position),
+            Some(recipients) => {
+                let (mut encrypted, _) = recipients.encrypt(file)?;
+                backup::write(&mut encrypted, &snapshot, position)?;
+                encrypted.finish()
+            }
+        })?;
         tracing::info!(revision, file = %folder.join(&name).display(), "wrote a backup");
         for pruned in backups_to_prune(list_backups(&folder, &naming)?, keep, now) {
             fs::remove_file(folder.join(pruned.name))?;
@@ -139,7 +176,7 @@ async fn back_up_if_due(consensus: &Consensus, schedule: &Schedule) -> Result<()
         Ok(())
     };
     let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    result.map_err(|error| error.to_string())?.map(|()| true).map_err(|error| error.to_string())
 }
 
 /// Lists this member's backups, creating the directory if necessary and deleting its unfinished files.
@@ -194,9 +231,11 @@ mod tests {
     fn prunes_only_own_oldest_backups() {
         let naming = BackupNaming::new("c1", "n1");
         let at = |second: i64| jiff::Timestamp::from_second(1_800_000_000 + second).unwrap();
-        let names: Vec<String> =
-            (0..5).map(|round| naming.file_name(at(round * 100_000), 7 + u64::from(round % 2 == 0))).collect();
+        let names: Vec<String> = (0..5)
+            .map(|round| naming.file_name(at(round * 100_000), 7 + u64::from(round % 2 == 0), round % 2 == 1))
+            .collect();
         assert_eq!(names[0], "fairlead-c1-n1-20270115T080000Z-r8.snapshot");
+        assert!(names[1].ends_with("-r7.snapshot.age"));
         let backups: Vec<BackupFile> = names.iter().rev().map(|name| naming.parse(name).unwrap()).collect();
         let pruned_at = |keep: usize, now| {
             backups_to_prune(backups.clone(), keep, at(now)).into_iter().map(|file| file.name).collect::<Vec<_>>()
@@ -213,6 +252,7 @@ mod tests {
             "fairlead-c1-n1-b-20270115T080000Z-r8.snapshot",
             "fairlead-c1-n1-20270115T080000Z-r8.snapshot.partial",
             "fairlead-c1-n1-before-r8.snapshot",
+            "fairlead-c1-n1-20270115T080000Z-r8.age",
             "notes.txt",
         ] {
             assert_eq!(naming.parse(other), None, "{other}");
@@ -225,7 +265,12 @@ mod tests {
         let naming = BackupNaming::new("c1", "n1");
         let name = "fairlead-c1-n1-20990115T080000Z-r8.snapshot";
         let other_members_file = "fairlead-c1-n2-20270115T080000Z-r8.snapshot.partial";
-        for name in [name, other_members_file, "fairlead-c1-n1-20270115T080000Z-r8.snapshot.partial"] {
+        for name in [
+            name,
+            other_members_file,
+            "fairlead-c1-n1-20270115T080000Z-r8.snapshot.partial",
+            "fairlead-c1-n1-20270115T080000Z-r8.snapshot.age.partial",
+        ] {
             fs::write(dir.path().join(name), "x").unwrap();
         }
         assert_eq!(list_backups(dir.path(), &naming).unwrap().len(), 1);

@@ -5,6 +5,8 @@
 //!
 //! The quota applies to the replicated state, so all members reject writes at the same point. Low disk space blocks
 //! writes only if losing the affected voters would lose the quorum. [`evaluate_usage`] is pure.
+//!
+//! Nodes have a reserve above the quota, so that pods can still be replaced after a user has filled it.
 
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
@@ -20,6 +22,12 @@ const MIB: u64 = 1024 * 1024;
 const MAX_LOG_BYTES: u64 = 256 * MIB;
 /// Once the quota is reached, writes resume below this percentage of it, to avoid flapping.
 const RESUME_PERCENT: u64 = 95;
+/// The size of the nodes' reserve, as a percentage of the quota.
+const RESERVE_PERCENT: u64 = 10;
+/// The smallest reserve, in bytes.
+const MIN_RESERVE_BYTES: u64 = 4 * MIB;
+/// For this many checks after the quota is reached, users' writes that a member had already accepted may still arrive.
+const SETTLING_CHECKS: u32 = 5;
 
 /// The storage limits at which writes are rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,6 +104,34 @@ pub fn evaluate_usage(limits: Limits, usage: &StorageUsage, previous: &UsageDeci
     UsageDecision { refuse: block_reason, alarm }
 }
 
+/// Decides when nodes' writes are rejected too. Pure.
+///
+/// Usage is only checked periodically, so users can exceed the quota by any amount. The reserve therefore starts at
+/// the size at which their writes stopped.
+#[derive(Default)]
+struct NodeReserve {
+    /// The number of consecutive checks at which users' writes were rejected.
+    blocked_checks: u32,
+    /// The size of the state at which the reserve starts, in bytes.
+    start: u64,
+    decision: UsageDecision,
+}
+
+impl NodeReserve {
+    /// Returns whether nodes' writes must be rejected, given the decision for users.
+    fn is_exhausted(&mut self, limits: Limits, usage: &StorageUsage, users: &UsageDecision) -> bool {
+        let is_blocked = users.refuse.is_some();
+        self.blocked_checks = if is_blocked { self.blocked_checks.saturating_add(1) } else { 0 };
+        if self.blocked_checks <= SETTLING_CHECKS {
+            self.start = usage.state.max(limits.quota);
+        }
+        let reserve = (limits.quota / 100 * RESERVE_PERCENT).max(MIN_RESERVE_BYTES);
+        let quota = if limits.quota == 0 { 0 } else { self.start.saturating_add(reserve) };
+        self.decision = evaluate_usage(Limits { quota, ..limits }, usage, &self.decision);
+        is_blocked && self.decision.refuse.is_some()
+    }
+}
+
 /// Formats `bytes` as MiB. Values below 10 MiB get one decimal, because "1 MiB of the 1 MiB" is not informative.
 fn format_mib(bytes: u64) -> String {
     let tenths = bytes.saturating_mul(10) / (1024 * 1024);
@@ -107,17 +143,34 @@ fn format_mib(bytes: u64) -> String {
 
 /// Shared flag that tells the API whether storage limits currently block writes. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct QuotaGate(Arc<Mutex<Option<Arc<str>>>>);
+pub struct QuotaGate(Arc<Mutex<Option<Block>>>);
+
+/// Why writes are rejected, and whose.
+#[derive(Clone)]
+struct Block {
+    reason: Arc<str>,
+    includes_nodes: bool,
+}
 
 impl QuotaGate {
     /// Returns why writes that need space are currently rejected, or `None` if they are accepted.
     #[must_use]
     pub fn rejection_reason(&self) -> Option<Arc<str>> {
+        self.block().map(|block| block.reason)
+    }
+
+    /// Like [`Self::rejection_reason`], for the pods and Events that nodes write.
+    pub(crate) fn node_rejection_reason(&self) -> Option<Arc<str>> {
+        self.block().filter(|block| block.includes_nodes).map(|block| block.reason)
+    }
+
+    fn block(&self) -> Option<Block> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set(&self, reason: Option<&str>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = reason.map(Arc::from);
+    fn set(&self, reason: Option<&str>, includes_nodes: bool) {
+        let block = reason.map(|reason| Block { reason: reason.into(), includes_nodes });
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = block;
     }
 }
 
@@ -131,6 +184,7 @@ pub async fn monitor(
     cancel: CancellationToken,
 ) {
     let mut previous = UsageDecision::default();
+    let mut reserve = NodeReserve::default();
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -148,14 +202,13 @@ pub async fn monitor(
                 if decision.refuse.is_some() { "rejected" } else { "accepted again" }
             );
         }
-        gate.set(decision.refuse.as_deref());
-        alarms.set(
-            "space",
-            decision
-                .refuse
-                .clone()
-                .map(|reason| format!("writes are blocked, except for deletions and Node updates: {reason}")),
-        );
+        let includes_nodes = reserve.is_exhausted(limits, &usage, &decision);
+        gate.set(decision.refuse.as_deref(), includes_nodes);
+        let exceptions =
+            if includes_nodes { "deletions and Node updates" } else { "deletions, Node updates and agents' pods" };
+        let alarm =
+            decision.refuse.as_ref().map(|reason| format!("writes are blocked, except for {exceptions}: {reason}"));
+        alarms.set("space", alarm);
         alarms.set("disk", decision.alarm.clone());
         previous = decision;
     }
@@ -205,6 +258,24 @@ mod tests {
         );
         assert_eq!(evaluate_usage(LIMITS, &usage_of(94, plenty), &full).refuse, None);
         assert_eq!(evaluate_usage(Limits { quota: 0, ..LIMITS }, &usage_of(1_000, plenty), &healthy), healthy);
+    }
+
+    #[test]
+    fn nodes_keep_their_reserve_however_far_users_overshoot() {
+        let (mut reserve, mut users) = (NodeReserve::default(), UsageDecision::default());
+        let mut blocked = |state: u64, free: u64| {
+            let usage = usage_of(state, [Some(free); 3]);
+            users = evaluate_usage(LIMITS, &usage, &users);
+            (users.refuse.is_some(), reserve.is_exhausted(LIMITS, &usage, &users))
+        };
+        assert_eq!(blocked(99, 900), (false, false));
+        for state in [130, 150, 150, 150, 150, 155, 159] {
+            assert_eq!(blocked(state, 900), (true, false), "{state}");
+        }
+        assert_eq!(blocked(160, 900), (true, true));
+        assert_eq!(blocked(150, 900), (true, false));
+        assert_eq!(blocked(90, 900), (false, false));
+        assert_eq!(blocked(90, 1), (true, true), "full disks leave no reserve");
     }
 
     #[test]

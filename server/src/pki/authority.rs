@@ -30,6 +30,8 @@ const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Maximum number of generations of a CA that are trusted at once. A client that trusts only the oldest must follow the
 /// cross-certificates through all of them, and rustls allows at most six intermediates.
 pub const MAX_GENERATIONS: usize = 6;
+/// Number of hex digits at the end of a CA's name.
+pub(crate) const SUFFIX_DIGITS: usize = 8;
 /// How far certificates are backdated, to tolerate clock skew between hosts.
 pub(super) const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(300);
 /// Maximum number of DNS names and IP addresses that a CSR may request.
@@ -111,12 +113,22 @@ pub fn peer_name(member: &str) -> String {
 /// # Errors
 /// Returns [`SignError::Authority`] if generating the key or signing fails.
 pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64) -> Result<Authority, SignError> {
+    let random = uuid::Uuid::new_v4().simple().to_string();
+    new_authority_with_suffix(purpose, previous, &random[..SUFFIX_DIGITS], now_ms)
+}
+
+/// Like [`new_authority`], with the end of the CA's name. It keeps the CAs of different clusters from having the same
+/// name.
+pub(crate) fn new_authority_with_suffix(
+    purpose: Purpose,
+    previous: Option<&Authority>,
+    suffix: &str,
+    now_ms: u64,
+) -> Result<Authority, SignError> {
     let ca_error = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
     let generation = previous.map_or(1, |previous| previous.generation + 1);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(ca_error)?;
-    // A random suffix keeps the CAs of different clusters from having the same name.
-    let suffix = uuid::Uuid::new_v4().simple().to_string();
-    let name = format!("Fairlead {} CA {generation} {}", purpose.name(), &suffix[..8]);
+    let name = format!("Fairlead {} CA {generation} {suffix}", purpose.name());
     let now = to_datetime(now_ms).map_err(|message| SignError::Authority(purpose.name(), message))?;
     let params = ca_params(&name, now - CLOCK_SKEW_ALLOWANCE, now + CA_LIFETIME);
     let cross_pem = match previous {

@@ -126,7 +126,10 @@ async fn serve(
     let proposer = Proposer::new(consensus.clone());
     let sessions = spawn_sessions(&mut tasks, &config, &options, &consensus, &proposer, &serving);
     let nodes = track_nodes(&consensus, &sessions, listeners.addresses(&config, &grpc_address));
-    tls_context.audit.iter().for_each(|audit| audit.set_alarms(&config.name, nodes.own.clone()));
+    if let Some(audit) = &tls_context.audit {
+        audit.set_alarms(&config.name, nodes.own.clone());
+        tasks.spawn_infallible("audit log", audit.clone().report_omitted(serving.clone()));
+    }
     peer_api.initialize(nodes.clone(), sessions.clone());
     tasks.spawn_infallible("report", nodes.clone().run_reporter(serving.clone()));
     tasks.spawn_infallible("lease", failure_detection(&config, &options, &sessions, &nodes).run(serving.clone()));
@@ -134,7 +137,7 @@ async fn serve(
     tasks.spawn("storage", watch_for_failure(consensus.clone(), serving.clone()));
     let objects = ObjectsService::new(consensus.clone(), proposer.clone(), serving.clone());
     let objects = objects.with_external_ips(config.external_ip_cidrs.clone()).with_audit_log(tls_context.audit.clone());
-    let objects = objects.with_quota(spawn_maintenance(&mut tasks, &config, &consensus, &nodes, &serving));
+    let objects = objects.with_quota(spawn_maintenance(&mut tasks, &config, &options, &consensus, &nodes, &serving));
     let objects = objects.with_startup_gate(spawn_overlaps(&mut tasks, &options, &consensus, &serving));
     let admin = admin_services(&config, &tls_context, &consensus, &proposer, &nodes);
     let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
@@ -298,6 +301,7 @@ fn metrics_renderer(
 fn spawn_maintenance(
     tasks: &mut Tasks,
     config: &Config,
+    options: &RunOptions,
     consensus: &Consensus,
     nodes: &Nodes,
     serving: &CancellationToken,
@@ -308,7 +312,9 @@ fn spawn_maintenance(
         quota::monitor(consensus.clone(), config.limits, quota_gate.clone(), nodes.own.clone(), serving.clone()),
     );
     if let Some(schedule) = config.backups.clone() {
-        let backup_task = backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
+        let recipients = options.backup_recipients.clone();
+        let backup_task =
+            backups::run_with(consensus.clone(), schedule, recipients, nodes.own.clone(), serving.clone());
         tasks.spawn_infallible("backups", backup_task);
     }
     quota_gate
@@ -356,7 +362,7 @@ async fn grpc_routes(
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
     let workloads =
-        WorkloadsServer::new(WorkloadsService::from_objects(&objects)).max_decoding_message_size(MAX_REQUEST_BYTES);
+        WorkloadsServer::new(WorkloadsService::from_objects(&objects)).max_decoding_message_size(512 * 1024);
     let routes = ObjectsServer::new(objects.clone());
     let routes = routes.max_decoding_message_size(MAX_REQUEST_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = tonic::service::Routes::new(routes)

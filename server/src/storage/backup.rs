@@ -10,9 +10,9 @@ use crate::machine::Snapshot;
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::pki::files::PkiDir;
+use crate::storage::encryption::Identities;
 use crate::storage::raft_types::{SnapshotMeta, Vote, member_id};
-use crate::storage::snapshot::{self, SnapshotFile};
-use crate::storage::{Identity, OpenError, Storage, codec};
+use crate::storage::{Identity, OpenError, Storage, codec, snapshot};
 use fairlead_proto::internal::v1 as wire;
 use fairlead_proto::internal::v1::state_record::Kind;
 use fairlead_proto::tls::write_private;
@@ -64,9 +64,9 @@ pub enum RestoreError {
 /// Summary of a backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BackupInfo {
-    /// File size in bytes.
+    /// Size in bytes, without encryption.
     pub bytes: u64,
-    /// Hex-encoded SHA-256 of the file.
+    /// Hex-encoded SHA-256 of the file, without encryption.
     pub sha256: String,
     /// ID of the cluster that was backed up.
     pub cluster_id: String,
@@ -93,10 +93,18 @@ pub fn write(writer: impl Write, snapshot: &Snapshot, position: (u64, u64)) -> i
 /// # Errors
 /// Fails if the file is unreadable, corrupt or written by a newer version.
 pub fn inspect(path: &Path) -> io::Result<BackupInfo> {
-    let (_, snapshot, sha256) = read(path)?;
+    inspect_with(path, &Identities::default())
+}
+
+/// Like [`inspect`], but also opens a backup that is encrypted to one of `identities`.
+///
+/// # Errors
+/// See [`inspect`]. Also fails if the file cannot be decrypted.
+pub fn inspect_with(path: &Path, identities: &Identities) -> io::Result<BackupInfo> {
+    let Backup { snapshot, bytes, sha256, .. } = read(path, identities)?;
     let count = |kind: ObjectKind| (kind.plural().to_owned(), snapshot.state.count_of(kind));
     Ok(BackupInfo {
-        bytes: std::fs::metadata(path)?.len(),
+        bytes,
         sha256,
         cluster_id: snapshot.state.settings().cluster_id.clone(),
         revision: snapshot.state.revision(),
@@ -106,13 +114,24 @@ pub fn inspect(path: &Path) -> io::Result<BackupInfo> {
     })
 }
 
-pub(super) fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
+/// A decoded backup. Its size and hash are those of the plaintext, so that members may restore from different copies.
+struct Backup {
+    meta: SnapshotMeta,
+    snapshot: Snapshot,
+    bytes: u64,
+    sha256: String,
+}
+
+fn read(path: &Path, identities: &Identities) -> io::Result<Backup> {
     let mut hasher = Sha256::new();
-    io::copy(&mut File::open(path)?, &mut hasher)?;
-    // With an empty temporary path, dropping the handle deletes nothing.
-    let file = SnapshotFile::new(File::open(path)?, PathBuf::new())?;
-    let (meta, snapshot) = file.decode()?;
-    Ok((meta, snapshot, hex(&hasher.finalize())))
+    let bytes = io::copy(&mut identities.open(path)?, &mut hasher)?;
+    let (meta, snapshot) = snapshot::decode(identities.open(path)?, bytes)?;
+    Ok(Backup { meta, snapshot, bytes, sha256: hex(&hasher.finalize()) })
+}
+
+/// Reads an unencrypted snapshot file.
+pub(super) fn read_unencrypted(path: &Path) -> io::Result<(SnapshotMeta, Snapshot)> {
+    read(path, &Identities::default()).map(|backup| (backup.meta, backup.snapshot))
 }
 
 /// Creates the data directory of member `name` from a backup. Returns the new revision, which is the backup's plus
@@ -127,6 +146,21 @@ pub async fn restore_data_dir(
     initial_cluster: &[(String, String)],
     revision_bump: u64,
 ) -> Result<u64, RestoreError> {
+    restore_data_dir_with(backup, &Identities::default(), data_dir, name, initial_cluster, revision_bump).await
+}
+
+/// Like [`restore_data_dir`], but also opens a backup that is encrypted to one of `identities`.
+///
+/// # Errors
+/// See [`restore_data_dir`].
+pub async fn restore_data_dir_with(
+    backup: &Path,
+    identities: &Identities,
+    data_dir: &Path,
+    name: &str,
+    initial_cluster: &[(String, String)],
+    revision_bump: u64,
+) -> Result<u64, RestoreError> {
     let directory_error = |error| RestoreError::Directory { path: data_dir.to_owned(), error };
     if !initial_cluster.iter().any(|(member, _)| member == name) {
         return Err(RestoreError::Founding(format!("--initial-cluster does not list this member ({name})")));
@@ -135,8 +169,8 @@ pub async fn restore_data_dir(
         let reason = "the directory is not empty; restore into a new or empty directory";
         return Err(directory_error(io::Error::new(io::ErrorKind::AlreadyExists, reason)));
     }
-    let (backup_meta, snapshot, sha256) =
-        read(backup).map_err(|error| RestoreError::Backup { path: backup.to_owned(), error })?;
+    let Backup { meta: backup_meta, snapshot, sha256, .. } =
+        read(backup, identities).map_err(|error| RestoreError::Backup { path: backup.to_owned(), error })?;
     let restored = reset_for_new_cluster(&snapshot, revision_bump)?;
     let mut staged = data_dir.as_os_str().to_owned();
     staged.push(".restoring");

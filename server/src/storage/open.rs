@@ -188,6 +188,7 @@ impl Storage {
         let mut founding = check_identity(&database, path, identity)?;
         let data_versions = DataVersions::read(&database).map_err(damaged)?;
         let log = load::read_log(&database).map_err(damaged)?;
+        super::oversized::migrate(&database).map_err(damaged)?;
         let state = load::read_state(&database).map_err(damaged)?;
         let returning = database.get(keys::META, keys::RETURNING).map_err(damaged)?;
         let snapshots = SnapshotStore::open(path.join("snapshot")).map_err(damaged)?;

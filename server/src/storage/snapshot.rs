@@ -102,7 +102,7 @@ impl SnapshotFile {
     /// # Errors
     /// Fails if the file is unreadable, corrupt or written by a newer version.
     pub fn verify(&self) -> io::Result<SnapshotMeta> {
-        let mut reader = ChecksumReader::open(self)?;
+        let mut reader = ChecksumReader::open(self.cursor(), self.length())?;
         let meta = reader.read_meta()?;
         io::copy(&mut reader, &mut io::sink())?;
         reader.finish()?;
@@ -114,22 +114,27 @@ impl SnapshotFile {
     /// # Errors
     /// Fails if the file is unreadable, corrupt or written by a newer version.
     pub fn decode(&self) -> io::Result<(SnapshotMeta, Snapshot)> {
-        let mut reader = ChecksumReader::open(self)?;
-        let meta = reader.read_meta()?;
-        let mut read_error = None;
-        let records = std::iter::from_fn(|| {
-            let next = (reader.remaining > 0).then(|| reader.read_record::<StateRecord>())?;
-            next.map_err(|error| read_error = Some(error)).ok()
-        });
-        let snapshot = Snapshot::from_records(records);
-        if let Some(error) = read_error {
-            return Err(error);
-        }
-        // Trust the decoded records only after verifying the checksum.
-        io::copy(&mut reader, &mut io::sink())?;
-        reader.finish()?;
-        Ok((meta, snapshot.map_err(damaged)?))
+        decode(self.cursor(), self.length())
     }
+}
+
+/// Verifies and decodes a snapshot of `length` bytes from `source`.
+pub(super) fn decode(source: impl Read, length: u64) -> io::Result<(SnapshotMeta, Snapshot)> {
+    let mut reader = ChecksumReader::open(source, length)?;
+    let meta = reader.read_meta()?;
+    let mut read_error = None;
+    let records = std::iter::from_fn(|| {
+        let next = (reader.remaining > 0).then(|| reader.read_record::<StateRecord>())?;
+        next.map_err(|error| read_error = Some(error)).ok()
+    });
+    let snapshot = Snapshot::from_records(records);
+    if let Some(error) = read_error {
+        return Err(error);
+    }
+    // Trust the decoded records only after verifying the checksum.
+    io::copy(&mut reader, &mut io::sink())?;
+    reader.finish()?;
+    Ok((meta, snapshot.map_err(damaged)?))
 }
 
 fn damaged(reason: impl std::fmt::Display) -> io::Error {
@@ -187,24 +192,20 @@ impl Read for FileCursor {
 }
 
 /// Reads and hashes a snapshot file up to its trailing checksum.
-struct ChecksumReader {
-    inner: BufReader<FileCursor>,
+struct ChecksumReader<R> {
+    inner: BufReader<R>,
     hasher: Sha256,
     /// Number of unread bytes before the checksum.
     remaining: u64,
 }
 
-impl ChecksumReader {
-    fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
-        let length = snapshot.length();
+impl<R: Read> ChecksumReader<R> {
+    fn open(source: R, length: u64) -> io::Result<Self> {
         let Some(body_len) = length.checked_sub(CHECKSUM_LEN).filter(|body_len| *body_len >= MAGIC.len() as u64) else {
             return Err(damaged("the file is too short"));
         };
-        let mut reader = Self {
-            inner: BufReader::with_capacity(BUFFER_BYTES, snapshot.cursor()),
-            hasher: Sha256::new(),
-            remaining: body_len,
-        };
+        let mut reader =
+            Self { inner: BufReader::with_capacity(BUFFER_BYTES, source), hasher: Sha256::new(), remaining: body_len };
         let mut magic = [0; MAGIC.len()];
         reader.read_exact(&mut magic)?;
         if magic != MAGIC {
@@ -247,7 +248,7 @@ impl ChecksumReader {
     }
 }
 
-impl Read for ChecksumReader {
+impl<R: Read> Read for ChecksumReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let max_len = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(buffer.len());
         let count = self.inner.read(&mut buffer[..max_len])?;

@@ -182,6 +182,7 @@ fn flip_bit(path: &Path, offset: usize) {
 mod crash;
 mod logs;
 mod open_errors;
+mod oversized;
 mod snapshots;
 
 struct SuiteBuilder;

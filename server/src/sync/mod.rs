@@ -20,6 +20,7 @@ pub(crate) mod paths;
 mod pod_reports;
 pub mod quorum_check;
 pub(crate) mod rate_limit;
+mod registration;
 pub mod service;
 pub mod session;
 pub mod stream_registry;

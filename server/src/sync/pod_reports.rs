@@ -2,10 +2,14 @@
 
 use crate::pki::Identity;
 use crate::raft::proposer::Proposer;
+use fairlead_proto::convert::parse_ip;
 use fairlead_proto::internal::v1::{ReportPods, ReportedPod, command};
 use fairlead_proto::v1::{PodReadiness, PodStatusReport};
 use std::time::Duration;
 use tokio::sync::mpsc;
+
+/// Maximum length of the reason of a pod's conditions.
+const MAX_REASON_CHARS: usize = 128;
 
 /// Proposes a node's pod reports in order.
 ///
@@ -39,14 +43,15 @@ pub(super) async fn report_pods(proposer: Proposer, node: String, mut reports: m
 }
 
 fn to_reported_pod(pod: PodReadiness) -> ReportedPod {
+    let is_usable = parse_ip(&pod.pod_ip).is_some_and(|address| !address.is_unspecified() && !address.is_multicast());
     ReportedPod {
         namespace: pod.namespace,
         name: pod.name,
         uid: pod.uid,
         ready: pod.ready,
-        reason: pod.reason,
+        reason: pod.reason.chars().take(MAX_REASON_CHARS).collect(),
         message: pod.message,
-        pod_ip: pod.pod_ip,
+        pod_ip: if is_usable { pod.pod_ip } else { String::new() },
         terminated: pod.terminated,
         dual_stack_host_ports: pod.dual_stack_host_ports,
     }

@@ -19,13 +19,13 @@ use crate::sync::delta_cache::DeltaCache;
 use crate::sync::host_reports::HostReports;
 use crate::sync::node_progress::AgentStatus;
 use crate::sync::pod_reports::report_pods;
+use crate::sync::registration;
 use crate::sync::stream_registry::PendingQuery;
 use crate::transport::grpc::call::Call;
 use crate::transport::grpc::framed::Framed;
 use crate::transport::grpc::stream::MessageSender;
 use failover::FailoverRequests;
-use fairlead_proto::internal::v1::{NodeUp, command};
-use fairlead_proto::model::host::MAX_ADDRESSES;
+use fairlead_proto::internal::v1::{NodeUp, command, rejection};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
@@ -43,6 +43,8 @@ use tracing::Span;
 
 /// Maximum number of pod reports waiting to be committed.
 const REPORT_BUFFER: usize = 64;
+/// Maximum length of the reason why an agent could not program a revision.
+const MAX_ERROR_CHARS: usize = 4_096;
 /// An idle node is sent an empty delta after 1 to 1.5 times this interval if the revision has advanced, so that its
 /// view stays resumable.
 const IDLE_DELTA_INTERVAL: Duration = Duration::from_secs(10);
@@ -92,9 +94,9 @@ impl Drop for Session {
 
 impl Session {
     /// Validates the agent's `Hello`, commits `NodeUp` and creates the session.
-    pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: MessageSender) -> Result<Self, Status> {
+    pub(super) async fn open(shared: Arc<Sessions>, mut hello: Hello, outbound: MessageSender) -> Result<Self, Status> {
         let node = hello.node_name.clone();
-        validate(&hello)?;
+        registration::validate(&hello).map_err(Status::invalid_argument)?;
         let snapshot = shared.consensus.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let cluster = &snapshot.state.settings().cluster_id;
         if !hello.cluster_id.is_empty() && hello.cluster_id != *cluster {
@@ -103,6 +105,13 @@ impl Session {
                      servers, or remove its state directory",
                 hello.cluster_id
             )));
+        }
+        let stored = snapshot.state.node(&node);
+        match registration::remove_refused_labels(&mut hello.labels, stored) {
+            Some(problem) if stored.is_none() => return Err(Status::invalid_argument(problem)),
+            // A node that serves traffic must not lose its updates over a label.
+            Some(problem) => tracing::warn!(node, problem, "ignoring labels that the agent may not set"),
+            None => {}
         }
         // The agent may be ahead of this server. Catch up first, so that its view does not move backwards.
         if hello.have > snapshot.state.revision() {
@@ -129,7 +138,10 @@ impl Session {
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let up_revision = outcome.revision;
         if let Some(rejection) = outcome.rejection {
-            return Err(Status::failed_precondition(rejection.message));
+            // The agent keeps trying while another node has its address, because that node may be about to expire.
+            let is_temporary = rejection.code() == rejection::Code::Conflict;
+            let code = if is_temporary { tonic::Code::AlreadyExists } else { tonic::Code::FailedPrecondition };
+            return Err(Status::new(code, rejection.message));
         }
         let (reports, receiver) = mpsc::channel(REPORT_BUFFER);
         tokio::spawn(report_pods(shared.writer.clone(), node.clone(), receiver));
@@ -351,7 +363,9 @@ impl Session {
             agent_message::Kind::Failed(failed) => {
                 // The agent keeps its view and retries. Continue sending, because a newer delta may fix the failure.
                 self.waiting_ack = false;
-                self.shared.board.update(&self.node, |status| status.error = failed.error);
+                self.shared
+                    .board
+                    .update(&self.node, |status| status.error = failed.error.chars().take(MAX_ERROR_CHARS).collect());
             }
             agent_message::Kind::Heartbeat(heartbeat) => {
                 self.shared.board.update(&self.node, |status| status.certificate_ends_s = heartbeat.certificate_ends_s);
@@ -422,17 +436,6 @@ impl Session {
             address: self.hello.node_ips.first().cloned().unwrap_or_default(),
         }
     }
-}
-
-fn validate(hello: &Hello) -> Result<(), Status> {
-    let node = &hello.node_name;
-    if !fairlead_proto::convert::is_dns1123_subdomain(node) {
-        return Err(Status::invalid_argument(format!("node name {node:?} is not a DNS-1123 subdomain")));
-    }
-    if hello.node_ips.len() > MAX_ADDRESSES {
-        return Err(Status::invalid_argument(format!("node {node:?} has more than {MAX_ADDRESSES} node IPs")));
-    }
-    Ok(())
 }
 
 fn encode_message(kind: server_message::Kind) -> Framed {

@@ -53,7 +53,8 @@ fn sanitize_cell(cell: &str) -> String {
     };
     let mut text: String = line.replace('\u{1b}', "^[").chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
     text.push_str(ellipsis);
-    text
+    // Escape what is left here, so that it counts towards the width.
+    crate::console::escape_line(&text).into_owned()
 }
 
 /// Builds output in the style of `kubectl describe`. Each block of adjacent lines with tabs is aligned separately.

@@ -252,8 +252,9 @@ pub async fn token(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failur
                 single_use: args.single_use,
                 description: args.description,
             };
-            let created =
-                servers.access(request, async |mut client, request| client.create_token(request).await).await?;
+            let created = servers
+                .send_admin_change(request, async |channel, request| Client::new(channel).create_token(request).await)
+                .await?;
             print(&format!("{}\n", created.token))
         }
         TokenVerb::List => {
@@ -272,7 +273,9 @@ pub async fn token(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failur
         }
         TokenVerb::Delete { id } => {
             let request = DeleteTokenRequest { id: id.clone() };
-            servers.access(request, async |mut client, request| client.delete_token(request).await).await?;
+            servers
+                .send_admin_change(request, async |channel, request| Client::new(channel).delete_token(request).await)
+                .await?;
             print(&format!("token/{id} deleted\n"))
         }
     }
@@ -322,8 +325,8 @@ pub async fn cert(global: &GlobalOptions, verb: CertVerb) -> Result<(), Failure>
         }
         CertVerb::Rotate { authority } => {
             let request = RotateAuthorityRequest { purpose: value_name(authority) };
-            let rotate = async |mut client: Client, request| client.rotate_authority(request).await;
-            let rotated = servers.access(request, rotate).await?;
+            let rotate = async |channel, request| Client::new(channel).rotate_authority(request).await;
+            let rotated = servers.send_admin_change(request, rotate).await?;
             let (authority, generation) = (value_name(authority), rotated.generation);
             print(&format!(
                 "{authority} CA generation {generation} now signs new certificates; retire generation {} once \
@@ -333,8 +336,8 @@ pub async fn cert(global: &GlobalOptions, verb: CertVerb) -> Result<(), Failure>
         }
         CertVerb::Retire { authority, generation, force } => {
             let request = RetireAuthorityRequest { purpose: value_name(authority), generation, force };
-            let retire = async |mut client: Client, request| client.retire_authority(request).await;
-            servers.access(request, retire).await?;
+            let retire = async |channel, request| Client::new(channel).retire_authority(request).await;
+            servers.send_admin_change(request, retire).await?;
             print(&format!("{} CA generation {generation} is no longer trusted\n", value_name(authority)))
         }
         CertVerb::Revoke { subject } => revoke(&servers, subject).await,
@@ -343,11 +346,11 @@ pub async fn cert(global: &GlobalOptions, verb: CertVerb) -> Result<(), Failure>
 }
 
 async fn revoke(servers: &ServerPool, subject: String) -> Result<(), Failure> {
-    let call = async |channel: InterceptedChannel, request: RevokeCertificatesRequest| {
+    let call = async |channel: InterceptedChannel, request: tonic::Request<RevokeCertificatesRequest>| {
         RevocationsClient::new(channel).revoke_certificates(request).await
     };
     let request = RevokeCertificatesRequest { subject: subject.clone() };
-    for warning in servers.send(request, RequestKind::Sequential, call).await?.warnings {
+    for warning in servers.send_admin_change(request, call).await?.warnings {
         eprintln!("warning: {warning}");
     }
     print(&format!("revoked every certificate issued to {subject} so far\n"))
@@ -370,6 +373,10 @@ async fn list_revocations(servers: &ServerPool) -> Result<(), Failure> {
 /// Fails if no server responds or the request is rejected. Returns [`Failure::Silent`] if `can-i` is denied.
 pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure> {
     let Session { servers, namespace, namespace_given } = global.session()?;
+    // Without -n, a binding applies to the whole cluster. An unset shell variable must not select that.
+    if global.namespace.as_deref() == Some("") {
+        return Err(Failure::local("the namespace is empty; name one with -n, or leave -n out"));
+    }
     let scope = if namespace_given { namespace.clone() } else { String::new() };
     match verb {
         AuthVerb::CanI { verb, all_namespaces } => {
@@ -395,8 +402,9 @@ pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure>
         }
         AuthVerb::Bind { subject, role } => {
             let binding = RoleBinding { subject: subject.clone(), role: value_name(role), namespace: scope.clone() };
-            let bind = async |mut client: Client, request| client.bind(request).await;
-            let BindResponse { warning } = servers.access(BindRequest { binding: Some(binding) }, bind).await?;
+            let bind = async |channel, request| Client::new(channel).bind(request).await;
+            let BindResponse { warning } =
+                servers.send_admin_change(BindRequest { binding: Some(binding) }, bind).await?;
             if !warning.is_empty() {
                 eprintln!("warning: {warning}");
             }
@@ -404,7 +412,9 @@ pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure>
         }
         AuthVerb::Unbind { subject } => {
             let request = UnbindRequest { subject: subject.clone(), namespace: scope.clone() };
-            servers.access(request, async |mut client: Client, request| client.unbind(request).await).await?;
+            servers
+                .send_admin_change(request, async |channel, request| Client::new(channel).unbind(request).await)
+                .await?;
             print(&format!("removed the role binding of {subject} {}\n", describe_scope(&scope)))
         }
         AuthVerb::List => {
@@ -459,8 +469,8 @@ async fn user_token(global: &GlobalOptions, verb: UserTokenVerb) -> Result<(), F
                 ttl_seconds: args.ttl.as_secs(),
                 description: args.description,
             };
-            let create = async |mut client: Client, request| client.create_user_token(request).await;
-            let created = servers.access(request, create).await?;
+            let create = async |channel, request| Client::new(channel).create_user_token(request).await;
+            let created = servers.send_admin_change(request, create).await?;
             eprintln!("The token expires at {} and will not be shown again.", created.expires);
             print(&format!("{}\n", created.token))
         }
@@ -476,8 +486,8 @@ async fn user_token(global: &GlobalOptions, verb: UserTokenVerb) -> Result<(), F
         }
         UserTokenVerb::Delete { id } => {
             let request = DeleteUserTokenRequest { id: id.clone() };
-            let delete = async |mut client: Client, request| client.delete_user_token(request).await;
-            servers.access(request, delete).await?;
+            let delete = async |channel, request| Client::new(channel).delete_user_token(request).await;
+            servers.send_admin_change(request, delete).await?;
             print(&format!("usertoken/{id} deleted\n"))
         }
     }

@@ -53,6 +53,7 @@ pub struct ApplyArgs {
 /// Returns the failures of all manifests that could not be applied and objects that could not be pruned, and a timeout
 /// from `--wait`.
 pub async fn run(global: &GlobalOptions, args: &ApplyArgs) -> Result<(), Failure> {
+    args.prune.reject_empty_flags(global)?;
     let documents = args.files.documents("apply")?;
     let session = global.session()?;
     let (documents, scope) = args.prune.select(&session, documents, "apply")?;

@@ -7,6 +7,7 @@ use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::findings::TextOrJson;
 use crate::client::kinds::Resource;
 use crate::client::output::print;
+use crate::client::scope::reject_empty;
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
 use fairlead_proto::model::Key;
@@ -62,6 +63,8 @@ pub async fn run(global: &GlobalOptions, verb: ConnectivityVerb) -> Result<(), F
 }
 
 async fn run_tests(global: &GlobalOptions, args: &TestArgs) -> Result<Matrix, Failure> {
+    reject_empty("--namespace", global.namespace.as_deref().filter(|_| args.service.is_empty()))?;
+    args.node.iter().try_for_each(|node| reject_empty("--node", Some(node)))?;
     let session = global.session()?;
     let services = select_services(&session, &args.service).await?;
     let status = session.servers.status().await?;

@@ -6,6 +6,7 @@ use super::expose::{Ports, parse_pairs, parse_tcp};
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
+use crate::client::scope::reject_empty;
 use crate::client::unserved::SkipArgs;
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
@@ -183,6 +184,9 @@ fn build_address_pool(args: &AddressPoolArgs) -> Result<Value, Failure> {
     if let Some(class) = &args.class {
         spec["loadBalancerClass"] = json!(class);
     }
+    reject_empty("--node-selector", args.node_selector.as_deref())?;
+    reject_empty("--class", args.class.as_deref())?;
+    args.interfaces.iter().try_for_each(|name| reject_empty("--interfaces", Some(name)))?;
     if let Some(selector) = &args.node_selector {
         spec["nodeSelector"] = Value::Object(parse_pairs(selector)?);
     }

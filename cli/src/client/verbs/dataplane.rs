@@ -4,6 +4,7 @@ use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
 use crate::client::output::{print, to_json_string};
 use crate::client::table::Aligner;
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneFrontend, DataplaneRequest, DataplaneResponse, NodeDataplane};
@@ -105,7 +106,7 @@ fn node_failures(response: &DataplaneResponse) -> Vec<Failure> {
     let to_failure = |node: &NodeDataplane| match &node.answer {
         None => Some(Failure::local(format!("node {} did not respond in time", node.node))),
         Some(answer) if !answer.error.is_empty() => {
-            Some(Failure::local(format!("node {}: {}", node.node, answer.error)))
+            Some(Failure::local(format!("node {}: {}", node.node, escape_line(&answer.error))))
         }
         Some(_) => None,
     };
@@ -131,7 +132,7 @@ fn render_diff(response: &DataplaneResponse) -> String {
             "node {} ({}) {summary} the desired state at revision {}\n",
             node.node, answer.mode, diff.revision
         ));
-        text.extend(diff.names.iter().map(|name| format!("  {name}\n")));
+        text.extend(diff.names.iter().map(|name| format!("  {}\n", escape_line(name))));
         let omitted = diff.count.saturating_sub(diff.names.len() as u64);
         if omitted > 0 {
             text.push_str(&format!("  and {omitted} more\n"));

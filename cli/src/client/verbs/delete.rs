@@ -8,6 +8,7 @@ use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
 use crate::client::output::{DisplayObject, print, str_at};
 use crate::client::progress::Progress;
+use crate::client::scope::BulkSelection;
 use crate::client::targets::{self, Targets};
 use crate::client::unserved::SkipArgs;
 use crate::options::{GlobalOptions, duration};
@@ -75,6 +76,10 @@ pub struct DeleteArgs {
 pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     args.validate(&targets)?;
+    if !targets.types.is_empty() {
+        let (labels, fields) = (args.selector.as_deref(), args.field_selector.as_deref());
+        BulkSelection { labels, fields, all: args.all, all_namespaces: args.all_namespaces }.validate(global)?;
+    }
     let grace = args.grace_period_seconds()?;
     if grace == Some(0) {
         eprintln!(

@@ -148,10 +148,10 @@ impl Printer<'_> {
             let objects: Vec<DisplayObject> =
                 events.iter().map(|event| DisplayObject { resource: &EVENTS, value: event_manifest(event) }).collect();
             if !self.args.watch {
-                return print(&self.format.render(&objects, false)?);
+                return self.format.print(&self.format.render(&objects, false)?);
             }
             for object in objects {
-                print(&self.format.render(&[object], true)?)?;
+                self.format.print(&self.format.render(&[object], true)?)?;
             }
             return Ok(());
         }

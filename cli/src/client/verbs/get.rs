@@ -147,7 +147,7 @@ impl GetArgs {
             if let (Format::Columns(columns), true) = (format, self.no_headers) {
                 return print(&columns.render(&selected.objects, false).map_err(Failure::Local)?);
             }
-            return print(&format.render(&selected.objects, single_object)?);
+            return format.print(&format.render(&selected.objects, single_object)?);
         };
         if selected.objects.is_empty() {
             if selected.failures.is_empty() && !self.ignore_not_found {

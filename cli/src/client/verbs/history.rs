@@ -8,6 +8,7 @@ use crate::client::revisions::{Revision, describe_revisions, split_baseline};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
 use crate::client::verbs::{DryRun, print_result, print_warnings};
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use crate::options::duration::age;
 use clap::Args;
@@ -98,7 +99,7 @@ pub async fn run(global: &GlobalOptions, args: &HistoryArgs) -> Result<(), Failu
         let mut rendered: Vec<DisplayObject> =
             objects.map(|object| DisplayObject { resource, value: manifest::render(object) }).collect();
         rendered.iter_mut().for_each(|object| mask_secret(&mut object.value));
-        return print(&format.render(&rendered, false)?);
+        return format.print(&format.render(&rendered, false)?);
     }
     let mut rows = Vec::new();
     if !args.no_headers {
@@ -140,7 +141,7 @@ pub async fn diff(global: &GlobalOptions, args: &DiffArgs) -> Result<(), Failure
     if lines.is_empty() {
         return Ok(());
     }
-    print(&(lines.join("\n") + "\n"))?;
+    print(&lines.iter().map(|line| format!("{}\n", escape_line(line))).collect::<String>())?;
     Err(Failure::Silent)
 }
 

@@ -7,7 +7,9 @@ use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::files::Files;
 use crate::client::output::{DisplayObject, Format, print, str_at};
+use crate::client::scope::BulkSelection;
 use crate::client::targets::{self, Targets};
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
@@ -95,6 +97,10 @@ pub async fn run(global: &GlobalOptions, args: &LabelArgs, map: MetadataMap) -> 
         // For example `label svc a=b`: a kind needs a name, a selector or --all.
         return Err(Failure::local("resource(s) were provided, but no name was specified"));
     }
+    if !targets.types.is_empty() && !args.list {
+        let (labels, fields) = (args.selector.as_deref(), args.field_selector.as_deref());
+        BulkSelection { labels, fields, all: args.all, all_namespaces: args.all_namespaces }.validate(global)?;
+    }
     for resource in targets.named.iter().map(|(resource, _)| resource).chain(&targets.types) {
         resource.must_be_stored()?;
     }
@@ -136,7 +142,11 @@ async fn edit_object(
     for attempt in 1.. {
         let mut object = session.get_object(&key).await?;
         if args.list {
-            let lines: String = map.entries(&object).iter().map(|(key, value)| format!("{key}={value}\n")).collect();
+            let lines: String = map
+                .entries(&object)
+                .iter()
+                .map(|(key, value)| format!("{}\n", escape_line(&format!("{key}={value}"))))
+                .collect();
             return print(&lines);
         }
         let outcome = map.apply_edit(&mut object, edit, args.overwrite)?;

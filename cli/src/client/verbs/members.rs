@@ -130,16 +130,16 @@ pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Fail
             ))
         }
         MemberVerb::Promote { name } => {
-            let promote = async |mut client: Client, request| client.promote(request).await;
-            print_change(servers.members(PromoteRequest { name }, promote).await?)
+            let promote = async |channel, request| Client::new(channel).promote(request).await;
+            print_change(servers.send_admin_change(PromoteRequest { name }, promote).await?)
         }
         MemberVerb::Remove { name } => {
-            let remove = async |mut client: Client, request| client.remove(request).await;
-            print_change(servers.members(RemoveRequest { name }, remove).await?)
+            let remove = async |channel, request| Client::new(channel).remove(request).await;
+            print_change(servers.send_admin_change(RemoveRequest { name }, remove).await?)
         }
         MemberVerb::Drain { name, undo } => {
-            let drain = async |mut client: Client, request| client.drain(request).await;
-            print_change(servers.members(DrainRequest { name, undo }, drain).await?)
+            let drain = async |channel, request| Client::new(channel).drain(request).await;
+            print_change(servers.send_admin_change(DrainRequest { name, undo }, drain).await?)
         }
     }
 }
@@ -152,9 +152,14 @@ pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Fail
 pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), Failure> {
     match verb {
         OperatorVerb::TransferLeader { name } => {
+            if name.as_deref() == Some("") {
+                return Err(Failure::local(
+                    "the member name is empty; leave it out to select the most up-to-date voter",
+                ));
+            }
             let Session { servers, .. } = global.session()?;
-            let transfer = async |mut client: Client, request| client.transfer_leader(request).await;
-            print_change(servers.members(TransferRequest { name: name.unwrap_or_default() }, transfer).await?)
+            let transfer = async |channel, request| Client::new(channel).transfer_leader(request).await;
+            print_change(servers.send_admin_change(TransferRequest { name: name.unwrap_or_default() }, transfer).await?)
         }
         OperatorVerb::Repair { data_dir, yes } => repair::run(&data_dir, yes),
         OperatorVerb::Recover { data_dir, yes } => {

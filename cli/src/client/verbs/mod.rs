@@ -108,7 +108,7 @@ pub enum Subresource {
 pub fn print_result(object: DisplayObject, action: &str, format: &Format) -> Result<(), Failure> {
     match format {
         Format::Table { .. } => print(&format!("{} {action}\n", object.path())),
-        format => print(&format.render(&[object], true)?),
+        format => format.print(&format.render(&[object], true)?),
     }
 }
 

@@ -8,6 +8,8 @@ use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::files::Document;
 use crate::client::kinds::{ALL, Resource};
 use crate::client::output::sorted_pairs;
+use crate::client::scope::reject_empty;
+use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::selector::LabelSelector;
@@ -43,6 +45,15 @@ pub struct PruneScope {
 }
 
 impl PruneArgs {
+    /// Fails if an empty flag would make `apply` write or prune more objects.
+    pub fn reject_empty_flags(&self, global: &GlobalOptions) -> Result<(), Failure> {
+        match self.prune {
+            // `select` requires a selector or --all.
+            true => reject_empty("--namespace", global.namespace.as_deref()),
+            false => reject_empty("--selector", self.selector.as_deref()),
+        }
+    }
+
     /// Returns the documents that match the selector, and the scope of `--prune` if it is set.
     ///
     /// # Errors
@@ -82,7 +93,7 @@ impl PruneArgs {
     }
 
     /// Returns the kinds to prune. Cluster-scoped ones must be named, because deleting a Namespace or a Node also
-    /// deletes objects that were never applied.
+    /// deletes objects that were never applied. So must ResourceQuotas, which a namespace's users cannot delete.
     fn resources(&self) -> Result<Vec<&'static Resource>, Failure> {
         let is_named = |resource: &Resource, entry: &str| {
             entry.strip_prefix("core/").unwrap_or(entry) == format!("{}/{}", resource.api_version(), resource.title)
@@ -94,7 +105,7 @@ impl PruneArgs {
             )));
         }
         let is_allowed = |resource: &&Resource| match entries.is_empty() {
-            true => resource.is_namespaced(),
+            true => resource.is_namespaced() && resource.kind != fairlead_proto::v1::Kind::ResourceQuota,
             false => entries.iter().any(|entry| is_named(resource, entry)),
         };
         Ok(ALL.iter().filter(|resource| resource.is_stored()).filter(is_allowed).collect())

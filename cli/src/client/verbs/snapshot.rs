@@ -1,7 +1,7 @@
 //! The `snapshot` command: saves the cluster state to a file, inspects such a file, or restores a new cluster from it.
 
 use crate::client::Session;
-use crate::client::connect::InterceptedChannel;
+use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::options::GlobalOptions;
@@ -11,21 +11,24 @@ use clap::{Args, Subcommand};
 use fairlead_proto::v1::SaveSnapshotRequest;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_server::storage::backup::{self, BackupInfo};
+use fairlead_server::storage::encryption::{self, Identities, Recipients};
 use serde_json::json;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::OpenOptions;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotVerb {
-    /// Save the cluster state to a file; keep it secret, because it contains the cluster's private keys
+    /// Save the cluster state to a file; it contains the cluster's private keys and Secrets, so encrypt it or keep it secret
     Save(SaveArgs),
     /// Verify a snapshot file and summarize its contents
     Status {
         /// Snapshot file to verify
         file: PathBuf,
+        #[command(flatten)]
+        identity: IdentityArgs,
         /// Output format: json
         #[arg(short, long)]
         output: Option<String>,
@@ -46,6 +49,26 @@ pub struct SaveArgs {
     /// Overwrite the file if it exists
     #[arg(long)]
     force: bool,
+    /// Encrypt the snapshot to this age public key (age1…); can be repeated
+    #[arg(short, long, value_name = "KEY", value_delimiter = ',')]
+    recipient: Vec<String>,
+    /// Encrypt the snapshot to the age public keys in this file, one per line; can be repeated
+    #[arg(short = 'R', long, value_name = "FILE")]
+    recipients_file: Vec<PathBuf>,
+}
+
+/// The flag of the commands that read a snapshot.
+#[derive(Args, Debug)]
+pub struct IdentityArgs {
+    /// File with the age private key that opens an encrypted snapshot; can be repeated
+    #[arg(short, long, value_name = "FILE")]
+    identity: Vec<PathBuf>,
+}
+
+impl IdentityArgs {
+    fn load(&self) -> Result<Identities, Failure> {
+        Identities::load(&self.identity).map_err(|error| Failure::local(error.to_string()))
+    }
 }
 
 /// Flags of `snapshot restore`.
@@ -53,11 +76,13 @@ pub struct SaveArgs {
 pub struct RestoreArgs {
     /// Snapshot file to restore from
     file: PathBuf,
+    #[command(flatten)]
+    identity: IdentityArgs,
     /// Data directory to create
     #[arg(long)]
     data_dir: PathBuf,
     /// Name of this member [default: the hostname]
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// All initial members of the new cluster, as NAME=HOST:PEERPORT,… [default: only this member, on 127.0.0.1:7401]
     #[arg(long)]
@@ -74,8 +99,8 @@ pub struct RestoreArgs {
 pub async fn run(global: &GlobalOptions, verb: SnapshotVerb) -> Result<(), Failure> {
     match verb {
         SnapshotVerb::Save(args) => save(global, &args).await,
-        SnapshotVerb::Status { file, output } => {
-            let contents = verify_snapshot(&file)?;
+        SnapshotVerb::Status { file, identity, output } => {
+            let contents = verify_snapshot(&file, &identity.load()?)?;
             match output.as_deref() {
                 None => print(&render_summary(&contents)),
                 Some("json") => print(&format!("{:#}\n", to_json(&contents))),
@@ -98,13 +123,15 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     if args.file.exists() && !args.file.is_file() {
         return Err(Failure::local(format!("cannot overwrite {}: not a regular file", args.file.display())));
     }
+    let recipients = Recipients::load(&args.recipient, &args.recipients_file);
+    let recipients = recipients.map_err(|error| Failure::local(error.to_string()))?;
     let Session { servers, .. } = global.session()?;
     let mut temp_path = args.file.as_os_str().to_owned();
     temp_path.push(".part");
     let temp_path = PathBuf::from(temp_path);
-    let downloaded = download(&servers, args.stale, &temp_path).await;
-    let result = downloaded.and_then(|()| {
-        let contents = verify_snapshot(&temp_path)?;
+    let downloaded = download(&servers, args.stale, recipients.as_ref(), &temp_path).await;
+    let result = downloaded.and_then(|identities| {
+        let contents = verify_snapshot(&temp_path, &identities)?;
         std::fs::rename(&temp_path, &args.file).map_err(|error| write_failure(&args.file, &error))?;
         Ok(contents)
     });
@@ -114,18 +141,38 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     print(&format!("saved to {}\n{}", args.file.display(), render_summary(&result?)))
 }
 
-async fn download(servers: &crate::client::connect::ServerPool, stale: bool, temp_path: &Path) -> Result<(), Failure> {
+/// Writes the snapshot to `temp_path`, encrypted if there are `recipients`. Returns the identities that open it.
+async fn download(
+    servers: &ServerPool,
+    stale: bool,
+    recipients: Option<&Recipients>,
+    temp_path: &Path,
+) -> Result<Identities, Failure> {
+    let failure = |error: io::Error| write_failure(temp_path, &error);
     // An existing file would keep its owner and permissions, and a link would be followed.
     let _ = std::fs::remove_file(temp_path);
-    let open = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path);
-    let mut file: File = open.map_err(|error| write_failure(temp_path, &error))?;
+    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path).map_err(failure)?;
+    let identities = if let Some(recipients) = recipients {
+        let (mut encrypted, identities) = recipients.encrypt(&file).map_err(failure)?;
+        receive(servers, stale, &mut encrypted, temp_path).await?;
+        encrypted.finish().map_err(failure)?;
+        identities
+    } else {
+        receive(servers, stale, &file, temp_path).await?;
+        Identities::default()
+    };
+    file.sync_all().map_err(failure)?;
+    Ok(identities)
+}
+
+async fn receive(servers: &ServerPool, stale: bool, mut output: impl Write, path: &Path) -> Result<(), Failure> {
     let call =
         async |channel: InterceptedChannel, request| MaintenanceClient::new(channel).save_snapshot(request).await;
     let mut chunks = servers.stream(SaveSnapshotRequest { stale }, call).await?;
     while let Some(chunk) = chunks.message().await.map_err(|status| Failure::from_status(&status))? {
-        file.write_all(&chunk.data).map_err(|error| write_failure(temp_path, &error))?;
+        output.write_all(&chunk.data).map_err(|error| write_failure(path, &error))?;
         if chunk.last {
-            return file.sync_all().map_err(|error| write_failure(temp_path, &error));
+            return Ok(());
         }
     }
     Err(Failure::local("the server ended the snapshot stream early; nothing was saved"))
@@ -135,14 +182,24 @@ fn write_failure(path: &Path, error: &io::Error) -> Failure {
     Failure::local(format!("failed to write {}: {error}", path.display()))
 }
 
-fn verify_snapshot(path: &Path) -> Result<BackupInfo, Failure> {
-    backup::inspect(path).map_err(|error| Failure::local(format!("{}: {error}", path.display())))
+/// What a verified snapshot file contains.
+struct Summary {
+    contents: BackupInfo,
+    is_encrypted: bool,
 }
 
-fn render_summary(contents: &BackupInfo) -> String {
+fn verify_snapshot(path: &Path, identities: &Identities) -> Result<Summary, Failure> {
+    let failure = |error: io::Error| Failure::local(format!("{}: {error}", path.display()));
+    let contents = backup::inspect_with(path, identities).map_err(failure)?;
+    Ok(Summary { contents, is_encrypted: encryption::is_encrypted(path).map_err(failure)? })
+}
+
+fn render_summary(Summary { contents, is_encrypted }: &Summary) -> String {
+    let encryption =
+        if *is_encrypted { "encrypted with age; the size and SHA-256 are those of the decrypted file\n" } else { "" };
     let objects: Vec<String> = contents.objects.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     format!(
-        "cluster {} at revision {}, {}\n{} bytes, SHA-256 {}, state digest {}\n",
+        "cluster {} at revision {}, {}\n{} bytes, SHA-256 {}, state digest {}\n{encryption}",
         contents.cluster_id,
         contents.revision,
         objects.join(", "),
@@ -152,7 +209,7 @@ fn render_summary(contents: &BackupInfo) -> String {
     )
 }
 
-fn to_json(contents: &BackupInfo) -> serde_json::Value {
+fn to_json(Summary { contents, is_encrypted }: &Summary) -> serde_json::Value {
     json!({
         "clusterId": contents.cluster_id,
         "revision": contents.revision,
@@ -161,6 +218,7 @@ fn to_json(contents: &BackupInfo) -> serde_json::Value {
         "bytes": contents.bytes,
         "sha256": contents.sha256,
         "digest": contents.digest,
+        "encrypted": is_encrypted,
     })
 }
 
@@ -171,8 +229,16 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
         Some(text) => settings::parse_initial_cluster(text).map_err(to_failure)?,
         None => vec![(name.clone(), "127.0.0.1:7401".to_owned())],
     };
-    let restored =
-        backup::restore_data_dir(&args.file, &args.data_dir, &name, &initial_members, args.bump_revision).await;
+    let identities = args.identity.load()?;
+    let restored = backup::restore_data_dir_with(
+        &args.file,
+        &identities,
+        &args.data_dir,
+        &name,
+        &initial_members,
+        args.bump_revision,
+    )
+    .await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
     print(&format!(
         "restored {} as member {name} of a new cluster at revision {revision}\nrestore every other initial \

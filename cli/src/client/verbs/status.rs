@@ -4,6 +4,7 @@ use crate::client::check::timing::format_micros;
 use crate::client::failure::Failure;
 use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use crate::options::duration::format_millis;
 use clap::Args;
@@ -153,7 +154,7 @@ fn render_table(status: &StatusResponse) -> String {
         text.push_str(&Aligner::default().render(&rows));
     }
     for alarm in &status.alarms {
-        text.push_str(&format!("\nALARM: {alarm}\n"));
+        text.push_str(&format!("\nALARM: {}\n", escape_line(alarm)));
     }
     text
 }

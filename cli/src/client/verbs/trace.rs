@@ -5,6 +5,7 @@ use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
 use crate::client::output::print;
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::model::Key;
@@ -84,7 +85,7 @@ async fn request_trace(session: &Session, node: String, query: TraceQuery) -> Re
     let Some(trace) = answer.trace.take() else {
         return Err(Failure::local(match answer.error.as_str() {
             "" => format!("the agent on node {node} is too old to trace packets; upgrade it"),
-            error => format!("node {node}: {error}"),
+            error => format!("node {node}: {}", escape_line(error)),
         }));
     };
     let mut revisions = None;
@@ -213,7 +214,7 @@ fn render_text(report: &TraceReport) -> String {
         )),
     }
     if !answer.error.is_empty() {
-        text.push_str(&format!("The kernel rejected the latest rules: {}\n", answer.error));
+        text.push_str(&format!("The kernel rejected the latest rules: {}\n", escape_line(&answer.error)));
     }
     let empty = Traced::default();
     let kernel = trace.kernel.as_ref().unwrap_or(&empty);
@@ -238,7 +239,11 @@ fn render_text(report: &TraceReport) -> String {
 fn render_path(traced: &Traced, to: &str, text: &mut String) {
     for step in &traced.steps {
         text.push_str(&format!("  {:>5}  {} / {}\n", format_percent(step.share), step.hook, step.chain));
-        text.push_str(&format!("           {}\n           => {}\n", step.rule, step.effect));
+        text.push_str(&format!(
+            "           {}\n           => {}\n",
+            escape_line(&step.rule),
+            escape_line(&step.effect)
+        ));
     }
     if traced.more > 0 {
         text.push_str(&format!("         ({} more steps)\n", traced.more));

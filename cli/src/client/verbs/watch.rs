@@ -213,7 +213,7 @@ impl Printer<'_> {
                     other => other.render(std::slice::from_ref(object), true)?,
                 };
                 self.started = true;
-                print(&format!("{separator}{text}"))?;
+                self.format.print(&format!("{separator}{text}"))?;
             }
             return Ok(());
         };

@@ -11,6 +11,7 @@ use crate::client::output::print;
 use crate::client::verbs::status::describe_missing_quorum;
 use crate::client::why::nodes::outage;
 use crate::client::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
+use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
@@ -162,7 +163,7 @@ fn render_text(facts: &ServiceFacts, diagnosis: &Diagnosis) -> String {
     for finding in &diagnosis.findings {
         text.push_str(&finding.render(false));
     }
-    text.push_str(&format!("Next: {}\n", diagnosis.next_command));
+    text.push_str(&format!("Next: {}\n", escape_line(&diagnosis.next_command)));
     text
 }
 

@@ -3,6 +3,7 @@
 use super::protocol_or_tcp;
 use crate::client::changes::abbreviate;
 use fairlead_proto::v1::{Pod, PodStatus};
+use fairlead_server::machine::{ADDRESS_CONFLICT, IPV6_CONFLICT};
 use std::collections::BTreeMap;
 
 /// Maximum length of the probe output shown for a pod, in characters.
@@ -43,6 +44,14 @@ pub fn not_ready_reason(pod: &Pod) -> Option<String> {
     let output = abbreviate(&ready.message.split_whitespace().collect::<Vec<_>>().join(" "), MAX_PROBE_OUTPUT_CHARS);
     let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
     Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
+}
+
+/// Returns the reason a pod is no endpoint if a pod on another node has its address.
+pub(super) fn address_conflict_reason(pod: &Pod) -> Option<String> {
+    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions);
+    let is_conflict = |name: &str| name == ADDRESS_CONFLICT || name == IPV6_CONFLICT;
+    let conflict = conditions.find(|condition| is_conflict(&condition.r#type) && condition.status == "True")?;
+    Some(format!("{}: {}", conflict.r#type, conflict.message))
 }
 
 /// Returns the reason a pod is no endpoint if it has no address of any of the Service's IP families.

@@ -513,3 +513,14 @@ fn distinguishes_node_outages() {
         assert!(details.starts_with("node n2") && details.contains(expected), "{details}");
     }
 }
+
+#[test]
+fn names_the_pod_that_holds_the_address() {
+    let mut blocked = Arc::unwrap_or_clone(pod("a", "web", ready_condition()));
+    let (r#type, status, message) = ("PodIPConflict".into(), "True".into(), "also that of pod team/b".into());
+    let conflict = fairlead_proto::v1::Condition { r#type, status, message, ..Default::default() };
+    blocked.status.as_mut().unwrap().conditions.push(conflict);
+    let service = Some(service(json!({"selector": {"app": "web"}, "ports": [{"port": 80}]})));
+    let findings = check_backends(&ServiceFacts { service, pods: vec![blocked.into()], ..ServiceFacts::default() });
+    assert_eq!(findings[0].details, ["pod a: PodIPConflict: also that of pod team/b"]);
+}

@@ -187,7 +187,9 @@ async fn run(
     print_banner(args, dataplane, &config, vip.as_deref());
     println!("{UI_HINT}");
     match announced {
-        Ok(()) if dataplane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
+        Ok(()) if dataplane.netns.is_some() => {
+            crate::console::write_lines(std::io::stdout(), &format!("{DISCOVERY_HINT}\n{EXEC_HINT}"))
+        }
         Ok(()) => println!("{DISCOVERY_HINT}"),
         Err(error) => println!("Commands reach this instance only with --config. Is another one running? ({error})"),
     }

@@ -152,17 +152,12 @@ pub fn apply(
         context,
         version,
     };
-    let (mut object, managers) = match request.merge_config(managers.clone(), context.force) {
+    let (mut object, managers) = match request.merge_config(managers.clone(), &FieldSet::default()) {
         Err(conflicts) if context.manager() == KUBECTL_MANAGER => {
             let Some(client_side_fields) = last_applied_fields(&live_body, version, cursor) else {
                 return Err(ApplyError::Conflicts(conflicts));
             };
-            let remaining: Vec<_> =
-                conflicts.0.into_iter().filter(|conflict| !client_side_fields.contains(&conflict.path.0)).collect();
-            if !remaining.is_empty() {
-                return Err(ApplyError::Conflicts(Conflicts(remaining)));
-            }
-            request.merge_config(managers, true).map_err(ApplyError::Conflicts)?
+            request.merge_config(managers, &client_side_fields).map_err(ApplyError::Conflicts)?
         }
         other => other.map_err(ApplyError::Conflicts)?,
     };
@@ -267,13 +262,18 @@ impl ApplyRequest<'_> {
         (self.context.manager(), Operation::Apply, "", self.context.subresource)
     }
 
-    /// Returns the merged object and its updated managers.
-    fn merge_config(&self, mut managers: ManagedFields, force: bool) -> Result<(Value, ManagedFields), Conflicts> {
+    /// Returns the merged object and its updated managers. The fields in `taken_over` cause no conflicts.
+    fn merge_config(
+        &self,
+        mut managers: ManagedFields,
+        taken_over: &FieldSet,
+    ) -> Result<(Value, ManagedFields), Conflicts> {
         let previous = managers.remove_entry(self.manager_id());
         let applied_fields = owned_fields(self.config, self.cursor);
         let mut object = merge(self.live_body, self.config, Some(self.cursor));
         if let Some(previous) = &previous {
-            let still_owned = managers.0.iter().fold(applied_fields.clone(), |union, entry| union.union(&entry.fields));
+            let mut still_owned = applied_fields.clone();
+            managers.0.iter().for_each(|entry| still_owned.insert_all(entry.fields.clone()));
             object = self.prune(
                 &object,
                 &still_owned,
@@ -282,12 +282,10 @@ impl ApplyRequest<'_> {
         }
         let changes = compare(self.live_body, &object, self.cursor).without_top_level(self.context.reset_fields());
         let written = changes.added_or_modified();
-        if !force {
+        if !self.context.force {
             let mut owners: Vec<&ManagedFieldsEntry> = managers.0.iter().collect();
             owners.sort_by_key(|entry| entry.manager_id());
-            let conflicts_with =
-                |entry: &ManagedFieldsEntry| Conflicts::for_entry(entry, &entry.fields.intersection(&written));
-            let conflicts: Vec<_> = owners.into_iter().flat_map(conflicts_with).collect();
+            let conflicts = Conflicts::find(&owners, &written.difference(taken_over));
             if !conflicts.is_empty() {
                 return Err(Conflicts(conflicts));
             }
@@ -355,7 +353,11 @@ fn with_managed_fields(mut object: Value, managers: ManagedFields) -> Value {
 /// Returns `None` if it is missing, is not valid JSON or is nested deeper than [`MAX_DEPTH`].
 #[must_use]
 pub fn last_applied(metadata: &Value) -> Option<Value> {
-    let text = metadata.get("annotations")?.get(LAST_APPLIED_ANNOTATION)?.as_str()?;
+    let text = metadata
+        .get("annotations")?
+        .get(LAST_APPLIED_ANNOTATION)?
+        .as_str()
+        .filter(|text| text.len() <= MAX_ANNOTATIONS_BYTES)?;
     serde_json::from_str(text).ok().filter(is_within_max_depth)
 }
 

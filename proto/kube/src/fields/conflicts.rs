@@ -4,11 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::ControlFlow;
 
 use serde_json::{Value, json};
 
 use super::managers::{ManagedFieldsEntry, Operation};
 use super::set::{FieldPath, FieldSet};
+
+/// The size at which a list of conflicts ends. Each one repeats the path to its field, which can be long.
+const MAX_REPORTED_BYTES: usize = 256 * 1024;
 
 /// A field that another manager owns and the configuration would change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,17 +59,28 @@ impl Conflicts {
         Value::Array(self.0.iter().map(cause).collect())
     }
 
-    /// Returns one conflict with the manager of `entry` for each path in `fields`.
-    pub(super) fn for_entry(entry: &ManagedFieldsEntry, fields: &FieldSet) -> Vec<Conflict> {
-        let to_conflict = |path| Conflict {
-            manager: entry.manager.clone(),
-            operation: entry.operation,
-            api_version: entry.api_version.clone(),
-            time: entry.time.clone(),
-            subresource: entry.subresource.clone(),
-            path,
-        };
-        fields.paths().into_iter().map(to_conflict).collect()
+    /// Returns one conflict for each field in `written` that one of `owners` owns, up to [`MAX_REPORTED_BYTES`].
+    pub(super) fn find(owners: &[&ManagedFieldsEntry], written: &FieldSet) -> Vec<Conflict> {
+        let (mut conflicts, mut bytes) = (Vec::new(), 0);
+        for entry in owners {
+            let flow = entry.fields.intersection(written).visit_paths(&mut Vec::new(), &mut |path| {
+                let conflict = Conflict {
+                    manager: entry.manager.clone(),
+                    operation: entry.operation,
+                    api_version: entry.api_version.clone(),
+                    time: entry.time.clone(),
+                    subresource: entry.subresource.clone(),
+                    path,
+                };
+                bytes += conflict.path.to_string().len() + entry.api_version.len() + entry.subresource.len();
+                conflicts.push(conflict);
+                if bytes < MAX_REPORTED_BYTES { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            if flow.is_break() {
+                break;
+            }
+        }
+        conflicts
     }
 }
 

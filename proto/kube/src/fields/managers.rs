@@ -226,7 +226,7 @@ impl ManagedFields {
                     if excess > 0
                         || (entry.manager == ANCIENT_CHANGES_MANAGER && first.manager == ANCIENT_CHANGES_MANAGER) =>
                 {
-                    first.fields = first.fields.union(&entry.fields);
+                    first.fields.insert_all(entry.fields);
                     first.time = entry.time;
                     ANCIENT_CHANGES_MANAGER.clone_into(&mut first.manager);
                     first.subresource.clear();

@@ -13,10 +13,14 @@ use std::cmp::Ordering;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::ControlFlow;
 
 use serde_json::{Map, Value};
 
 use super::MAX_DEPTH;
+
+/// Maximum length of the JSON text in a `FieldsV1` key, which is parsed as a document of its own.
+const MAX_KEY_BYTES: usize = 64 * 1024;
 
 /// A JSON number that compares by value, so that 80 equals 80.0.
 #[derive(Clone, Copy, Debug)]
@@ -164,6 +168,9 @@ impl PathElement {
         let invalid = || format!("invalid fieldsV1 key: {text:?}");
         match kind {
             "f" => Ok(Some(Self::field(rest))),
+            "v" | "k" if rest.len() > MAX_KEY_BYTES => {
+                Err(format!("a fieldsV1 key is longer than {MAX_KEY_BYTES} bytes"))
+            }
             "v" => {
                 let value: Value = serde_json::from_str(rest).map_err(|_| invalid())?;
                 Scalar::from_json(&value).map(|scalar| Some(Self::Value(scalar))).ok_or_else(invalid)
@@ -331,19 +338,28 @@ impl FieldSet {
     #[must_use]
     pub fn paths(&self) -> Vec<FieldPath> {
         let mut out = Vec::new();
-        self.collect_paths(&mut Vec::new(), &mut out);
+        let _ = self.visit_paths(&mut Vec::new(), &mut |path| {
+            out.push(path);
+            ControlFlow::Continue(())
+        });
         out
     }
 
-    fn collect_paths(&self, prefix: &mut Vec<PathElement>, out: &mut Vec<FieldPath>) {
+    /// Passes each of [`Self::paths`], appended to `prefix`, to `visit` until it breaks.
+    pub(super) fn visit_paths<'a>(
+        &'a self,
+        prefix: &mut Vec<&'a PathElement>,
+        visit: &mut impl FnMut(FieldPath) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
         for element in &self.members {
-            out.push(FieldPath(prefix.iter().cloned().chain([element.clone()]).collect()));
+            visit(FieldPath(prefix.iter().copied().chain([element]).cloned().collect()))?;
         }
         for (element, child) in &self.children {
-            prefix.push(element.clone());
-            child.collect_paths(prefix, out);
+            prefix.push(element);
+            child.visit_paths(prefix, visit)?;
             prefix.pop();
         }
+        ControlFlow::Continue(())
     }
 
     /// Parses a `FieldsV1` value.

@@ -12,7 +12,7 @@
 //! patch is rejected. Kubernetes instead merges all the patch items into the first live item.
 
 use super::key::Key;
-use super::list::ListKeys;
+use super::list::{ListKeys, MAX_REPEATS};
 use super::{PatchError, strategic};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -84,7 +84,9 @@ impl Group<'_> {
     fn apply_patch(self, keys: &ListKeys<'_>) -> Result<Option<Vec<Value>>, PatchError> {
         let added = self.desired_count.saturating_sub(self.live.len());
         let removed = self.live.len().saturating_sub(self.desired_count);
-        let Some(changed) = self.patch.len().checked_sub(added) else { return Ok(None) };
+        // Each change is compared with every live item.
+        let changed = self.patch.len().checked_sub(added).filter(|changed| *changed <= MAX_REPEATS);
+        let Some(changed) = changed else { return Ok(None) };
         let (changes, new) = self.patch.split_at(changed);
         // Live items that the client neither lists nor deletes belong to another client.
         let has_foreign_items = removed > 0 && self.deletions == 0;

@@ -17,6 +17,9 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 
+/// Maximum number of patch items that merge into one item. Each merge can take time in proportion to that item.
+pub(super) const MAX_REPEATS: usize = 16;
+
 /// A parsed `$setElementOrder` directive.
 pub(super) struct ElementOrder<'p> {
     pub(super) keys: Vec<Key>,
@@ -260,8 +263,14 @@ impl<'a> IndexedList<'a> {
             |(_, item): &(Key, &Map<String, Value>)| self.by_full_key.get(&self.keys.full_key(item)?).copied();
         let exact_match: Vec<Option<usize>> = patch.iter().map(exact_match).collect();
         self.claimed.extend(exact_match.iter().flatten());
+        let mut repeats: BTreeMap<usize, usize> = BTreeMap::new();
         for ((key, item), exact_match) in patch.iter().zip(exact_match) {
             match exact_match.or_else(|| self.find(key, item)) {
+                Some(index) if *repeats.entry(index).and_modify(|count| *count += 1).or_insert(1) > MAX_REPEATS => {
+                    let name = self.keys.merge_key;
+                    let message = format!("the patch has more than {MAX_REPEATS} items with the same {name}");
+                    return Err(PatchError::unprocessable(message));
+                }
                 Some(index) => self.merge_into(index, item)?,
                 None => {
                     self.claimed.insert(self.items.len());

@@ -305,6 +305,7 @@ fn lists_supported_kinds() {
     let core = ["Binding", "ConfigMap", "Endpoints", "Event", "Namespace", "Node"];
     assert!(kinds.starts_with(&core.map(|kind| ("v1", kind))), "{kinds:?}");
     for kind in [
+        ("v1", "ResourceQuota"),
         ("v1", "Secret"),
         ("apps/v1", "Deployment"),
         ("autoscaling/v1", "Scale"),
@@ -319,7 +320,7 @@ fn lists_supported_kinds() {
     ] {
         assert!(kinds.contains(&kind), "{kind:?}");
     }
-    assert_eq!(kinds.len(), 31);
+    assert_eq!(kinds.len(), 32);
 }
 
 #[test]

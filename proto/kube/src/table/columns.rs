@@ -6,7 +6,7 @@ use crate::table::{age_cell, event, name_cell, network, node, pod, record};
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 
-/// The kind of object that a table displays.
+/// The kind of object that a table displays. Programs match it exhaustively, so further tables go into [`Layout`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum TableKind {
     /// Namespaces.
@@ -52,7 +52,7 @@ pub enum TableKind {
 }
 
 impl TableKind {
-    /// Returns the table that shows objects of a stored kind.
+    /// Returns the table that shows objects of a stored kind. [`Layout::stored`] also covers the newer kinds.
     #[must_use]
     pub fn stored(kind: Kind) -> Self {
         match kind {
@@ -72,13 +72,42 @@ impl TableKind {
             Kind::Secret => Self::Secret,
             Kind::Ingress => Self::Ingress,
             Kind::IngressClass => Self::IngressClass,
+            Kind::ResourceQuota => Self::Generic,
         }
+    }
+}
+
+/// The columns and cells of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Layout {
+    /// The table of a [`TableKind`].
+    Kind(TableKind),
+    /// ResourceQuotas.
+    ResourceQuota,
+}
+
+impl Layout {
+    /// Returns the table that shows objects of a stored kind.
+    #[must_use]
+    pub fn stored(kind: Kind) -> Self {
+        if kind == Kind::ResourceQuota { Self::ResourceQuota } else { TableKind::stored(kind).into() }
+    }
+}
+
+impl From<TableKind> for Layout {
+    fn from(kind: TableKind) -> Self {
+        Self::Kind(kind)
     }
 }
 
 /// Returns the cells of an object's row, one for each column.
 #[must_use]
-pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
+pub fn row_cells(layout: impl Into<Layout>, object: &Value, now: i64) -> Vec<Value> {
+    let kind = match layout.into() {
+        Layout::Kind(kind) => kind,
+        Layout::ResourceQuota => return record::resource_quota_cells(object, now),
+    };
     match kind {
         TableKind::Namespace => node::namespace_cells(object, now),
         TableKind::Node => node::node_cells(object, now),
@@ -135,8 +164,8 @@ const AGE: Column = narrow("Age", "Time since the object was created.");
 
 /// Returns a table's `columnDefinitions`, in the same order as a row's cells.
 #[must_use]
-pub fn column_definitions(kind: TableKind) -> Value {
-    column_list(kind)
+pub fn column_definitions(layout: impl Into<Layout>) -> Value {
+    column_list(layout)
         .iter()
         .map(|column| {
             let format = if column.name == NAME.name { "name" } else { "" };
@@ -153,7 +182,11 @@ pub fn column_definitions(kind: TableKind) -> Value {
 
 /// Returns the columns of a table, in the order of a row's cells.
 #[must_use]
-pub fn column_list(kind: TableKind) -> &'static [Column] {
+pub fn column_list(layout: impl Into<Layout>) -> &'static [Column] {
+    let kind = match layout.into() {
+        Layout::Kind(kind) => kind,
+        Layout::ResourceQuota => return RESOURCE_QUOTA,
+    };
     match kind {
         TableKind::Namespace => const { &[NAME, narrow("Status", "Phase of the namespace."), AGE] },
         TableKind::Node => NODE,
@@ -286,6 +319,13 @@ const INGRESS: &[Column] = &[
     narrow("Hosts", "Host names that the rules match."),
     narrow("Address", "Addresses that the ingress controller reported."),
     narrow("Ports", "Ports on which requests are accepted."),
+    AGE,
+];
+
+const RESOURCE_QUOTA: &[Column] = &[
+    NAME,
+    narrow("Request", "Used and allowed amount of each resource."),
+    narrow("Limit", "The same for the resources whose names start with `limits.`."),
     AGE,
 ];
 

@@ -17,7 +17,7 @@ use crate::accept::MetaVersion;
 use serde_json::{Map, Value, json};
 
 pub use age::{format_age, human_duration};
-pub use columns::{Column, TableKind, column_definitions, column_list, row_cells};
+pub use columns::{Column, Layout, TableKind, column_definitions, column_list, row_cells};
 pub use node::format_roles;
 pub use record::format_label_selector;
 
@@ -68,13 +68,19 @@ pub struct TableOptions {
 
 /// Renders `objects` as a table.
 #[must_use]
-pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
-    let rows = objects.map(|object| render_row(kind, object, options.include, options.version, options.now)).collect();
+pub fn render_table<'a>(
+    layout: impl Into<Layout>,
+    objects: impl Iterator<Item = &'a Value>,
+    options: TableOptions,
+) -> Value {
+    let layout: Layout = layout.into();
+    let rows =
+        objects.map(|object| render_row(layout, object, options.include, options.version, options.now)).collect();
     json!({
         "kind": "Table",
         "apiVersion": options.version.api_version(),
         "metadata": if options.metadata.is_null() { json!({}) } else { options.metadata },
-        "columnDefinitions": if options.without_columns { Value::Null } else { column_definitions(kind) },
+        "columnDefinitions": if options.without_columns { Value::Null } else { column_definitions(layout) },
         "rows": Value::Array(rows),
     })
 }
@@ -82,10 +88,17 @@ pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value
 /// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
 /// epoch.
 #[must_use]
-pub fn render_row(kind: TableKind, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
+pub fn render_row(
+    layout: impl Into<Layout>,
+    object: &Value,
+    include: IncludeObject,
+    version: MetaVersion,
+    now: i64,
+) -> Value {
+    let layout: Layout = layout.into();
     let mut fields = Map::new();
-    fields.insert("cells".to_owned(), row_cells(kind, object, now).into());
-    if kind == TableKind::Pod
+    fields.insert("cells".to_owned(), row_cells(layout, object, now).into());
+    if layout == Layout::Kind(TableKind::Pod)
         && let Some(conditions) = pod::row_conditions(object)
     {
         fields.insert("conditions".to_owned(), conditions);

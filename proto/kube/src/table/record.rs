@@ -91,6 +91,19 @@ pub(super) fn ingress_class_cells(object: &Value, now: i64) -> Vec<Value> {
     vec![name_cell(object), str_at(object, &["spec", "controller"]).into(), parameters.into(), age_cell(object, now)]
 }
 
+pub(super) fn resource_quota_cells(object: &Value, now: i64) -> Vec<Value> {
+    let hard = value_at(object, &["status", "hard"]).as_object();
+    let mut keys: Vec<&str> = hard.into_iter().flat_map(Map::keys).map(String::as_str).collect();
+    keys.sort_unstable();
+    let cell = |is_limit: bool| {
+        let amount = |field: &str, key: &str| str_at_or(object, &["status", field, key], "0");
+        let keys = keys.iter().copied().filter(|key| key.starts_with("limits.") == is_limit);
+        let entries = keys.map(|key| format!("{key}: {}/{}", amount("used", key), amount("hard", key)));
+        Value::from(entries.collect::<Vec<_>>().join(", "))
+    };
+    vec![name_cell(object), cell(false), cell(true), age_cell(object, now)]
+}
+
 /// Formats the `spec.selector` of a Deployment or a similar kind in the syntax of the `labelSelector` parameter.
 #[must_use]
 pub fn format_label_selector(selector: &Value) -> String {

@@ -97,6 +97,15 @@ fn columns_match_kubernetes_names_and_priorities() {
 }
 
 #[test]
+fn resource_quota_row_shows_used_and_hard() {
+    let status =
+        json!({"hard": {"services": "5", "limits.cpu": "2", "pods": "10"}, "used": {"pods": "3", "services": "0"}});
+    let row = row_cells(Layout::ResourceQuota, &object_with(json!({"status": status})), NOW);
+    assert_eq!(row, ["x", "pods: 3/10, services: 0/5", "limits.cpu: 0/2", "5d3h"]);
+    assert_eq!(column_list(Layout::ResourceQuota).len(), row.len());
+}
+
+#[test]
 fn address_pool_row_shows_use_and_selection() {
     let spec = json!({
         "mode": "Routed", "addresses": ["192.0.2.200", "2001:db8::/120"], "autoAssign": false,

@@ -9,6 +9,8 @@ mod field;
 mod ingress;
 mod lease;
 mod pod_template;
+mod quantity;
+pub mod quota;
 mod workload;
 
 use crate::manifest;
@@ -43,6 +45,7 @@ impl Rules {
             Kind::Lease => &lease::LEASE,
             Kind::Ingress => &ingress::INGRESS,
             Kind::IngressClass => &ingress::INGRESS_CLASS,
+            Kind::ResourceQuota => &quota::RESOURCE_QUOTA,
             _ => return None,
         })
     }

@@ -24,6 +24,7 @@ fn valid(kind: Kind) -> Value {
         Kind::ConfigMap | Kind::Secret => json!({"data": {"key": "YWJj"}}),
         Kind::Lease => json!({"spec": {"holderIdentity": "a", "leaseDurationSeconds": 15}}),
         Kind::Ingress => json!({"spec": {"rules": [{"host": "*.example.com", "http": {"paths": paths}}]}}),
+        Kind::ResourceQuota => json!({"spec": {"hard": {"pods": "10"}}}),
         Kind::IngressClass => json!({"spec": {"controller": "traefik.io/ingress-controller"}}),
         _ => json!({"spec": {"selector": {"matchLabels": {"app": "web"}}, "template": template}}),
     }
@@ -135,6 +136,12 @@ fn reports_invalid_fields() {
         (Kind::Ingress, "spec.rules.0.host", json!("192.0.2.1"), "spec.rules[0].host"),
         (Kind::Ingress, "spec.rules.0.host", json!(""), ""),
         (Kind::IngressClass, "spec.controller", json!("traefik"), "spec.controller"),
+        (Kind::ResourceQuota, "spec.hard", json!({"pods": 10, "cpu": "500m", "count/jobs.batch": "1k"}), ""),
+        (Kind::ResourceQuota, "spec.hard", json!({"pod": "1"}), "spec.hard[pod]"),
+        (Kind::ResourceQuota, "spec.hard", json!({"pods": "1.5"}), "spec.hard[pods]"),
+        (Kind::ResourceQuota, "spec.hard", json!({"pods": "-1"}), "spec.hard[pods]"),
+        (Kind::ResourceQuota, "spec.hard", json!({"memory": "1GB"}), "spec.hard[memory]"),
+        (Kind::ResourceQuota, "spec.hard", (0..129).map(|key| (format!("a.io/{key}"), "1")).collect(), "spec.hard"),
     ] {
         assert_eq!(paths(validate_create(&with(kind, path, value))), expected, "{kind:?} {path}");
     }
@@ -153,6 +160,7 @@ fn rejects_changes_to_immutable_fields() {
         (Kind::StatefulSet, "spec.serviceName", json!("web"), "spec.serviceName"),
         (Kind::Secret, "type", json!("other"), "type"),
         (Kind::Secret, "immutable", json!(true), ""),
+        (Kind::ResourceQuota, "spec.scopes", json!(["BestEffort"]), "spec.scopes"),
         (Kind::IngressClass, "spec.controller", json!("example.com/other"), "spec.controller"),
     ] {
         assert_eq!(paths(validate_update(&with(kind, path, value), &object(kind, valid(kind)))), expected, "{kind:?}");
@@ -162,6 +170,24 @@ fn rejects_changes_to_immutable_fields() {
         assert_eq!(paths(validate_update(&frozen, &frozen)), "");
         assert_eq!(paths(validate_update(&with(kind, "data.key", json!("")), &frozen)), "immutable data");
     }
+}
+
+#[test]
+fn quota_enforces_counts_and_warns_of_the_rest() {
+    let hard =
+        json!({"pods": 2, "count/deployments.apps": "1k", "count/deployments": "1", "count/nodes": "1", "cpu": "1"});
+    let mut mixed = with(Kind::ResourceQuota, "spec.hard", hard);
+    let limits: Vec<_> = quota::limits(&mixed).into_iter().map(|limit| (limit.counted, limit.hard)).collect();
+    assert_eq!(limits, [(quota::Counted::Objects(Kind::Deployment), 1_000), (quota::Counted::UnfinishedPods, 2)]);
+    assert!(quota::warnings(&mixed)[0].ends_with(": count/deployments, count/nodes, cpu"));
+    quota::set_status(&mut mixed, |_| 1);
+    let status = json!({"hard": fields(&mixed)["spec"]["hard"], "used": {"count/deployments.apps": "1", "pods": "1"}});
+    assert_eq!(fields(&mixed)["status"], status);
+
+    let scoped = with(Kind::ResourceQuota, "spec.scopes", json!(["BestEffort"]));
+    assert_eq!(quota::limits(&scoped), []);
+    assert!(quota::warnings(&scoped)[0].starts_with("spec.scopes: "));
+    assert!(quota::warnings(&object(Kind::ResourceQuota, valid(Kind::ResourceQuota))).is_empty());
 }
 
 #[test]
@@ -176,7 +202,8 @@ fn debug_output_omits_a_secrets_content() {
 }
 
 fn json_values() -> impl Strategy<Value = Value> {
-    let names = "spec|status|template|selector|containers|ports|strategy|rules|data|stringData|type|renewTime|image";
+    let names =
+        "spec|status|template|selector|containers|ports|strategy|rules|data|stringData|type|renewTime|image|hard";
     let leaves = prop_oneof![Just(Value::Null), any::<i8>().prop_map(Value::from), "\\PC{0,24}".prop_map(Value::from)];
     leaves.prop_recursive(6, 48, 6, move |inner| {
         prop_oneof![

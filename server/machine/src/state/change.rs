@@ -19,7 +19,7 @@ use fairlead_proto::internal::v1::{
 };
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::v1::{Endpoints, Object, Service};
+use fairlead_proto::v1::{Endpoint, Endpoints, Object, Service};
 use prost::Message as _;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -30,7 +30,7 @@ const DIGEST_LEASE: u8 = 2;
 const DIGEST_SESSION: u8 = 3;
 const DIGEST_SESSION_WRITE: u8 = 4;
 const DIGEST_ACCESS: u8 = 6;
-const DIGEST_ENDPOINT: u8 = 7;
+pub(crate) const DIGEST_ENDPOINT: u8 = 7;
 
 /// Mutations. Each keeps the digest and the indexes up to date.
 impl State {
@@ -62,7 +62,9 @@ impl State {
                 self.index(key, after);
             }
         }
+        self.update_selections(key, old.map(Arc::as_ref), new.as_deref());
         self.balancers.replace(&entries_of(key, old.map(Arc::as_ref)), &entries_of(key, new.as_deref()));
+        self.usage.replace(key, old.map(Arc::as_ref), new.as_deref());
         self.counts[key.kind as usize] += usize::from(new.is_some());
         self.counts[key.kind as usize] -= usize::from(old.is_some());
         let stored = old.map(|old| self.packed(key).cloned().unwrap_or_else(|| Packed::new(old)));
@@ -356,8 +358,12 @@ fn digest_members(key: &Key, object: &Object, packed: &Packed, mut visit: impl F
     let Some(record) = as_large(object) else { return visit(DIGEST_OBJECT, packed.bytes()) };
     visit(DIGEST_OBJECT, &Object::from(head_of(record)).encode_to_vec());
     for endpoint in slices::own_endpoints(record) {
-        visit(DIGEST_ENDPOINT, &[key.path().as_bytes(), &[0], &endpoint.encode_to_vec()].concat());
+        visit(DIGEST_ENDPOINT, &endpoint_member(key, endpoint));
     }
+}
+
+pub(crate) fn endpoint_member(key: &Key, endpoint: &Endpoint) -> Vec<u8> {
+    [key.path().as_bytes(), &[0], &endpoint.encode_to_vec()].concat()
 }
 
 fn member_host(member: &Member) -> Host {

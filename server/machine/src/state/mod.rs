@@ -8,11 +8,15 @@ mod change;
 mod failover;
 mod hosts;
 mod pods;
+mod selections;
 mod sessions;
+mod usage;
 
 use crate::packed::{DecodeCache, Packed, StoredObject, is_stored_decoded};
 use bytes::Bytes;
-pub(super) use change::{cluster_addresses, node_ports};
+pub(super) use change::{DIGEST_ENDPOINT, cluster_addresses, endpoint_member, node_ports};
+pub(super) use selections::Selection;
+pub(super) use usage::ObjectUsage;
 
 use crate::allocate::Pool;
 use crate::balancer_index::BalancerIndex;
@@ -86,11 +90,14 @@ pub struct State {
     pods_by_address: Map<(pods::AddressClaim, Arc<Key>), ()>,
     pods_by_label: LabelIndex,
     services_by_selector: SelectorIndex,
+    /// By namespace.
+    selections: Map<String, selections::NamespaceSelections>,
     /// Only for large Endpoints objects.
     endpoint_hosts: Map<Key, EndpointHosts>,
     services_by_address: Map<(IpAddr, Key), ()>,
     /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
     slices_by_service: Map<SliceIndexKey, ()>,
+    usage: usage::UsageIndex,
     reservations: Reservations,
     balancers: BalancerIndex,
     addresses: Ranges,
@@ -126,9 +133,11 @@ impl Default for State {
             pods_by_address: Map::new_sync(),
             pods_by_label: LabelIndex::default(),
             services_by_selector: SelectorIndex::default(),
+            selections: Map::new_sync(),
             endpoint_hosts: Map::new_sync(),
             services_by_address: Map::new_sync(),
             slices_by_service: Map::new_sync(),
+            usage: usage::UsageIndex::default(),
             reservations: Reservations::new(),
             balancers: BalancerIndex::default(),
             addresses: Ranges::empty(),
@@ -450,7 +459,10 @@ mod fixtures {
             let services = self.services_by_address.keys().map(|key| format!("{key:?}"));
             let sessions = self.session_order.keys().map(|key| format!("{key:?}"));
             let slices = self.slices_by_service.keys().map(|key| format!("{key:?}"));
-            let others = sessions.chain(slices).chain([self.reservations.dump(), self.balancers.dump()]);
+            let others = sessions
+                .chain(slices)
+                .chain(self.dump_selections())
+                .chain([self.reservations.dump(), self.balancers.dump(), self.usage.dump()]);
             pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
         }
     }

@@ -126,6 +126,11 @@ impl State {
         })
     }
 
+    /// Returns the addresses of the pods that have a conflict condition.
+    pub(crate) fn contested_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        self.pods_by_address.keys().filter(|(claim, _)| claim.has_conflict_condition).map(|(claim, _)| claim.address)
+    }
+
     /// Returns the claims to the address of `first`, starting with `first`.
     fn claims_from(&self, first: AddressClaim) -> impl Iterator<Item = &(AddressClaim, Arc<Key>)> {
         let address = first.address;

@@ -284,3 +284,18 @@ fn builtin_namespaces_cannot_be_deleted() {
         assert_eq!(world.expect_rejection(delete_command(Kind::Namespace, name)), (Code::Forbidden, expected));
     }
 }
+
+#[test]
+fn shorter_grace_period_counts_from_the_first_deletion() {
+    let mut world = World::newest();
+    world.node_up("n1", "192.168.0.1");
+    world.create(pod_on("n1", "a", "web", "10.1.0.1"));
+    let mut deadline_after = |seconds| {
+        let (key, grace_period_seconds) = (Some(key(Kind::Pod, "a").to_wire()), Some(seconds));
+        world.now_ms += 4_000;
+        world.run(command::Kind::Delete(Delete { key, grace_period_seconds, ..Delete::default() }));
+        world.pod("a").metadata.unwrap().deletion_timestamp.parse::<jiff::Timestamp>().unwrap().as_second()
+    };
+    let first = deadline_after(30);
+    assert_eq!([29, 60, 20].map(|seconds| first - deadline_after(seconds)), [1, 1, 10]);
+}

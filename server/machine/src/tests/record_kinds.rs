@@ -11,16 +11,20 @@ fn edited(object: &Object, from: &str, to: &str) -> Object {
 }
 
 #[test]
-fn records_require_version_12() {
+fn records_require_their_machine_version() {
     for kind in record_kinds() {
+        let version = if kind == Kind::ResourceQuota { 14 } else { 12 };
         let mut world = World::new();
-        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 11 }));
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: version - 1 }));
         for command in [create_command(record(kind, "a")), delete_command(kind, "a")] {
             let (code, message) = world.expect_rejection(command);
             assert_eq!(code, Code::Unsupported);
-            assert!(message.contains("version 12") && message.contains("upgrade fairlead"), "{message}");
+            assert!(
+                message.contains(&format!("version {version}")) && message.contains("upgrade fairlead"),
+                "{message}"
+            );
         }
-        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 12 }));
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version }));
         let created = world.create(record(kind, "a"));
         assert_eq!(world.update(record(kind, "a")), created, "an equal record takes no revision");
         invariants::check_record_round_trip(&world.snapshot);

@@ -2,7 +2,8 @@
 
 use super::{DirtyScope, Transaction};
 use crate::large_endpoints::{must_be_large, remove_unchanged};
-use crate::{Packed, derive, slices};
+use crate::state::Selection;
+use crate::{Packed, derive, expansion, slices};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Endpoint, Endpoints, Kind, ObjectMeta, Service};
 use fairlead_proto::view::EndpointId;
@@ -19,6 +20,8 @@ impl Transaction<'_> {
             self.remove(&key);
             return;
         };
+        let is_oversized = self.state.selection(namespace, name).is_some_and(Selection::is_oversized);
+        let service = if is_oversized { &expansion::without_ports(service) } else { service };
         if let Some([old, new]) = self.partial_update(&key, service, scope) {
             return self.store_large(old, new);
         }

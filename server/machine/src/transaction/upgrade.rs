@@ -4,8 +4,9 @@
 
 use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
+use crate::expansion::MANY_PORTS;
 use crate::ranges::{Stack, family_of};
-use crate::version::TAKEOVER_VERSION;
+use crate::version::{LIMITS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Pod};
 
@@ -16,6 +17,10 @@ impl Transaction<'_> {
             for (pool, _) in self.state.address_pools() {
                 self.dirty.balancers.record_addresses(self.state.balancers().assigned_from(pool));
             }
+        }
+        if old_version < LIMITS_VERSION && self.state.machine_version() >= LIMITS_VERSION {
+            self.dirty.addresses.extend(self.state.contested_addresses());
+            self.mark_services_with_many_ports();
         }
         let rules = self.state.rules();
         if rules.host_ips != old_rules.host_ips {
@@ -28,6 +33,15 @@ impl Transaction<'_> {
             self.mark_changed_copies(old_rules);
             if rules.stack == Stack::Single {
                 self.upgrade_pods_of_other_family(old_rules);
+            }
+        }
+    }
+
+    /// Marks the Services that can be oversized, whose endpoints an older binary has stored with their ports.
+    fn mark_services_with_many_ports(&mut self) {
+        for (key, _) in self.state.list_stored_after(Kind::Service, "", None) {
+            if self.state.selection(&key.namespace, &key.name).is_some_and(|selection| selection.ports > MANY_PORTS) {
+                self.dirty.services.insert((key.namespace.clone(), key.name.clone()), DirtyScope::All);
             }
         }
     }

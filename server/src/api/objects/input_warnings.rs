@@ -5,7 +5,7 @@
 use fairlead_proto::convert::{is_dns1123_label, is_dns1123_subdomain, parse_ip};
 use fairlead_proto::v1::{Object, ObjectMeta, Service, ServiceSpec};
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
@@ -169,8 +169,10 @@ impl Warnings {
             self.rejected("spec.ipFamilyPolicy", "is not SingleStack, so the omitted IP family is kept");
         }
         if written.r#type == "ExternalName" {
-            let had = |number: i32| live.is_some_and(|live| live.ports.iter().any(|port| port.node_port == number));
-            if let Some(index) = requested.ports.iter().position(|port| port.node_port != 0 && !had(port.node_port)) {
+            let had: BTreeSet<i32> = live.iter().flat_map(|live| &live.ports).map(|port| port.node_port).collect();
+            if let Some(index) =
+                requested.ports.iter().position(|port| port.node_port != 0 && !had.contains(&port.node_port))
+            {
                 self.add(format_args!("spec.ports[{index}].nodePort"), "ignored when spec.type is \"ExternalName\"");
             }
         }

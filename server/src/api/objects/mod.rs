@@ -1,17 +1,20 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
 mod input_warnings;
+pub(in crate::api) mod list_response;
 mod service;
 mod version_gate;
+mod write_limit;
 mod write_response;
 
-use crate::api::admission::{self, Admitted, ExternalAddressPolicy, RandomValues};
+use crate::api::admission::{self, AdmissionError, Admitted, ExternalAddressPolicy, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Verb};
 use crate::api::encoded_response::EncodedObjectResponse;
 use crate::api::history;
-use crate::api::list;
+use crate::api::list::{self, ListItem, StoredPage};
 use crate::api::list_limit::{ListLimiter, ListPermit};
+use crate::api::objects::write_limit::WriteLimiter;
 use crate::api::status::{self, admission_failed, list_failed};
 use crate::controller::overlaps::StartupGate;
 use crate::machine::{Snapshot, apply_partial};
@@ -26,7 +29,7 @@ use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{
-    Consistency, DeleteRequest, Kind, ListRequest, ListResponse, Object, ObjectResponse, WriteEffect, WriteOptions,
+    Consistency, DeleteRequest, Kind, ListRequest, Object, ObjectResponse, WriteEffect, WriteOptions,
 };
 use ipnet::IpNet;
 use prost::Message as _;
@@ -53,6 +56,7 @@ pub struct ObjectsService {
     pub(in crate::api) audit: Option<Arc<Audit>>,
     pub(in crate::api) quota: QuotaGate,
     list_limiter: ListLimiter,
+    write_limiter: WriteLimiter,
     gate: StartupGate,
 }
 
@@ -68,6 +72,7 @@ impl ObjectsService {
             audit: None,
             quota: QuotaGate::default(),
             list_limiter: ListLimiter::default(),
+            write_limiter: WriteLimiter::default(),
             gate: StartupGate::default(),
         }
     }
@@ -107,6 +112,7 @@ impl ObjectsService {
         identity: &Identity,
         rpc: &str,
         key: &Key,
+        dry_run: bool,
         operation: Pin<&mut (dyn Future<Output = Result<EncodedObjectResponse, Status>> + Send)>,
     ) -> Result<EncodedObjectResponse, Status> {
         let result = match self.authorize(identity, Verb::Write, key) {
@@ -115,8 +121,7 @@ impl ObjectsService {
         };
         if let Some(audit) = &self.audit {
             let object = result.as_ref().ok().and_then(|response| response.key.as_ref()).unwrap_or(key);
-            let target = format!("{}/{}/{}", object.kind.plural(), object.namespace, object.name);
-            audit.record_outcome(identity, rpc, &target, result.as_ref().map(|response| response.rest.revision));
+            audit.record_object(identity, rpc, object, dry_run, result.as_ref().map(|response| response.rest.revision));
         }
         result
     }
@@ -135,9 +140,10 @@ impl ObjectsService {
         &self,
         identity: &Identity,
         request: ListRequest,
-    ) -> Result<(ListResponse, ListPermit), Status> {
-        self.authorize(
+    ) -> Result<(StoredPage, ListPermit), Status> {
+        self.authorize_audited(
             identity,
+            "List",
             Verb::Read,
             &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), ""),
         )?;
@@ -146,11 +152,11 @@ impl ObjectsService {
             0 => self.read_with_consistency(consistency, request.min_revision).await?,
             token_revision => self.wait_for_revision(token_revision).await?,
         };
-        // A list can copy thousands of objects, so limit the concurrency and stay off the runtime threads that serve
+        // A list can decode thousands of objects, so limit the concurrency and stay off the runtime threads that serve
         // Raft and other requests.
         let permit = self.acquire_list_permit(identity).await?;
         let since = history::hidden_through(&snapshot, identity, &request.namespace);
-        let response = spawn_blocking(move || list::list(&snapshot, &request, since)).await;
+        let response = spawn_blocking(move || list::stored_list(&snapshot, &request, since)).await;
         let mut response = response.map_err(|error| Status::internal(error.to_string()))?.map_err(list_failed)?;
         if mutant::is_on(Mutant::TornList) {
             self.inject_torn_list(&mut response).await?;
@@ -158,11 +164,18 @@ impl ObjectsService {
         Ok((response, permit))
     }
 
-    /// Returns the external addresses that `identity` may assign to Services.
-    fn address_policy(&self, identity: &Identity) -> ExternalAddressPolicy<'_> {
-        let can_write_cluster_wide =
-            authz::authorize(&self.consensus.local_snapshot().state, identity, Verb::Write, "").is_ok();
-        ExternalAddressPolicy { ranges: &self.external_ips, balancers: can_write_cluster_wide }
+    /// Checks that `identity` may use the addresses and probe hosts that `put` adds to `live`.
+    fn check_addresses(&self, identity: &Identity, put: &Put, live: Option<&Object>) -> Result<(), AdmissionError> {
+        let snapshot = self.consensus.local_snapshot();
+        let may_cluster_wide = |verb| authz::authorize(&snapshot.state, identity, verb, "").is_ok();
+        if let Some(object) = put.object.as_deref().filter(|_| !may_cluster_wide(Verb::Admin)) {
+            let problems = admission::destinations::restricted(object, live, put.status_only);
+            if !problems.is_empty() {
+                return Err(AdmissionError::Invalid(object.key(), problems));
+            }
+        }
+        let policy = ExternalAddressPolicy { ranges: &self.external_ips, balancers: may_cluster_wide(Verb::Write) };
+        admission::check_external_addresses(put, live, policy)
     }
 
     async fn write(
@@ -225,12 +238,12 @@ impl ObjectsService {
     }
 
     /// Injects the bug for [`Mutant::TornList`]: replaces every second item with its value from a later revision.
-    async fn inject_torn_list(&self, response: &mut ListResponse) -> Result<(), Status> {
+    async fn inject_torn_list(&self, response: &mut StoredPage) -> Result<(), Status> {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         let later = self.read().await?;
         for object in response.items.iter_mut().skip(1).step_by(2) {
-            if let Some(newer) = later.state.get(&object.key()) {
-                *object = Arc::unwrap_or_clone(newer);
+            if let Some(newer) = later.state.get(&object.object().key()) {
+                *object = ListItem::Decoded(newer);
             }
         }
         Ok(())
@@ -250,7 +263,7 @@ impl ObjectsService {
         put: Put,
         live: Option<&Object>,
     ) -> Result<Outcome, Status> {
-        admission::check_external_addresses(&put, live, self.address_policy(identity)).map_err(admission_failed)?;
+        self.check_addresses(identity, &put, live).map_err(admission_failed)?;
         self.write(identity, options, command::Kind::Put(put)).await
     }
 
@@ -292,7 +305,7 @@ impl ObjectsService {
             let outcome = self.put(identity, options, put, None).await?;
             self.write_response(outcome, admitted, None, identity, options)
         });
-        self.authorize_and_audit(identity, "Create", &admitted.object.key(), operation).await
+        self.authorize_and_audit(identity, "Create", &admitted.object.key(), options.dry_run, operation).await
     }
 
     /// Replaces an object on behalf of `identity`.
@@ -315,7 +328,7 @@ impl ObjectsService {
             let outcome = self.put(identity, options, put, Some(&live)).await?;
             self.write_response(outcome, admitted, Some(&live), identity, options)
         });
-        self.authorize_and_audit(identity, "Update", &admitted.object.key(), operation).await
+        self.authorize_and_audit(identity, "Update", &admitted.object.key(), options.dry_run, operation).await
     }
 
     /// Deletes an object on behalf of `identity`.
@@ -350,7 +363,7 @@ impl ObjectsService {
             let rest = ObjectResponse { effect: WriteEffect::Deleted.into(), ..ObjectResponse::default() };
             Ok(EncodedObjectResponse { key: None, object: last_version.encode_to_vec().into(), rest })
         });
-        self.authorize_and_audit(identity, "Delete", &key, operation).await
+        self.authorize_and_audit(identity, "Delete", &key, options.dry_run, operation).await
     }
 
     /// Tries the update against this member's local copy of the object, which saves a linearizable read. A revision
@@ -374,7 +387,7 @@ impl ObjectsService {
         let Ok(mut put) = admission::update(admitted, &live, options.status) else {
             return Ok(None);
         };
-        if admission::check_external_addresses(&put, Some(&live), self.address_policy(identity)).is_err() {
+        if self.check_addresses(identity, &put, Some(&live)).is_err() {
             return Ok(None);
         }
         put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
@@ -400,7 +413,7 @@ impl ObjectsService {
             let live = snapshot.state.get(&key);
             let checked =
                 admission::apply(admitted, live.as_deref(), random_values(), options.status).and_then(|merged| {
-                    admission::check_external_addresses(&merged.0, live.as_deref(), self.address_policy(identity))?;
+                    self.check_addresses(identity, &merged.0, live.as_deref())?;
                     Ok(merged)
                 });
             let (put, effect) = match checked {
@@ -436,10 +449,10 @@ fn is_service_write(command: &command::Kind) -> bool {
 }
 
 /// Returns whether `command` is subject to the quota and disk space check. Nodes are exempt: they are few, and draining
-/// one must work even when storage is full.
+/// one must work even when storage is full. So must limiting the namespace that filled it.
 fn is_subject_to_quota(command: &command::Kind) -> bool {
     let command::Kind::Put(put) = command else { return false };
-    put.object.as_ref().is_none_or(|object| object.object_kind() != Kind::Node)
+    put.object.as_ref().is_none_or(|object| !matches!(object.object_kind(), Kind::Node | Kind::ResourceQuota))
 }
 
 /// Converts a wire key, checking that it identifies exactly one object.

@@ -3,6 +3,7 @@
 use super::{ObjectsService, require_key};
 use crate::api::authz::Verb;
 use crate::api::encoded_response::EncodedObjectResponse;
+use crate::api::fast_path::EncodedWrite;
 use crate::api::guard::caller;
 use crate::api::history;
 use crate::api::status::{self};
@@ -28,15 +29,18 @@ impl objects_server::Objects for ObjectsService {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn create(&self, request: Request<CreateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.create_for(&caller(&request), request.into_inner()).await)
+        let write = EncodedWrite::new(request.get_ref().input.as_ref(), request.get_ref().options.clone());
+        into_tonic_response(self.create_for(&caller(&request), write).await)
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.apply_for(&caller(&request), request.into_inner()).await)
+        let write = EncodedWrite::new(request.get_ref().input.as_ref(), request.get_ref().options.clone());
+        into_tonic_response(self.apply_for(&caller(&request), write).await)
     }
 
     async fn update(&self, request: Request<UpdateRequest>) -> Result<Response<ObjectResponse>, Status> {
-        into_tonic_response(self.update_for(&caller(&request), request.into_inner()).await)
+        let write = EncodedWrite::new(request.get_ref().input.as_ref(), request.get_ref().options.clone());
+        into_tonic_response(self.update_for(&caller(&request), write).await)
     }
 
     async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<ObjectResponse>, Status> {
@@ -50,14 +54,14 @@ impl objects_server::Objects for ObjectsService {
     /// Serves in-process callers only. See [`into_tonic_response`].
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let (response, _permit) = self.list_for(&caller(&request), request.into_inner()).await?;
-        Ok(Response::new(response))
+        Ok(Response::new(response.into_response()))
     }
 
     async fn revisions(&self, request: Request<RevisionsRequest>) -> Result<Response<RevisionsResponse>, Status> {
         let identity = caller(&request);
         let request = request.into_inner();
         let key = require_key(request.key.as_ref())?;
-        self.authorize(&identity, Verb::Read, &key)?;
+        self.authorize_audited(&identity, "Revisions", Verb::Read, &key)?;
         let snapshot = self.read().await?;
         let response = history::list_revisions(
             &snapshot,

@@ -41,8 +41,9 @@ impl ObjectsService {
         request: WatchRequest,
         sink: T,
     ) -> Result<(Watcher<Selection, T>, BoxFuture<'static, Status>), Status> {
-        self.authorize(
+        self.authorize_audited(
             identity,
+            "Watch",
             Verb::Read,
             &Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), &request.name),
         )?;

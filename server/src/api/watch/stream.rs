@@ -45,6 +45,11 @@ pub trait WatchView: Send + Sync {
         false
     }
 
+    /// Returns whether `item` is too large to be buffered together with others.
+    fn is_large(&self, _item: &Self::Item) -> bool {
+        false
+    }
+
     /// Returns the oldest revision from which this watcher may resume. It is not allowed to see changes at or below
     /// that revision.
     fn since(&self) -> u64;
@@ -58,6 +63,11 @@ pub trait WatchView: Send + Sync {
 pub trait WatchSink<Item>: Sync {
     /// Sends an item, waiting for capacity if necessary. Returns `None` if the watcher has disconnected.
     fn tell(&self, item: Item) -> impl Future<Output = Option<()>> + Send;
+
+    /// Waits until no item is buffered. A sink that limits its buffer in bytes need not wait.
+    fn drained(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
 }
 
 impl WatchSink<Framed> for MessageSender {
@@ -69,6 +79,10 @@ impl WatchSink<Framed> for MessageSender {
 impl<Item: Send> WatchSink<Item> for mpsc::Sender<Result<Item, Status>> {
     async fn tell(&self, item: Item) -> Option<()> {
         self.send(Ok(item)).await.ok()
+    }
+
+    async fn drained(&self) {
+        drop(self.reserve_many(self.max_capacity()).await);
     }
 }
 
@@ -179,7 +193,7 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
                     for item in self.lens.change(&change) {
                         last_sent = change.revision;
                         cached_metric!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
-                        self.to.tell(item).await?;
+                        self.send(item).await?;
                     }
                 }
                 last_processed = snapshot.state.revision();
@@ -204,11 +218,19 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
     async fn send_initial_state(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
         let snapshot = snapshots.borrow().clone();
         for item in self.lens.initial(&snapshot) {
-            self.to.tell(item).await?;
+            self.send(item).await?;
         }
         let revision = snapshot.state.revision();
         self.send_bookmark(revision, true).await;
         Some(revision)
+    }
+
+    /// Sends an item. Returns `None` if the watcher disconnected.
+    async fn send(&self, item: L::Item) -> Option<()> {
+        if self.lens.is_large(&item) {
+            self.to.drained().await;
+        }
+        self.to.tell(item).await
     }
 
     /// Sends a bookmark. A failure is ignored because disconnects are detected elsewhere.

@@ -45,7 +45,8 @@ fn replay(database: &Database, snapshot_file: &Path) -> Result<Salvaged, String>
     let (mut snapshot, mut applied) = (state.snapshot, state.applied);
     let mut membership = state.membership.membership().clone();
     if snapshot_file.exists() {
-        let (meta, newer, _) = backup::read(snapshot_file).map_err(|error| format!("the Raft snapshot: {error}"))?;
+        let (meta, newer) =
+            backup::read_unencrypted(snapshot_file).map_err(|error| format!("the Raft snapshot: {error}"))?;
         if meta.last_log_id > applied {
             (snapshot, applied, membership) = (newer, meta.last_log_id, meta.last_membership.membership().clone());
         }

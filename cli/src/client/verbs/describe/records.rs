@@ -1,4 +1,4 @@
-//! Describes the record kinds, which Fairlead stores for other tools.
+//! Describes the record kinds, which do not affect traffic.
 //!
 //! Invariant: a Secret's values are never shown, only their sizes.
 
@@ -45,6 +45,7 @@ pub(super) fn describe_record(kind: Kind, value: &Value, description: &mut Descr
                 description.field(label, or_none(&value["spec"].get(field).map(format_result).unwrap_or_default()));
             }
         }
+        Kind::ResourceQuota => add_quota(value, description),
         Kind::Ingress => add_ingress(value, description),
         Kind::IngressClass => {
             description.field("Controller", str_at(value, "/spec/controller"));
@@ -99,6 +100,19 @@ fn add_app(kind: Kind, value: &Value, description: &mut Description) {
     }
     for condition in conditions {
         description.line(format!("  {}", ["/type", "/status", "/reason"].map(|at| str_at(condition, at)).join("\t")));
+    }
+}
+
+fn add_quota(value: &Value, description: &mut Description) {
+    let scopes = array_at(value, "/spec/scopes");
+    if !scopes.is_empty() {
+        description.field("Scopes", join_or_none(scopes));
+    }
+    description.line("Resources:");
+    description.line("  Resource\tUsed\tHard");
+    for (key, hard) in sorted_pairs(value.pointer("/status/hard")) {
+        let used = value["status"]["used"][key].as_str().unwrap_or("<not enforced>");
+        description.line(format!("  {key}\t{used}\t{hard}"));
     }
 }
 

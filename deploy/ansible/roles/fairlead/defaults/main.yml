@@ -16,3 +16,7 @@ fairlead_address_pools: {}
 # Where backups come from and go to, on the machine that runs Ansible.
 fairlead_backups: "{{ inventory_dir }}/backups"
 fairlead_backup: ""
+# The age public keys that downloaded and scheduled backups are encrypted to; empty: no encryption.
+fairlead_backup_recipients: []
+# The age identity file with which `restore` opens an encrypted backup, on the machine that runs Ansible.
+fairlead_backup_identity: ""

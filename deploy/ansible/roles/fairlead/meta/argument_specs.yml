@@ -26,3 +26,12 @@ argument_specs:
         type: dict
         description: Address pools for LoadBalancer Services, as a map from each pool's name to its spec.
         default: {}
+      fairlead_backup_recipients:
+        type: list
+        elements: str
+        description: The age public keys that downloaded and scheduled backups are encrypted to.
+        default: []
+      fairlead_backup_identity:
+        type: str
+        description: The age identity file that opens an encrypted backup, on the machine that runs Ansible.
+        default: ""

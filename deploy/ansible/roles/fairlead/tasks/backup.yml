@@ -8,18 +8,20 @@
   become: false
   run_once: true
 
-- name: Save a snapshot
+- name: Save and verify a snapshot
   ansible.builtin.command:
-    argv: "{{ fairlead_cli + ['snapshot', 'save', '--force', '/etc/fairlead/backup.snapshot'] }}"
+    argv: >-
+      {{ fairlead_cli + ['snapshot', 'save', '--force', '/etc/fairlead/backup.snapshot']
+         + (['--recipient', fairlead_backup_recipients | join(',')] if fairlead_backup_recipients else []) }}
+  register: fairlead_saved
   run_once: true
   changed_when: true
 
-- name: Verify the snapshot
-  ansible.builtin.command:
-    argv: [/usr/bin/fairlead, snapshot, status, /etc/fairlead/backup.snapshot, --output, json]
-  register: fairlead_saved
+- name: Name the files after the cluster and revision
+  ansible.builtin.set_fact:
+    fairlead_saved_name: "{{ fairlead_saved.stdout | regex_findall('cluster ([^ ]+) at revision ([0-9]+)') | first | join('-') }}"
+    fairlead_saved_suffix: "{{ 'snapshot.age' if fairlead_backup_recipients else 'snapshot' }}"
   run_once: true
-  changed_when: false
 
 - name: Download the snapshot
   ansible.builtin.fetch:
@@ -28,12 +30,10 @@
     flat: true
   run_once: true
   loop:
-    - {src: /etc/fairlead/backup.snapshot, as: snapshot}
+    - {src: /etc/fairlead/backup.snapshot, as: "{{ fairlead_saved_suffix }}"}
     - {src: "{{ fairlead_admin }}", as: admin.yaml}
   loop_control:
     label: "{{ item.as }}"
-  vars:
-    fairlead_saved_name: "{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}"
 
 - name: Restrict the snapshot's permissions
   ansible.builtin.file:
@@ -42,9 +42,7 @@
   delegate_to: localhost
   become: false
   run_once: true
-  loop: [snapshot, admin.yaml]
-  vars:
-    fairlead_saved_name: "{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}"
+  loop: ["{{ fairlead_saved_suffix }}", admin.yaml]
 
 - name: Remove the snapshot from the server
   ansible.builtin.file:
@@ -54,6 +52,5 @@
 
 - name: Print the snapshot's path
   ansible.builtin.debug:
-    msg: >-
-      {{ fairlead_backups }}/{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}.snapshot
+    msg: "{{ fairlead_backups }}/{{ fairlead_saved_name }}.{{ fairlead_saved_suffix }}"
   run_once: true

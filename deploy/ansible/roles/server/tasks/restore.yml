@@ -1,22 +1,10 @@
 ---
-- name: Upload the snapshot
-  ansible.builtin.copy:
-    src: "{{ fairlead_backup }}"
-    dest: /etc/fairlead/restore.snapshot
-    owner: root
-    group: root
-    mode: "0600"
-
-- name: Verify the snapshot
-  ansible.builtin.command:
-    argv: [/usr/bin/fairlead, snapshot, status, /etc/fairlead/restore.snapshot]
-  changed_when: false
-
 - name: Restore the snapshot to a temporary directory
-  ansible.builtin.command:
-    argv: [/usr/bin/fairlead, snapshot, restore, /etc/fairlead/restore.snapshot, --data-dir, /var/lib/fairlead/server.restored,
-           --name, "{{ inventory_hostname }}", --initial-cluster, "{{ server_inventory_list }}"]
-    creates: /var/lib/fairlead/server.restored
+  ansible.builtin.include_tasks: read_snapshot.yml
+  vars:
+    server_snapshot_arguments: [restore, /etc/fairlead/restore.snapshot, --data-dir, /var/lib/fairlead/server.restored,
+                                --name, "{{ inventory_hostname }}", --initial-cluster, "{{ server_inventory_list }}"]
+    server_snapshot_creates: /var/lib/fairlead/server.restored
 
 # By the moment, so that a second restore keeps what the first one made, too.
 - name: Move the existing data directory aside
@@ -50,12 +38,14 @@
 
 - name: Upload the administrator's configuration
   ansible.builtin.copy:
-    src: "{{ fairlead_backup | regex_replace('\\.snapshot$', '.admin.yaml') }}"
+    src: "{{ server_saved_admin }}"
     dest: "{{ fairlead_admin }}"
     owner: root
     group: root
     mode: "0600"
-  when: fairlead_backup | regex_replace('\.snapshot$', '.admin.yaml') is file
+  when: server_saved_admin is file
+  vars:
+    server_saved_admin: "{{ fairlead_backup | regex_replace('[.]age$', '') | regex_replace('[.]snapshot$', '') }}.admin.yaml"
 
 - name: Remove the uploaded snapshot and old bootstrap files
   ansible.builtin.file:

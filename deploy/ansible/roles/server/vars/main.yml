@@ -48,6 +48,7 @@ server_all_settings: >-
      | combine({'tls-names': server_tls_names} if server_tls_names else {})
      | combine({'backup-dir': server_backup_dir, 'backup-every': server_backup_every, 'backup-keep': server_backup_keep | int}
                if server_backup_dir else {})
+     | combine({'backup-recipient': fairlead_backup_recipients} if server_backup_dir and fairlead_backup_recipients else {})
      | combine(server_dns_settings | dict2items | selectattr('value') | items2dict)
      | combine({'dns-ttl': server_dns_ttl | int} if server_dns_ttl | string != '' else {})
      | combine(server_settings) }}

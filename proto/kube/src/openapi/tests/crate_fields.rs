@@ -13,7 +13,7 @@ use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
 use k8s_openapi::api::autoscaling::v1::Scale;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, Secret, Service};
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, ResourceQuota, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events;
 use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
@@ -124,7 +124,7 @@ fn record<T: DeserializeOwned>(recorded: &RecordedFields) {
 #[test]
 fn definitions_match_k8s_openapi_fields() {
     let recorded = RecordedFields::default();
-    let recorders: [fn(&RecordedFields); 26] = [
+    let recorders: [fn(&RecordedFields); 27] = [
         record::<Endpoints>,
         record::<Event>,
         record::<Namespace>,
@@ -142,6 +142,7 @@ fn definitions_match_k8s_openapi_fields() {
         record::<Secret>,
         record::<Ingress>,
         record::<IngressClass>,
+        record::<ResourceQuota>,
         record::<events::v1::Event>,
         record::<IPAddress>,
         record::<ServiceCIDR>,

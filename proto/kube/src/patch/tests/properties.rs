@@ -33,6 +33,14 @@ fn merges_large_lists_with_distinct_and_shared_keys() {
     assert_eq!(patch_ports(duplicated, deletions), json!([]));
 }
 
+#[test]
+fn rejects_a_key_that_is_repeated_too_often() {
+    let live = json!({"containers": [{"name": "a"}]});
+    let patch = |count: usize| json!({"containers": vec![json!({"name": "a", "image": "b"}); count]});
+    assert_eq!(patch_spec(live.clone(), patch(16)), patch(1));
+    assert_eq!(patch_spec_error(live, patch(17)).code, 422);
+}
+
 /// Generates a patch that is valid under the test schema and has no order directives.
 fn valid_patch() -> impl Strategy<Value = Value> {
     let port = (prop::option::of(prop::sample::select(vec!["TCP", "UDP"])), prop::option::of(0..3_u8), any::<bool>());

@@ -1,28 +1,39 @@
-//! The audit log: one JSON object per line for each accepted or rejected change, written before the response is sent.
+//! The audit log: one JSON object per line for each change, rejected change and denied read, written before the
+//! response is sent.
 //!
 //! The file is append-only. It is rotated at a size limit, and the oldest rotated file is deleted. If an external tool
 //! moves the file, a new one is created. A failed write is counted and raises an alarm, but does not fail the request.
 
+mod line;
+mod objects;
+mod rate_limit;
+
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::{now_ms, rfc3339};
-use serde::Serialize;
+use line::OptionalFields;
+use rate_limit::{Category, Omitted, RateLimit};
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-use tonic::Status;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
 
 /// File size in bytes at which the log is rotated.
 const MAX_FILE_BYTES: u64 = 64 << 20;
 /// Number of rotated files to retain.
 const MAX_ROTATED_FILES: u32 = 4;
+/// How often the number of requests that were left out is recorded.
+const OMITTED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The audit log of one server.
 pub struct Audit {
     path: PathBuf,
     log_file: Mutex<LogFile>,
+    rate_limit: Mutex<RateLimit>,
     /// This member's name and alarms, set by [`Self::set_alarms`].
     alarms: OnceLock<(String, Arc<Alarms>)>,
 }
@@ -53,20 +64,6 @@ pub struct Record<'a> {
     pub message: &'a str,
 }
 
-/// A [`Record`] as it is written.
-#[derive(Serialize)]
-struct Line<'a> {
-    time: &'a str,
-    identity: String,
-    groups: &'a [String],
-    authentication: String,
-    rpc: &'a str,
-    object: &'a str,
-    outcome: &'a str,
-    revision: u64,
-    message: &'a str,
-}
-
 impl Audit {
     /// Opens the audit log at `path`, creating it if necessary.
     ///
@@ -75,7 +72,12 @@ impl Audit {
     pub fn open(path: &Path) -> io::Result<Self> {
         let log_file = open_log_file(path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok(Self { path: path.to_owned(), log_file: Mutex::new(log_file), alarms: OnceLock::new() })
+        Ok(Self {
+            path: path.to_owned(),
+            log_file: Mutex::new(log_file),
+            rate_limit: Mutex::default(),
+            alarms: OnceLock::new(),
+        })
     }
 
     /// Registers the [`Alarms`] in which `member` raises the `audit` alarm while the log cannot be written.
@@ -85,19 +87,10 @@ impl Audit {
 
     /// Appends `record` to the log.
     pub fn write(&self, record: &Record<'_>) {
-        let line = Line {
-            time: &record.time,
-            identity: record.identity.to_string(),
-            groups: record.identity.groups(),
-            authentication: record.identity.authentication(),
-            rpc: record.rpc,
-            object: record.object,
-            outcome: record.outcome,
-            revision: record.revision,
-            message: record.message,
-        };
-        // Serializing cannot fail, because all keys are strings.
-        let text = serde_json::to_string(&line).unwrap_or_default() + "\n";
+        self.append(&line::format(record, OptionalFields::default()));
+    }
+
+    fn append(&self, text: &str) {
         let mut log_file = self.log_file.lock().unwrap_or_else(PoisonError::into_inner);
         let written = self
             .rotate_if_needed(&mut log_file, text.len() as u64)
@@ -123,24 +116,64 @@ impl Audit {
         }
     }
 
-    /// Records the outcome of a change: its revision, or the reason it was rejected.
+    /// Records the outcome of a request: the revision of its change, or the reason it was rejected.
     ///
     /// Successful updates of Leases are left out. Each holder renews every few seconds, which would rotate the other
-    /// records away.
+    /// records away. For the same reason, rejections beyond a rate limit are only counted.
     pub fn record_outcome(&self, identity: &Identity, rpc: &str, object: &str, outcome: Result<u64, &Status>) {
+        self.record(identity, rpc, object, false, outcome);
+    }
+
+    fn record(&self, identity: &Identity, rpc: &str, object: &str, dry_run: bool, outcome: Result<u64, &Status>) {
         if outcome.is_ok() && rpc == "Update" && object.starts_with("leases/") {
             return;
         }
-        let code = outcome.err().map(|status| format!("{:?}", status.code()));
-        self.write(&Record {
-            time: rfc3339(now_ms()),
+        let (now, code) = (now_ms(), outcome.err().map(Status::code));
+        let code_name = code.map(|code| format!("{code:?}"));
+        let record = Record {
+            time: rfc3339(now),
             identity: identity.clone(),
             rpc,
             object,
-            outcome: code.as_deref().unwrap_or("ok"),
-            revision: outcome.unwrap_or_default(),
+            outcome: code_name.as_deref().unwrap_or("ok"),
+            // The revision of a dry run never existed, and a later change will get it.
+            revision: if dry_run { 0 } else { outcome.unwrap_or_default() },
             message: outcome.err().map_or("", Status::message),
-        });
+        };
+        let text = line::format(&record, OptionalFields { dry_run, omitted: None });
+        let category = match code {
+            Some(Code::PermissionDenied) => Some(Category::Denied),
+            // A write with an unknown outcome may be a change.
+            None | Some(Code::Unknown) if !dry_run => None,
+            _ => Some(Category::Other),
+        };
+        if category.is_none_or(|category| self.rate_limit().admit(identity, category, text.len() as u64, now / 1_000)) {
+            self.append(&text);
+        }
+    }
+
+    /// Periodically records how many requests the rate limit left out, and once more when `cancel` is cancelled.
+    pub(crate) async fn report_omitted(self: Arc<Self>, cancel: CancellationToken) {
+        while !cancel.is_cancelled() {
+            let _ = tokio::time::timeout(OMITTED_INTERVAL, cancel.cancelled()).await;
+            self.write_omitted();
+        }
+    }
+
+    fn write_omitted(&self) {
+        let now = now_ms();
+        let Omitted { total, by_caller } = self.rate_limit().take_omitted(now / 1_000);
+        if total == 0 {
+            return;
+        }
+        let counts: Vec<String> = by_caller.iter().map(|(caller, count)| format!("{count} from {caller}")).collect();
+        let message = format!("left out {total} rejected requests or dry runs: {}", counts.join(", "));
+        let record = Record { time: rfc3339(now), outcome: "Omitted", message: &message, ..Record::default() };
+        self.append(&line::format(&record, OptionalFields { dry_run: false, omitted: Some(total) }));
+    }
+
+    fn rate_limit(&self) -> MutexGuard<'_, RateLimit> {
+        self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn rotate_if_needed(&self, current: &mut LogFile, bytes: u64) -> io::Result<()> {
@@ -207,6 +240,32 @@ mod tests {
         std::fs::rename(&path, dir.path().join("aside")).unwrap();
         audit.write(&Record::default());
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 1);
+    }
+
+    fn read_lines(path: &Path) -> Vec<serde_json::Value> {
+        std::fs::read_to_string(path).unwrap().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn flood_of_denials_is_counted_and_keeps_no_change_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
+        let (audit, eve) = (Audit::open(&path).unwrap(), Identity::user("eve", Vec::new()));
+        let (long, attempts) = ("n".repeat(5_000), 1_000);
+        for _ in 0..attempts {
+            audit.record_outcome(&eve, "Apply", &long, Err(&Status::permission_denied(&long)));
+        }
+        audit.record_outcome(&eve, "Apply", &long, Ok(7));
+        audit.record_outcome(&eve, "Apply", &long, Err(&Status::unknown(&long)));
+        audit.write_omitted();
+        audit.write_omitted();
+        assert!(path.metadata().unwrap().len() < 1 << 20);
+        let lines = read_lines(&path);
+        let [denials @ .., change, unknown, summary] = lines.as_slice() else { panic!("{lines:?}") };
+        assert!(!denials.is_empty() && denials.iter().all(|line| line["outcome"] == "PermissionDenied"));
+        assert!(change["revision"] == 7 && unknown["outcome"] == "Unknown");
+        assert_eq!(summary["omitted"], attempts - denials.len());
+        assert!(summary["message"].as_str().unwrap().contains("from user:eve"), "{summary}");
     }
 
     #[test]

@@ -1,0 +1,70 @@
+//! Which node owns an address, from machine version 14 on.
+//!
+//! A node cannot gain an address of another live node. It keeps those that it has, so that nobody can lock it out while it
+//! is down. Loopback addresses belong to every node.
+
+use crate::version::LIMITS_VERSION;
+use crate::{State, conflicts, derive};
+use fairlead_proto::v1::Node;
+use ipnet::IpNet;
+use std::net::IpAddr;
+
+/// How a node is entitled to an address. The greatest wins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ownership {
+    None,
+    InPodCidr,
+    OwnAddress,
+}
+
+pub(super) fn ownership(state: &State, node: &str, address: IpAddr) -> Ownership {
+    let Some(node) = state.node(node).filter(|_| state.machine_version() >= LIMITS_VERSION) else {
+        return Ownership::None;
+    };
+    if addresses(node).any(|own| own == address) {
+        Ownership::OwnAddress
+    } else if owned_cidrs(node).iter().any(|cidr| cidr.contains(&address)) {
+        Ownership::InPodCidr
+    } else {
+        Ownership::None
+    }
+}
+
+/// Returns whether two versions of a node own different addresses.
+pub(super) fn differ(old: Option<&Node>, new: Option<&Node>) -> bool {
+    let owned = |node: &Node| (addresses(node).collect::<Vec<_>>(), owned_cidrs(node));
+    old.map(owned) != new.map(owned)
+}
+
+/// Returns another live node that has `address`, if `node` does not have it yet.
+pub(super) fn other_owner<'a>(state: &'a State, node: &str, address: IpAddr) -> Option<&'a str> {
+    let address = address.to_canonical();
+    let is_new = ownership(state, node, address) != Ownership::OwnAddress;
+    is_new.then(|| find_other(state, node, |own| own == address))?.map(|(other, _)| other)
+}
+
+/// Returns another live node that has an address in `cidr`, and that address, if `node` does not have the range yet.
+pub(super) fn other_in_range<'a>(state: &'a State, node: &str, cidr: IpNet) -> Option<(&'a str, IpAddr)> {
+    let is_new = state.node(node).is_none_or(|node| !conflicts::pod_cidrs(node).contains(&cidr.trunc()));
+    is_new.then(|| find_other(state, node, |own| cidr.contains(&own)))?
+}
+
+fn find_other<'a>(state: &'a State, node: &str, matches: impl Fn(IpAddr) -> bool) -> Option<(&'a str, IpAddr)> {
+    if state.machine_version() < LIMITS_VERSION {
+        return None;
+    }
+    state.nodes().find_map(|other| {
+        let (name, address) = (&other.metadata.as_ref()?.name, addresses(other).find(|own| matches(*own))?);
+        (name != node && state.is_live(name)).then_some((name.as_str(), address))
+    })
+}
+
+fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    let entries = node.status.iter().flat_map(|status| &status.addresses).filter(|entry| entry.r#type != "Hostname");
+    let parsed = entries.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+    parsed.map(|address| address.to_canonical()).filter(|address| !address.is_loopback())
+}
+
+fn owned_cidrs(node: &Node) -> Vec<IpNet> {
+    if derive::is_conflicted(node) { Vec::new() } else { conflicts::pod_cidrs(node) }
+}
