@@ -282,7 +282,7 @@ pub mod kube {
     pub mod rendered {
         pub use crate::kube::render_cache::{ItemFormat as Form, RenderCache as Rendered};
         pub fn bytes(kind: fairlead_kube::compat::table::Of, form: Form, value: &serde_json::Value) -> bytes::Bytes {
-            crate::kube::render_cache::serialize(fairlead_kube::table::TableKind::from(kind), form, value)
+            crate::kube::render_cache::serialize(kind.into(), form, value)
         }
     }
 

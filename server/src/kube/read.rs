@@ -222,7 +222,7 @@ fn render_items(
         return cache.get_or_render(view, item_format, std::slice::from_ref(object));
     }
     let matching = view.render(object).into_iter().filter(|value| selector.matches(value));
-    matching.map(|value| render_cache::serialize(view.layout(), item_format, &value)).collect()
+    matching.map(|value| render_cache::serialize_item(view.layout(), item_format, &value)).collect()
 }
 
 /// Returns how each item must be rendered for a response in `format`.
@@ -259,7 +259,7 @@ pub(super) fn object_response(
                 now: now_seconds(),
                 ..TableOptions::default()
             };
-            ApiResponse::json(&table::render_table(table_kind_for(target), std::iter::once(value), options))
+            ApiResponse::json(&table_kind_for(target).render_table(std::iter::once(value), options))
         }
         ResponseFormat::PartialObjectMetadata { version } => {
             ApiResponse::json(&table::partial_metadata(value, version))
@@ -279,7 +279,7 @@ pub(super) fn list_head(target: &Target, format: ResponseFormat, revision: u64) 
     match format {
         ResponseFormat::Table { version } => json!({
             "kind": "Table", "apiVersion": version.api_version(), "metadata": metadata,
-            "columnDefinitions": table::column_definitions(table_kind_for(target)),
+            "columnDefinitions": table_kind_for(target).column_definitions(),
         }),
         ResponseFormat::PartialObjectMetadata { version } | ResponseFormat::PartialObjectMetadataList { version } => {
             json!({"kind": "PartialObjectMetadataList", "apiVersion": version.api_version(), "metadata": metadata})

@@ -5,7 +5,7 @@ use crate::kube::render::render_text;
 use crate::kube::view::View;
 use bytes::Bytes;
 use fairlead_kube::accept::MetaVersion;
-use fairlead_kube::table::{self, IncludeObject, Layout};
+use fairlead_kube::table::{self, IncludeObject, Layout, TableKind};
 use fairlead_proto::model::ObjectRef;
 use serde_json::Value;
 use std::collections::HashMap;
@@ -80,7 +80,7 @@ impl RenderCache {
                     // The exact size, because the cache counts it.
                     [Bytes::copy_from_slice(&render_text(object))].into()
                 } else {
-                    view.render(object).iter().map(|value| serialize(view.layout(), format, value)).collect()
+                    view.render(object).iter().map(|value| serialize_item(view.layout(), format, value)).collect()
                 };
                 new_entries.push(((view, format, object.metadata().revision), items.clone()));
                 *slot = Some(items);
@@ -98,11 +98,16 @@ impl RenderCache {
 
 /// Serializes a rendered object in `format`.
 #[must_use]
-pub fn serialize(layout: impl Into<Layout>, format: ItemFormat, value: &Value) -> Bytes {
+pub fn serialize(table_kind: TableKind, format: ItemFormat, value: &Value) -> Bytes {
+    serialize_item(table_kind.into(), format, value)
+}
+
+/// Like [`serialize`], for any table.
+pub(super) fn serialize_item(layout: Layout, format: ItemFormat, value: &Value) -> Bytes {
     let text = match format {
         ItemFormat::Whole => value.to_string(),
         ItemFormat::Partial(version) => table::partial_metadata(value, version).to_string(),
-        ItemFormat::Row(include, version, now) => table::render_row(layout, value, include, version, now).to_string(),
+        ItemFormat::Row(include, version, now) => layout.render_row(value, include, version, now).to_string(),
     };
     Bytes::from(text)
 }

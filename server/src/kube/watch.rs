@@ -151,7 +151,7 @@ impl EventEncoder {
     }
 
     fn encode_value(&self, kind: EventType, value: &Value) -> Bytes {
-        self.encode_event(kind, &render_cache::serialize(self.table_kind, self.item_format(), value))
+        self.encode_event(kind, &render_cache::serialize_item(self.table_kind, self.item_format(), value))
     }
 
     /// Wraps an already serialized item in a watch event.
@@ -170,7 +170,7 @@ impl EventEncoder {
             let columns = if self.columns_sent.swap(true, Ordering::Relaxed) {
                 Value::Null
             } else {
-                table::column_definitions(self.table_kind)
+                self.table_kind.column_definitions()
             };
             let prefix = format!("{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{{}}", version.api_version());
             line.put_slice(format!("{prefix},\"columnDefinitions\":{columns},\"rows\":[").as_bytes());

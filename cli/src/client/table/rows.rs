@@ -40,14 +40,14 @@ pub fn columns(resource: &Resource) -> Vec<(String, bool)> {
         Kind::Node => &["REVISION", "LAG", "MODE"],
         _ => &[],
     };
-    let shared = table::column_list(Layout::stored(resource.kind)).iter();
+    let shared = Layout::stored(resource.kind).column_list().iter();
     let shared = shared.map(|column| (column.name.to_uppercase(), column.is_wide()));
     shared.chain(extra.iter().map(|title| ((*title).to_owned(), true))).collect()
 }
 
 /// Returns an object's cell for each of the [`columns`].
 pub fn cells(resource: &Resource, value: &Value, context: &TableContext, now: Timestamp) -> Vec<String> {
-    let shared = table::row_cells(Layout::stored(resource.kind), value, now.as_second());
+    let shared = Layout::stored(resource.kind).row_cells(value, now.as_second());
     let mut cells: Vec<String> = shared.iter().map(|cell| cell.as_str().unwrap_or_default().to_owned()).collect();
     match resource.kind {
         Kind::Service => add_service_cells(&mut cells, value, context),

@@ -54,17 +54,17 @@ impl From<TableKind> for Of {
 }
 
 pub fn columns(kind: Of) -> Value {
-    table::column_definitions(TableKind::from(kind))
+    table::column_definitions(kind.into())
 }
 
 pub fn table<'a>(kind: Of, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
-    table::render_table(TableKind::from(kind), objects, options)
+    table::render_table(kind.into(), objects, options)
 }
 
 pub fn row(kind: Of, object: &Value, now: i64) -> Vec<Value> {
-    table::row_cells(TableKind::from(kind), object, now)
+    table::row_cells(kind.into(), object, now)
 }
 
 pub fn full_row(kind: Of, object: &Value, (include, version, now): (IncludeObject, MetaVersion, i64)) -> Value {
-    table::render_row(TableKind::from(kind), object, include, version, now)
+    table::render_row(kind.into(), object, include, version, now)
 }

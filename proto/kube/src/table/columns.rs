@@ -93,6 +93,42 @@ impl Layout {
     pub fn stored(kind: Kind) -> Self {
         if kind == Kind::ResourceQuota { Self::ResourceQuota } else { TableKind::stored(kind).into() }
     }
+
+    /// Like [`row_cells`].
+    #[must_use]
+    pub fn row_cells(self, object: &Value, now: i64) -> Vec<Value> {
+        match self {
+            Self::Kind(kind) => row_cells(kind, object, now),
+            Self::ResourceQuota => record::resource_quota_cells(object, now),
+        }
+    }
+
+    /// Like [`column_list`].
+    #[must_use]
+    pub fn column_list(self) -> &'static [Column] {
+        match self {
+            Self::Kind(kind) => column_list(kind),
+            Self::ResourceQuota => RESOURCE_QUOTA,
+        }
+    }
+
+    /// Like [`column_definitions`].
+    #[must_use]
+    pub fn column_definitions(self) -> Value {
+        self.column_list()
+            .iter()
+            .map(|column| {
+                let format = if column.name == NAME.name { "name" } else { "" };
+                json!({
+                    "name": column.name,
+                    "type": "string",
+                    "format": format,
+                    "description": column.description,
+                    "priority": column.priority,
+                })
+            })
+            .collect()
+    }
 }
 
 impl From<TableKind> for Layout {
@@ -103,11 +139,7 @@ impl From<TableKind> for Layout {
 
 /// Returns the cells of an object's row, one for each column.
 #[must_use]
-pub fn row_cells(layout: impl Into<Layout>, object: &Value, now: i64) -> Vec<Value> {
-    let kind = match layout.into() {
-        Layout::Kind(kind) => kind,
-        Layout::ResourceQuota => return record::resource_quota_cells(object, now),
-    };
+pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
     match kind {
         TableKind::Namespace => node::namespace_cells(object, now),
         TableKind::Node => node::node_cells(object, now),
@@ -164,29 +196,13 @@ const AGE: Column = narrow("Age", "Time since the object was created.");
 
 /// Returns a table's `columnDefinitions`, in the same order as a row's cells.
 #[must_use]
-pub fn column_definitions(layout: impl Into<Layout>) -> Value {
-    column_list(layout)
-        .iter()
-        .map(|column| {
-            let format = if column.name == NAME.name { "name" } else { "" };
-            json!({
-                "name": column.name,
-                "type": "string",
-                "format": format,
-                "description": column.description,
-                "priority": column.priority,
-            })
-        })
-        .collect()
+pub fn column_definitions(kind: TableKind) -> Value {
+    Layout::Kind(kind).column_definitions()
 }
 
 /// Returns the columns of a table, in the order of a row's cells.
 #[must_use]
-pub fn column_list(layout: impl Into<Layout>) -> &'static [Column] {
-    let kind = match layout.into() {
-        Layout::Kind(kind) => kind,
-        Layout::ResourceQuota => return RESOURCE_QUOTA,
-    };
+pub fn column_list(kind: TableKind) -> &'static [Column] {
     match kind {
         TableKind::Namespace => const { &[NAME, narrow("Status", "Phase of the namespace."), AGE] },
         TableKind::Node => NODE,

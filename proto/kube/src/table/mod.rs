@@ -68,48 +68,50 @@ pub struct TableOptions {
 
 /// Renders `objects` as a table.
 #[must_use]
-pub fn render_table<'a>(
-    layout: impl Into<Layout>,
-    objects: impl Iterator<Item = &'a Value>,
-    options: TableOptions,
-) -> Value {
-    let layout: Layout = layout.into();
-    let rows =
-        objects.map(|object| render_row(layout, object, options.include, options.version, options.now)).collect();
-    json!({
-        "kind": "Table",
-        "apiVersion": options.version.api_version(),
-        "metadata": if options.metadata.is_null() { json!({}) } else { options.metadata },
-        "columnDefinitions": if options.without_columns { Value::Null } else { column_definitions(layout) },
-        "rows": Value::Array(rows),
-    })
+pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
+    Layout::Kind(kind).render_table(objects, options)
 }
 
 /// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
 /// epoch.
 #[must_use]
-pub fn render_row(
-    layout: impl Into<Layout>,
-    object: &Value,
-    include: IncludeObject,
-    version: MetaVersion,
-    now: i64,
-) -> Value {
-    let layout: Layout = layout.into();
-    let mut fields = Map::new();
-    fields.insert("cells".to_owned(), row_cells(layout, object, now).into());
-    if layout == Layout::Kind(TableKind::Pod)
-        && let Some(conditions) = pod::row_conditions(object)
-    {
-        fields.insert("conditions".to_owned(), conditions);
+pub fn render_row(kind: TableKind, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
+    Layout::Kind(kind).render_row(object, include, version, now)
+}
+
+impl Layout {
+    /// Like [`render_table`].
+    #[must_use]
+    pub fn render_table<'a>(self, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
+        let rows =
+            objects.map(|object| self.render_row(object, options.include, options.version, options.now)).collect();
+        json!({
+            "kind": "Table",
+            "apiVersion": options.version.api_version(),
+            "metadata": if options.metadata.is_null() { json!({}) } else { options.metadata },
+            "columnDefinitions": if options.without_columns { Value::Null } else { self.column_definitions() },
+            "rows": Value::Array(rows),
+        })
     }
-    let included = match include {
-        IncludeObject::None => Value::Null,
-        IncludeObject::Metadata => partial_metadata(object, version),
-        IncludeObject::Object => object.clone(),
-    };
-    fields.insert("object".to_owned(), included);
-    Value::Object(fields)
+
+    /// Like [`render_row`].
+    #[must_use]
+    pub fn render_row(self, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
+        let mut fields = Map::new();
+        fields.insert("cells".to_owned(), self.row_cells(object, now).into());
+        if self == Self::Kind(TableKind::Pod)
+            && let Some(conditions) = pod::row_conditions(object)
+        {
+            fields.insert("conditions".to_owned(), conditions);
+        }
+        let included = match include {
+            IncludeObject::None => Value::Null,
+            IncludeObject::Metadata => partial_metadata(object, version),
+            IncludeObject::Object => object.clone(),
+        };
+        fields.insert("object".to_owned(), included);
+        Value::Object(fields)
+    }
 }
 
 /// Returns an object's metadata as `PartialObjectMetadata`.
