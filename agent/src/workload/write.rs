@@ -33,6 +33,8 @@ pub struct PodWriter {
     failed: BTreeMap<NamespacedName, FailedWrite>,
     /// The start of the current rate-limit window and the number of Events sent in it.
     event_window: Option<(Instant, u32)>,
+    /// The idempotency key of the Event being sent, which its retries share.
+    event_key: Option<u128>,
 }
 
 struct FailedWrite {
@@ -121,12 +123,16 @@ impl PodWriter {
         while let Some((_, count)) = self.event_window.as_mut().filter(|(_, count)| *count < MAX_EVENTS_PER_MINUTE) {
             let Some(message) = reporter.pop_event() else { return };
             *count += 1;
-            let request = TellRequest {
+            let mut request = tonic::Request::new(TellRequest {
                 node: node.to_owned(),
                 reason: "InvalidWorkload".to_owned(),
                 message: message.clone(),
                 warning: true,
-            };
+            });
+            let key = *self.event_key.get_or_insert_with(rand::random);
+            if let Ok(key) = format!("{key:032x}").parse() {
+                request.metadata_mut().insert("idempotency-key", key);
+            }
             let mut client = WorkloadsClient::new(channel.clone());
             let result = tokio::time::timeout(WRITE_TIMEOUT, client.tell(request)).await;
             let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
@@ -138,6 +144,7 @@ impl PodWriter {
                 }
                 return;
             }
+            self.event_key = None;
         }
     }
 }

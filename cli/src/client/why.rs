@@ -21,7 +21,7 @@ pub use facts::ServiceFacts;
 use crate::client::check::topic;
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
-use fairlead_server::machine::expansion::is_oversized;
+use fairlead_server::machine::expansion::{is_oversized, port_weight};
 use missing::{diagnose_missing_service, edit_distance};
 use pods::{
     address_conflict_reason, has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason,
@@ -196,7 +196,8 @@ impl<'a> ServiceChecks<'a> {
         // A dual-stack pod has two endpoints, so count pod names.
         let ready = self.ready_endpoints().map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
         let (total, ports) = (self.selected_pods.len(), self.spec.ports.len());
-        if is_oversized(ports as u64, total as u64) {
+        let weight = self.spec.ports.iter().map(|port| port_weight(&port.name, port.app_protocol.as_deref())).sum();
+        if is_oversized(weight, total as u64) {
             let text = format!("{ports} ports on each of {total} pods are too many, so the endpoints have no ports");
             findings.push(Finding::wrong(text, format!("fairlead edit service {} -n {namespace}", self.facts.name)));
         } else if ready == 0 && unavailable.is_empty() && self.endpoints.is_empty() {

@@ -132,7 +132,7 @@ fn start_agent(cluster: &Cluster, node: &str, mode: Mode, net: &Net) -> Agent {
         servers: (0..3).map(|index| cluster.grpc(index)).collect(),
         mode,
         state_dir: cluster.dir.path().join(node),
-        node_ip: Some("192.0.2.1".parse().unwrap()),
+        node_ip: Some([192, 0, 2, if node == "node1" { 1 } else { 2 }].into()),
         cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap()],
         netns: Some(net.path("node")),
         renew_seconds: 1,

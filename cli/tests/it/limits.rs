@@ -101,6 +101,7 @@ proptest! {
         over in prop::collection::vec(0..2_usize, WRITES.len()),
     ) {
         let mut cluster = Cluster::prepare(1);
+        cluster.flags.push("--external-ip-cidrs=10.1.0.0/16".into());
         start_capped(&mut cluster);
         for index in order {
             let (name, write) = WRITES[index];

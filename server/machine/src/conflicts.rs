@@ -15,11 +15,10 @@ use crate::derive::CIDR_CONFLICT;
 use crate::derive::IPV6_CONFLICT;
 use crate::derive::address_conflict_type;
 use crate::derive::{self, claimed_addresses, has_condition, node_of};
-use crate::node_addresses::{Ownership, ownership};
+use crate::node_addresses::{Ownership, ownership, pod_cidrs};
 use crate::ranges::Stack;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Kind, Node, Pod};
-use ipnet::IpNet;
 use std::cmp::Reverse;
 use std::net::IpAddr;
 
@@ -198,20 +197,6 @@ fn find_cidr_conflict(state: &State, node: &Node) -> Option<String> {
         }
     }
     None
-}
-
-pub(super) fn pod_cidrs(node: &Node) -> Vec<IpNet> {
-    let Some(spec) = &node.spec else {
-        return Vec::new();
-    };
-    let mut cidrs: Vec<IpNet> = std::iter::once(&spec.pod_cidr)
-        .chain(&spec.pod_cidrs)
-        .filter_map(|text| text.parse::<IpNet>().ok())
-        .map(|net| net.trunc())
-        .collect();
-    cidrs.sort();
-    cidrs.dedup();
-    cidrs
 }
 
 /// Returns true if a node's pod CIDRs changed, which may have resolved a conflict.

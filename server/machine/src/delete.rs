@@ -156,7 +156,8 @@ fn marked_for_deletion(txn: &Transaction<'_>, current: &ObjectRef, grace: Option
     };
     let is_shorter = metadata.deletion_grace_period_seconds.is_none_or(|old| seconds < old);
     if metadata.deletion_timestamp.is_empty() || is_shorter {
-        let earlier = earlier_deadline(metadata, seconds).filter(|_| txn.state.machine_version() >= LIMITS_VERSION);
+        let earlier = earlier_deadline(metadata, seconds, txn.state.at_ms())
+            .filter(|_| txn.state.machine_version() >= LIMITS_VERSION);
         metadata.deletion_timestamp = earlier.unwrap_or(timestamp);
         metadata.deletion_grace_period_seconds = Some(seconds);
     }
@@ -167,12 +168,14 @@ fn marked_for_deletion(txn: &Transaction<'_>, current: &ObjectRef, grace: Option
 }
 
 /// Returns the deadline of a terminating object with a shorter grace period, which still counts from the first deletion.
-fn earlier_deadline(metadata: &ObjectMeta, seconds: i64) -> Option<String> {
+/// As in Kubernetes, it is not moved into the past.
+fn earlier_deadline(metadata: &ObjectMeta, seconds: i64, now_ms: u64) -> Option<String> {
     let deadline: jiff::Timestamp = metadata.deletion_timestamp.parse().ok()?;
     let old_seconds = metadata.deletion_grace_period_seconds?;
     // The deadline of a grace period of thousands of years has been cut short, and no longer tells its start.
     let start = deadline.as_second().checked_sub(old_seconds).filter(|_| deadline.as_second() < MAX_UNIX_SECONDS)?;
-    Some(jiff::Timestamp::from_second(start.saturating_add(seconds)).ok()?.to_string())
+    let earliest = i64::try_from(now_ms / 1000).ok()?.min(deadline.as_second());
+    Some(jiff::Timestamp::from_second(start.saturating_add(seconds).max(earliest)).ok()?.to_string())
 }
 
 /// Returns the kinds that are deleted after Pods and Services when their namespace is deleted.

@@ -3,6 +3,7 @@
 //! A Service's *size* is its ports times the pods that it selects. Pods count before they have an address, so only a Put
 //! of a Service or a Pod can raise a size, and that Put can be rejected.
 
+use crate::endpoint_size::{listed_size, own_size};
 use crate::state::{DIGEST_ENDPOINT, Selection, endpoint_member};
 use crate::version::LIMITS_VERSION;
 use crate::{State, outcome};
@@ -11,21 +12,12 @@ use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Endpoint, Kind, Object, Service};
 
+pub use crate::endpoint_size::{endpoint_weight, is_oversized, port_weight};
+
 /// Maximum size of one Service.
 pub(crate) const MAX_SERVICE_SIZE: u64 = 100_000;
-/// Maximum size of all Services of a namespace.
+/// Maximum size of all Services of a namespace, with the endpoints that clients listed.
 pub(crate) const MAX_NAMESPACE_SIZE: u64 = 300_000;
-/// A Service from before the limits is oversized if it has more ports than this, and exceeds [`OVERSIZED_ABOVE`].
-pub(crate) const MANY_PORTS: u64 = 100;
-const OVERSIZED_ABOVE: u64 = 1_000_000;
-
-/// Returns whether the endpoints of a Service with so many `ports` and `pods` have no ports.
-///
-/// This holds at every machine version, because a server could not otherwise replay the entry that created the Service.
-#[must_use]
-pub fn is_oversized(ports: u64, pods: u64) -> bool {
-    ports > MANY_PORTS && ports.saturating_mul(pods) > OVERSIZED_ABOVE
-}
 
 /// Removes the ports from a stored endpoint of the large Endpoints object `key`, and updates the state's `digest`.
 pub fn remove_ports(key: &Key, endpoint: &mut Endpoint, digest: &mut SetDigest) {
@@ -46,26 +38,32 @@ pub(crate) fn check(state: &State, key: &Key, old: Option<&Object>, new: &Object
     if state.machine_version() < LIMITS_VERSION {
         return Ok(());
     }
-    let mut total = state.namespace_size(&key.namespace);
-    let total_before = total;
+    let total_before = state.namespace_size(&key.namespace);
+    // A client's Endpoints are not derived, whatever their flag says.
+    let listed = new.as_endpoints().map_or_else(|| listed_size(new), own_size);
+    let mut total = total_before.saturating_sub(old.map_or(0, listed_size)) + listed;
     for (service, after) in state.selections_after(key, old, new) {
-        let before = state.selection(&key.namespace, service).map_or(0, Selection::size);
-        let after_size = after.map_or(0, Selection::size);
-        if let Some(Selection { weight, pods, .. }) = after.filter(|_| after_size > before.max(MAX_SERVICE_SIZE)) {
+        let before = state.selection(&key.namespace, service);
+        let [size_before, size] = [before, after].map(|selection| selection.map_or(0, Selection::size));
+        let [served_before, served] = [before, after].map(|selection| selection.map_or(0, Selection::served_size));
+        // An oversized Service grows when it gets its ports back. A pod may always leave, as it may be deleted.
+        let grows = size > size_before || (key.kind == Kind::Service && served > served_before);
+        if let Some(Selection { ports, labels, pods }) = after.filter(|_| grows && size > MAX_SERVICE_SIZE) {
             let subject = if key.kind == Kind::Service { "it".to_owned() } else { format!("service {service:?}") };
+            let labels = if labels > 0 { format!(", and labels that count as {labels} more") } else { String::new() };
             let message = format!(
-                "{subject} would have {weight} ports on each of {pods} pods; the limit is {MAX_SERVICE_SIZE} for ports \
-                 times pods"
+                "{subject} would have {ports} ports on each of {pods} pods{labels}; the limit is {MAX_SERVICE_SIZE} \
+                 for ports times pods"
             );
             return Err(outcome::forbidden(key, &message));
         }
-        total = total.saturating_sub(before).saturating_add(after_size);
+        total = total.saturating_sub(served_before) + if grows { served } else { served.min(served_before) };
     }
     if total <= total_before.max(MAX_NAMESPACE_SIZE) {
         return Ok(());
     }
     let message = format!(
-        "the ports times pods of the Services in namespace {:?} would add up to {total}; the limit is \
+        "the ports times endpoints of the Services in namespace {:?} would add up to {total}; the limit is \
          {MAX_NAMESPACE_SIZE}",
         key.namespace
     );

@@ -65,50 +65,63 @@ impl LabelIndex {
     }
 }
 
-/// Returns the hashes under which [`SelectorIndex`] holds a selector: one for its first label, one for its first two,
-/// and so on.
-pub(crate) fn selector_hashes(namespace: &str, selector: &Labels) -> Vec<u64> {
+/// One label of a selector: the hash of the namespace and the labels before it, and its own hash.
+pub(crate) type SelectorStep = (u64, u64);
+
+/// Returns the steps under which [`SelectorIndex`] holds a selector.
+pub(crate) fn selector_steps(namespace: &str, selector: &Labels) -> Vec<SelectorStep> {
     let extend = |prefix: &mut u64, label| {
-        *prefix = hash((*prefix, label));
-        Some(*prefix)
+        let step = (*prefix, hash(label));
+        *prefix = hash(step);
+        Some(step)
     };
     selector.iter().scan(hash(namespace), extend).collect()
 }
 
 /// Services by selector. It is a trie of sorted labels, so Services that share some labels do not slow each other down.
 ///
-/// An entry is the hash of a selector's first labels, whether more follow, and the Service's name.
+/// An entry is a step of a selector, whether more follow, and the Service's name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SelectorIndex(Set<(u64, bool, Arc<str>)>);
+pub(crate) struct SelectorIndex(Set<(SelectorStep, bool, Arc<str>)>);
 
 impl SelectorIndex {
-    pub(crate) fn insert(&mut self, service: &str, selector: &[u64]) {
+    pub(crate) fn insert(&mut self, service: &str, selector: &[SelectorStep]) {
         Self::entries(service, selector).for_each(|entry| self.0.insert_mut(entry));
     }
 
-    pub(crate) fn remove(&mut self, service: &str, selector: &[u64]) {
+    pub(crate) fn remove(&mut self, service: &str, selector: &[SelectorStep]) {
         for entry in Self::entries(service, selector) {
             self.0.remove_mut(&entry);
         }
     }
 
-    fn entries(service: &str, selector: &[u64]) -> impl Iterator<Item = (u64, bool, Arc<str>)> {
+    fn entries(service: &str, selector: &[SelectorStep]) -> impl Iterator<Item = (SelectorStep, bool, Arc<str>)> {
         let service: Arc<str> = service.into();
-        (1..).zip(selector).map(move |(length, prefix)| (*prefix, length < selector.len(), service.clone()))
+        (1..).zip(selector).map(move |(length, step)| (*step, length < selector.len(), service.clone()))
     }
 
     /// Returns the names of the Services in `namespace` whose selectors are subsets of `labels`.
+    ///
+    /// The labels and the steps from a prefix skip ahead to each other, so the shorter list decides the cost.
     pub(crate) fn selecting(&self, namespace: &str, labels: &Labels) -> Vec<&str> {
         let (mut services, no_name) = (Vec::new(), Arc::<str>::default());
-        // The prefixes that match and that some selector continues, each with the number of labels that are behind it.
-        let mut prefixes = vec![(hash(namespace), 0)];
-        while let Some((prefix, used)) = prefixes.pop() {
-            for (index, label) in labels.iter().enumerate().skip(used) {
-                let longer = hash((prefix, label));
-                let entries = self.0.range((longer, false, no_name.clone())..).take_while(|entry| entry.0 == longer);
-                for (_, continues, service) in entries {
+        let mut labels: Vec<u64> = labels.iter().map(hash).collect();
+        labels.sort_unstable();
+        // The prefixes that match and that some selector continues.
+        let mut prefixes = vec![hash(namespace)];
+        while let Some(prefix) = prefixes.pop() {
+            let mut remaining = labels.as_slice();
+            while let Some(&wanted) = remaining.first() {
+                let mut entries = self.0.range(((prefix, wanted), false, no_name.clone())..).peekable();
+                let Some(step) = entries.peek().map(|entry| entry.0).filter(|step| step.0 == prefix) else { break };
+                let (passed, rest) = remaining.split_at(remaining.partition_point(|label| *label <= step.1));
+                remaining = rest;
+                if passed.last() != Some(&step.1) {
+                    continue;
+                }
+                for (_, continues, service) in entries.take_while(|entry| entry.0 == step) {
                     if *continues {
-                        prefixes.push((longer, index + 1));
+                        prefixes.push(hash(step));
                         break;
                     }
                     services.push(&**service);
@@ -152,8 +165,8 @@ mod tests {
                 by_label.insert(&Arc::new(Key::new(Kind::Pod, "a", name(number))), &hashes(labels));
             }
             for (number, selector) in selectors.iter().enumerate() {
-                by_selector.insert(&name(number), &selector_hashes("a", selector));
-                by_selector.insert("elsewhere", &selector_hashes("b", selector));
+                by_selector.insert(&name(number), &selector_steps("a", selector));
+                by_selector.insert("elsewhere", &selector_steps("b", selector));
             }
             for selector in &selectors {
                 let found = by_label.with_labels(hashes(selector), Key::new(Kind::Pod, "", ""), None);

@@ -28,6 +28,7 @@ mod dedupe;
 mod delete;
 pub mod derive;
 mod endpoint_hosts;
+mod endpoint_size;
 pub mod expansion;
 mod families;
 pub mod history;

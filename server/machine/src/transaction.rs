@@ -11,10 +11,10 @@ mod upgrade;
 
 use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
+use crate::quota;
 use crate::state::Selection;
 use crate::version::LIMITS_VERSION;
 use crate::{Applied, Change, State, TouchedRecords};
-use crate::quota;
 use crate::{access, conflicts};
 use crate::{derive, node_addresses, slices};
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member};
@@ -271,8 +271,9 @@ impl<'a> Transaction<'a> {
     }
 
     fn mark_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
+        let labels = [old, new].map(|pod| Some(&pod?.metadata.as_ref()?.labels));
         for pod in [old, new].into_iter().flatten() {
-            self.mark_services_of(pod);
+            self.mark_selecting(pod, labels[0] != labels[1]);
         }
         let rules = self.state.rules();
         let claims = |pod: &Pod| -> Vec<(IpAddr, String)> {
@@ -288,12 +289,19 @@ impl<'a> Transaction<'a> {
     }
 
     fn mark_services_of(&mut self, pod: &Pod) {
+        self.mark_selecting(pod, false);
+    }
+
+    /// Marks the Services that select a pod. If it `came_or_went`, one may have become oversized or ceased to be.
+    fn mark_selecting(&mut self, pod: &Pod, came_or_went: bool) {
         let Some(metadata) = &pod.metadata else {
             return;
         };
         let addresses = derive::pod_addresses(pod, self.state.rules());
         for service in self.state.services_selecting(pod) {
-            if self.state.selection(&metadata.namespace, &service).is_some_and(Selection::is_at_threshold) {
+            if came_or_went
+                && self.state.selection(&metadata.namespace, &service).is_some_and(Selection::is_at_threshold)
+            {
                 self.dirty.services.insert((metadata.namespace.clone(), service), DirtyScope::All);
             } else if let DirtyScope::Pods(ids) = self.mark_endpoints(&metadata.namespace, &service) {
                 ids.extend(addresses.iter().map(|address| (address.to_string(), metadata.name.clone())));

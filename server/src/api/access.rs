@@ -1,14 +1,14 @@
 //! The `Access` gRPC service: tokens, certificates and role bindings.
 
 use crate::api::audit_log::Audit;
-use crate::api::authz::{self, Role, Verb};
+use crate::api::authz::{self, Verb};
 use crate::api::ca_rotation::caller_issuer;
 use crate::api::guard::caller;
 use crate::api::idempotency::IdempotencyKey;
-use crate::api::{status, user_tokens};
+use crate::api::{role_bindings, status, user_tokens};
 use crate::cluster::Nodes;
 use crate::machine::State;
-use crate::machine::access::{BINDING_PREFIX, JOIN_TOKEN_PREFIX, token_key, user_token_key};
+use crate::machine::access::{JOIN_TOKEN_PREFIX, token_key, user_token_key};
 use crate::maintenance::certificates::MemberCertificates;
 use crate::pki::authority::authorities;
 use crate::pki::authority::{self, Purpose, SignError, Subject};
@@ -16,11 +16,9 @@ use crate::pki::identity::{ADMINS_GROUP, Identity, RESERVED_PREFIXES, name_error
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::time::{now_ms, rfc3339, stamp};
-use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::internal::v1::{
-    AccessRecord, Authority, Binding, DeleteAccess, JoinToken as StoredToken, PutAccess, access_record, command,
+    AccessRecord, Authority, DeleteAccess, JoinToken as StoredToken, PutAccess, access_record, command,
 };
-use fairlead_proto::model::Key;
 use fairlead_proto::tls;
 use fairlead_proto::token::{ID_DIGITS, JoinToken, SECRET_DIGITS, hex, is_hex};
 use fairlead_proto::v1::*;
@@ -206,60 +204,6 @@ impl AccessService {
         let certificate = sign(&state, &authorities, &subject, &request.certificate_request, lifetime)?;
         Ok(IssueUserResponse { certificate, ca: authority::bundle(&authorities) })
     }
-
-    async fn bind_subject(
-        &self,
-        key: &IdempotencyKey,
-        identity: &Identity,
-        binding: &RoleBinding,
-    ) -> Result<BindResponse, Status> {
-        let subject_name = binding.subject.strip_prefix("user:").or_else(|| binding.subject.strip_prefix("group:"));
-        let problem = match subject_name {
-            None => Some("the subject must be user:NAME or group:NAME".to_owned()),
-            Some(name) => subject_name_error(name),
-        };
-        if let Some(message) = problem {
-            return Err(status::bad_request(message));
-        }
-        if Role::from_name(&binding.role).is_none() {
-            return Err(status::bad_request("the role must be viewer, editor or admin"));
-        }
-        if !binding.namespace.is_empty() && !is_dns1123_subdomain(&binding.namespace) {
-            return Err(status::bad_request(format!("{:?} is not a valid namespace name", binding.namespace)));
-        }
-        let state = self.read_state().await?;
-        authorize_binding_change(&state, key, identity, &binding.namespace)?;
-        let stored = Binding {
-            subject: binding.subject.clone(),
-            role: binding.role.clone(),
-            namespace: binding.namespace.clone(),
-        };
-        let record = Some(AccessRecord { kind: Some(access_record::Kind::Binding(stored)) });
-        self.propose(key, command::Kind::PutAccess(PutAccess { record, create: false })).await?;
-        let namespace_exists = |name: &str| name.is_empty() || state.has(&Key::new(Kind::Namespace, "", name));
-        let warning = match binding.namespace.as_str() {
-            name if namespace_exists(name) => String::new(),
-            name => format!("namespace {name:?} does not exist yet"),
-        };
-        Ok(BindResponse { warning })
-    }
-
-    async fn unbind_subject(
-        &self,
-        key: &IdempotencyKey,
-        identity: &Identity,
-        subject: &str,
-        namespace: &str,
-    ) -> Result<(), Status> {
-        authorize_binding_change(&self.read_state().await?, key, identity, namespace)?;
-        if subject.strip_prefix("group:") == Some(ADMINS_GROUP) && namespace.is_empty() {
-            return Err(status::bad_request(
-                "this role binding is built in and cannot be removed; members of the group always have full access",
-            ));
-        }
-        let delete = DeleteAccess { key: format!("{BINDING_PREFIX}{subject}/{namespace}") };
-        self.propose(key, command::Kind::DeleteAccess(delete)).await
-    }
 }
 
 #[tonic::async_trait]
@@ -382,21 +326,8 @@ impl access_server::Access for AccessService {
         &self,
         request: Request<ListBindingsRequest>,
     ) -> Result<Response<ListBindingsResponse>, Status> {
-        let (state, namespace) = (self.read_state().await?, &request.get_ref().namespace);
-        authz::authorize(&state, &caller(&request), Verb::Read, namespace)?;
-        let stored = state.access(BINDING_PREFIX).filter_map(|(_, record)| match &record.kind {
-            Some(access_record::Kind::Binding(binding)) => Some(binding),
-            _ => None,
-        });
-        let built_in =
-            RoleBinding { subject: format!("group:{ADMINS_GROUP}"), role: "admin".into(), ..RoleBinding::default() };
-        let applies = |binding: &&Binding| [namespace.as_str(), ""].contains(&binding.namespace.as_str());
-        let bindings = stored.filter(|binding| namespace.is_empty() || applies(binding)).map(|binding| RoleBinding {
-            subject: binding.subject.clone(),
-            role: binding.role.clone(),
-            namespace: binding.namespace.clone(),
-        });
-        Ok(Response::new(ListBindingsResponse { bindings: std::iter::once(built_in).chain(bindings).collect() }))
+        let state = self.read_state().await?;
+        role_bindings::list(&state, &caller(&request), &request.get_ref().namespace).map(Response::new)
     }
 
     async fn can_i(&self, request: Request<CanIRequest>) -> Result<Response<CanIResponse>, Status> {
@@ -445,17 +376,6 @@ impl access_server::Access for AccessService {
         let target = format!("{} {}", truncate_for_log(&request.get_ref().purpose), request.get_ref().generation);
         self.audit_and_respond(&identity, "RetireAuthority", &target, result)
     }
-}
-
-/// Checks that `identity` may change the role bindings of `namespace`. A retry is allowed if the change is made, because
-/// it may have removed the caller's own role.
-fn authorize_binding_change(
-    state: &State,
-    key: &IdempotencyKey,
-    identity: &Identity,
-    namespace: &str,
-) -> Result<(), Status> {
-    if key.is_executed(state) { Ok(()) } else { authz::authorize(state, identity, Verb::Admin, namespace) }
 }
 
 /// Returns the ID of the token that the request creates.
@@ -535,7 +455,7 @@ pub(super) fn description_error(text: &str) -> Option<String> {
         .then(|| format!("the description must be at most {MAX_DESCRIPTION_BYTES} bytes"))
 }
 
-fn subject_name_error(name: &str) -> Option<String> {
+pub(super) fn subject_name_error(name: &str) -> Option<String> {
     if RESERVED_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
         return Some(format!("the name {name:?} is reserved"));
     }

@@ -23,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-/// Streaming RPCs that last as long as the client wants. They hold an in-flight permit only until the response starts.
+/// Streaming RPCs that last as long as the client wants. Once the response starts, they count as streams, not requests.
 const LONG_RUNNING_RPCS: [&str; 5] = [
     "fairlead.v1.Objects/Watch",
     "fairlead.v1.NodeDns/Follow",
@@ -178,10 +178,13 @@ where
             {
                 record_denial(Some(&audit), &identity, rpc, &error);
             }
-            if LONG_RUNNING_RPCS.contains(&rpc) {
-                return Ok(response);
-            }
             let (head, body) = response.into_parts();
+            if LONG_RUNNING_RPCS.contains(&rpc) {
+                return Ok(match permit.into_stream(body) {
+                    Some(body) => http::Response::from_parts(head, Body::new(body)),
+                    None => rejection_response(&too_many_requests(&identity)),
+                });
+            }
             if rpc == SNAPSHOT_RPC {
                 return Ok(http::Response::from_parts(head, Body::new(PermitBody::new(body, permit))));
             }

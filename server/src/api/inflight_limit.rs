@@ -16,6 +16,8 @@ use std::time::Duration;
 const MAX_REQUESTS_PER_IDENTITY: usize = 256;
 /// Maximum number of in-flight requests without TLS, where all callers share one identity.
 const MAX_REQUESTS_UNSECURED: usize = 4_096;
+/// Maximum number of open watches and other streams per identity.
+const MAX_STREAMS_PER_IDENTITY: usize = 16_384;
 /// Maximum unread bytes in large responses, across all identities. An identity with no unread large response is exempt
 /// from this limit and the per-identity one.
 const MAX_UNREAD_BYTES: usize = 256 << 20;
@@ -36,6 +38,7 @@ pub struct InflightLimiter(Mutex<LimiterState>);
 #[derive(Default)]
 struct LimiterState {
     by_identity: HashMap<Identity, IdentityUsage>,
+    streams: HashMap<Identity, usize>,
     /// Unread response bytes across all identities.
     unread_bytes: usize,
 }
@@ -82,6 +85,22 @@ impl InflightPermit {
         &self.identity
     }
 
+    /// Counts the response `body` as an open stream instead. Returns `None` if the identity has too many.
+    pub(crate) fn into_stream<B: Body>(self, body: B) -> Option<impl Body<Data = B::Data, Error = B::Error>> {
+        let mut state = self.limiter.lock();
+        let streams = state.streams.entry(self.identity.clone()).or_default();
+        if *streams >= MAX_STREAMS_PER_IDENTITY && self.identity != Identity::Unsecured {
+            return None;
+        }
+        *streams += 1;
+        drop(state);
+        let stream = OpenStream { limiter: self.limiter.clone(), identity: self.identity.clone() };
+        Some(body.map_err(move |error| {
+            let _owned_by_the_body = &stream;
+            error
+        }))
+    }
+
     /// Reserves `bytes` for the response. Returns `false` if that would exceed a byte limit.
     ///
     /// Always succeeds for a write, whose result must be reported.
@@ -115,6 +134,22 @@ impl Drop for InflightPermit {
             if usage.requests == 0 {
                 state.by_identity.remove(&self.identity);
             }
+        }
+    }
+}
+
+/// A stream that counts against its identity until this is dropped.
+struct OpenStream {
+    limiter: Arc<InflightLimiter>,
+    identity: Identity,
+}
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        let mut state = self.limiter.lock();
+        match state.streams.get_mut(&self.identity) {
+            Some(streams) if *streams > 1 => *streams -= 1,
+            _ => _ = state.streams.remove(&self.identity),
         }
     }
 }
@@ -274,6 +309,21 @@ where
 mod tests {
     use super::*;
     use crate::pki::identity::AuthMethod;
+
+    #[test]
+    fn limits_streams_per_identity() {
+        let limiter: Arc<InflightLimiter> = Arc::default();
+        let open = |name: &str| {
+            let permit = limiter.try_acquire(&Identity::user(name, Vec::new()), true).unwrap();
+            permit.into_stream(http_body_util::Empty::<Bytes>::new())
+        };
+        let mut streams: Vec<_> = (0..MAX_STREAMS_PER_IDENTITY).map(|_| open("greedy").unwrap()).collect();
+        assert!(open("greedy").is_none() && open("other").is_some());
+        streams.pop();
+        assert!(open("greedy").is_some());
+        drop(streams);
+        assert!(limiter.lock().streams.is_empty());
+    }
 
     #[test]
     fn limits_requests_per_identity() {

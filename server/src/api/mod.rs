@@ -25,6 +25,7 @@ pub mod members;
 pub mod objects;
 mod pool_status;
 mod revocations;
+mod role_bindings;
 pub mod status;
 mod user_tokens;
 pub mod watch;

@@ -5,7 +5,8 @@
 
 use crate::api::admission::{self, Admitted, RandomValues};
 use crate::api::audit_log::Audit;
-use crate::api::guard::caller;
+use crate::api::guard::{IDEMPOTENCY_KEY_HEADER, caller};
+use crate::api::idempotency::IdempotencyKey;
 use crate::api::objects::ObjectsService;
 use crate::api::status::{self, admission_failed};
 use crate::machine::State;
@@ -18,7 +19,7 @@ use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put, rejection
 use fairlead_proto::model::workload::{self, WorkloadAnnotations};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
 use fairlead_proto::v1::{
-    DeletePodRequest, Event, Input, Kind, Object, ObjectMeta, ObjectReference, Pod, Problem, TellRequest,
+    DeletePodRequest, Event, Input, Kind, Object, ObjectMeta, ObjectReference, Pod, Problem, RequestId, TellRequest,
     WorkloadResponse, WriteOptions, WritePodRequest, input, object, workloads_server,
 };
 use sha2::{Digest as _, Sha256};
@@ -61,11 +62,15 @@ impl WorkloadsService {
     }
 
     async fn propose(&self, node: &str, command: command::Kind) -> Result<Outcome, Status> {
+        self.propose_once(node, None, command).await
+    }
+
+    async fn propose_once(&self, node: &str, id: Option<RequestId>, command: command::Kind) -> Result<Outcome, Status> {
         if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.node_rejection_reason()) {
             return Err(status::storage_full(&message));
         }
         self.writer
-            .propose_for(&Identity::Node(node.to_owned()), None, command)
+            .propose_for(&Identity::Node(node.to_owned()), id, command)
             .await
             .map_err(|error| status::proposal_failed(&error))
     }
@@ -121,7 +126,7 @@ impl WorkloadsService {
         outcome_to_response(self.propose(&request.node, command::Kind::Delete(delete)).await?)
     }
 
-    async fn record_event(&self, request: TellRequest) -> Result<WorkloadResponse, Status> {
+    async fn record_event(&self, request: TellRequest, id: Option<RequestId>) -> Result<WorkloadResponse, Status> {
         if request.reason.len() > MAX_REASON_BYTES
             || !request.reason.chars().all(|letter| letter.is_ascii_alphanumeric())
         {
@@ -143,7 +148,7 @@ impl WorkloadsService {
         };
         let object = Some(Box::new(object::Kind::Event(event).into()));
         let put = Put { object, precondition: Some(precondition), status_only: false };
-        outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?)
+        outcome_to_response(self.propose_once(&node, id, command::Kind::Put(put)).await?)
     }
 
     fn record_audit(&self, identity: &Identity, rpc: &str, target: &str, result: &Result<WorkloadResponse, Status>) {
@@ -182,9 +187,11 @@ impl workloads_server::Workloads for WorkloadsService {
 
     async fn tell(&self, request: Request<TellRequest>) -> Result<Response<WorkloadResponse>, Status> {
         let identity = caller(&request);
+        let key = IdempotencyKey::from_request(&request, "Tell")?;
+        let id = request.metadata().contains_key(IDEMPOTENCY_KEY_HEADER).then(|| key.request_id());
         let request = request.into_inner();
         check_node_identity(&identity, &request.node)?;
-        self.record_event(request).await.map(Response::new)
+        self.record_event(request, id).await.map(Response::new)
     }
 }
 

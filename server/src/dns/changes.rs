@@ -48,6 +48,9 @@ pub fn build(zone: &Zone, state: &State, history_id: &str) -> ZoneData {
             for (key, object) in keys.by_ref().take(1024) {
                 let record = || state.get(&Key { kind: Kind::Endpoints, ..key.clone() });
                 add_change(&mut update, state, key, [None, Some(object)], |_| [None, record()]);
+                if update.services.last().is_some_and(|service| service.endpoints.len() * service.ports.len() > 1024) {
+                    break;
+                }
             }
             data.apply(&update);
         }

@@ -139,7 +139,11 @@ async fn serve(
             }
             false => Err(too_many_requests()),
         },
-        Ok((verb, Reply::Stream(response), _)) => Ok((verb, response)),
+        Ok((verb, Reply::Stream(response), permit)) => {
+            let (head, body) = response.into_parts();
+            let body = permit.into_stream(body).ok_or_else(too_many_requests);
+            body.map(|body| (verb, Response::from_parts(head, Body::new(body))))
+        }
         Err(failure) => Err(failure),
     };
     let (verb, mut response) = result.unwrap_or_else(|failure| ("other", error_response(failure, headers)));

@@ -11,6 +11,7 @@ use std::cell::OnceCell;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -50,7 +51,9 @@ impl Recipients {
             return Ok(None);
         }
         let recipients = Self(recipients);
-        recipients.encrypt(io::sink())?;
+        // The age crate panics on a key of low order, to which nothing can be encrypted.
+        let trial = std::panic::catch_unwind(AssertUnwindSafe(|| recipients.encrypt(io::sink()).map(drop)));
+        trial.map_err(|_| invalid("a recipient is not a usable age public key; create one with age-keygen"))??;
         Ok(Some(recipients))
     }
 

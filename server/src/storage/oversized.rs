@@ -2,7 +2,7 @@
 //!
 //! Their ports are removed, as `apply` would derive them now. The history holds them too, so it is dropped.
 
-use crate::machine::expansion::{is_oversized, remove_ports};
+use crate::machine::expansion::{endpoint_weight, is_oversized, remove_ports};
 use crate::machine::version::LIMITS_VERSION;
 use crate::storage::open::Database;
 use crate::storage::{codec, keys, load};
@@ -12,7 +12,7 @@ use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Endpoint, Kind};
 use prost::Message as _;
 use rocksdb::{Direction, IteratorMode, WriteBatch};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Rewrites the state in one batch, if it has such a Service. Damage is left for loading to report.
 ///
@@ -27,13 +27,14 @@ pub(super) fn migrate(database: &Database) -> Result<(), String> {
     let (Some(meta), Some(mut digest)) = (meta.filter(|meta| meta.machine_version < LIMITS_VERSION), digest) else {
         return Ok(());
     };
-    // The most ports of an endpoint, and the number of endpoints.
-    let mut sizes: BTreeMap<Key, (u64, u64)> = BTreeMap::new();
+    // The greatest weight of an endpoint, and the pods, which have two endpoints each if they are dual-stack.
+    let mut sizes: BTreeMap<Key, (u64, BTreeSet<String>)> = BTreeMap::new();
     for_each_endpoint(database, generation, |key, _, endpoint| {
-        let (ports, count) = sizes.entry(key).or_default();
-        (*ports, *count) = ((*ports).max(endpoint.ports.len() as u64), *count + 1);
+        let (ports, pods) = sizes.entry(key).or_default();
+        *ports = endpoint_weight(&endpoint).max(*ports);
+        pods.insert(endpoint.pod_name);
     })?;
-    sizes.retain(|_, (ports, count)| is_oversized(*ports, *count));
+    sizes.retain(|_, (ports, pods)| is_oversized(*ports, pods.len() as u64));
     if sizes.is_empty() {
         return Ok(());
     }

@@ -324,7 +324,7 @@ fn patch_operations_advertise_features_for_kubectl() {
         assert_eq!(v2_operations[route]["consumes"], json!(types));
         patches += 1;
     }
-    assert_eq!(patches, 17 + 8 + 2, "expected one PATCH per patchable kind and per subresource");
+    assert_eq!(patches, 18 + 9 + 2, "expected one PATCH per patchable kind and per subresource");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::{SessionHeader, Settings, SliceIndexKey, State};
 use crate::Encoded;
 use crate::allocate::Pool;
 use crate::balancer_index::entries::{entries_of, member_entries};
-use crate::label_index::{label_hashes, selector_hashes};
+use crate::label_index::{SelectorStep, label_hashes, selector_steps};
 use crate::large_endpoints::{as_large, both_large, head_of};
 use crate::packed::{Packed, is_stored_decoded};
 use crate::ranges::{Cidrs, Ranges};
@@ -319,7 +319,7 @@ struct IndexEntries {
     node: Option<String>,
     claims: Vec<AddressClaim>,
     labels: Vec<u64>,
-    selector: Vec<u64>,
+    selector: Vec<SelectorStep>,
     slice: Option<SliceIndexKey>,
     cluster_addresses: Vec<IpAddr>,
     node_ports: BTreeSet<u16>,
@@ -336,7 +336,7 @@ impl IndexEntries {
         }
         if let Some(service) = object.as_service() {
             if let Some(spec) = service.spec.as_ref().filter(|_| derive::is_derived(service)) {
-                entries.selector = selector_hashes(&key.namespace, &spec.selector);
+                entries.selector = selector_steps(&key.namespace, &spec.selector);
             }
             entries.cluster_addresses = cluster_addresses(service);
             entries.node_ports = node_ports(service);

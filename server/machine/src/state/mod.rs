@@ -459,10 +459,11 @@ mod fixtures {
             let services = self.services_by_address.keys().map(|key| format!("{key:?}"));
             let sessions = self.session_order.keys().map(|key| format!("{key:?}"));
             let slices = self.slices_by_service.keys().map(|key| format!("{key:?}"));
-            let others = sessions
-                .chain(slices)
-                .chain(self.dump_selections())
-                .chain([self.reservations.dump(), self.balancers.dump(), self.usage.dump()]);
+            let others = sessions.chain(slices).chain(self.dump_selections()).chain([
+                self.reservations.dump(),
+                self.balancers.dump(),
+                self.usage.dump(),
+            ]);
             pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
         }
     }

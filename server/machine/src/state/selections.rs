@@ -1,41 +1,48 @@
-//! How many pods each Service selects, for the limits in [`crate::expansion`].
+//! How many pods each Service selects, and what all endpoints of a namespace weigh, for [`crate::expansion`].
 
 use super::State;
-use crate::{derive, expansion};
+use crate::derive;
+use crate::endpoint_size::{is_oversized, label_weight, listed_size, port_weight};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Object, Service};
 use rpds::RedBlackTreeMapSync as Map;
 use std::collections::BTreeSet;
 
-/// A port counts once more for each time that its name and `appProtocol` have this many bytes.
-const BYTES_PER_PORT: usize = 64;
-
-/// The ports and pods of a Service with a selector.
+/// The weights and pods of a Service with a selector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub ports: u64,
-    /// The number of ports, with long ones counted several times.
-    pub weight: u64,
+    /// The weight of its labels and its selector.
+    pub labels: u64,
     pub pods: u64,
 }
 
 impl Selection {
     pub(crate) fn size(self) -> u64 {
-        self.weight.max(1).saturating_mul(self.pods.max(1))
+        (self.ports.max(1) + self.labels).saturating_mul(self.pods.max(1))
+    }
+
+    /// Returns what the Service adds to the size of its namespace.
+    pub(crate) fn served_size(self) -> u64 {
+        if self.is_oversized() { 0 } else { self.size() }
     }
 
     pub(crate) fn is_oversized(self) -> bool {
-        expansion::is_oversized(self.ports, self.pods)
+        is_oversized(self.ports, self.pods)
     }
 
     /// Returns whether the last pod that came or went can have changed [`Self::is_oversized`].
     pub(crate) fn is_at_threshold(self) -> bool {
-        let [fewer, more] = [self.pods.saturating_sub(1), self.pods + 1];
-        expansion::is_oversized(self.ports, fewer) != expansion::is_oversized(self.ports, more)
+        is_oversized(self.ports, self.pods.saturating_sub(1)) != is_oversized(self.ports, self.pods + 1)
     }
 }
 
-/// The Services of one namespace by name, and the sum of their sizes.
+fn service_label_weight(service: &Service) -> u64 {
+    let labels = service.metadata.iter().flat_map(|metadata| &metadata.labels);
+    label_weight(labels.chain(service.spec.iter().flat_map(|spec| &spec.selector)))
+}
+
+/// The Services of one namespace by name, and the sum of their sizes and those of the endpoints that clients listed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct NamespaceSelections {
     services: Map<Box<str>, Selection>,
@@ -62,7 +69,9 @@ impl State {
         match key.kind {
             Kind::Service => {
                 let [old, new] = [old, new].map(|object| object.and_then(Object::as_service));
-                if old.map(|old| &old.spec) == new.map(|new| &new.spec) {
+                if old.map(|old| &old.spec) == new.map(|new| &new.spec)
+                    && old.map(service_label_weight) == new.map(service_label_weight)
+                {
                     return Vec::new();
                 }
                 vec![(&key.name, new.and_then(|new| self.select(&key.namespace, new)))]
@@ -96,10 +105,9 @@ impl State {
     fn select(&self, namespace: &str, service: &Service) -> Option<Selection> {
         let spec = service.spec.as_ref().filter(|_| derive::is_derived(service))?;
         let labels: Vec<(&str, &str)> = spec.selector.iter().map(|(label, value)| (&**label, &**value)).collect();
-        let bytes = spec.ports.iter().map(|port| port.name.len() + port.app_protocol.as_ref().map_or(0, String::len));
         Some(Selection {
-            ports: spec.ports.len() as u64,
-            weight: bytes.map(|bytes| 1 + (bytes / BYTES_PER_PORT) as u64).sum(),
+            ports: spec.ports.iter().map(|port| port_weight(&port.name, port.app_protocol.as_deref())).sum(),
+            labels: service_label_weight(service),
             pods: self.stored_pods_with_labels(&labels, namespace, None).count() as u64,
         })
     }
@@ -107,19 +115,21 @@ impl State {
     /// Updates the selections for a change of the object `key`.
     pub(super) fn update_selections(&mut self, key: &Key, old: Option<&Object>, new: Option<&Object>) {
         let changes = self.selections_after(key, old, new);
-        if changes.is_empty() {
+        let [listed_before, listed_after] = [old, new].map(|object| object.map_or(0, listed_size));
+        if changes.is_empty() && listed_before == listed_after {
             return;
         }
         let mut selections = self.selections.get(&key.namespace).cloned().unwrap_or_default();
+        selections.size = selections.size - listed_before + listed_after;
         for (service, after) in changes {
-            let before = selections.services.get(service).copied().map_or(0, Selection::size);
-            selections.size = selections.size - before + after.map_or(0, Selection::size);
+            let before = selections.services.get(service).copied().map_or(0, Selection::served_size);
+            selections.size = selections.size - before + after.map_or(0, Selection::served_size);
             match after {
                 Some(after) => selections.services.insert_mut(service.into(), after),
                 None => _ = selections.services.remove_mut(service),
             }
         }
-        if selections.services.is_empty() {
+        if selections.services.is_empty() && selections.size == 0 {
             self.selections.remove_mut(&key.namespace);
         } else {
             self.selections.insert_mut(key.namespace.clone(), selections);

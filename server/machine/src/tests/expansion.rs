@@ -2,6 +2,7 @@
 
 use super::*;
 use fairlead_proto::internal::v1::{Entry, Rejection};
+use fairlead_proto::v1::{Endpoint, Endpoints};
 
 /// Applies a command without checking the invariants, which would derive every Service in full each time.
 fn run(world: &mut World, kind: command::Kind) -> Option<Rejection> {
@@ -63,6 +64,34 @@ fn namespace_limit_adds_up_its_services() {
 }
 
 #[test]
+fn listed_endpoints_count_towards_their_namespace() {
+    let mut world = World::newest();
+    create_pods(&mut world, 0..100);
+    for (name, ports) in [("a", 1_000), ("b", 1_000), ("c", 999)] {
+        assert_eq!(run(&mut world, create_command(media(name, ports))), None);
+    }
+    let addresses: Vec<String> = (1..=101).map(|host| format!("10.9.0.{host}")).collect();
+    let addresses: Vec<&str> = addresses.iter().map(String::as_str).collect();
+    assert_refused(&mut world, create_command(slice("db-1", "db", &addresses)), "would add up to 300001");
+    assert_eq!(run(&mut world, create_command(slice("db-1", "db", &addresses[1..]))), None);
+    let endpoints = vec![Endpoint { address: "10.9.1.1".into(), ..Endpoint::default() }];
+    let manual = Endpoints { metadata: Some(metadata("manual")), endpoints, ..Endpoints::default() };
+    assert_refused(&mut world, create_command(manual.clone()), "would add up to 300001");
+    assert_eq!(run(&mut world, delete_command(Kind::EndpointSlice, "db-1")), None);
+    assert_eq!(run(&mut world, create_command(manual)), None);
+}
+
+#[test]
+fn many_labels_count_as_ports() {
+    let mut world = World::newest();
+    create_pods(&mut world, 0..100);
+    let mut service = media("a", 1);
+    assert_eq!(run(&mut world, create_command(service.clone())), None);
+    service.metadata.as_mut().unwrap().labels = (0..4_000).map(|index| (format!("l{index}"), "v".into())).collect();
+    assert_refused(&mut world, update_command(service), "labels that count as");
+}
+
+#[test]
 fn oversized_service_from_before_the_limits_has_no_ports_until_it_shrinks() {
     let ports =
         |world: &World| world.get(Kind::Endpoints, "a").unwrap().as_endpoints().unwrap().endpoints[0].ports.len();
@@ -75,6 +104,8 @@ fn oversized_service_from_before_the_limits_has_no_ports_until_it_shrinks() {
     assert_eq!(ports(&world), 0);
     assert_eq!(run(&mut world, command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION })), None);
     assert_refused(&mut world, create_command(pending(502, "media")), "the limit is 100000");
+    assert_refused(&mut world, update_command(media("a", 1_000)), "the limit is 100000");
+    assert_eq!(run(&mut world, create_command(service("unrelated"))), None);
     assert_eq!(run(&mut world, delete_command(Kind::Pod, "p1")), None);
     assert_eq!(ports(&world), 0);
     assert_eq!(run(&mut world, delete_command(Kind::Pod, "p2")), None);

@@ -297,5 +297,5 @@ fn shorter_grace_period_counts_from_the_first_deletion() {
         world.pod("a").metadata.unwrap().deletion_timestamp.parse::<jiff::Timestamp>().unwrap().as_second()
     };
     let first = deadline_after(30);
-    assert_eq!([29, 60, 20].map(|seconds| first - deadline_after(seconds)), [1, 1, 10]);
+    assert_eq!([29, 60, 20, 2, 1].map(|seconds| first - deadline_after(seconds)), [1, 1, 10, 14, 14]);
 }

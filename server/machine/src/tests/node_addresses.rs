@@ -27,8 +27,9 @@ fn pod_on_the_owning_node_takes_the_address_from_an_earlier_one() {
 #[test]
 fn node_gains_no_address_of_a_live_node_and_never_loses_its_own() {
     let mut world = World::newest();
-    world.run(node_up("n1", "192.168.0.1", ""));
-    for (address, pod_cidr) in [("192.168.0.1", ""), ("::ffff:192.168.0.1", ""), ("10.0.0.2", "192.168.0.0/16")] {
+    world.run(node_up("n1", "192.168.0.1", "10.244.1.0/24"));
+    let taken = ["192.168.0.1", "::ffff:192.168.0.1", "10.244.1.7"].map(|address| (address, ""));
+    for (address, pod_cidr) in taken.into_iter().chain([("10.0.0.2", "192.168.0.0/16")]) {
         let (code, message) = world.expect_rejection(node_up("n2", address, pod_cidr));
         assert!(code == Code::Conflict && message.contains("node \"n1\""), "{message}");
     }

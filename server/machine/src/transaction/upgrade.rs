@@ -4,8 +4,8 @@
 
 use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
-use crate::expansion::MANY_PORTS;
 use crate::ranges::{Stack, family_of};
+use crate::state::Selection;
 use crate::version::{LIMITS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Pod};
@@ -20,7 +20,7 @@ impl Transaction<'_> {
         }
         if old_version < LIMITS_VERSION && self.state.machine_version() >= LIMITS_VERSION {
             self.dirty.addresses.extend(self.state.contested_addresses());
-            self.mark_services_with_many_ports();
+            self.mark_oversized_services();
         }
         let rules = self.state.rules();
         if rules.host_ips != old_rules.host_ips {
@@ -37,10 +37,10 @@ impl Transaction<'_> {
         }
     }
 
-    /// Marks the Services that can be oversized, whose endpoints an older binary has stored with their ports.
-    fn mark_services_with_many_ports(&mut self) {
+    /// Marks the oversized Services, whose endpoints an older binary may have stored with their ports.
+    fn mark_oversized_services(&mut self) {
         for (key, _) in self.state.list_stored_after(Kind::Service, "", None) {
-            if self.state.selection(&key.namespace, &key.name).is_some_and(|selection| selection.ports > MANY_PORTS) {
+            if self.state.selection(&key.namespace, &key.name).is_some_and(Selection::is_oversized) {
                 self.dirty.services.insert((key.namespace.clone(), key.name.clone()), DirtyScope::All);
             }
         }

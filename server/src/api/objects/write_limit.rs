@@ -6,11 +6,14 @@ use crate::api::list_limit::{ListLimiter, ListPermit};
 use crate::machine::Packed;
 use crate::pki::Identity;
 use fairlead_proto::model::Key;
+use fairlead_proto::v1::Kind;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Requests up to this many bytes are limited only by their number.
 const SMALL_WRITE_BYTES: usize = 32 * 1024;
+/// The same for v1 Endpoints, in which each address gets a copy of the ports.
+const SMALL_ENDPOINTS_BYTES: usize = 2 * 1024;
 /// Maximum bytes in the larger requests of one identity.
 const MAX_RECEIVED_BYTES: usize = 128 << 20;
 
@@ -77,7 +80,8 @@ impl ObjectsService {
         bytes: usize,
     ) -> Option<ListPermit> {
         let stored_bytes = self.consensus.local_snapshot().state.packed(key).map_or(0, Packed::size_bytes);
-        if bytes + stored_bytes <= SMALL_WRITE_BYTES {
+        let expands = key.kind == Kind::Endpoints && bytes > SMALL_ENDPOINTS_BYTES;
+        if bytes + stored_bytes <= SMALL_WRITE_BYTES && !expands {
             return None;
         }
         self.write_limiter.turns.acquire(identity).await.ok()
