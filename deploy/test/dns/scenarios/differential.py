@@ -124,6 +124,9 @@ def differences(set_up, before, after):
         # systemd-resolved refuses a name without a dot, which the libraries report in more than one way.
         is_refused = set_up.resolver in ("link", "global") and "." not in name
         allowed, missing = {before[library, name], in_order}, MISSING | (FAILED if is_refused else set())
+        if set_up.resolver == "cache-reads-file" and library == "musl" and name.endswith(CACHE_ZONE):
+            # musl asks the cache and its upstreams at once, and only the cache has this zone.
+            allowed |= MISSING
         return after[library, name] in allowed or (after[library, name] in missing and bool(allowed & missing))
 
     wrong = [f"{key}: {before[key]} became {after[key]}" for key in before if not is_right(*key)]
