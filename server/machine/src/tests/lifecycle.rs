@@ -292,7 +292,7 @@ fn shorter_grace_period_counts_from_the_first_deletion() {
     world.create(pod_on("n1", "a", "web", "10.1.0.1"));
     let mut deadline_after = |seconds| {
         let (key, grace_period_seconds) = (Some(key(Kind::Pod, "a").to_wire()), Some(seconds));
-        world.now_ms += 4_000;
+        world.now_ms += 3_000;
         world.run(command::Kind::Delete(Delete { key, grace_period_seconds, ..Delete::default() }));
         world.pod("a").metadata.unwrap().deletion_timestamp.parse::<jiff::Timestamp>().unwrap().as_second()
     };
