@@ -256,6 +256,20 @@ impl History {
         Ok(matching.map(|(revision, event)| event.change(revision)))
     }
 
+    /// Returns the changes after revision `after` to the objects that `is_wanted` selects, newest first. They can be
+    /// partial, and each is decoded only when the iterator reaches it.
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if events after that revision have been evicted.
+    pub fn partial_newest_first(
+        &self,
+        after: u64,
+        is_wanted: impl Fn(&Key) -> bool,
+    ) -> Result<impl ExactSizeIterator<Item = Arc<Change>>, Compacted> {
+        let matching: Vec<_> = self.events_after(after)?.filter(|(_, event)| is_wanted(&event.key)).collect();
+        Ok(matching.into_iter().rev().map(|(revision, event)| event.change(revision)))
+    }
+
     /// Returns each object that changed after `revision`, as it was at that revision, or `None` for one that did not
     /// exist then.
     ///

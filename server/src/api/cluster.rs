@@ -272,12 +272,14 @@ fn build_history(
         .filter(|event| since == 0 || event.revision > since)
         .filter(|event| event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key))))
         .collect();
-    if let Ok(changes) = snapshot.history.partial_after(oldest) {
-        let change_events = changes.filter_map(|change| events::describe_change(&change));
-        events.extend(
-            change_events
-                .filter(|change_event| change_event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key)))),
-        );
+    // A client's Event is reported under the key of the object that it is about.
+    if let Ok(changes) =
+        snapshot.history.partial_newest_first(oldest, |key| key.kind == Kind::Event || is_selected(key))
+    {
+        let described = changes.filter_map(|change| events::describe_change(&change));
+        let selected =
+            described.filter(|event| event.key.as_ref().is_some_and(|key| is_selected(&Key::from_wire(key))));
+        events.extend(selected.take(limit));
     }
     events.sort_by(|a, b| (a.revision, &a.time).cmp(&(b.revision, &b.time)));
     let surplus = events.len().saturating_sub(limit);

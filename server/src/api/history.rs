@@ -7,7 +7,7 @@ use crate::machine::history::Compacted;
 use crate::pki::Identity;
 use crate::runtime::time::rfc3339;
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::v1::{Kind, ObjectRevision, RevisionsResponse};
+use fairlead_proto::v1::{Kind, Object, ObjectRevision, RevisionsResponse};
 use prost::Message as _;
 use std::sync::Arc;
 
@@ -17,6 +17,8 @@ const MAX_REVISIONS: usize = 1_000;
 const RECENT_DELETION_MS: u64 = 60_000;
 /// Maximum total size of the objects in one response, in bytes. A gRPC message can hold 64 MiB.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
+/// What each port of an endpoint adds to that size. A decoded port takes many times the size of its encoding.
+const PORT_BYTES: usize = 64;
 
 /// Returns the revision up to which the history of `namespace` is hidden from `identity`, or 0 if nothing is hidden.
 ///
@@ -62,7 +64,8 @@ pub fn deleted_with_namespace(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Op
         .checked_sub(1)
         .filter(|_| !snapshot.state.has(&namespace))?;
     let namespace_deletion = snapshot.history.object_changes(&namespace, deleted_at).ok()?.next()?;
-    let last_change = snapshot.history.partial_object_changes(key, snapshot.history.compacted()).ok()?.last()?;
+    let last_change =
+        snapshot.history.partial_newest_first(snapshot.history.compacted(), |other| other == key).ok()?.next()?;
     let deleted_together = last_change.new.is_none()
         && last_change.at_ms == namespace_deletion.at_ms
         && now_ms.saturating_sub(namespace_deletion.at_ms) < RECENT_DELETION_MS;
@@ -75,16 +78,17 @@ pub fn deleted_with_namespace(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Op
 #[must_use]
 pub fn list_revisions(snapshot: &Snapshot, key: &Key, limit: u32, since: u64) -> RevisionsResponse {
     let compacted = snapshot.history.compacted().max(since);
-    let changes: Vec<_> = snapshot.history.partial_object_changes(key, compacted).into_iter().flatten().collect();
-    let first = changes.first().map_or_else(|| snapshot.state.get(key), |change| change.complete_old());
-    let count = changes.len() + usize::from(first.is_some());
+    let changes = snapshot.history.partial_newest_first(compacted, |other| other == key).ok();
+    let oldest_change = snapshot.history.partial_object_changes(key, compacted).into_iter().flatten().next();
+    let first = oldest_change.map_or_else(|| snapshot.state.get(key), |change| change.complete_old());
+    let count = changes.as_ref().map_or(0, ExactSizeIterator::len) + usize::from(first.is_some());
     let initial = first.map(|object| ObjectRevision {
         revision: object.metadata().revision,
         object: Some(Arc::unwrap_or_clone(object)),
         ..ObjectRevision::default()
     });
-    // Newest first, so that only the versions that are returned have to be completed.
-    let changed = changes.iter().rev().map(|change| ObjectRevision {
+    // Newest first, so that only the versions that are returned have to be decoded.
+    let changed = changes.into_iter().flatten().map(|change| ObjectRevision {
         revision: change.revision,
         time: rfc3339(change.at_ms),
         by: change.by.to_string(),
@@ -93,7 +97,7 @@ pub fn list_revisions(snapshot: &Snapshot, key: &Key, limit: u32, since: u64) ->
     let limit = if limit == 0 { MAX_REVISIONS } else { MAX_REVISIONS.min(limit as usize) };
     let mut bytes = 0;
     let fits = |version: &ObjectRevision| {
-        bytes += version.object.as_ref().map_or(0, |object| object.encoded_len());
+        bytes += version.object.as_ref().map_or(0, response_bytes);
         bytes <= MAX_RESPONSE_BYTES
     };
     let mut revisions: Vec<_> = changed.chain(initial).take(limit).take_while(fits).collect();
@@ -101,15 +105,43 @@ pub fn list_revisions(snapshot: &Snapshot, key: &Key, limit: u32, since: u64) ->
     RevisionsResponse { more: revisions.len() < count, revisions, compacted, revision: snapshot.state.revision() }
 }
 
+/// Returns what an object counts towards [`MAX_RESPONSE_BYTES`].
+fn response_bytes(object: &Object) -> usize {
+    let endpoints = object.as_endpoints().into_iter().flat_map(|record| &record.endpoints);
+    object.encoded_len() + PORT_BYTES * endpoints.map(|endpoint| endpoint.ports.len()).sum::<usize>()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::fixtures::World;
-    use fairlead_proto::v1::{Namespace, ObjectMeta};
+    use crate::machine::fixtures::{World, pod, put_with, service};
+    use fairlead_proto::v1::{Namespace, ObjectMeta, ServicePort};
 
     fn namespace(name: &str) -> Namespace {
         let metadata = ObjectMeta { name: name.into(), uid: format!("uid-{name}"), ..ObjectMeta::default() };
         Namespace { metadata: Some(metadata), ..Namespace::default() }
+    }
+
+    #[test]
+    fn versions_with_many_ports_are_limited_by_their_decoded_size() {
+        let mut world = World::newest();
+        for number in 0..20 {
+            world.run(put_with(pod(&format!("p{number}"), "web", &format!("10.0.0.{}", number + 1)).into(), None));
+        }
+        let edits = 30;
+        for edit in 0..edits {
+            let mut service = service("web");
+            let spec = service.spec.as_mut().unwrap();
+            let port =
+                |number| ServicePort { name: format!("e{edit}-{number}"), port: number, ..spec.ports[0].clone() };
+            spec.ports = (1..=1000).map(port).collect();
+            world.run(put_with(service.into(), None));
+        }
+        let response = list_revisions(&world.snapshot, &Key::new(Kind::Endpoints, "default", "web"), 0, 0);
+        let objects = response.revisions.iter().map(|version| version.object.as_ref().unwrap());
+        let ports = objects.flat_map(|object| &object.as_endpoints().unwrap().endpoints).flat_map(|e| &e.ports);
+        assert_eq!(ports.clone().last().unwrap().name.split('-').next().unwrap(), format!("e{}", edits - 1));
+        assert!(response.more && ports.count() * PORT_BYTES <= MAX_RESPONSE_BYTES);
     }
 
     #[test]
