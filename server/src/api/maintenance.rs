@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 #[doc(hidden)]
 pub use crate::compat::api::maintenance::*;
 
-/// Size of the snapshot write buffer, and so of a typical chunk, in bytes.
+/// Maximum size of a snapshot chunk, in bytes. gRPC clients accept 4 MiB by default, and one record can be larger.
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent snapshot saves. Each occupies a thread until the client has read it.
 pub const MAX_CONCURRENT_SNAPSHOTS: usize = 4;
@@ -109,6 +109,7 @@ struct ChunkWriter(mpsc::Sender<ChunkResult>, Handle);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let bytes = &bytes[..bytes.len().min(CHUNK_BYTES)];
         let part = SnapshotPart { data: bytes.to_vec(), ..SnapshotPart::default() };
         self.1.block_on(self.0.send_timeout(Ok(part), SEND_TIMEOUT)).map_err(|_| io::ErrorKind::BrokenPipe)?;
         Ok(bytes.len())
@@ -116,5 +117,21 @@ impl Write for ChunkWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_record_is_sent_in_small_chunks() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let (sender, mut receiver) = mpsc::channel(64);
+        let record: Vec<u8> = (0..=250).cycle().take(5 << 20).collect();
+        ChunkWriter(sender, runtime.handle().clone()).write_all(&record).unwrap();
+        let chunks: Vec<_> = std::iter::from_fn(|| receiver.try_recv().ok()).map(|part| part.unwrap().data).collect();
+        assert!(chunks.iter().all(|chunk| chunk.len() <= CHUNK_BYTES));
+        assert!(chunks.concat() == record);
     }
 }

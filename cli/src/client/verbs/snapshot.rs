@@ -8,6 +8,7 @@ use crate::options::GlobalOptions;
 use crate::options::host_name;
 use crate::options::settings;
 use clap::{Args, Subcommand};
+use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::v1::SaveSnapshotRequest;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_server::storage::backup::{self, BackupInfo};
@@ -166,8 +167,10 @@ async fn download(
 }
 
 async fn receive(servers: &ServerPool, stale: bool, mut output: impl Write, path: &Path) -> Result<(), Failure> {
-    let call =
-        async |channel: InterceptedChannel, request| MaintenanceClient::new(channel).save_snapshot(request).await;
+    // Servers of earlier releases send a large record as one chunk.
+    let call = async |channel: InterceptedChannel, request| {
+        MaintenanceClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).save_snapshot(request).await
+    };
     let mut chunks = servers.stream(SaveSnapshotRequest { stale }, call).await?;
     while let Some(chunk) = chunks.message().await.map_err(|status| Failure::from_status(&status))? {
         output.write_all(&chunk.data).map_err(|error| write_failure(path, &error))?;
