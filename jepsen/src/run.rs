@@ -34,8 +34,8 @@ use tokio::task::JoinHandle;
 pub use crate::compat::run::*;
 
 /// Time limit, after the last fault, for the operator workload to finish its current step and then replace one more pod
-/// and fail one more node.
-const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
+/// and fail one more node. The two node failures can wait for the cluster six times, for up to 20 s each.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(150);
 /// The same for the failover workload, which waits up to seven times for the cluster to settle.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time limit for the large Service workload to go through its sizes once more and see its consumers converge.
