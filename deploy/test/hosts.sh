@@ -96,10 +96,20 @@ power_off() {
   rm -rf "/run/systemd/nspawn/propagate/$name" "/run/systemd/nspawn/locks/$lock"
 }
 
+# The recorded process IDs may belong to other programs by now, so they must not be signalled.
+remove_leftovers() {
+  rm -f "$run"/flh?/pid "$run"/upstream-*.pid
+  down
+}
+
 up() {
   local count=${1:-3} n name root hosts=""
   [[ $count =~ ^[1-9]$ ]] || die "up takes a number of hosts, 1 to 9"
-  [ ! -e "$run" ] || die "hosts are up already ($(names)): hosts.sh down"
+  for name in $(names); do
+    [ -z "$(ip netns pids "$name" 2> /dev/null)" ] || die "hosts are up already ($(names)): hosts.sh down"
+  done
+  # A run that was killed, or a reboot, leaves files and namespaces without processes.
+  [ ! -e "$run" ] || remove_leftovers
   for n in systemd-nspawn mmdebstrap ssh ssh-keygen; do command -v $n > /dev/null || die "$n is missing: deploy/build/packages.sh hosts"; done
   root=$(rootfs)
   mkdir -p "$run"
