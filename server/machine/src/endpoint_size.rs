@@ -4,7 +4,7 @@ use crate::slices;
 use fairlead_proto::v1::{Endpoint, Endpoints, Object};
 
 /// A port counts once more for each time that its name and `appProtocol` have this many bytes.
-const BYTES_PER_PORT: usize = 64;
+const BYTES_PER_PORT: usize = 32;
 /// The memory that a label takes apart from its text.
 const LABEL_OVERHEAD_BYTES: usize = 64;
 /// Labels weigh nothing up to this many bytes, and then one port for every [`LABEL_BYTES_PER_PORT`].

@@ -12,6 +12,7 @@
 
 mod changed_objects;
 mod loader;
+mod partial_records;
 
 pub use changed_objects::ChangedObjects;
 pub use loader::HistoryLoader;
@@ -22,9 +23,8 @@ use crate::{Change, Encoded, Packed, is_stored_decoded};
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
-use prost::Message as _;
+use partial_records::{Complete, PartialRecords};
 use rpds::RedBlackTreeMapSync;
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -65,28 +65,17 @@ struct Event {
     decoded: Mutex<Option<Arc<Change>>>,
 }
 
-/// The encoded old and new partial record of a change.
-#[derive(Clone, Debug)]
-struct PartialRecords(Arc<[Box<[u8]>; 2]>);
-
-impl PartialRecords {
-    fn new(old: Option<&Object>, new: Option<&Object>) -> Option<Self> {
-        Some(Self(Arc::new([old?, new?].map(|object| object.encode_to_vec().into()))))
-    }
-
-    fn decode(&self) -> [ObjectRef; 2] {
-        // Decoding cannot fail because the bytes come from `Self::new`.
-        self.0.each_ref().map(|bytes| Arc::new(Object::decode(&**bytes).unwrap_or_default()))
-    }
-}
-
 impl Event {
+    fn complete(&self) -> Complete<'_> {
+        [self.old.as_ref(), self.new.as_ref()]
+    }
+
     /// Returns the change, which is partial if the event is.
     fn change(&self, revision: u64) -> Arc<Change> {
         let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
         cached.unwrap_or_else(|| {
             let [old, new] = match &self.partial {
-                Some(partial) => partial.decode().map(Some),
+                Some(partial) => partial.decode(self.complete()).map(Some),
                 None => [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::decode)),
             };
             let encoded = Encoded { old: self.old.clone(), new: self.new.clone() };
@@ -117,7 +106,7 @@ impl Event {
     /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
     fn size_bytes(&self) -> usize {
         match &self.partial {
-            Some(partial) => partial.0.iter().map(|record| record.len()).sum(),
+            Some(partial) => partial.size_bytes(),
             None => self.new.as_ref().or(self.old.as_ref()).map_or(0, Packed::size_bytes),
         }
     }
@@ -158,7 +147,7 @@ impl History {
         let old = if is_stored_decoded(key.kind) { self.share_old_encoding(old, change.old.as_deref()) } else { old };
         let partial =
             change.may_be_partial().then(|| PartialRecords::new(change.old.as_deref(), change.new.as_deref()));
-        let partial = partial.flatten();
+        let partial = partial.flatten().map(|partial| partial.sharing([old.as_ref(), new.as_ref()]));
         self.add(change.revision, Event { at_ms, key, old, new, partial, by: change.by.clone(), decoded })
     }
 
@@ -326,7 +315,7 @@ impl History {
         let event = |(revision, event): (u64, &Arc<Event>)| {
             let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
             let [old, new] = match &event.partial {
-                Some(partial) => partial.0.each_ref().map(|record| Some(Cow::Borrowed(&**record))),
+                Some(partial) => partial.encodings(event.complete()).map(Some),
                 None => [&event.old, &event.new].map(|packed| packed.as_ref().map(Packed::encoding)),
             };
             encode_event(&head, &event.by, old.as_deref(), new.as_deref())
@@ -359,6 +348,7 @@ mod tests {
     use super::*;
     use fairlead_proto::v1::{Namespace, ObjectMeta};
     use proptest::prelude::*;
+    use prost::Message as _;
 
     fn object(revision: u64, bytes: usize) -> ObjectRef {
         let metadata =

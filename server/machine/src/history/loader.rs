@@ -79,7 +79,8 @@ impl HistoryLoader {
         let mut next = newest;
         for &revision in revisions.iter().rev() {
             let undo = |new: Packed| {
-                let [before, after] = self.history.events.get(revision)?.partial.as_ref()?.decode();
+                let event = self.history.events.get(revision)?;
+                let [before, after] = event.partial.as_ref()?.decode(event.complete());
                 let old = new.as_large()?.with_change(after.as_endpoints()?, before.as_endpoints()?);
                 Some((Packed::from(old), new))
             };
@@ -92,7 +93,8 @@ impl HistoryLoader {
 
     fn set_objects(&mut self, revision: u64, old: Option<Packed>, new: Packed) {
         let Some(event) = self.history.events.get(revision).cloned() else { return };
-        let (key, partial, by) = (event.key.clone(), event.partial.clone(), event.by.clone());
+        let (key, by) = (event.key.clone(), event.by.clone());
+        let partial = event.partial.clone().map(|partial| partial.sharing([old.as_ref(), Some(&new)]));
         self.history.bytes = self.history.bytes.saturating_sub(event.size_bytes());
         let event = Event { at_ms: event.at_ms, key, old, new: Some(new), partial, by, decoded: Mutex::default() };
         self.history.insert(revision, event);
