@@ -10,7 +10,6 @@ pub mod digest;
 #[cfg(feature = "rpc")]
 pub mod enroll;
 pub mod failpoint;
-pub mod hangs;
 #[cfg(feature = "rpc")]
 pub mod host_check;
 pub mod json;

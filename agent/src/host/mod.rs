@@ -15,7 +15,6 @@ mod dns_address;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
-pub(crate) mod hangs;
 mod inet_table;
 mod local_networks;
 pub mod overlap;

@@ -6,13 +6,11 @@
 
 pub mod clients;
 pub mod disk;
-pub(crate) mod hang;
 pub mod hosts;
 mod members;
 pub(crate) mod moves;
 pub mod network;
 mod power;
-pub(crate) mod procedures;
 pub mod process;
 mod rules;
 

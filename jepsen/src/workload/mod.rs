@@ -2,7 +2,6 @@
 //! that loop until the run stops. Workloads only record; the checkers evaluate the results afterwards.
 
 pub mod allocate;
-pub(crate) mod churn;
 pub mod dataplane;
 pub mod dns;
 pub mod failover;
@@ -10,7 +9,6 @@ pub mod kubectl;
 pub mod large_service;
 pub mod lease;
 pub mod lists;
-pub(crate) mod mirror;
 pub mod operator;
 pub mod pools;
 pub mod registers;

@@ -5,7 +5,6 @@
 //! response therefore gets the same response. A server that lost its directory has a new nonce, so it cannot take the
 //! original member's place.
 
-use crate::storage::data_dir::has_database;
 use fairlead_proto::tls::write_private;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -51,11 +50,10 @@ impl JoinRecord {
     /// # Errors
     /// Returns a message with recovery instructions if the database is missing.
     pub fn check_database(&self, data_dir: &Path, name: &str) -> Result<(), String> {
-        if self.started && !has_database(data_dir) {
+        if self.started && !data_dir.join("db").join("CURRENT").exists() {
             return Err(format!(
                 "this member previously joined as {name}, but its database in {} is gone: remove it \
-                     (`fairlead member remove {name}`), empty the directory, and start it with --join again \
-                     and a new join token",
+                     (`fairlead member remove {name}`), empty the directory, and start it with --join again",
                 data_dir.display()
             ));
         }

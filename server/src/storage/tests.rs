@@ -184,7 +184,6 @@ mod logs;
 mod open_errors;
 mod oversized;
 mod snapshots;
-mod wal_tail;
 
 struct SuiteBuilder;
 

@@ -67,7 +67,6 @@ topics! {
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
     // One for each type of host condition.
-    AGENT_RESPONSIVE = "agentresponsive",
     BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
     CONNTRACK_LIBERAL = "conntrackliberal",
     CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
