@@ -13,6 +13,8 @@ STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples
+# Tests and benchmarks reuse ports, so they must not remember each other's servers.
+export FAIRLEAD_MEMBER_CACHE := off
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools test-ui record-differential fuzz build deb \

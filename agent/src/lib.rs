@@ -13,6 +13,7 @@ pub mod announce;
 mod compat;
 pub mod config;
 pub mod diagnostics;
+mod disk_worker;
 mod dns;
 mod error;
 pub mod health;

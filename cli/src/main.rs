@@ -85,6 +85,7 @@ fn main() -> ExitCode {
     let code = runtime.block_on(dispatch(name, cli));
     // Blocking tasks, such as a probe's connect, must not delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
+    telemetry::finish_log(None);
     code
 }
 
@@ -121,7 +122,7 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            console::write_lines(std::io::stderr(), &format!("error: {error:#}"));
+            telemetry::finish_log(Some(&format!("error: {error:#}")));
             ExitCode::FAILURE
         }
     }

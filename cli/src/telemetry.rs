@@ -6,12 +6,16 @@
 mod connector;
 mod escaping;
 mod exporter;
+mod log_queue;
 mod otlp_config;
+
+pub use log_queue::finish_log;
 
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::telemetry::escaping::{EscapedFields, EscapedStderr};
 use crate::telemetry::exporter::Exporter;
+use crate::telemetry::log_queue::QueuedStderr;
 use crate::telemetry::otlp_config::{ConfiguredEndpoint, Environment};
 use anyhow::Context as _;
 use fairlead_proto::metric::{Metric, MetricKind};
@@ -88,10 +92,11 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let filter = EnvFilter::try_new(&filter).with_context(|| {
         format!("FAIRLEAD_LOG={filter:?} is not a log filter such as \"info\" or \"fairlead_server=debug\"")
     })?;
+    log_queue::start().context("failed to start the thread that writes the log")?;
     let text = tracing_subscriber::fmt::layer().with_target(false).with_ansi(std::io::stderr().is_terminal());
     let text = match settings.format {
         LogFormat::Json => text.json().with_writer(|| EscapedStderr).boxed(),
-        LogFormat::Text => text.fmt_fields(EscapedFields).with_writer(std::io::stderr).boxed(),
+        LogFormat::Text => text.fmt_fields(EscapedFields).with_writer(|| QueuedStderr).boxed(),
     };
     // Exclude the exported spans from log lines.
     let no_trace =

@@ -24,7 +24,7 @@ deploy/build/version.sh earlier "$profile" "$earlier"
 released=$target/$folder/released.bin
 deploy/build/version.sh earlier "$profile" "$released" 94cd1c8
 upgrade_from_release() {
-  "$harness" run upgrade --fairlead "$program" --earlier "$released" --kubectl "$kubectl" --seconds "$1" --seed "$seed" \
+  "$harness" run upgrade procedures --fairlead "$program" --earlier "$released" --kubectl "$kubectl" --seconds "$1" --seed "$seed" \
     --store "$store/from-release"
 }
 # Points at which a server dies by itself are in builds with debug assertions only.
@@ -45,6 +45,6 @@ else
   upgrade_from_release 16
   # Not "disk": it damages members' files, and what it finds needs hours to be rare.
   "$harness" run kill pause partition one-way loss clock power behind replace members upgrade clients agents five \
-    pools owners silence distance moves --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
+    pools owners silence distance moves hang --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
   "$harness" mutants --count 3 --fairlead "$target/mutants/fairlead" --seconds 20 --seed "$seed" --store "$store/mutants"
 fi

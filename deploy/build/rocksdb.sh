@@ -101,6 +101,7 @@ case ${FAIRLEAD_ROCKSDB:-prebuilt} in
 esac
 if [ -n "$lib" ]; then
   config="[env]
+FAIRLEAD_MEMBER_CACHE = \"off\"
 ROCKSDB_LIB_DIR = \"$lib\"
 
 [target.'cfg(target_os = \"linux\")']
@@ -108,6 +109,7 @@ rustflags = [\"-Clink-arg=-Wl,-rpath,$lib\"]"
 else
   build_from_source
   config="[env]
+FAIRLEAD_MEMBER_CACHE = \"off\"
 ROCKSDB_LIB_DIR = \"$dir\"
 ROCKSDB_STATIC = \"1\""
 fi

@@ -108,6 +108,21 @@ groups:
       summary: The p99 fsync latency on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
       description: Writes wait for an fsync on a majority of the servers. Reduce other disk load, or move the data directory to a faster disk.
       runbook: deploy/observability/README.md#fairleadfsyncslow
+  - alert: FairleadDiskStalled
+    expr: fairlead_alarm_in_force{alarm="disk-stall"} == 1
+    labels: {severity: critical}
+    annotations:
+      summary: The disk of server {{ $labels.node }} does not respond.
+      description: The server refuses requests and does not lead. Check the kernel log and the storage behind the data directory.
+      runbook: deploy/observability/README.md#fairleaddiskstalled
+  - alert: FairleadPeerLinkBroken
+    expr: fairlead_alarm_in_force{alarm="peer-link"} == 1
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: Server {{ $labels.node }} cannot reach another server that is running.
+      description: '`fairlead status` names the link. Check the firewalls and routes for the peer port.'
+      runbook: deploy/observability/README.md#fairleadpeerlinkbroken
   - alert: FairleadDiskLow
     expr: fairlead_storage_free_bytes < 2 * fairlead_storage_min_free_bytes
     for: 5m

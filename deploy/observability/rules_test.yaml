@@ -256,6 +256,34 @@ tests:
         summary: "Free disk space on server n1 is predicted to fall below --min-free-mib within 24 hours."
         description: "Find what is growing on the data directory's filesystem, and free or add space."
         runbook: deploy/observability/README.md#fairleaddisklow
+- name: FairleadDiskStalled
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="disk-stall"}', values: '0x5 1x5'}
+  alert_rule_test:
+  - {eval_time: 5m, alertname: FairleadDiskStalled}
+  - eval_time: 8m
+    alertname: FairleadDiskStalled
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "disk-stall", severity: "critical"}
+      exp_annotations:
+        summary: "The disk of server n1 does not respond."
+        description: "The server refuses requests and does not lead. Check the kernel log and the storage behind the data directory."
+        runbook: deploy/observability/README.md#fairleaddiskstalled
+- name: FairleadPeerLinkBroken
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="peer-link"}', values: '0x5 1x5'}
+  alert_rule_test:
+  - {eval_time: 5m, alertname: FairleadPeerLinkBroken}
+  - eval_time: 8m
+    alertname: FairleadPeerLinkBroken
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "peer-link", severity: "warning"}
+      exp_annotations:
+        summary: "Server n1 cannot reach another server that is running."
+        description: "`fairlead status` names the link. Check the firewalls and routes for the peer port."
+        runbook: deploy/observability/README.md#fairleadpeerlinkbroken
 - name: FairleadDiskShort
   interval: 1m
   input_series:

@@ -7,13 +7,14 @@ use crate::detection::Detection;
 use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
 use anyhow::{Context as _, ensure};
+use arguments::Topology;
 use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{StatusRequest, StatusResponse};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -91,10 +92,7 @@ pub struct Cluster {
     /// Extra environment variables per host, such as libfaketime settings or the mutant to enable.
     environment: Mutex<BTreeMap<Host, Vec<(String, String)>>>,
     mount_points: Mutex<Vec<PathBuf>>,
-    /// Servers that were replaced. They start with `--join` instead of `--initial-cluster`.
-    joined: Mutex<BTreeSet<Host>>,
-    /// The peer ports of the servers that have moved.
-    moved_peer_ports: Mutex<BTreeMap<Host, u16>>,
+    topology: Mutex<Topology>,
     /// The servers' FUSE disks. Empty unless the scenario simulates power loss.
     disks: BTreeMap<Host, Disk>,
 }
@@ -128,8 +126,7 @@ impl Cluster {
             processes: process_hosts.map(|host| (host, Mutex::default())).collect(),
             environment: Mutex::default(),
             mount_points: Mutex::default(),
-            joined: Mutex::default(),
-            moved_peer_ports: Mutex::default(),
+            topology: Mutex::default(),
             disks: BTreeMap::new(),
         };
         for host in cluster.processes.keys() {
@@ -159,8 +156,7 @@ impl Cluster {
             processes: BTreeMap::new(),
             environment: Mutex::default(),
             mount_points: Mutex::default(),
-            joined: Mutex::default(),
-            moved_peer_ports: Mutex::default(),
+            topology: Mutex::default(),
             disks: BTreeMap::new(),
         }
     }
@@ -270,16 +266,6 @@ impl Cluster {
         lock(&self.old_binaries).remove(&host);
     }
 
-    /// Makes a server join the existing cluster from its next start, instead of starting as an initial member.
-    pub fn mark_joined(&self, host: Host) {
-        lock(&self.joined).insert(host);
-    }
-
-    /// Returns whether a server joined the cluster after bootstrap.
-    pub fn has_joined(&self, host: Host) -> bool {
-        lock(&self.joined).contains(&host)
-    }
-
     /// Starts a host's process unless it is already running.
     ///
     /// # Errors
@@ -339,7 +325,7 @@ impl Cluster {
             Some(admin) => command.arg("--config").arg(admin),
             None => command.arg("--insecure"),
         };
-        command.args(["--server", &self.server_addresses()]);
+        command.args(["--server", &self.server_addresses()]).env("FAIRLEAD_MEMBER_CACHE", "off");
         command
     }
 

@@ -27,6 +27,7 @@ pub mod mutants;
 pub mod nemesis;
 pub mod random;
 pub mod report;
+mod retry;
 pub mod run;
 pub mod scenario;
 pub mod setup;

@@ -5,6 +5,8 @@
 //! pass.
 
 mod checks;
+mod hung_disks;
+mod procedures;
 mod programmed;
 
 use crate::cluster::{Cluster, lock};
@@ -80,7 +82,12 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
     cluster.round_trip = round_trip.unwrap_or_default();
     let cluster = Arc::new(if plan.scenario.uses_tls() { cluster.with_certificates()? } else { cluster });
     let context = Arc::new(RunContext::new(cluster.clone()));
-    let report = match run_phases(plan, &context, &dir).await {
+    let result = if plan.scenario.runs_procedures() {
+        procedures::run(plan, &context, &dir).await
+    } else {
+        run_phases(plan, &context, &dir).await
+    };
+    let report = match result {
         // The distance is this scenario's fault, so a cluster that cannot even be set up has failed the test.
         Err(error) if round_trip.is_some() && error.is::<NoProgress>() => {
             let anomaly = Anomaly { kind: "no-progress", what: format!("{error:#}"), operations: Vec::new() };
@@ -273,9 +280,11 @@ async fn run_lane(
         tokio::time::sleep(Duration::from_millis(fault.after_ms)).await;
         let started = context.begun.elapsed().as_secs_f64();
         let install = if plan.scenario.moves_servers() && fault.kind.class() == Class::Process {
-            nemesis::moves::install(&context.cluster, fault).left_future()
+            nemesis::moves::install(&context.cluster, fault).boxed_local()
+        } else if plan.scenario.is_hang(fault) {
+            nemesis::hang::install(&context.cluster, fault).boxed_local()
         } else {
-            nemesis::install(&context.cluster, fault).right_future()
+            nemesis::install(&context.cluster, fault).boxed_local()
         };
         let installed = tokio::time::timeout(FAULT_TIMEOUT, install).await;
         let installed = installed.context("timed out installing the fault").flatten();
@@ -325,7 +334,8 @@ async fn wait_for_pools(context: &RunContext, pools: JoinHandle<()>) -> Verdict 
     Verdict::Broken(vec![Anomaly { kind: "pools-stuck", what: message, operations: Vec::new() }])
 }
 
-/// Runs the checks that wait, under load, for the large Service, the peer addresses and the time to be in order.
+/// Runs the checks that wait, under load, for the large Service, the peer addresses and the time to be in order, and
+/// those that need a disk to hang while there is no other fault.
 async fn check_recovery(
     context: &Arc<RunContext>,
     scenario: &scenario::Scenario,
@@ -344,6 +354,9 @@ async fn check_recovery(
     }
     if scenario.moves_servers() {
         checks.push(("peer addresses", nemesis::moves::check_addresses(&context.cluster).await));
+    }
+    if scenario.hangs_disks() {
+        checks.push(("hung disks", hung_disks::check(context, random).await));
     }
     if scenario.clocks {
         let worker = Worker::new(context.clone(), random.fork(), 1);

@@ -2,8 +2,8 @@
 
 use crate::detection::Detection;
 use crate::nemesis::Kind;
-use crate::nemesis::Schedule;
 use crate::nemesis::hosts::HostFault;
+use crate::nemesis::{PlannedFault, Schedule};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -265,6 +265,27 @@ const TOPOLOGY: [Scenario; 2] = [
     },
 ];
 
+/// The scenarios for sick hardware and for the life of a cluster.
+const OPERATIONS: [Scenario; 2] = [
+    Scenario {
+        name: "hang",
+        about: "a server's disk hangs, during leadership transfers and partitions",
+        faults: &[Kind::SlowSyncs, Kind::TransferLeader, Kind::IsolateFollower],
+        servers: 3,
+        clocks: false,
+        disks: true,
+    },
+    Scenario {
+        name: "procedures",
+        about: "a random sequence of operator procedures, including restores and recoveries, with some nodes offline",
+        // These select TLS and the earlier binary. The procedures have their own sequence.
+        faults: &[Kind::RotateAuthority, Kind::Upgrade],
+        servers: 4,
+        clocks: false,
+        disks: false,
+    },
+];
+
 /// Conditions that last for a whole run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Distance {
@@ -276,7 +297,7 @@ pub(crate) struct Distance {
 
 /// Returns every scenario.
 pub fn all() -> impl Iterator<Item = &'static Scenario> {
-    let lists: [&'static [Scenario]; 3] = [&ALL, &FAILOVER, &TOPOLOGY];
+    let lists: [&'static [Scenario]; 4] = [&ALL, &FAILOVER, &TOPOLOGY, &OPERATIONS];
     lists.into_iter().flatten()
 }
 
@@ -301,6 +322,22 @@ impl Scenario {
     /// Returns whether each server that a fault stops returns with another peer address.
     pub(crate) fn moves_servers(&self) -> bool {
         self.name == "moves"
+    }
+
+    /// Returns whether disks hang.
+    pub(crate) fn hangs_disks(&self) -> bool {
+        matches!(self.name, "hang" | "all")
+    }
+
+    /// Returns whether `fault` is injected as a hang. [`Kind`] is released and cannot grow, so hangs take the place of
+    /// slow syncs: of all in `hang`, and of half of them in `all`.
+    pub(crate) fn is_hang(&self, fault: &PlannedFault) -> bool {
+        self.hangs_disks() && fault.kind == Kind::SlowSyncs && (self.name == "hang" || fault.seed.is_multiple_of(2))
+    }
+
+    /// Returns whether operator procedures replace the fault schedule and the usual workloads.
+    pub(crate) fn runs_procedures(&self) -> bool {
+        self.name == "procedures"
     }
 
     /// Returns the faults that the failover workload injects on the agents' hosts, if it runs. It replaces the

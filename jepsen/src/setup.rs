@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// Number of agents that faults may target in every run.
 pub(crate) const AGENTS: u8 = 2;
-/// Time limit for the servers to start, and again for the agents to program their data planes.
+/// Time limit for each of: electing a leader, creating the objects, and programming the data planes.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The context of an error which shows that the servers do not accept writes, although no fault has been injected.
@@ -40,10 +40,25 @@ impl std::fmt::Display for NoProgress {
 /// Starts the servers, agents and pods and creates the initial objects. Returns the ClusterIP of the `web` Service.
 pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Result<IpAddr> {
     let cluster = &context.cluster;
+    start_servers(plan, cluster, cluster.server_hosts()).await?;
+    let lease_manifests = [service_manifest(lease::APP), pod_manifest(lease::APP, AGENTS + 1, 0)];
+    let vip = create_objects(cluster, lease_manifests.into_iter().chain(large_service::manifests())).await?;
+    start_agents(plan, context).await?;
+    create_registers_and_lists(context).await.context(NoProgress)?;
+    wait_programmed(cluster, AGENTS + 1).await?;
+    Ok(vip)
+}
+
+/// Starts the founding members, which must include the first server, and waits for a leader.
+pub(crate) async fn start_servers(
+    plan: &Plan,
+    cluster: &Cluster,
+    founders: impl Iterator<Item = Host>,
+) -> anyhow::Result<()> {
     if let Some(old_binary) = plan.earlier.as_ref().filter(|_| plan.scenario.has_upgrades()) {
         cluster.use_old_binary(old_binary);
     }
-    for host in cluster.server_hosts() {
+    for host in founders {
         let mut environment = plan.environment.clone();
         if plan.scenario.clocks {
             environment.extend(disk::clock_environment(cluster, host)?);
@@ -62,9 +77,13 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let mut vip = None;
-    let lease_manifests = [service_manifest(lease::APP), pod_manifest(lease::APP, AGENTS + 1, 0)];
-    for manifest in initial_manifests().into_iter().chain(lease_manifests).chain(large_service::manifests()) {
+    Ok(())
+}
+
+/// Creates the [`initial_manifests`] and `more`. Returns the ClusterIP of the `web` Service.
+pub(crate) async fn create_objects(cluster: &Cluster, more: impl Iterator<Item = String>) -> anyhow::Result<IpAddr> {
+    let (deadline, mut vip) = (Instant::now() + STARTUP_TIMEOUT, None);
+    for manifest in initial_manifests().into_iter().chain(more) {
         // Retry, because the first log entries may not be committed yet.
         let applied = loop {
             match apply(cluster, &manifest).await {
@@ -77,6 +96,12 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
         let address = applied.as_service().and_then(|service| service.spec.as_ref()?.cluster_ip.parse().ok());
         vip = vip.or(address);
     }
+    vip.context("the web Service has no ClusterIP")
+}
+
+/// Starts the agents and one pod on each node.
+pub(crate) async fn start_agents(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Result<()> {
+    let cluster = &context.cluster;
     for agent in 1..=AGENTS + 1 {
         if cluster.admin.is_some() {
             let token = process::cli_output(cluster, &["token", "create", "--single-use"]).await?;
@@ -86,9 +111,7 @@ pub(crate) async fn set_up(plan: &Plan, context: &Arc<RunContext>) -> anyhow::Re
         cluster.set_environment(Host::Agent(agent), plan.environment.clone());
         cluster.start(Host::Agent(agent))?;
     }
-    create_registers_and_lists(context).await.context(NoProgress)?;
-    wait_programmed(cluster, AGENTS + 1).await?;
-    vip.context("the web Service has no ClusterIP")
+    Ok(())
 }
 
 /// Creates the failover workload's pool, pods and Services, starts its watchers, and waits until they serve.

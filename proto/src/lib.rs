@@ -10,6 +10,7 @@ pub mod digest;
 #[cfg(feature = "rpc")]
 pub mod enroll;
 pub mod failpoint;
+pub mod hangs;
 #[cfg(feature = "rpc")]
 pub mod host_check;
 pub mod json;

@@ -5,7 +5,6 @@ use crate::machine::MACHINE_VERSION;
 use crate::raft::timing::millis;
 use crate::raft::{Consensus, PeerApi};
 use crate::runtime::alarms::Alarms;
-use crate::runtime::latency::FSYNC;
 use crate::runtime::time::now_ms;
 use crate::sync::node_progress::ProgressTable;
 use crate::sync::paths::{self, Ring};
@@ -306,7 +305,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         dns_address: nodes.addresses.dns.clone(),
         clock_ms: now_ms(),
         round_trip_us: micros(consensus.round_trip()),
-        fsync_us: micros(FSYNC.median()),
+        fsync_us: micros(consensus.disk_latency()),
         heartbeat_interval_ms: millis(consensus.timing().heartbeat_interval()),
         election_timeout_ms: millis(consensus.timing().election_timeout()),
     }

@@ -5,6 +5,7 @@
 //! Invariant: barrier n counts as passed only when a server has echoed a number of at least n, which was sent after n was
 //! requested.
 
+use super::members::Members;
 use super::receiver::Receiver;
 use super::store::ZoneStore;
 use crate::sync::certificate::NodeCertificate;
@@ -24,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::WatchStream;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 /// How long a server may be silent while a barrier is pending.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +40,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 pub(super) struct FollowedZone {
     zone: SharedZone,
     /// The cluster that the state directory belongs to; empty for a new node.
-    cluster_id: String,
+    pub cluster_id: String,
     /// The number of the latest barrier that was requested.
     requested: watch::Sender<u64>,
     progress: watch::Sender<Progress>,
@@ -84,10 +85,22 @@ impl ZoneSource for FollowedZone {
     }
 }
 
+/// Connects to a server with the certificate that the node has now.
+pub(super) async fn connect(
+    certificate: &NodeCertificate,
+    server: &str,
+) -> Result<NodeDnsClient<Channel>, Box<dyn Error + Send + Sync>> {
+    let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
+    let endpoint = Endpoint::from_shared(format!("http://{authority}"))?.tcp_nodelay(true);
+    let transport = certificate.current_transport()?;
+    let channel = timeout(OPEN_TIMEOUT, transport.connect(endpoint, SERVER_NAME)).await??;
+    Ok(NodeDnsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
+}
+
 /// The task that maintains the zone stream.
 pub(super) struct Follower {
     followed: Arc<FollowedZone>,
-    certificate: Arc<NodeCertificate>,
+    members: Members,
     store: Option<ZoneStore>,
     /// Replaces the servers' TTL.
     ttl_seconds: Option<u32>,
@@ -96,19 +109,27 @@ pub(super) struct Follower {
 impl Follower {
     pub fn new(
         followed: Arc<FollowedZone>,
-        certificate: Arc<NodeCertificate>,
+        members: Members,
         store: Option<ZoneStore>,
         ttl_seconds: Option<u32>,
     ) -> Self {
-        Self { followed, certificate, store, ttl_seconds }
+        Self { followed, members, store, ttl_seconds }
     }
 
-    /// Maintains a stream to one of the servers, forever.
+    /// Maintains a stream to one of the servers and saves the members, forever.
     pub async fn run(mut self) {
+        let saver = self.members.saver();
+        tokio::select! {
+            () = self.reconnect() => {}
+            () = saver => {}
+        }
+    }
+
+    async fn reconnect(&mut self) {
         let (mut failures, mut backoff) = (0, BACKOFF.0);
         let first = usize::from(rand::rng().random::<u16>());
         for index in first.. {
-            let (servers, started) = (self.certificate.servers(), Instant::now());
+            let (servers, started) = (self.members.certificate.servers(), Instant::now());
             let Some(server) = servers.get(index % servers.len().max(1)) else { return };
             let passed = self.followed.progress.borrow().passed;
             let Err(error) = self.follow(server).await;
@@ -134,11 +155,7 @@ impl Follower {
 
     /// Runs one stream and returns why it ended.
     async fn follow(&mut self, server: &str) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
-        let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
-        let endpoint = Endpoint::from_shared(format!("http://{authority}"))?.tcp_nodelay(true);
-        let transport = self.certificate.current_transport()?;
-        let channel = timeout(OPEN_TIMEOUT, transport.connect(endpoint, SERVER_NAME)).await??;
-        let mut client = NodeDnsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let mut client = connect(&self.members.certificate, server).await?;
         let mut messages = timeout(OPEN_TIMEOUT, client.follow(self.requests())).await??.into_inner();
         let (mut requested, mut receiver) = (self.followed.requested.subscribe(), Receiver::default());
         // The time from which a pending barrier's timeout counts.
@@ -152,6 +169,7 @@ impl Follower {
                         settings.ttl_seconds = ttl_seconds;
                     }
                     let applied = receiver.apply(&self.followed.zone, &message)?;
+                    message.settings.iter().for_each(|settings| self.members.learn(settings));
                     let passed = self.record_barrier(message.barrier);
                     self.store.iter_mut().for_each(|store| store.save(&self.followed.zone, &message, applied));
                     pending_since = (passed < *requested.borrow_and_update()).then(Instant::now);
@@ -175,6 +193,7 @@ impl Follower {
             // The saved zone is not resumed: the servers' data may have been replaced with an older copy meanwhile.
             revision: if self.followed.progress.borrow().passed > 0 { data.revision() } else { 0 },
             barrier: *requested.borrow_and_update(),
+            only_settings: false,
         };
         let later =
             WatchStream::from_changes(requested).map(|barrier| ZoneRequest { barrier, ..ZoneRequest::default() });

@@ -1,9 +1,12 @@
 //! Node-local DNS: a [`fairlead_server_dns::Server`] on the agent's own copy of the cluster zone.
 //!
 //! `follower` keeps the copy current and passes read barriers to a server, `receiver` applies what it sends, and `store`
-//! saves it, so that names resolve after a restart without any server.
+//! saves it, so that names resolve after a restart without any server. `members` keeps the servers that the stream
+//! names, and `idle` asks for them while neither the agent nor the standby has a stream.
 
 mod follower;
+mod idle;
+mod members;
 mod receiver;
 pub(crate) mod standby;
 mod store;
@@ -16,6 +19,9 @@ use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
 use follower::{FollowedZone, Follower};
+use members::Members;
+use nix::fcntl::Flock;
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +32,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct NodeDns {
     server: Server,
     follower: Follower,
+    /// Tells the standby that the agent follows the membership.
+    agent_lock: Option<Flock<File>>,
     /// The address at which clients reach it.
     pub address: SocketAddr,
 }
@@ -47,8 +55,16 @@ impl NodeDns {
             DnsListen::Address(address) => address,
         };
         let zone = load_zone(config).await?;
+        let (own_config, cluster_id) = (config.clone(), zone.cluster_id.clone());
+        let (members, agent_lock) = run_blocking(move || {
+            let members = Members::load(&own_config, Role::Agent, &cluster_id, certificate);
+            Ok((members, idle::announce_agent(&own_config.state_dir)))
+        })
+        .await?;
         match bind(config, listen, Role::Agent).await {
-            Ok(listeners) => Ok(Some(Self::new(config, options, Role::Agent, listeners, zone, certificate))),
+            Ok(listeners) => {
+                Ok(Some(Self { agent_lock, ..Self::new(config, options, Role::Agent, listeners, zone, members) }))
+            }
             // The user did not ask for this port, so Services must keep working without it.
             Err(error) if options.listen == DnsListen::NodeLocal => {
                 tracing::error!(%error, "node-local DNS is not available");
@@ -64,7 +80,7 @@ impl NodeDns {
         role: Role,
         listeners: Listeners,
         zone: Arc<FollowedZone>,
-        certificate: Arc<NodeCertificate>,
+        members: Members,
     ) -> Self {
         let namespace = config.netns.clone();
         let read = if options.listen == DnsListen::NodeLocal { host::guest_networks } else { host::local_networks };
@@ -74,7 +90,7 @@ impl NodeDns {
         server_options.allow_recursion.extend(config.pod_cidrs.iter().chain(&config.cluster_cidrs));
         let stale =
             fairlead_server_dns::Config { stale: options.stale, max_stale: options.max_stale, ..Default::default() };
-        // Only the agent writes to the state directory.
+        // Only the agent saves the zone.
         let store = (role == Role::Agent).then(|| ZoneStore::new(config.state_dir.clone()));
         Self {
             address: match options.listen {
@@ -82,12 +98,14 @@ impl NodeDns {
                 _ => listeners.address(),
             },
             server: Server::new(listeners, &stale, server_options, zone.clone()),
-            follower: Follower::new(zone, certificate, store, options.ttl_seconds),
+            follower: Follower::new(zone, members, store, options.ttl_seconds),
+            agent_lock: None,
         }
     }
 
     /// Serves until cancelled. The zone is followed until the last query has been answered.
     pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
+        let _agent_lock = self.agent_lock;
         tokio::select! {
             result = self.server.serve(cancel) => result,
             () = self.follower.run() => Ok(()),

@@ -1,13 +1,10 @@
 //! The DNS standby: a second process that answers at the node-local address whenever no agent does.
 //!
-//! It holds no zone and no connection to a server until a query arrives, and drops both when the agent is back.
+//! It holds no zone and no stream to a server until a query arrives, and drops both when the agent is back.
 
-use super::{NodeDns, bind, load_zone, prepare_address};
+use super::{NodeDns, bind, idle, load_zone, prepare_address};
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::AgentError;
-use crate::sync::certificate::NodeCertificate;
-use crate::sync::merge_servers;
-use crate::view::store::read_cluster;
 use fairlead_server_dns::{NODE_LOCAL_PORT, Role};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -16,7 +13,6 @@ use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// The file in the state directory that a running standby locks.
@@ -43,13 +39,15 @@ pub async fn run(
     while !cancel.is_cancelled() {
         let listeners = bind(config, SocketAddr::from((Ipv4Addr::UNSPECIFIED, NODE_LOCAL_PORT)), Role::Standby).await?;
         config.opened.iter().for_each(|opened| opened.notify_one());
-        let Some(queued) = cancel.run_until_cancelled(listeners.wait_for_client()).await else { break };
+        let queued = tokio::select! {
+            queued = listeners.wait_for_client() => queued,
+            () = idle::follow_members(config) => break,
+            () = cancel.cancelled() => break,
+        };
         queued.map_err(|error| failed(&error))?;
         tracing::info!("answering DNS queries in place of the agent");
-        let certificate = Arc::new(NodeCertificate::open(config)?);
-        let learned = read_cluster(&config.state_dir).ok().flatten().unwrap_or_default().servers;
-        certificate.set_servers(merge_servers(&config.servers, &learned));
-        let dns = NodeDns::new(config, options, Role::Standby, listeners, load_zone(config).await?, certificate);
+        let (members, _) = idle::load_members(config).await?;
+        let dns = NodeDns::new(config, options, Role::Standby, listeners, load_zone(config).await?, members);
         dns.serve(cancel.clone()).await.map_err(|error| failed(&error))?;
         tracing::info!("stopped answering DNS queries");
     }

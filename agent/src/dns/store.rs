@@ -7,6 +7,7 @@
 
 use super::receiver::{Applied, Receiver};
 use crate::view::records::{push_record, read_optional, take_record};
+use fairlead_proto::hangs;
 use fairlead_proto::v1::{ZoneMessage, ZoneUpdate};
 use fairlead_server_dns::{SharedZone, ZoneData};
 use prost::Message as _;
@@ -20,6 +21,7 @@ use std::time::{Duration, Instant};
 
 const MAGIC: &[u8] = b"fairlead dns zone 1\n";
 const FILE: &str = "dns-zone";
+const SAVING: &str = "saving the DNS zone";
 const TEMPORARY_FILE: &str = "dns-zone.tmp";
 /// The file is rewritten once its updates exceed both this size and that of the complete zone.
 const COMPACTION_BYTES: usize = 1 << 20;
@@ -151,12 +153,17 @@ impl Drop for ZoneStore {
 
 /// Replaces the file with `complete`, and then appends `updates` until their queue closes.
 fn write_file(directory: &Path, complete: Vec<u8>, updates: &mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
+    let call = hangs::track(SAVING);
     let mut file = File::create(directory.join(TEMPORARY_FILE))?;
     file.write_all(&complete)?;
     drop(complete);
     file.sync_all()?;
     std::fs::rename(directory.join(TEMPORARY_FILE), directory.join(FILE))?;
-    updates.iter().try_for_each(|record| file.write_all(&record))
+    drop(call);
+    updates.iter().try_for_each(|record| {
+        let _call = hangs::track(SAVING);
+        file.write_all(&record)
+    })
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ pub const FIREWALL: &str = "FirewallAllowsServices";
 pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
 /// The type of the condition of the path probes.
 pub(crate) const SERVICE_PATH: &str = "ServicePathAvailable";
+/// The type of the condition that lists the calls that hang.
+pub(super) const AGENT_RESPONSIVE: &str = "AgentResponsive";
 
 /// Whether the host has been examined. The DNS and path conditions do not count: they are known before the first sync.
 #[must_use]
@@ -75,6 +77,7 @@ fn replace(report: &mut HostReport, conditions: Vec<HostCondition>) -> bool {
         let HostCondition { r#type: name, message: cause, fix, .. } = &condition;
         match condition.state() {
             _ if old.is_some_and(|old| old.message == *cause) => {}
+            _ if name == AGENT_RESPONSIVE => {}
             State::Failing => tracing::error!(condition = name, cause, fix, "the host blocks Service traffic"),
             State::Warning => tracing::warn!(condition = name, cause, fix, "the host needs attention"),
             _ if old.is_some_and(|old| !old.fix.is_empty()) => tracing::info!(condition = name, "resolved"),

@@ -3,6 +3,7 @@
 //! [`HostController`] turns host changes into new facts for rule planning, and applies the host settings once the rules
 //! are installed. Both happen before the loop acknowledges a revision.
 
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
 use crate::host::firewall::probes::Context;
@@ -67,6 +68,7 @@ pub struct HostController {
     outputs: Outputs,
     record: Record,
     saved: Record,
+    disk: DiskWorker,
     network: Arc<Network>,
     overlaps: Vec<Overlap>,
     peers: BTreeSet<IpAddr>,
@@ -88,6 +90,7 @@ impl HostController {
             outputs,
             saved: record.clone(),
             record,
+            disk: DiskWorker::new("saving host.json in the state directory".into(), DISK_WAIT),
             network: Arc::default(),
             overlaps: Vec::new(),
             peers: BTreeSet::new(),
@@ -247,12 +250,15 @@ impl HostController {
         }
         self.families = families;
         let advertised = self.advertised();
-        let Self { options, outputs, record, saved, network, .. } = self;
+        let Self { options, outputs, record, saved, disk, network, .. } = self;
         let mut save = |record: &Record| {
             if *record != *saved {
-                if let Err(error) = record.save(&options.state_dir) {
-                    tracing::warn!(%error, "cannot record the changed host settings");
-                }
+                let (record_to_save, directory) = (record.clone(), options.state_dir.clone());
+                disk.run(move || {
+                    if let Err(error) = record_to_save.save(&directory) {
+                        tracing::warn!(%error, "cannot record the changed host settings");
+                    }
+                });
                 record.clone_into(saved);
             }
         };

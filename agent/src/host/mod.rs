@@ -15,6 +15,7 @@ mod dns_address;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
+pub(crate) mod hangs;
 mod inet_table;
 mod local_networks;
 pub mod overlap;

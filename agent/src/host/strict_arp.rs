@@ -4,6 +4,7 @@
 //! how a node without nftables stays silent for the pool addresses of other nodes. The previous values are kept in the
 //! state directory, so that they can be restored after a restart.
 
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::kernel::linux::sysctl;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,6 +20,7 @@ const SETTINGS: [(&str, i64, i64); 2] = [(IGNORE, 1, 3), ("arp_announce", 2, 2)]
 /// The ARP settings that the agent has changed.
 pub(crate) struct StrictArp {
     file: PathBuf,
+    disk: DiskWorker,
     /// The previous values, by interface and setting.
     previous: BTreeMap<String, BTreeMap<String, i64>>,
 }
@@ -28,7 +30,8 @@ impl StrictArp {
     pub(crate) fn load(state_dir: &Path) -> Self {
         let file = state_dir.join(FILE);
         let previous = std::fs::read(&file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-        Self { file, previous: previous.unwrap_or_default() }
+        let disk = DiskWorker::new(format!("saving {FILE} in the state directory"), DISK_WAIT);
+        Self { file, disk, previous: previous.unwrap_or_default() }
     }
 
     /// Returns whether the kernel would answer for local routes on `interface` if the agent had not changed that.
@@ -64,12 +67,16 @@ impl StrictArp {
     }
 
     fn save(&self) -> io::Result<()> {
-        if self.previous.is_empty() {
-            return std::fs::remove_file(&self.file);
-        }
-        let temporary = self.file.with_extension("tmp");
-        std::fs::write(&temporary, serde_json::to_vec(&self.previous)?)?;
-        std::fs::rename(temporary, &self.file)
+        let (file, previous) = (self.file.clone(), self.previous.clone());
+        let write = move || {
+            if previous.is_empty() {
+                return std::fs::remove_file(&file);
+            }
+            let temporary = file.with_extension("tmp");
+            std::fs::write(&temporary, serde_json::to_vec(&previous)?)?;
+            std::fs::rename(temporary, &file)
+        };
+        self.disk.run(write).unwrap_or(Ok(()))
     }
 }
 

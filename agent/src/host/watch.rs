@@ -1,11 +1,13 @@
 //! Monitors the host's network configuration and the servers' addresses in the background.
 
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::forwarding::Forwarding;
 use crate::kernel::linux::{NetworkWatch, RouteSocket, sysctl};
 use crate::kernel::network::{Network, parse_resolvers};
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
+use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +37,19 @@ pub fn read_network(socket: &mut RouteSocket) -> io::Result<Network> {
     Ok(Network { resolvers: read_resolvers(), ..socket.read()? })
 }
 
+/// Returns the host's resolvers, or the last known ones while their files do not respond.
 fn read_resolvers() -> Vec<IpAddr> {
+    static DISK: LazyLock<DiskWorker> = LazyLock::new(|| DiskWorker::new("reading resolv.conf".into(), DISK_WAIT));
+    static LAST: Mutex<Vec<IpAddr>> = Mutex::new(Vec::new());
+    let last = || LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    DISK.run(move || {
+        let resolvers = read_resolver_files();
+        *last() = resolvers;
+    });
+    last().clone()
+}
+
+fn read_resolver_files() -> Vec<IpAddr> {
     let read = |path: &&str| {
         let mut bytes = Vec::new();
         std::fs::File::open(path).ok()?.take(MAX_RESOLVER_FILE).read_to_end(&mut bytes).ok()?;

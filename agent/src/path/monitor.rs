@@ -10,6 +10,7 @@ use super::target::{Key, Plan, Scope, Target};
 use super::verdict::Finding;
 use super::{Context, Request, neighbor};
 use crate::announce::watched::AddressTest;
+use crate::disk_worker::DISK_WAIT;
 use crate::host::conditions::SERVICE_PATH;
 use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::agent_message::Kind;
@@ -112,7 +113,7 @@ pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>)
 impl Monitor {
     async fn new(context: Context) -> Self {
         let (prober, passed_file) = (Rc::new(Prober::new(&context)), context.state_dir.join(PASSED_FILE));
-        let was_ok = tokio::fs::try_exists(&passed_file).await.unwrap_or(false);
+        let was_ok = matches!(tokio::time::timeout(DISK_WAIT, tokio::fs::try_exists(&passed_file)).await, Ok(Ok(true)));
         let is_ok = watch::Sender::new(was_ok);
         tokio::task::spawn_local(maintain_file(passed_file, is_ok.subscribe()));
         let mut monitor = Self {

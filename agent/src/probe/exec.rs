@@ -5,7 +5,10 @@
 
 use crate::workload::systemd::{Bus, Systemd, SystemdError};
 use crate::workload::units::PROBE_UNIT_PREFIX;
+use fairlead_proto::hangs;
 use nix::unistd::{Uid, User};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -23,6 +26,8 @@ pub struct ExecRunner {
     bus: Bus,
     systemd: Mutex<Option<Systemd>>,
     next_id: AtomicU64,
+    /// A lock for each user that is being looked up, so that a name service that hangs holds one thread per user.
+    lookups: Mutex<BTreeMap<String, Arc<Mutex<()>>>>,
 }
 
 /// The properties of a transient unit, as D-Bus name and value pairs.
@@ -32,7 +37,7 @@ impl ExecRunner {
     /// Creates a runner that reaches systemd over `bus`.
     #[must_use]
     pub fn new(bus: Bus) -> Self {
-        Self { bus, systemd: Mutex::default(), next_id: AtomicU64::new(0) }
+        Self { bus, systemd: Mutex::default(), next_id: AtomicU64::new(0), lookups: Mutex::default() }
     }
 
     /// Runs `command` as `user`, for at most `timeout`.
@@ -40,7 +45,8 @@ impl ExecRunner {
     /// # Errors
     /// Returns a one-line message if the command fails, times out or cannot be started.
     pub async fn run(&self, user: &str, command: &[String], timeout: Duration) -> Result<(), String> {
-        let program = validate_command(user, command)?;
+        let validated = tokio::time::timeout(timeout + TIMEOUT_MARGIN, self.validate(user, command)).await;
+        let program = &validated.map_err(|_| format!("the look-up of user {user} timed out"))??;
         let unit = format!(
             "{PROBE_UNIT_PREFIX}{}-{}.service",
             std::process::id(),
@@ -63,6 +69,20 @@ impl ExecRunner {
             Err(_) => format!("timed out after {} s", timeout.as_secs()),
         };
         Err(format!("{program} as {user}: {reason}"))
+    }
+
+    /// Runs [`validate_command`] on the blocking pool, because the user may have to be looked up over the network.
+    async fn validate(&self, user: &str, command: &[String]) -> Result<String, String> {
+        let mut lookups = self.lookups.lock().await;
+        lookups.retain(|_, lock| Arc::strong_count(lock) > 1);
+        let lock = lookups.entry(user.to_owned()).or_default().clone();
+        drop(lookups);
+        let (turn, user, command) = (lock.lock_owned().await, user.to_owned(), command.to_vec());
+        let validate = move || {
+            let (_turn, _call) = (turn, hangs::track(format!("looking up user {user}")));
+            validate_command(&user, &command).map(str::to_owned)
+        };
+        tokio::task::spawn_blocking(validate).await.map_err(|error| error.to_string())?
     }
 
     async fn connect(&self) -> Result<Systemd, SystemdError> {

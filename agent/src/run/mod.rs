@@ -184,6 +184,7 @@ impl Startup {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
+        tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
         shared.set_dns_address(dns.listener);
         if let Some(address) = dns.node_local {
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
@@ -293,7 +294,6 @@ fn start_workload_discovery(
     let (channel, channel_rx) = watch::channel(None);
     let report: Arc<WorkloadReporter> = Arc::default();
     let hold_context = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
-    tasks.spawn_infallible("hold", hold::serve(config.state_dir.join(hold::SOCKET), hold_context, cancel.clone()));
     let context = WorkloadContext {
         node: config.node_name.clone(),
         shared: shared.clone(),
@@ -303,6 +303,8 @@ fn start_workload_discovery(
         published,
     };
     let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
+    let socket = config.state_dir.join(hold::SOCKET);
+    tasks.spawn_infallible("hold", hold::serve_with_aliases(socket, hold_context, workloads.aliases(), cancel.clone()));
     tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
     Ok((sync.with_workloads(report, channel), locals_rx))
 }

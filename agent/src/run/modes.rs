@@ -1,6 +1,7 @@
 //! Selects the data plane, checks who owns existing chains, and removes the rules that other modes left behind.
 
 use crate::config::Mode;
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::error::AgentError;
 use crate::error::run_blocking;
 use crate::host::DnsBackend;
@@ -194,9 +195,11 @@ pub(crate) async fn clean_previous_modes(
                 ignore_missing_program(clean_nftables(netns.as_deref()))?;
             }
             ignore_missing_program(clean_unused_chains(mode, netns.as_deref(), &names, &prefix_history.previous))?;
-            if let Err(error) = prefix_history.clear_previous() {
-                tracing::warn!(%error, "failed to update the recorded chain prefixes");
-            }
+            DiskWorker::new("saving the chain prefixes in the state directory".into(), DISK_WAIT).run(move || {
+                if let Err(error) = prefix_history.clear_previous() {
+                    tracing::warn!(%error, "failed to update the recorded chain prefixes");
+                }
+            });
             Ok(())
         });
         let is_dry_run = mode == "dry-run";

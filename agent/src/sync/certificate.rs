@@ -7,6 +7,8 @@
 //! yet, and the node uses the previous one to renew again.
 
 use crate::config::{Config, Security};
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::view::store::read_cluster;
 use fairlead_proto::enroll::{self, EnrollError};
 use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity, write_private_for};
 use fairlead_proto::token::JoinToken;
@@ -56,7 +58,11 @@ pub struct NodeCertificate {
     security: Security,
     node: String,
     servers: Mutex<Vec<String>>,
+    /// The members according to the DNS zone stream.
+    dns_members: Mutex<Vec<String>>,
     dir: PathBuf,
+    disk: DiskWorker,
+    saving: tokio::sync::Mutex<()>,
     /// The user and group IDs for new files, if they are not this process's.
     owner: Option<(u32, u32)>,
     /// The latest credentials, followed by the previous ones.
@@ -90,7 +96,10 @@ impl NodeCertificate {
             security: config.security.clone(),
             node: config.node_name.clone(),
             servers: Mutex::new(config.servers.clone()),
+            dns_members: Mutex::default(),
             dir: config.state_dir.clone(),
+            disk: DiskWorker::new("saving the node certificate".into(), DISK_WAIT),
+            saving: tokio::sync::Mutex::default(),
             owner: None,
             stored: Mutex::new(stored),
             rejoin_requested: AtomicBool::new(false),
@@ -121,6 +130,15 @@ impl NodeCertificate {
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records the members that the DNS zone stream has named, for the sync stream to try as well.
+    pub(crate) fn set_dns_members(&self, members: Vec<String>) {
+        *self.dns_members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+    }
+
+    pub(super) fn dns_members(&self) -> Vec<String> {
+        self.dns_members.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the transport for the certificate that the node has now. Unlike [`Self::transport`], it never joins.
@@ -186,7 +204,7 @@ impl NodeCertificate {
         let new_key = tls::certificate_request(&[])?;
         let (key, request) = pending_key().get_or_insert(new_key).clone();
         let issued = enroll::enroll_node_with_key(server, token, &self.node, key, request).await?;
-        self.save(&issued)?;
+        self.save(&issued).await?;
         *pending_key() = None;
         tracing::info!(server, node = self.node, "joined the cluster with the join token");
         Ok(issued)
@@ -197,8 +215,11 @@ impl NodeCertificate {
         for round in 0_usize.. {
             if let Some(credentials) = self.credentials().filter(|_| self.is_renewal_due()) {
                 let server = self.pick_server(round);
-                let renewed = enroll::renew(&server, &credentials).await.map_err(CertificateError::from);
-                match renewed.and_then(|issued| Ok(self.save(&issued)?)) {
+                let renew = async {
+                    let issued = enroll::renew(&server, &credentials).await?;
+                    Ok::<_, CertificateError>(self.save(&issued).await?)
+                };
+                match renew.await {
                     Ok(()) => tracing::info!(server, "renewed the node certificate"),
                     // The sync stream reports why the certificate is unusable.
                     Err(error) if !is_valid(&credentials, now_seconds()) => {
@@ -235,21 +256,34 @@ impl NodeCertificate {
         })
     }
 
-    fn save(&self, issued: &Credentials) -> io::Result<()> {
-        // Held while writing, because a renewal and a rejoin can finish at the same time.
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
-        let write = |name, text: &str| write_private_for(&self.dir.join(name), text, self.owner);
-        // The files hold the certificate and the key together, so that they always match.
-        let pem = format!("{}{}", issued.certificate, issued.key);
-        let previous = select(&stored, now_seconds()).map(|previous| previous.certificate.clone());
-        write(CA_FILE, &issued.ca)?;
-        previous.iter().try_for_each(|previous| write(PREVIOUS_FILE, previous))?;
-        write(CERTIFICATE_FILE, &pem)?;
+    /// Saves and adopts new credentials. If the disk hangs, they are used at once and saved when it returns.
+    async fn save(&self, issued: &Credentials) -> io::Result<()> {
+        // A renewal and a rejoin can finish at the same time.
+        let _saving = self.saving.lock().await;
+        let previous = self.credentials().map(|previous| previous.certificate);
+        self.disk.run_async(self.file_writer(issued, previous.clone())).await.unwrap_or(Ok(()))?;
         let to_credentials = |pem: String| Credentials { ca: issued.ca.clone(), certificate: pem.clone(), key: pem };
-        *stored = std::iter::once(pem).chain(previous).map(to_credentials).collect();
+        let stored = std::iter::once(to_pem(issued)).chain(previous).map(to_credentials).collect();
+        *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
         record_expiry_metric(issued);
         Ok(())
     }
+
+    /// Returns a function that writes the certificate files. It blocks.
+    fn file_writer(&self, issued: &Credentials, previous: Option<String>) -> impl FnOnce() -> io::Result<()> + use<> {
+        let (dir, owner, ca, pem) = (self.dir.clone(), self.owner, issued.ca.clone(), to_pem(issued));
+        move || {
+            let write = |name, text: &str| write_private_for(&dir.join(name), text, owner);
+            write(CA_FILE, &ca)?;
+            previous.iter().try_for_each(|previous| write(PREVIOUS_FILE, previous))?;
+            write(CERTIFICATE_FILE, &pem)
+        }
+    }
+}
+
+/// Joins the certificate and its key, which share a file so that they always match.
+fn to_pem(credentials: &Credentials) -> String {
+    format!("{}{}", credentials.certificate, credentials.key)
 }
 
 /// Returns the latest of `stored` that is valid at `now_s`, or the latest if none is.
@@ -274,9 +308,10 @@ pub async fn renew(config: &Config) -> Result<(), CertificateError> {
     let certificate = NodeCertificate { owner: agent_user(&config.state_dir), ..NodeCertificate::open(config)? };
     let credentials = certificate.credentials().ok_or(CertificateError::NoToken)?;
     let mut last_error = CertificateError::NoToken;
-    for server in &config.servers {
+    let members = read_cluster(&config.state_dir).ok().flatten().unwrap_or_default().servers;
+    for server in &super::merge_servers(&config.servers, &members) {
         match enroll::renew(server, &credentials).await {
-            Ok(issued) => return Ok(certificate.save(&issued)?),
+            Ok(issued) => return Ok(certificate.file_writer(&issued, Some(credentials.certificate))()?),
             Err(error) => last_error = error.into(),
         }
     }

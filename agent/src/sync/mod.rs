@@ -5,8 +5,8 @@
 //! and `queries`.
 //!
 //! Invariant: a revision is acknowledged only after the kernel is programmed and the revision has been written to the
-//! state directory (a failed write is logged and does not block it). If an update does not apply, the view is discarded
-//! and requested in full, while the kernel keeps its rules.
+//! state directory (a write that fails is logged, and one that hangs is awaited for only a second). If an update does
+//! not apply, the view is discarded and requested in full, while the kernel keeps its rules.
 
 pub mod certificate;
 mod queries;
@@ -25,6 +25,7 @@ use crate::reconcile::status::AgentStatus;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::sync::certificate::{CertificateError, NodeCertificate};
+use crate::view::saver::ViewSaver;
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::ViewStore;
 use crate::workload::report::WorkloadReporter;
@@ -36,7 +37,7 @@ use rand::Rng as _;
 use rotation::{Outcome, Rotation, STABLE_AFTER};
 use server_watch::{Interruption, ServerWatch};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -124,7 +125,7 @@ pub struct SyncClient {
     pod_reports: Arc<PendingReports>,
     dataplane: Arc<DataplaneQueries>,
     progress: watch::Receiver<Progress>,
-    store: Arc<Mutex<ViewStore>>,
+    saver: ViewSaver,
     cluster: Welcome,
     /// The report on this host's workloads.
     workload_report: Arc<WorkloadReporter>,
@@ -136,8 +137,6 @@ pub struct SyncClient {
     /// The host's conditions, which are sent to the server whenever they change.
     host: watch::Receiver<HostReport>,
     failover: Failover,
-    /// Whether the last snapshot was saved, so that only changes of this state are logged.
-    last_save_ok: bool,
 }
 
 impl SyncClient {
@@ -151,7 +150,7 @@ impl SyncClient {
         store: ViewStore,
         cluster: Welcome,
     ) -> Self {
-        let progress = dataplane.progress.clone();
+        let (progress, saver) = (dataplane.progress.clone(), ViewSaver::new(store, shared.clone()));
         Self {
             greeting,
             certificate,
@@ -159,7 +158,7 @@ impl SyncClient {
             pod_reports: Arc::default(),
             dataplane,
             progress,
-            store: Arc::new(Mutex::new(store)),
+            saver,
             cluster,
             workload_report: Arc::default(),
             channel: watch::Sender::new(None),
@@ -167,7 +166,6 @@ impl SyncClient {
             node_ip: watch::channel(IpAddr::from([0; 4])).1,
             host: watch::channel(HostReport::default()).1,
             failover: Failover::default(),
-            last_save_ok: true,
         }
     }
 
@@ -216,15 +214,20 @@ impl SyncClient {
         }
     }
 
+    /// Returns the configured servers and the members. The DNS standby may have learned some while no agent ran.
+    fn known_servers(&self) -> Vec<String> {
+        merge_servers(&merge_servers(&self.greeting.servers, &self.cluster.servers), &self.certificate.dns_members())
+    }
+
     /// Opens one stream after another. Returns only if there are no servers.
     async fn reconnect(&mut self) {
         let first = rand::rng().random_range(0..self.greeting.servers.len().max(1));
         let mut rotation = Rotation::new(first, Instant::now());
         let mut watch = ServerWatch::new(self.failover.silent_hosts.clone(), self.failover.support.clone());
         let mut last_reason = String::new();
-        self.certificate.set_servers(merge_servers(&self.greeting.servers, &self.cluster.servers));
+        self.certificate.set_servers(self.known_servers());
         loop {
-            let servers = merge_servers(&self.greeting.servers, &self.cluster.servers);
+            let servers = self.known_servers();
             watch.resolve(&servers).await;
             let Some(server) = rotation.next(&servers, |server| watch.is_silent(server), Instant::now()) else {
                 return;

@@ -3,7 +3,7 @@
 use super::queries::Queries;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
-use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient, merge_servers};
+use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient};
 use crate::host::conditions::is_examined;
 use crate::server_link::LinkStream;
 use fairlead_proto::MAX_MESSAGE_BYTES;
@@ -82,7 +82,7 @@ impl SyncClient {
 
     /// Leaving the only server would gain nothing, and would lose a stream that survives a short outage.
     fn watch_server(&self, server: &str, watch: &mut ServerWatch) {
-        let has_others = merge_servers(&self.greeting.servers, &self.cluster.servers).len() > 1;
+        let has_others = self.known_servers().len() > 1;
         watch.set_current(Some(server).filter(|_| has_others));
     }
 
@@ -147,10 +147,18 @@ impl SyncClient {
     async fn on_message(&mut self, message: ServerMessage, stream: &mut Stream<'_>) -> Result<(), StreamEnd> {
         match message.kind {
             Some(server_message::Kind::Welcome(welcome)) => {
-                self.on_welcome(stream.server, &welcome).await?;
+                self.on_welcome(&welcome).await?;
                 self.watch_server(stream.server, stream.watch);
-                stream.watch.on_connected();
-                stream.link.get_or_insert_with(|| self.failover.link.open_stream());
+                if stream.link.is_some() {
+                    tracing::info!(members = ?welcome.servers, "the cluster's members changed");
+                } else {
+                    metrics::gauge!("fairlead_agent_connected").set(1.0);
+                    self.status.set_server(Some(stream.server.to_owned()));
+                    let server = stream.server;
+                    tracing::info!(server, name = welcome.server, cluster = welcome.cluster_id, "connected");
+                    stream.watch.on_connected();
+                    stream.link = Some(self.failover.link.open_stream());
+                }
             }
             Some(server_message::Kind::Delta(delta)) => {
                 let is_last = !delta.more;
@@ -203,6 +211,10 @@ impl SyncClient {
     fn refresh_node_ip(&mut self) {
         let (new, hello) = (*self.node_ip.borrow_and_update(), &mut self.greeting.hello);
         let Some(old) = hello.node_ips.first_mut().map(|ip| std::mem::replace(ip, new.to_string())) else { return };
+        // A copy of a running VM starts with the original's run ID, and differs from it only once it has its own address.
+        if old != new.to_string() {
+            hello.run = format!("{:016x}", rand::random::<u64>());
+        }
         if let Some(metrics) =
             hello.metrics_address.parse::<SocketAddr>().ok().filter(|address| address.ip().to_string() == old)
         {

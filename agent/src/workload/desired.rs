@@ -100,6 +100,14 @@ pub struct SourceState {
     pub unreadable: Option<(u64, String)>,
 }
 
+impl SourceSnapshot {
+    /// Turns the last scan into the result for a source that hangs. Unlike one that is gone, it still runs its workloads.
+    pub(super) fn while_hung(mut self, error: &str) -> Self {
+        self.problems.push((String::new(), format!("can't be read: {error} (its pods stay as they are)")));
+        self
+    }
+}
+
 impl SourceState {
     /// Returns the state of a source that has not been scanned yet. `is_explicit` sets [`Self::asked`].
     #[must_use]
@@ -137,6 +145,13 @@ impl SourceState {
     #[must_use]
     pub fn is_in_grace_period(&self, now_ms: u64) -> bool {
         self.unreadable.as_ref().is_some_and(|(since, _)| now_ms.saturating_sub(*since) < UNREADABLE_GRACE_MS)
+    }
+
+    /// Returns why the source cannot be read, if that is a problem: it was configured explicitly, or has workloads.
+    pub(super) fn failure(&self, now_ms: u64) -> Option<&str> {
+        let has_workloads = self.valid_snapshot(now_ms).is_some_and(|snapshot| !snapshot.workloads.is_empty());
+        let (_, error) = self.unreadable.as_ref().filter(|_| !self.off && (self.asked || has_workloads))?;
+        Some(error.as_str()).filter(|error| !error.is_empty())
     }
 
     /// Returns the last snapshot, unless the source is disabled or has been unreadable for too long.
@@ -340,11 +355,7 @@ pub fn desired_pods(sources: &SourceStates, node: &str, now_ms: u64, owners: &Ow
         {
             desired.unreadable.insert(*source, error.clone());
         }
-        let failure = source_state
-            .unreadable
-            .as_ref()
-            .filter(|(_, error)| source_state.asked && !source_state.off && !error.is_empty());
-        if let Some((_, error)) = failure {
+        if let Some(error) = source_state.failure(now_ms) {
             desired.problems.push(Problem::new(*source, "", format!("can't be read: {error}")));
         }
         let Some(snapshot) = source_state.valid_snapshot(now_ms) else {

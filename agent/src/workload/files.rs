@@ -3,8 +3,9 @@
 //!
 //! Invariant: an unreadable or invalid file never removes a pod. Its last valid contents stay in use, and if there are
 //! none, its pods are left unchanged. A file counts as removed only after it has been missing for a second, because
-//! editors remove files briefly while saving.
+//! editors remove files briefly while saving. A file or directory that does not respond is treated as unchanged.
 
+use crate::disk_worker::DiskWorker;
 use crate::workload::ScanResult;
 use crate::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use crate::workload::spec::{self, WorkloadSpec};
@@ -16,6 +17,7 @@ use std::io::{self, Read as _};
 use std::os::fd::{AsFd as _, AsRawFd, RawFd};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
@@ -34,6 +36,8 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(1);
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Delay after an event, so that a burst of changes causes one scan.
 const DEBOUNCE: Duration = Duration::from_millis(20);
+/// How long a scan waits for the directory or a file, and the interval between scans while one does not respond.
+const READ_WAIT: Duration = Duration::from_secs(3);
 
 /// A file with an ID that changes at every boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -45,6 +49,9 @@ pub struct DirectoryScanner {
     /// detect for them.
     boot_id: String,
     cache: BTreeMap<String, CachedFile>,
+    disk: DiskWorker,
+    /// Whether the directory could be read when it last responded.
+    is_readable: bool,
 }
 
 /// The cached state of one file.
@@ -55,6 +62,8 @@ struct CachedFile {
     specs: Option<Vec<WorkloadSpec>>,
     problem: Option<String>,
     missing_since: Option<Instant>,
+    /// Each file has its own, because a link may lead to another file system.
+    disk: Option<DiskWorker>,
 }
 
 /// File metadata that changes when a file is written. Replacing it by a rename changes the inode.
@@ -96,13 +105,18 @@ impl DirectoryScanner {
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         let boot_id = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default().trim().to_owned();
-        Self { dir, boot_id, cache: BTreeMap::new() }
+        Self { disk: reader_of(&dir), dir, boot_id, cache: BTreeMap::new(), is_readable: false }
     }
 
     /// Scans the directory and rereads the files that changed. `complete` names the files whose writer is known to have
     /// finished. Also returns the delay until the next scan, if one is needed sooner than usual.
     pub fn scan(&mut self, complete: &BTreeSet<String>) -> (Result<SourceSnapshot, String>, Option<Duration>) {
-        let mut names = match manifest_names(&self.dir) {
+        let dir = self.dir.clone();
+        let Some(listed) = self.disk.run(move || manifest_names(&dir)) else {
+            return (self.last_snapshot(), Some(READ_WAIT));
+        };
+        self.is_readable = listed.is_ok();
+        let mut names = match listed {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return (Err(format!("directory {} does not exist", self.dir.display())), Some(MISSING_DIR_INTERVAL));
@@ -120,7 +134,13 @@ impl DirectoryScanner {
         for name in &names {
             let entry = self.cache.entry(name.clone()).or_default();
             entry.missing_since = None;
-            match check_file(&self.dir.join(name), entry.stamp, complete.contains(name)) {
+            let (path, stamp, is_complete) = (self.dir.join(name), entry.stamp, complete.contains(name));
+            let disk = entry.disk.get_or_insert_with(|| reader_of(&path));
+            let checked = disk.run(move || check_file(&path, stamp, is_complete)).unwrap_or_else(|| {
+                rescan_after = rescan_after.or(Some(READ_WAIT));
+                FileCheck::Unreadable(None, "the file does not respond".to_owned())
+            });
+            match checked {
                 FileCheck::Unchanged => {}
                 FileCheck::Unsettled => rescan_after = Some(rescan_after.unwrap_or(SETTLE_TIME).min(SETTLE_TIME)),
                 FileCheck::Unreadable(stamp, message) => {
@@ -143,6 +163,18 @@ impl DirectoryScanner {
             entry.add_to_snapshot(name, &self.boot_id, &mut snapshot);
         }
         (Ok(snapshot), rescan_after)
+    }
+
+    /// Returns the result of a scan while the directory does not respond.
+    fn last_snapshot(&self) -> Result<SourceSnapshot, String> {
+        let problem = format!("directory {} does not respond", self.dir.display());
+        if !self.is_readable {
+            return Err(problem);
+        }
+        let mut snapshot = SourceSnapshot::default();
+        snapshot.problems.push((String::new(), format!("{problem} (its pods stay as they are)")));
+        self.cache.iter().for_each(|(name, entry)| entry.add_to_snapshot(name, &self.boot_id, &mut snapshot));
+        Ok(snapshot)
     }
 
     /// Evicts files that have been missing for [`REMOVAL_DELAY`]. Returns the time until the next one is due.
@@ -183,6 +215,10 @@ impl CachedFile {
         };
         snapshot.workloads.extend(specs.iter().map(workload));
     }
+}
+
+fn reader_of(path: &Path) -> DiskWorker {
+    DiskWorker::new(format!("reading {}", path.display()), READ_WAIT)
 }
 
 /// Returns the sorted names of the manifests in `dir`. Skips hidden files, such as editors' temporary files and the
@@ -304,7 +340,7 @@ fn completed_files(events: &[InotifyEvent]) -> BTreeSet<String> {
 
 /// Scans `dir` and sends the results until the receiver is dropped.
 pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
-    let watcher = DirectoryWatcher::new();
+    let (watcher, disk) = (DirectoryWatcher::new().map(Arc::new), reader_of(&dir));
     if let Err(error) = &watcher {
         tracing::warn!(%error, "inotify is unavailable; polling workload files every {} s", SCAN_INTERVAL.as_secs());
     }
@@ -313,7 +349,8 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
     loop {
         // Add the watch before scanning, so that no change is missed.
         if let Ok(watcher) = &watcher {
-            let _ = watcher.add_watch(&dir);
+            let (watcher, dir) = (watcher.clone(), dir.clone());
+            disk.run_async(move || drop(watcher.add_watch(&dir))).await;
         }
         let scanned = tokio::task::spawn_blocking(move || {
             let scanned = files.scan(&complete);

@@ -9,6 +9,7 @@
 use crate::view::shared::SharedView;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::local::{LocalWorkload, LocalWorkloads};
+use crate::workload::unit_name::{self, Aliases};
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{Pod, WaitProgrammedRequest};
@@ -91,9 +92,33 @@ pub struct HoldContext {
     pub channel: watch::Receiver<Option<Channel>>,
 }
 
+/// The unit that a request names.
+struct RequestedUnit<'a> {
+    name: &'a str,
+    aliases: watch::Receiver<Aliases>,
+}
+
+impl RequestedUnit<'_> {
+    fn has_name(&self, name: &str) -> bool {
+        let aliases = self.aliases.borrow();
+        let [own, other] = [self.name, name].map(|name| aliases.get(name).map_or(name, String::as_str));
+        own == other
+    }
+}
+
 /// Serves hold requests at `path` until cancelled. If the socket cannot be created, logs a warning and waits for
 /// cancellation, so that the agent keeps running.
 pub async fn serve(path: PathBuf, context: HoldContext, cancel: CancellationToken) {
+    serve_with_aliases(path, context, watch::channel(Aliases::new()).1, cancel).await;
+}
+
+/// Like [`serve`], but a request and a workload may use different `aliases` of a unit.
+pub(crate) async fn serve_with_aliases(
+    path: PathBuf,
+    context: HoldContext,
+    aliases: watch::Receiver<Aliases>,
+    cancel: CancellationToken,
+) {
     let listener = match listen(&path) {
         Ok(listener) => listener,
         Err(error) => {
@@ -106,7 +131,7 @@ pub async fn serve(path: PathBuf, context: HoldContext, cancel: CancellationToke
         tokio::select! {
             () = cancel.cancelled() => break,
             accepted = listener.accept(), if requests.len() < MAX_CONCURRENT_REQUESTS => match accepted {
-                Ok((stream, _)) => drop(requests.spawn(serve_connection(stream, context.clone()))),
+                Ok((stream, _)) => drop(requests.spawn(serve_connection(stream, context.clone(), aliases.clone()))),
                 // Probably out of file descriptors; retry shortly.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
@@ -127,7 +152,7 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn serve_connection(stream: UnixStream, mut context: HoldContext) {
+async fn serve_connection(stream: UnixStream, mut context: HoldContext, aliases: watch::Receiver<Aliases>) {
     let (reader, mut writer) = stream.into_split();
     let mut line = String::new();
     let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES));
@@ -135,7 +160,8 @@ async fn serve_connection(stream: UnixStream, mut context: HoldContext) {
     if !matches!(read, Ok(Ok(_))) {
         return;
     }
-    let Some((transition, unit, timeout)) = parse_request(&line) else { return };
+    let Some((transition, name, timeout)) = parse_request(&line) else { return };
+    let unit = &RequestedUnit { name, aliases };
     let result = tokio::time::timeout(timeout, context.hold(transition, unit, timeout)).await;
     let text = match result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs()))) {
         Ok(pods) => format!("{SUCCESS_PREFIX}: {pods} pods\n"),
@@ -156,7 +182,12 @@ fn parse_request(line: &str) -> Option<(Transition, &str, Duration)> {
 impl HoldContext {
     /// Waits until the unit's pods have reached the awaited state and every live node has programmed it. Returns the
     /// number of pods.
-    async fn hold(&mut self, transition: Transition, unit: &str, timeout: Duration) -> Result<usize, String> {
+    async fn hold(
+        &mut self,
+        transition: Transition,
+        unit: &RequestedUnit<'_>,
+        timeout: Duration,
+    ) -> Result<usize, String> {
         let channel = self.channel.clone();
         tokio::select! {
             result = self.hold_connected(transition, unit, timeout) => result,
@@ -164,13 +195,18 @@ impl HoldContext {
         }
     }
 
-    async fn hold_connected(&mut self, transition: Transition, unit: &str, timeout: Duration) -> Result<usize, String> {
+    async fn hold_connected(
+        &mut self,
+        transition: Transition,
+        unit: &RequestedUnit<'_>,
+        timeout: Duration,
+    ) -> Result<usize, String> {
         let discovered = tokio::time::timeout(
             AVAILABILITY_TIMEOUT,
             self.told.wait_for(|workloads| is_discovered(transition, unit, workloads.as_deref())),
         );
         if !matches!(discovered.await, Ok(Ok(_))) {
-            return Err(format!("unit {unit} is not known as a workload"));
+            return Err(format!("unit {} is not known as a workload", unit.name));
         }
         let mut view = self.shared.subscribe();
         let (revision, pods) = loop {
@@ -216,15 +252,15 @@ async fn wait_for_disconnect(mut channel: watch::Receiver<Option<Channel>>) {
 
 /// Returns the workloads that a unit declares or that are bound to it.
 fn unit_workloads<'a>(
-    unit: &'a str,
+    unit: &'a RequestedUnit<'_>,
     locals: &'a LocalWorkloads,
 ) -> impl Iterator<Item = (&'a NamespacedName, &'a LocalWorkload)> {
-    locals.iter().filter(move |(_, local)| local.unit.as_deref() == Some(unit))
+    locals.iter().filter(move |(_, local)| local.unit.as_deref().is_some_and(|name| unit.has_name(name)))
 }
 
 /// Returns whether discovery has progressed enough to wait for a unit's pods. A stop needs the first scan of all
 /// sources; a start also needs at least one workload for the unit.
-fn is_discovered(transition: Transition, unit: &str, workloads: Option<&LocalWorkloads>) -> bool {
+fn is_discovered(transition: Transition, unit: &RequestedUnit<'_>, workloads: Option<&LocalWorkloads>) -> bool {
     workloads.is_some_and(|locals| transition == Transition::Stop || unit_workloads(unit, locals).next().is_some())
 }
 
@@ -240,6 +276,7 @@ pub async fn request_hold(
     timeout: Duration,
 ) -> io::Result<String> {
     let path = state_dir.join(SOCKET);
+    let unit = unit_name::mangle(unit).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     let exchange = async {
         let mut stream = UnixStream::connect(&path).await?;
         stream.write_all(format!("{} {unit} {}\n", transition.as_str(), timeout.as_millis()).as_bytes()).await?;

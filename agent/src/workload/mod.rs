@@ -20,13 +20,14 @@ pub mod report;
 pub mod sockets;
 pub mod spec;
 pub mod systemd;
+mod unit_name;
 pub mod unit_section;
 pub mod units;
 mod write;
 
 use crate::plan::published::PublishedPort;
 use crate::view::shared::SharedView;
-use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS};
+use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS, UnitStatus, WorkloadState};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
@@ -45,6 +46,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
+use unit_name::Aliases;
 use write::PodWriter;
 
 #[doc(hidden)]
@@ -116,6 +118,7 @@ pub struct WorkloadController {
     context: WorkloadContext,
     /// The systemd units that workload files refer to.
     referenced_units: watch::Sender<BTreeSet<String>>,
+    aliases: watch::Sender<Aliases>,
     sources: SourceStates,
     desired: DesiredPods,
     /// The owners that `desired` was computed with; `None` if there was no view.
@@ -149,6 +152,7 @@ impl WorkloadController {
             settings,
             context,
             referenced_units: watch::Sender::new(BTreeSet::new()),
+            aliases: watch::Sender::default(),
             sources,
             desired: DesiredPods::default(),
             owners: None,
@@ -161,6 +165,11 @@ impl WorkloadController {
         })
     }
 
+    /// Returns a receiver of the aliases of the workloads' units.
+    pub(crate) fn aliases(&self) -> watch::Receiver<Aliases> {
+        self.aliases.subscribe()
+    }
+
     /// Runs until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         let (scan_sender, mut scans) = mpsc::channel(SCAN_CHANNEL_CAPACITY);
@@ -168,9 +177,10 @@ impl WorkloadController {
         let dir = self.settings.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
         source_tasks.spawn(files::run(dir, scan_sender.clone()));
         if self.settings.systemd != Bus::Off {
-            source_tasks.spawn(units::run(
+            source_tasks.spawn(units::run_with_aliases(
                 self.settings.systemd.clone(),
                 self.referenced_units.subscribe(),
+                self.aliases.clone(),
                 scan_sender.clone(),
             ));
         }
@@ -227,6 +237,13 @@ impl WorkloadController {
             let referenced_units: BTreeSet<String> = specs.filter_map(|spec| spec.unit.clone()).collect();
             self.referenced_units
                 .send_if_modified(|previous| std::mem::replace(previous, referenced_units.clone()) != referenced_units);
+        }
+        // A name that systemd has not been asked about yet may be an alias of a running unit. Without details, the
+        // unit's state is unknown.
+        if let Some(found) = self.sources.get_mut(&Source::Systemd).and_then(|state| state.found.as_mut()) {
+            for name in &*self.referenced_units.borrow() {
+                found.units.entry(name.clone()).or_insert(UnitStatus { state: WorkloadState::Stopped, details: None });
+            }
         }
     }
 

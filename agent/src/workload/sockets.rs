@@ -120,7 +120,7 @@ impl Engines {
             if state.is_in_grace_period(now_ms) {
                 merged.unreadable_scopes.insert(socket.scope.clone());
             }
-            if let Some((_, error)) = state.unreadable.as_ref().filter(|(_, error)| state.asked && !error.is_empty()) {
+            if let Some(error) = state.failure(now_ms) {
                 merged.problems.push((String::new(), format!("can't be read: {error}")));
             }
             if let Some(snapshot) = state.valid_snapshot(now_ms).cloned() {

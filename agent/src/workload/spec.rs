@@ -2,6 +2,7 @@
 //! container's labels. Each is converted to a Pod manifest and validated against Kubernetes' schema and rules.
 
 use crate::plan::Family;
+use crate::workload::unit_name;
 use fairlead_proto::convert;
 use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
@@ -143,7 +144,9 @@ impl ShortForm {
             self.merge_probe(probe);
         }
         let pod = decode_pod(&self.manifest()).map_err(|problems| format_short_form_errors(&problems))?;
-        Ok(WorkloadSpec { pod, unit: self.systemd.map(unit_name), user: self.user, short: true, family: None })
+        let unit = self.systemd.as_deref().map(unit_name::mangle).transpose();
+        let unit = unit.map_err(|error| format!("systemd: {error}"))?;
+        Ok(WorkloadSpec { pod, unit, user: self.user, short: true, family: None })
     }
 
     fn manifest(&self) -> Value {
@@ -417,11 +420,6 @@ pub fn build_pod(workload_spec: &WorkloadSpec, placement: Placement<'_>) -> Resu
 #[must_use]
 pub fn digest(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)[..16])
-}
-
-/// Appends `.service` to a unit name that lacks it.
-fn unit_name(name: String) -> String {
-    if name.ends_with(".service") { name } else { format!("{name}.service") }
 }
 
 fn split_list(text: &str) -> impl Iterator<Item = &str> {

@@ -128,6 +128,13 @@ impl Systemd {
             .await
     }
 
+    /// Returns the object path of the unit with this name or alias, or `None` if systemd does not have it in memory.
+    ///
+    /// `LoadUnit` would find it anyway, but the signals for loading and unloading it would trigger the next scan.
+    pub(super) async fn unit_path(&self, name: &str) -> Result<Option<OwnedObjectPath>, SystemdError> {
+        optional(self.call(MANAGER_PATH, MANAGER_INTERFACE, "GetUnit", &(name,)).await)
+    }
+
     /// Returns whether a unit file exists for `unit`.
     ///
     /// # Errors
@@ -181,7 +188,8 @@ impl Systemd {
             Some(name) => rule.sender(name)?,
             None => rule,
         };
-        Ok(MessageStream::for_match_rule(rule.build(), &self.connection, Some(MAX_QUEUED_SIGNALS)).await?)
+        let stream = MessageStream::for_match_rule(rule.build(), &self.connection, Some(MAX_QUEUED_SIGNALS));
+        Ok(tokio::time::timeout(CALL_TIMEOUT, stream).await.map_err(|_| SystemdError::Slow)??)
     }
 
     /// Calls `Subscribe`, without which systemd sends few signals. Ignores method errors, because subscribing twice

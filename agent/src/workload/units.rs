@@ -3,15 +3,17 @@
 //!
 //! Invariant: signal streams are always drained, and only the latest state of each unit is kept, so memory is bounded.
 
+mod scanner;
+
 use crate::workload::ScanResult;
-use crate::workload::desired::{SourceSnapshot, UnitDetails, UnitStatus, WorkloadState};
-use crate::workload::systemd::{Bus, SERVICE_INTERFACE, Systemd, SystemdError, UNIT_INTERFACE};
-use crate::workload::unit_section::{self, Pairs, UnitProperties};
+use crate::workload::desired::SourceSnapshot;
+use crate::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
+use crate::workload::unit_name::{self, Aliases};
 use data_encoding::HEXLOWER;
+use fairlead_proto::hangs;
 use fairlead_proto::model::workload::Source;
+use scanner::UnitScanner;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::Read as _;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
@@ -35,10 +37,6 @@ const DEBOUNCE: Duration = Duration::from_millis(100);
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Maximum number of units with buffered changes. Any more trigger a full scan.
 const MAX_BUFFERED_CHANGES: usize = 1_024;
-/// Maximum number of bytes read from a unit file or drop-in.
-const MAX_FILE_BYTES: u64 = 256 * 1024;
-/// Maximum number of files read for one unit.
-const MAX_FILES_PER_UNIT: usize = 64;
 
 /// Buffers the changes from signals until the scanner takes them.
 #[derive(Default)]
@@ -59,7 +57,9 @@ struct UnitChange {
 struct PendingChanges {
     /// The latest change of each unit, by object path.
     changes: BTreeMap<String, UnitChange>,
-    /// Whether a full scan is needed: units were added or removed, or the buffer overflowed.
+    /// The types of the units that were added or removed.
+    changed_types: BTreeSet<&'static str>,
+    /// Whether a full scan is needed in any case, as after an overflow of the buffer.
     needs_full_scan: bool,
     /// Whether systemd reloaded its unit files.
     reloaded: bool,
@@ -113,8 +113,10 @@ async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
             }
             "UnitNew" | "UnitRemoved" => {
                 let signal = body.deserialize::<(String, OwnedObjectPath)>();
-                if signal.is_ok_and(|(name, _)| name.ends_with(".service") && !name.starts_with(PROBE_UNIT_PREFIX)) {
-                    buffer.update(|pending| pending.needs_full_scan = true);
+                if let Ok((name, _)) = signal
+                    && !name.starts_with(PROBE_UNIT_PREFIX)
+                {
+                    buffer.update(|pending| pending.changed_types.extend(unit_name::unit_type(&name)));
                 }
             }
             // The argument is true when a reload starts and false when it finishes.
@@ -126,160 +128,42 @@ async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
     }
 }
 
-/// The cached state of one unit.
-struct CachedUnit {
-    properties: UnitProperties,
-    path: String,
-    /// The unit's `[X-Fairlead]` section, if it has one. It is reread only when systemd reloads its unit files.
-    pairs: Option<Pairs>,
-    /// Whether the unit's details are fetched, because it has a section or a workload file refers to it.
-    has_details: bool,
-}
-
-/// Scans and caches the host's service units.
-struct UnitScanner {
-    systemd: Systemd,
-    referenced: watch::Receiver<BTreeSet<String>>,
-    units: BTreeMap<String, CachedUnit>,
-    /// Units that workload files refer to but that do not exist.
-    missing: BTreeSet<String>,
-    /// Whether systemd has reloaded since the last full scan, so that the cached sections are stale.
-    reloaded: bool,
-}
-
-impl UnitScanner {
-    /// Runs a full scan.
-    async fn scan(&mut self) -> Result<(), SystemdError> {
-        let referenced = self.referenced.borrow_and_update().clone();
-        let mut units = BTreeMap::new();
-        for (name, _, load, active, sub, _, path, ..) in self.systemd.services().await? {
-            if name.starts_with(PROBE_UNIT_PREFIX) || (load != "loaded" && active == "inactive") {
-                continue;
-            }
-            let path = path.as_str().to_owned();
-            let pairs = match self.units.remove(&name) {
-                Some(old) if !self.reloaded => old.pairs,
-                _ => read_section(&self.systemd, &path).await?,
-            };
-            let has_details = pairs.is_some() || referenced.contains(&name);
-            let properties = UnitProperties { name: name.clone(), active, sub, ..UnitProperties::default() };
-            let mut unit = CachedUnit { properties, path, pairs, has_details };
-            if has_details {
-                fetch_details(&self.systemd, &mut unit).await?;
-            }
-            units.insert(name, unit);
-        }
-        self.missing.clear();
-        for name in referenced.into_iter().filter(|name| !units.contains_key(name)) {
-            if !self.systemd.has_file(&name).await? {
-                self.missing.insert(name);
-            }
-        }
-        (self.units, self.reloaded) = (units, false);
-        Ok(())
-    }
-
-    /// Applies buffered changes. Returns whether a full scan is needed.
-    fn apply_changes(&mut self, pending: PendingChanges) -> bool {
-        self.reloaded |= pending.reloaded;
-        let mut full_scan = pending.needs_full_scan;
-        for (path, change) in pending.changes {
-            let Some(unit) = self.units.values_mut().find(|unit| unit.path == path) else {
-                // An unknown unit needs a full scan only if it is a service, not a slice, socket or the like.
-                full_scan |= path.ends_with("_2eservice");
-                continue;
-            };
-            (unit.properties.active, unit.properties.sub) = (change.active, change.sub);
-            match change.invocation {
-                Some(invocation) => unit.properties.invocation = invocation,
-                None => full_scan = true,
-            }
-        }
-        full_scan
-    }
-
-    fn snapshot(&self) -> SourceSnapshot {
-        let mut snapshot = SourceSnapshot::default();
-        let missing =
-            |name: &String| (name.clone(), "a workload file refers to this unit, but it does not exist".to_owned());
-        snapshot.problems.extend(self.missing.iter().map(missing));
-        let mut alive = BTreeSet::new();
-        for (name, unit) in &self.units {
-            let properties = &unit.properties;
-            let state = unit_section::state(&properties.active, &properties.sub);
-            if state != WorkloadState::Stopped {
-                alive.insert(name.clone());
-            }
-            let details = unit
-                .has_details
-                .then(|| UnitDetails { run: properties.invocation.clone(), user: properties.user.clone() });
-            snapshot.units.insert(name.clone(), UnitStatus { state, details });
-            match unit.pairs.as_ref().map(|pairs| unit_section::to_workload(properties, pairs)) {
-                None => {}
-                Some(Ok(workload)) => snapshot.workloads.push(workload),
-                Some(Err(error)) => {
-                    snapshot
-                        .problems
-                        .push((name.clone(), format!("[X-Fairlead]: {error} (its pods stay as they are)")));
-                    snapshot.unknown.insert(name.clone());
-                }
-            }
-        }
-        snapshot.alive = Some(alive);
-        snapshot
-    }
-}
-
-/// Reads a unit's `[X-Fairlead]` section. Returns `None` if it has none or the unit no longer exists.
-async fn read_section(systemd: &Systemd, path: &str) -> Result<Option<Pairs>, SystemdError> {
-    let fragment = systemd.property(path, (UNIT_INTERFACE, "FragmentPath")).await?.map(String::try_from);
-    let dropins = systemd.property(path, (UNIT_INTERFACE, "DropInPaths")).await?.map(Vec::<String>::try_from);
-    let mut paths: Vec<String> = fragment.and_then(Result::ok).into_iter().collect();
-    paths.extend(dropins.and_then(Result::ok).into_iter().flatten());
-    paths.retain(|path| path.starts_with('/'));
-    let texts = tokio::task::spawn_blocking(move || {
-        paths.iter().take(MAX_FILES_PER_UNIT).filter_map(|path| read_unit_file(path)).collect::<Vec<String>>()
-    });
-    Ok(unit_section::parse(&texts.await.unwrap_or_default()))
-}
-
-/// Fetches the properties that the unit list lacks. If the unit no longer exists, the next full scan removes it.
-async fn fetch_details(systemd: &Systemd, unit: &mut CachedUnit) -> Result<(), SystemdError> {
-    let path = unit.path.as_str();
-    let invocation = systemd.property(path, (UNIT_INTERFACE, "InvocationID")).await?.map(Vec::<u8>::try_from);
-    let user = systemd.property(path, (SERVICE_INTERFACE, "User")).await?.map(String::try_from);
-    let stop_timeout = systemd.property(path, (SERVICE_INTERFACE, "TimeoutStopUSec")).await?.map(u64::try_from);
-    unit.properties.invocation = HEXLOWER.encode(&invocation.and_then(Result::ok).unwrap_or_default());
-    unit.properties.user = user.and_then(Result::ok).unwrap_or_default();
-    let seconds = stop_timeout.and_then(Result::ok).unwrap_or_default().div_ceil(1_000_000);
-    // Cap the stop timeout, which may be infinite, at one hour.
-    unit.properties.stop_seconds = i64::try_from(seconds).unwrap_or(i64::MAX).clamp(1, 3_600);
-    Ok(())
-}
-
-fn read_unit_file(path: &str) -> Option<String> {
-    let mut bytes = Vec::new();
-    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
-    // systemd runs a unit whose other sections are not UTF-8, so its workload must not disappear.
-    Some(fairlead_proto::text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
-}
-
 /// Scans units and sends the results until the receiver is dropped. Reconnects after errors. `referenced` has the units
 /// that workload files refer to.
 pub async fn run(bus: Bus, referenced: watch::Receiver<BTreeSet<String>>, scan_sender: mpsc::Sender<ScanResult>) {
+    run_with_aliases(bus, referenced, watch::Sender::default(), scan_sender).await;
+}
+
+/// Like [`run`], and publishes the units' `aliases` before each result.
+pub(super) async fn run_with_aliases(
+    bus: Bus,
+    referenced: watch::Receiver<BTreeSet<String>>,
+    aliases: watch::Sender<Aliases>,
+    scan_sender: mpsc::Sender<ScanResult>,
+) {
     let (mut backoff, mut last_logged) = (BACKOFF.0, String::new());
+    // Set from a call that timed out until the next successful scan.
+    let mut hang = None;
+    let mut last_scan = None::<SourceSnapshot>;
     loop {
         let mut has_scanned = false;
+        let on_scan = |scanner: &UnitScanner, snapshot: &SourceSnapshot| {
+            (has_scanned, hang, last_scan) = (true, None, Some(snapshot.clone()));
+            aliases.send_replace(scanner.aliases());
+        };
         let result = tokio::select! {
             () = scan_sender.closed() => return,
-            result = run_session(&bus, referenced.clone(), &scan_sender, &mut has_scanned) => result,
+            result = run_session(&bus, referenced.clone(), &scan_sender, on_scan) => result,
         };
+        let is_slow = matches!(result, Err(SystemdError::Slow));
+        hang = is_slow.then(|| hang.take().unwrap_or_else(|| hangs::track("a D-Bus call to systemd")));
         let Err(error) = result.map_err(|error| error.to_string()) else { return };
         if has_scanned || last_logged != error {
             tracing::info!(why = error, "cannot scan systemd units; retrying");
             last_logged.clone_from(&error);
         }
-        if scan_sender.send(ScanResult::new(Source::Systemd, Err(error))).await.is_err() {
+        let result = last_scan.clone().filter(|_| is_slow).map(|snapshot| snapshot.while_hung(&error)).ok_or(error);
+        if scan_sender.send(ScanResult::new(Source::Systemd, result)).await.is_err() {
             return;
         }
         backoff = if has_scanned { BACKOFF.0 } else { (backoff * 2).min(BACKOFF.1) };
@@ -290,13 +174,13 @@ pub async fn run(bus: Bus, referenced: watch::Receiver<BTreeSet<String>>, scan_s
     }
 }
 
-/// Scans units for the lifetime of one connection, and sets `has_scanned` after the first scan. Returns `Ok` if the
+/// Scans units for the lifetime of one connection, and calls `on_scan` before each result. Returns `Ok` if the
 /// workload task has stopped.
 async fn run_session(
     bus: &Bus,
-    referenced: watch::Receiver<BTreeSet<String>>,
+    mut referenced: watch::Receiver<BTreeSet<String>>,
     scan_sender: &mpsc::Sender<ScanResult>,
-    has_scanned: &mut bool,
+    mut on_scan: impl FnMut(&UnitScanner, &SourceSnapshot),
 ) -> Result<(), SystemdError> {
     let systemd = Systemd::connect(bus).await?;
     let buffer = Arc::new(ChangeBuffer::default());
@@ -304,23 +188,24 @@ async fn run_session(
     for stream in systemd.changes().await? {
         listeners.spawn(buffer_signals(stream, buffer.clone()));
     }
-    let mut scanner =
-        UnitScanner { systemd, referenced, units: BTreeMap::new(), missing: BTreeSet::new(), reloaded: false };
+    let mut scanner = UnitScanner::new(systemd);
     let mut interval = tokio::time::interval_at(tokio::time::Instant::now() + FULL_SCAN_INTERVAL, FULL_SCAN_INTERVAL);
     let mut full_scan = true;
     loop {
         if full_scan {
-            scanner.scan().await?;
+            let names = referenced.borrow_and_update().clone();
+            scanner.scan(&names).await?;
         }
-        *has_scanned = true;
-        if scan_sender.send(ScanResult::new(Source::Systemd, Ok(scanner.snapshot()))).await.is_err() {
+        let snapshot = scanner.snapshot();
+        on_scan(&scanner, &snapshot);
+        if scan_sender.send(ScanResult::new(Source::Systemd, Ok(snapshot))).await.is_err() {
             return Ok(());
         }
         full_scan = tokio::select! {
             _ = interval.tick() => true,
             _ = listeners.join_next() => return Err(SystemdError::Ended),
             () = buffer.changed.notified() => scanner.apply_changes(buffer.take()),
-            changed = scanner.referenced.changed() => {
+            changed = referenced.changed() => {
                 if changed.is_err() {
                     return Ok(());
                 }
@@ -329,7 +214,9 @@ async fn run_session(
         };
         if full_scan {
             // Send the changes known so far without waiting for the full scan.
-            if scan_sender.send(ScanResult::new(Source::Systemd, Ok(scanner.snapshot()))).await.is_err() {
+            let snapshot = scanner.snapshot();
+            on_scan(&scanner, &snapshot);
+            if scan_sender.send(ScanResult::new(Source::Systemd, Ok(snapshot))).await.is_err() {
                 return Ok(());
             }
             tokio::time::sleep(DEBOUNCE).await;

@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -30,6 +31,10 @@ struct EngineState {
     containers: Mutex<Vec<(Value, Value)>>,
     /// If set, listing containers fails with status 500.
     failing: Mutex<bool>,
+    /// Inspecting a container hangs if its ID starts with `hung`, and fails if it starts with `broken`, while this is set.
+    is_sick: Mutex<bool>,
+    /// If set, listing containers hangs.
+    is_hung: Mutex<bool>,
     /// The response to `/info`.
     info: Value,
     events: broadcast::Sender<String>,
@@ -38,6 +43,9 @@ struct EngineState {
 type Engine = Arc<EngineState>;
 
 async fn list_containers(State(engine): State<Engine>, RawQuery(query): RawQuery) -> Response {
+    if *engine.is_hung.lock().unwrap() {
+        return std::future::pending().await;
+    }
     if *engine.failing.lock().unwrap() {
         let body = json!({"message": "a container is in a state that nobody knows"}).to_string();
         return (StatusCode::INTERNAL_SERVER_ERROR, body).into_response();
@@ -48,6 +56,13 @@ async fn list_containers(State(engine): State<Engine>, RawQuery(query): RawQuery
 }
 
 async fn inspect_container(State(engine): State<Engine>, Path(id): Path<String>) -> Response {
+    let is_sick = *engine.is_sick.lock().unwrap();
+    if is_sick && id.starts_with("hung") {
+        return std::future::pending().await;
+    }
+    if is_sick && id.starts_with("broken") {
+        return (StatusCode::INTERNAL_SERVER_ERROR, json!({"message": "layer not found"}).to_string()).into_response();
+    }
     let containers = engine.containers.lock().unwrap();
     match containers.iter().find(|(summary, _)| summary["Id"] == id) {
         Some((_, inspected)) => inspected.to_string().into_response(),
@@ -64,6 +79,8 @@ fn mock_engine(info: Value) -> Engine {
     Arc::new(EngineState {
         containers: Mutex::default(),
         failing: Mutex::default(),
+        is_sick: Mutex::default(),
+        is_hung: Mutex::default(),
         info,
         events: broadcast::channel(16).0,
     })
@@ -289,4 +306,53 @@ async fn missing_ports_are_a_problem_only_for_running_containers() {
     let found = readings.wait_for("a reading", Result::ok).await;
     assert_eq!(found.problems.iter().map(|(origin, _)| origin.as_str()).collect::<Vec<_>>(), ["running"]);
     assert_eq!(found.alive, Some(["running".to_owned()].into()));
+}
+
+#[tokio::test]
+async fn containers_that_cannot_be_inspected_keep_their_pods_and_delay_no_other() {
+    let (dir, engine) = (tempfile::tempdir().unwrap(), mock_engine(json!({})));
+    let running = |id: &str| container(id, &json!({"fairlead.io/name": "web"}), "running", "t1");
+    let origins =
+        |found: &SourceSnapshot| found.workloads.iter().map(|workload| workload.origin.clone()).collect::<Vec<_>>();
+    *engine.containers.lock().unwrap() = ["broken", "hung", "old"].map(running).to_vec();
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    readings.wait_for("three workloads", |found| (origins(&found.unwrap()).len() == 3).then_some(())).await;
+
+    // More containers hang than are inspected at once, and they come before the new one.
+    let starting: BTreeSet<String> = (0..20).map(|number| format!("hung{number}")).collect();
+    let ids = starting.iter().map(String::as_str).chain(["broken", "hung", "new"]);
+    *engine.is_sick.lock().unwrap() = true;
+    *engine.containers.lock().unwrap() = ids.map(running).collect();
+    while engine.events.send(json!({"Action": "start"}).to_string()).is_err() {
+        tokio::task::yield_now().await;
+    }
+    let is_updated = |found: &SourceSnapshot| origins(found) == ["broken", "hung", "new"];
+    let found = readings.wait_for("the new container", |found| Some(found.unwrap()).filter(is_updated)).await;
+    assert!(found.problems.iter().all(|(origin, _)| origin == "broken"), "it waited for a timeout: {found:?}");
+
+    let is_reported = |found: &SourceSnapshot| found.problems.len() == starting.len() + 2;
+    let found = readings.wait_for("a problem for each", |found| Some(found.unwrap()).filter(is_reported)).await;
+    assert!(found.problems[0].1.contains("500 layer not found") && found.problems[1].1.contains("no response"));
+    assert!(is_updated(&found) && found.unknown == starting, "{found:?}");
+    assert!(found.alive.unwrap().is_superset(&starting), "their pods from an earlier run of the agent must stay");
+
+    // The list alone tells that a container has stopped.
+    engine.containers.lock().unwrap()[starting.len() + 1].0["State"] = "exited".into();
+    readings.wait_for_state("hung", WorkloadState::Stopped).await;
+    *engine.is_sick.lock().unwrap() = false;
+    let is_recovered = |found: &SourceSnapshot| found.problems.is_empty() && found.unknown.is_empty();
+    readings.wait_for("the recovery", |found| Some(found.unwrap()).filter(is_recovered)).await;
+}
+
+#[tokio::test]
+async fn engine_that_hangs_is_reported_and_keeps_its_workloads() {
+    let (dir, engine) = (tempfile::tempdir().unwrap(), mock_engine(json!({})));
+    *engine.containers.lock().unwrap() = vec![container("web", &json!({"fairlead.io/name": "web"}), "running", "t1")];
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    readings.wait_for("the workload", |found| found.unwrap().workloads.pop()).await;
+    *engine.is_hung.lock().unwrap() = true;
+    let found =
+        readings.wait_for("the problem", |found| Some(found.unwrap()).filter(|found| !found.problems.is_empty()));
+    let found = found.await;
+    assert!(found.workloads.len() == 1 && found.problems[0].1.contains("no response"), "{found:?}");
 }

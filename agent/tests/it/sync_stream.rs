@@ -1,10 +1,13 @@
 //! Tests the agent against a mock server: the sync protocol, restarts, reconnects and probes. The agent runs in dry-run
 //! mode.
 
+use crate::common::agent::assert_within;
 use crate::common::mock_server::{accept_stream, start_server};
 use crate::common::{endpoint, endpoint_changes, full_delta, service};
 use fairlead_agent::shutdown::StopHandle;
+use fairlead_agent::view::store::ViewStore;
 use fairlead_agent::{Config, Mode, RunOptions, run_with};
+use fairlead_proto::hangs;
 use fairlead_proto::v1::{
     Condition, Container, DataplaneQuery, EndpointRef, ExecAction, Goodbye, HostCheckAnswer, HostCheckQuery,
     HttpGetAction, IntOrString, Leave, NodeDelta, ObjectMeta, Pod, PodReadiness, PodSpec, PodStatus, Probe,
@@ -192,6 +195,35 @@ async fn resumes_from_saved_view_after_restart() {
     second.send_welcome().await;
     second.send_delta(NodeDelta { from: Some(8), to: 8, digest: view.digest(), ..NodeDelta::default() }).await;
     assert_eq!(second.next_applied().await, 8);
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn programs_updates_while_the_state_directory_hangs_and_saves_them_later() {
+    let (address, mut streams) = start_server().await;
+    let state = tempfile::tempdir().unwrap();
+    let mut view = example_view();
+    let agent = Agent::start(&[&address], state.path());
+    let mut stream = accept_stream(&mut streams).await;
+    // Opening a FIFO blocks until it has a reader.
+    let temporary = state.path().join("view.tmp");
+    nix::unistd::mkfifo(&temporary, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    stream.send_welcome().await;
+    stream.send_delta(view.to_delta()).await;
+    assert_eq!(stream.next_applied().await, 7);
+    stream.send_delta(remove_endpoint(&mut view, 8)).await;
+    assert_eq!(stream.next_applied().await, 8);
+    assert!(hangs::older_than(Duration::ZERO).iter().any(|call| call.contains("saving the view")));
+
+    std::fs::read(&temporary).unwrap();
+    let saved_revision = || {
+        let copy = tempfile::tempdir().unwrap();
+        for name in ["view", "deltas"] {
+            std::fs::copy(state.path().join(name), copy.path().join(name)).ok()?;
+        }
+        Some(ViewStore::open(copy.path()).unwrap().1.view.revision)
+    };
+    assert_within("the view is saved", Duration::from_secs(20), || saved_revision() == Some(8)).await;
     agent.stop().await;
 }
 

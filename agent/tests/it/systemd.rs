@@ -142,6 +142,34 @@ async fn follows_unit_states_and_reports_lost_bus() {
     tokio::time::timeout(Duration::from_secs(10), follower).await.unwrap().unwrap();
 }
 
+#[tokio::test]
+async fn unit_file_that_hangs_is_reported_and_delays_no_other_unit() {
+    let daemon = Daemon::start();
+    let [hung, web] = ["hung", "web"].map(|name| daemon.dir.path().join(name));
+    nix::unistd::mkfifo(&hung, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    std::fs::write(&web, "[X-Fairlead]\nPort=8080\n").unwrap();
+    let unit =
+        |file: &PathBuf| UnitState { active: "active".into(), files: vec![file.clone()], ..UnitState::default() };
+    let units: SharedUnits = Arc::default();
+    units.lock().unwrap().extend([("hung.service".to_owned(), unit(&hung)), ("web.service".to_owned(), unit(&web))]);
+    let systemd = Systemd::start(&daemon, units).await;
+    let ((_names_sender, names), (sender, receiver)) = (watch::channel(BTreeSet::new()), mpsc::channel(16));
+    tokio::spawn(run(Bus::At(daemon.address()), names, sender));
+    let mut readings = ReadingStream(receiver);
+
+    let found = readings.wait_for("a workload", |found| found.clone().ok().filter(|it| !it.workloads.is_empty())).await;
+    assert!(found.unknown.contains("hung.service") && found.problems[0].1.contains("do not respond"), "{found:?}");
+    systemd.update_unit("web.service", |unit| unit.active = "inactive".into()).await;
+    readings.wait_for_state("web.service", WorkloadState::Stopped).await;
+
+    let writer = std::fs::File::options().write(true).open(&hung).unwrap();
+    std::fs::remove_file(&hung).unwrap();
+    std::fs::copy(&web, &hung).unwrap();
+    drop(writer);
+    systemd.signal(ROOT, MANAGER, "Reloading", &(false,)).await;
+    readings.wait_for_state("hung.service", WorkloadState::Running(None)).await;
+}
+
 const JOB_PATH: &str = "/org/freedesktop/systemd1/job/7";
 
 struct SystemState(&'static str);

@@ -7,6 +7,7 @@ use crate::options::read_small_file;
 use fairlead_proto::tls::Transport;
 use fairlead_proto::token::UserToken;
 use fairlead_proto::trace;
+use fairlead_server::api::member_headers::MEMBERS_HEADER;
 use std::path::Path;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -22,7 +23,7 @@ pub fn read(path: &Path) -> Result<UserToken, Failure> {
     text.parse().map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 
-/// An [`Interceptor`] that adds the bearer token and the trace context to every call.
+/// An [`Interceptor`] that adds the bearer token and the trace context to every call, and asks for the members.
 #[derive(Clone, Default)]
 pub struct MetadataInterceptor {
     authorization: Option<MetadataValue<Ascii>>,
@@ -43,6 +44,7 @@ impl MetadataInterceptor {
 impl Interceptor for MetadataInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         trace::inject(request.metadata_mut());
+        request.metadata_mut().insert(MEMBERS_HEADER, MetadataValue::from_static("1"));
         if let Some(value) = &self.authorization {
             request.metadata_mut().insert("authorization", value.clone());
         }

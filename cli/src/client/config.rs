@@ -285,7 +285,7 @@ pub fn kubeconfig(url: &str, target: &Target) -> Value {
 }
 
 /// Extracts `host:port` from `host:port`, `https://host:port` or `http://host:port`.
-fn parse_address(text: &str) -> Result<String, Failure> {
+pub(super) fn parse_address(text: &str) -> Result<String, Failure> {
     let host_port = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://")).unwrap_or(text);
     let host_port = host_port.trim_end_matches('/');
     let invalid = || Failure::local(format!("invalid server address {text:?}: expected HOST:PORT"));

@@ -4,6 +4,8 @@
 
 use crate::client::bearer::MetadataInterceptor;
 use crate::client::failure::Failure;
+use crate::client::known_servers::KnownServers;
+use crate::client::member_cache::MemberCache;
 use crate::client::retry::{ATTEMPT_TIMEOUT, Attempt, RequestKind};
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::tls::Transport;
@@ -19,10 +21,11 @@ use fairlead_proto::v1::{
     UpdateRequest, WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest, WatchResponse, WriteOptions,
 };
 use jiff::Timestamp;
-use std::sync::OnceLock;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
@@ -32,14 +35,16 @@ use tonic::{Response, Status, Streaming};
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A timeout long enough to stand for "no timeout".
 pub(super) const NO_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+/// How often the members are requested while a watch is open.
+const MEMBERS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A client for a cluster's servers that connects lazily, retries and fails over between them.
 pub struct ServerPool {
-    pub(super) addresses: Vec<String>,
+    pub(super) known: Arc<KnownServers>,
     pub(super) transport: Transport,
     pub(super) interceptor: MetadataInterceptor,
-    /// The cached connection to each server, in the order of `addresses`.
-    pub(super) channels: Vec<Mutex<Option<Channel>>>,
+    /// The task that follows the membership through the latest watch's server.
+    members_task: Mutex<JoinSet<()>>,
     /// Index of the server to try next.
     pub(super) current_index: AtomicUsize,
     pub(super) request_timeout: Duration,
@@ -62,10 +67,10 @@ impl ServerPool {
     /// limit.
     pub fn new(addresses: &[String], transport: Transport, token: Option<UserToken>, timeout: Duration) -> Self {
         Self {
-            addresses: addresses.to_vec(),
+            known: Arc::new(KnownServers::new(addresses, None)),
             interceptor: MetadataInterceptor::new(&transport, token.as_ref()),
             transport,
-            channels: addresses.iter().map(|_| Mutex::new(None)).collect(),
+            members_task: Mutex::default(),
             current_index: AtomicUsize::new(0),
             request_timeout: if timeout.is_zero() { NO_TIMEOUT } else { timeout },
             certificate_expired_at: None,
@@ -75,6 +80,12 @@ impl ServerPool {
             revision_before_first_write: OnceLock::new(),
             latest_revision: AtomicU64::new(0),
         }
+    }
+
+    /// Also uses the members in `cache`, after the configured servers, and keeps it current.
+    #[must_use]
+    pub(super) fn with_member_cache(self, cache: Option<MemberCache>) -> Self {
+        Self { known: Arc::new(KnownServers::new(&self.known.configured, cache)), ..self }
     }
 
     /// Makes reads use the contacted server's local state, which may be stale but needs no quorum.
@@ -99,9 +110,9 @@ impl ServerPool {
         }
     }
 
-    /// Returns the addresses of the servers.
+    /// Returns the addresses of the configured servers.
     pub fn addresses(&self) -> &[String] {
-        &self.addresses
+        &self.known.configured
     }
 
     /// Gets one object.
@@ -301,21 +312,49 @@ impl ServerPool {
     /// Fails if the request is rejected or no server responds in time.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchResponse>, Failure> {
         self.send(request, RequestKind::Sequential, async |channel, request| {
-            objects_client(channel).watch(request).await
+            let response = objects_client(channel.clone()).watch(request).await?;
+            self.follow_members(channel);
+            Ok(response)
         })
         .await
     }
 
+    /// Keeps asking a watch's server for the members, because a watch can outlast every server known at its start.
+    fn follow_members(&self, channel: InterceptedChannel) {
+        if !self.known.learns_members() {
+            return;
+        }
+        let (known, mut client, mut task) = (self.known.clone(), AccessClient::new(channel), JoinSet::new());
+        task.spawn(async move {
+            loop {
+                tokio::time::sleep(MEMBERS_INTERVAL).await;
+                let Ok(response) = client.can_i(CanIRequest::default()).await else { return };
+                known.observe(response.metadata(), true);
+            }
+        });
+        *self.members_task.lock().unwrap_or_else(PoisonError::into_inner) = task;
+    }
+
     /// Makes the next server the current one, after a failed attempt or an interrupted stream.
     pub fn switch_to_next_server(&self) {
-        let next = (self.current_index.load(Ordering::Relaxed) + 1) % self.addresses.len().max(1);
+        let next = (self.current_index.load(Ordering::Relaxed) + 1) % self.known.count().max(1);
         self.current_index.store(next, Ordering::Relaxed);
     }
 
-    /// Queries all servers concurrently and returns each address with its diagnostics or an error message.
+    /// Queries the configured servers concurrently and returns each address with its diagnostics or an error message.
+    /// If none responds, the learned members are queried too.
     pub async fn diagnose(&self) -> Vec<(String, Result<DiagnoseResponse, String>)> {
+        let mut results = self.diagnose_each(0..self.known.configured.len()).await;
+        if results.iter().all(|(_, result)| result.is_err()) {
+            results.extend(self.diagnose_each(self.known.configured.len()..self.known.count()).await);
+        }
+        results
+    }
+
+    async fn diagnose_each(&self, indexes: Range<usize>) -> Vec<(String, Result<DiagnoseResponse, String>)> {
         let deadline = Instant::now() + self.request_timeout.min(ATTEMPT_TIMEOUT);
-        let calls = self.addresses.iter().enumerate().map(|(index, address)| async move {
+        let calls = indexes.map(|index| async move {
+            let address = self.known.get(index).map(|server| server.address.clone()).unwrap_or_default();
             let call = async |channel| MaintenanceClient::new(channel).diagnose(DiagnoseRequest {}).await;
             let result = match self.try_server(index, deadline, call).await {
                 Attempt::Success(result) => Ok(result),
@@ -324,7 +363,7 @@ impl ServerPool {
                     Err(message)
                 }
             };
-            (address.clone(), result)
+            (address, result)
         });
         futures::future::join_all(calls).await
     }

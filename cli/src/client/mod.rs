@@ -18,6 +18,8 @@ mod findings;
 mod fuzz;
 mod jsonpath;
 mod kinds;
+mod known_servers;
+mod member_cache;
 mod output;
 mod paths;
 mod programmed;
@@ -42,6 +44,7 @@ use failure::Failure;
 use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::trace;
 use jiff::Timestamp;
+use member_cache::MemberCache;
 use progress::Progress;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -204,7 +207,10 @@ impl GlobalOptions {
             }
         };
         let request_timeout = self.request_timeout.unwrap_or(DEFAULT_REQUEST_TIMEOUT);
+        let ca = target.credentials.as_ref().map_or("", |credentials| &credentials.ca);
+        let cache = MemberCache::from_env(&target.servers, ca);
         let servers = ServerPool::new(&target.servers, transport, target.token, request_timeout)
+            .with_member_cache(cache)
             .with_expired_certificate(expired_at);
         Ok(Session { servers, namespace: target.namespace, namespace_given: target.namespace_given })
     }

@@ -6,6 +6,8 @@
 
 use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, ServerPool};
 use crate::client::failure::{self, CERTIFICATE_REJECTED, Failure};
+use crate::client::known_servers::Server;
+use crate::client::member_cache::Membership;
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, RequestId};
@@ -103,16 +105,17 @@ impl ServerPool {
         let start_attempt = async |index| {
             self.try_server(index, deadline, async |intercepted| call(intercepted, request.clone()).await).await
         };
+        let is_configured = |index| index < self.known.configured.len();
         let mut in_flight = FuturesUnordered::new();
         let mut busy_servers = BTreeSet::new();
         for round in 1_usize.. {
-            let index = self.current_index.load(Ordering::Relaxed) % self.addresses.len().max(1);
+            let index = self.current_index.load(Ordering::Relaxed) % self.known.count().max(1);
             if busy_servers.insert(index) {
                 let attempt = start_attempt(index);
                 in_flight.push(async move { (index, attempt.await) });
             }
             let hedge_delay =
-                if matches!(kind, RequestKind::Read) && self.addresses.len() > 1 { HEDGE_DELAY } else { NO_TIMEOUT };
+                if matches!(kind, RequestKind::Read) && self.known.count() > 1 { HEDGE_DELAY } else { NO_TIMEOUT };
             let Ok(Some((index, attempt))) = timeout(hedge_delay, in_flight.next()).await else {
                 self.switch_to_next_server();
                 continue;
@@ -128,7 +131,9 @@ impl ServerPool {
                 }
                 Attempt::Retryable(message) => (last_error, connected, has_server_error) = (message, true, true),
                 // A server's error is more informative than a connection failure or a timeout, so do not overwrite it.
-                Attempt::Unreachable(message) if !connected => last_error = message,
+                Attempt::Unreachable(message) if !connected && (is_configured(index) || last_error.is_empty()) => {
+                    last_error = message;
+                }
                 Attempt::Unreachable(_) => {}
                 Attempt::OutcomeUnknown(message) => {
                     if !has_server_error {
@@ -142,13 +147,13 @@ impl ServerPool {
             let all_unreachable = !connected
                 && busy_servers.is_empty()
                 && started.elapsed() >= UNREACHABLE_TIMEOUT
-                && round >= self.addresses.len();
+                && round >= self.known.count();
             let remaining = deadline.saturating_duration_since(Instant::now());
             if all_unreachable || remaining < MIN_ATTEMPT_TIME {
                 break;
             }
-            if round.is_multiple_of(self.addresses.len()) {
-                let rounds = u32::try_from(round / self.addresses.len()).unwrap_or(u32::MAX).min(8);
+            if round.is_multiple_of(self.known.count()) {
+                let rounds = u32::try_from(round / self.known.count()).unwrap_or(u32::MAX).min(8);
                 let backoff = (INITIAL_BACKOFF * 2_u32.pow(rounds - 1)).min(MAX_BACKOFF);
                 // Leave enough time for a final attempt.
                 tokio::time::sleep(backoff.min(remaining - MIN_ATTEMPT_TIME)).await;
@@ -183,9 +188,12 @@ impl ServerPool {
         deadline: Instant,
         call: impl AsyncFn(InterceptedChannel) -> Result<Response<A>, Status>,
     ) -> Attempt<A> {
-        let address = self.addresses.get(index).map_or("", String::as_str);
+        let Some(server) = self.known.get(index) else {
+            return Attempt::Unreachable("Unable to connect to the server: no server address is configured".to_owned());
+        };
+        let address = &server.address;
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let channel = match timeout(remaining, self.channel(index)).await {
+        let channel = match timeout(remaining, self.channel(&server)).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(message)) => return Attempt::Unreachable(message),
             Err(_) => {
@@ -195,11 +203,14 @@ impl ServerPool {
             }
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let attempt_timeout = if self.addresses.len() > 1 { remaining.min(ATTEMPT_TIMEOUT) } else { remaining };
+        let attempt_timeout = if self.known.count() > 1 { remaining.min(ATTEMPT_TIMEOUT) } else { remaining };
         let intercepted = InterceptedService::new(channel, self.interceptor.clone());
         let result = timeout(attempt_timeout, call(intercepted)).await;
         let status = match result {
-            Ok(Ok(response)) => return Attempt::Success(response.into_inner()),
+            Ok(Ok(response)) => {
+                self.known.observe(response.metadata(), true);
+                return Attempt::Success(response.into_inner());
+            }
             Ok(Err(status)) => status,
             Err(_) => {
                 return Attempt::OutcomeUnknown(format!(
@@ -208,11 +219,19 @@ impl ServerPool {
                 ));
             }
         };
+        let headers = status.metadata().clone();
+        let attempt = self.classify_error(&server, status).await;
+        self.known.observe(&headers, matches!(attempt, Attempt::Rejected(_)));
+        attempt
+    }
+
+    async fn classify_error<A>(&self, server: &Server, status: Status) -> Attempt<A> {
+        let address = &server.address;
         let problem = failure::problem_from_status(&status);
         if status.details().is_empty() && failure::describe_status(&status).contains(TLS_ALERT_MESSAGE) {
             // With TLS 1.3, the rejection arrives after the client has finished its handshake. The server read no
             // request.
-            self.disconnect(index).await;
+            server.disconnect().await;
             return Attempt::Unreachable(format!(
                 "Unable to connect to the server: {address}: {CERTIFICATE_REJECTED} ({})",
                 failure::describe_status(&status)
@@ -222,7 +241,7 @@ impl ServerPool {
             // Errors from the API carry details. Without them, the connection broke or a proxy responded.
             match status.code() {
                 Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal | Code::DeadlineExceeded => {
-                    self.disconnect(index).await;
+                    server.disconnect().await;
                     // A TLS server closes the connection on plaintext clients and on certificates from a retired CA.
                     let hint = if self.transport.is_tls() {
                         "; if this persists, check that the client certificate's CA has not been retired"
@@ -247,12 +266,10 @@ impl ServerPool {
         }
     }
 
-    /// Returns the cached connection to the server at `index`, connecting if there is none.
-    async fn channel(&self, index: usize) -> Result<Channel, String> {
-        let (Some(address), Some(slot)) = (self.addresses.get(index), self.channels.get(index)) else {
-            return Err("Unable to connect to the server: no server address is configured".to_owned());
-        };
-        let mut slot = slot.lock().await;
+    /// Returns the cached connection to a server, connecting if there is none.
+    async fn channel(&self, server: &Server) -> Result<Channel, String> {
+        let address = &server.address;
+        let mut slot = server.channel.lock().await;
         if let Some(channel) = slot.as_ref() {
             return Ok(channel.clone());
         }
@@ -281,15 +298,20 @@ impl ServerPool {
                      data directory"
             )));
         }
+        if let Some(required) = &server.required_cluster_id
+            && self.cluster_id_of(&channel).await.as_ref() != Some(required)
+        {
+            return Err(connect_error(format!("it does not respond as a member of cluster {required}")));
+        }
         *slot = Some(channel.clone());
         Ok(channel)
     }
 
-    /// Drops a broken connection, so that the next attempt can distinguish a failure to connect from a lost response.
-    async fn disconnect(&self, index: usize) {
-        if let Some(slot) = self.channels.get(index) {
-            *slot.lock().await = None;
-        }
+    /// Asks a server which cluster it belongs to. This needs no quorum.
+    async fn cluster_id_of(&self, channel: &Channel) -> Option<String> {
+        let mut client = AccessClient::new(InterceptedService::new(channel.clone(), self.interceptor.clone()));
+        let response = timeout(CONNECT_TIMEOUT, client.can_i(CanIRequest::default())).await.ok()?.ok()?;
+        Some(Membership::from_headers(response.metadata())?.cluster_id)
     }
 }
 

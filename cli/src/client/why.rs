@@ -50,6 +50,9 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     };
     let checks = ServiceChecks::new(facts, service);
     let mut findings = check_backends(facts);
+    if checks.has_selector() && findings.iter().any(|finding| finding.level == Level::Wrong) {
+        findings.extend(hosts::check_workloads(facts));
+    }
     if checks.spec.r#type != "ExternalName" {
         findings.extend(check_dataplanes(facts, facts.revision()));
         findings.extend(check_traffic(facts));

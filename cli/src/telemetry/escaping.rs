@@ -1,6 +1,7 @@
 //! Escapes control characters in logs, so that a logged value can neither drive a terminal nor forge a line.
 
 use crate::console;
+use crate::telemetry::log_queue::QueuedStderr;
 use std::io::{self, Write};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
@@ -22,12 +23,12 @@ pub struct EscapedStderr;
 
 impl Write for EscapedStderr {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        io::stderr().write_all(console::escape(&String::from_utf8_lossy(event)).as_bytes())?;
+        QueuedStderr.write_all(console::escape(&String::from_utf8_lossy(event)).as_bytes())?;
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }
 

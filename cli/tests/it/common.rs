@@ -170,9 +170,9 @@ impl Cluster {
 
     /// Builds a `fairlead` command that runs in the cluster's network namespace, if it has one.
     pub fn fairlead(&self) -> Command {
-        let Some(netns) = &self.netns else { return Command::new(FAIRLEAD) };
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", netns, FAIRLEAD]);
+        let mut command = Command::new(if self.netns.is_some() { "ip" } else { FAIRLEAD });
+        command.args(self.netns.iter().flat_map(|netns| ["netns", "exec", netns.as_str(), FAIRLEAD]));
+        command.env("FAIRLEAD_MEMBER_CACHE", "off");
         command
     }
 
@@ -215,7 +215,8 @@ impl Cluster {
 
     /// Replaces a single-server cluster with one restored from `backup`, at the same addresses.
     ///
-    /// The state is that of the backup. The revision jumps ahead by a billion, and all earlier history is compacted.
+    /// The state is that of the backup. The revision jumps ahead by at least a billion, and all earlier history is
+    /// compacted.
     pub fn restore(&mut self, backup: &Path) {
         self.servers[0].as_mut().unwrap().kill_9();
         std::fs::remove_dir_all(self.data_dir(0)).unwrap();

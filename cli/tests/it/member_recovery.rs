@@ -1,5 +1,7 @@
 //! Tests with real server processes: address changes, older copies of a data directory, repair and readiness.
 
+mod procedures;
+
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, service, text};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};

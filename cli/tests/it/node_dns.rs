@@ -42,7 +42,7 @@ impl Agent {
 }
 
 /// Returns dig's output with single spaces.
-fn dig(port: u16, query: &str) -> String {
+pub fn dig(port: u16, query: &str) -> String {
     let mut command = Command::new("dig");
     command.args(["@127.0.0.1", "-p", &port.to_string(), "+tries=1", "+noall", "+comments", "+answer"]);
     text(&run(command.args(query.split(' ')), "").stdout).split_whitespace().collect::<Vec<_>>().join(" ")

@@ -428,15 +428,8 @@ fn agent_renew_switches_node_to_new_ca() {
     eventually("node a2 is live", || is_live(&cluster, "a2").then_some(()));
     drop(offline_agent);
     let before = std::fs::read(state.join("node.pem")).unwrap();
-    // An unreachable server is skipped. If none is reachable, the error names it.
-    let unreachable = renew("127.0.0.1:1");
-    assert!(
-        !unreachable.status.success() && combined_output(&unreachable).contains("127.0.0.1:1"),
-        "{}",
-        combined_output(&unreachable)
-    );
-    assert_eq!(std::fs::read(state.join("node.pem")).unwrap(), before);
-    let renewed = renew(&format!("127.0.0.1:1,{servers}"));
+    // An unreachable server is skipped in favour of the members that the agent has saved.
+    let renewed = renew("127.0.0.1:1");
     assert!(renewed.status.success(), "{}", combined_output(&renewed));
     assert_ne!(std::fs::read(state.join("node.pem")).unwrap(), before);
     drop(node);

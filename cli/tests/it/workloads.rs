@@ -229,6 +229,49 @@ fn agent_hold_waits_for_unit_changes_to_propagate() {
     assert!(!without_agent.status.success() && started.elapsed() < Duration::from_secs(5), "{without_agent:?}");
 }
 
+#[test]
+fn files_name_units_as_systemctl_does_and_a_missing_unit_is_reported() {
+    let daemon = Daemon::start();
+    let active = || UnitState { active: "active".into(), invocation: 1, ..UnitState::default() };
+    let units = ["ssh.service", r"app@a\x20b.service", "api.socket", "srv-data.mount"];
+    let units: SharedUnits = Arc::new(Mutex::new(units.map(|name| (name.to_owned(), active())).into()));
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let systemd = runtime.block_on(Systemd::start(&daemon, units));
+    systemd.add_alias("sshd.service", "ssh.service");
+    let mut host = Host::start(&["--systemd", &daemon.address(), "--container-socket", "off"]);
+    let bound = [("alias", "sshd"), ("instance", "app@a b"), ("socket", "api.socket"), ("mount", "/srv/data/")];
+    for (name, unit) in bound.into_iter().chain([("web", "typo.socket")]) {
+        host.write_workload(&format!("{name}.yaml"), &format!("name: {name}\nports: [8080]\nsystemd: {unit}\n"));
+    }
+    for (name, _) in bound {
+        host.wait_ready(&format!("{name}-n1"));
+    }
+
+    let problem = "typo.socket: a workload file refers to this unit, but it does not exist";
+    host.cluster.ok(&["apply", "-f", "-"], &service("web"));
+    for command in [&["check"][..], &["why", "web"], &["get", "events", "-A", "-o", "json"]] {
+        let is_reported = || text(&host.cluster.run(command, "").stdout).contains(problem).then_some(());
+        eventually(&format!("{command:?} reports the unit"), is_reported);
+    }
+    assert!(!host.check().1);
+
+    // A restarted agent must not mistake an alias for a stopped unit.
+    let uid = host.uid("alias-n1");
+    host.agent.as_mut().unwrap().kill_9();
+    host.start_agent();
+    runtime.block_on(systemd.update_unit("typo.socket", |unit| *unit = active()));
+    host.wait_ready("web-n1");
+    assert_eq!(host.uid("alias-n1"), uid);
+    eventually("the problem is gone", || (!host.check().0.contains("problem(s)")).then_some(()));
+
+    runtime.block_on(systemd.update_unit("ssh.service", |unit| unit.active = "deactivating".into()));
+    let mut hold = Command::new(FAIRLEAD);
+    hold.args(["agent", "hold", "ssh", "--linger", "0s", "--state-dir"]).arg(host.cluster.dir.path().join("agent"));
+    assert_eq!(text(&run(&mut hold, "").stdout).trim(), "held: 1 pods");
+    runtime.block_on(systemd.update_unit("api.socket", |unit| unit.active = "inactive".into()));
+    host.wait_gone("socket-n1");
+}
+
 async fn connect(address: &str, credentials: &Credentials) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     let transport = Transport::tls(tls::client_config(credentials).unwrap());

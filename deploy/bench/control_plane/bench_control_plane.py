@@ -20,6 +20,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import growth_rows  # noqa: E402
 import grpc_rows  # noqa: E402
 import kubernetes_row  # noqa: E402
+import soak_row  # noqa: E402
 from figures import Figures  # noqa: E402
 from lab import Lab, run  # noqa: E402
 from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
@@ -27,7 +28,7 @@ from stack import Bench  # noqa: E402
 
 TOOLS = ("etcd", "nft", "openssl")
 GROWTH = ["large-service", "services", *growth_rows.DIMENSIONS]
-ROWS = ["kubernetes", *GROWTH, "grpc", "fan-out", "handover"]
+ROWS = ["kubernetes", *GROWTH, "grpc", "fan-out", "handover", "soak"]
 
 
 def row_names(text: str) -> list[str]:
@@ -57,6 +58,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--agents", type=partial(between, 1, 5000), default=500, help="for the row fan-out (default: 500)")
     add("--changes", type=partial(between, 1, 10_000), default=500, help="for the row fan-out (default: 500)")
     add("--samples", type=partial(between, 1, 1000), default=9, help="of hand-overs and of readiness (default: 9)")
+    add("--soak-seconds", type=partial(between, 10, 86_400), default=240, help="for the row soak (default: 240)")
     add("--alone", action="store_true", help="run only Fairlead in the row kubernetes")
     add("--results", type=Path, metavar="FILE", help="also write the medians as JSON, for chart.py")
     add("--profile", type=Path, metavar="DIRECTORY", help="record each measured step with perf; this distorts results")
@@ -78,6 +80,7 @@ def rows(arguments: argparse.Namespace) -> dict[str, Callable[[Bench, Figures], 
         "grpc": grpc_rows.writes,
         "fan-out": partial(grpc_rows.fan_out, agents=arguments.agents, changes=arguments.changes),
         "handover": partial(grpc_rows.handover, count=samples),
+        "soak": partial(soak_row.soak, seconds=arguments.soak_seconds),
     }
 
 
@@ -89,8 +92,8 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     programs = [arguments.binary, "etcd", *([conda_program("kube-apiserver")] if arguments.kubernetes else [])]
     versions = "; ".join(run(program, "--version").splitlines()[0] for program in programs)
     print(f"== Control plane: {versions}; {os.cpu_count()} cores")
-    print("Fairlead has three servers with TLS and default settings; etcd has no TLS. CPU is summed over the servers.")
-    print("A ratio is Fairlead's figure divided by the other.", flush=True)
+    print("Fairlead has three servers (one in the soak) with TLS and default settings; etcd has no TLS.")
+    print("CPU is summed over the servers. A ratio is Fairlead's figure divided by the other.", flush=True)
     results: dict[str, object] = {}
     for name in arguments.rows:
         figures = Figures()

@@ -174,16 +174,16 @@ class Stack(abc.ABC):
 
 
 class FairleadStack(Stack):
-    """Three servers with TLS and default settings."""
+    """Servers with TLS and default settings."""
 
     quiet_seconds, pause_ms = 0.2, 20
 
-    def __init__(self, bench: Bench, name: str = "fairlead") -> None:
-        self.cluster = Cluster(bench.lab, name, bench.binary)
-        servers = [f"{host.address}:7443" for host in self.cluster.hosts]
-        super().__init__(bench, name, servers, self.cluster.ca, self.cluster.identity)
-        for server in servers:
-            self.lab.wait_until(partial(http_get, server, "/readyz", self.tls))
+    def __init__(self, bench: Bench, name: str = "fairlead", servers: int = 3) -> None:
+        self.cluster = Cluster(bench.lab, name, bench.binary, servers=servers)
+        addresses = [f"{host.address}:7443" for host in self.cluster.hosts]
+        super().__init__(bench, name, addresses, self.cluster.ca, self.cluster.identity)
+        for address in addresses:
+            self.lab.wait_until(partial(http_get, address, "/readyz", self.tls))
 
     @property
     def control_plane(self) -> list[Process]:

@@ -1,7 +1,9 @@
 """What processes have used, as the kernel counts it."""
 
+import contextlib
 import os
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from lab import Process
@@ -30,6 +32,19 @@ def pss_mib(processes: list[Process]) -> float:
 def written_bytes(processes: list[Process]) -> int:
     """Returns the bytes of files that were dirtied, in whole pages."""
     return _sum_field(processes, "io", "write_bytes")
+
+
+def files(directory: Path) -> list[Path]:
+    return [Path(parent, name) for parent, _, names in os.walk(directory) for name in names]
+
+
+def disk_mib(paths: Iterable[Path]) -> float:
+    """Returns the space that is allocated to the files. A running process may delete some meanwhile."""
+    blocks = 0
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError):
+            blocks += path.stat().st_blocks
+    return blocks * 512 / MIB
 
 
 def cpu_seconds_with_children(process: Process) -> float:

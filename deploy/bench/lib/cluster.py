@@ -1,4 +1,4 @@
-"""A Fairlead cluster with TLS: three servers and any agents, each on its own host."""
+"""A Fairlead cluster with TLS: its servers and any agents, each on its own host."""
 
 import base64
 import http.client
@@ -54,12 +54,12 @@ def read_metrics(address: str, tls: ssl.SSLContext | None = None) -> dict[str, f
 
 
 class Cluster:
-    def __init__(self, lab: Lab, name: str, binary: Path, last_flags: Sequence[str] = ()) -> None:
-        """Starts the servers. The third one also gets `last_flags`."""
+    def __init__(self, lab: Lab, name: str, binary: Path, last_flags: Sequence[str] = (), servers: int = 3) -> None:
+        """Starts the servers. The last one also gets `last_flags`."""
         self.lab, self.binary = lab, binary
         self.directory = lab.work / name
         self.processes: list[Process] = []
-        self.hosts = [lab.add_host(f"{name}-{number}") for number in (1, 2, 3)]
+        self.hosts = [lab.add_host(f"{name}-{number}") for number in range(1, servers + 1)]
         self.addresses = ",".join(f"{host.address}:7400" for host in self.hosts)
         run(binary, "--server", self.addresses, "cert", "init", self.directory)
         self.ca, self.identity = self.directory / "admin-ca.pem", self.directory / "admin.pem"
@@ -67,7 +67,7 @@ class Cluster:
         self.tls = client_tls(self.ca, self.identity)
         for host in self.hosts:
             shutil.copytree(self.directory / "ca", self.directory / host.name / "pki/ca")
-            self.start_server(host, *(last_flags if host is self.hosts[2] else ()))
+            self.start_server(host, *(last_flags if host is self.hosts[-1] else ()))
         lab.wait_until(lambda: self.cli("get", "namespace", "default"))
         self.kubeconfig = self.directory / "kubeconfig.yaml"
         self.kubeconfig.write_text(self.cli("kubeconfig"))

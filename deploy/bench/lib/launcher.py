@@ -72,6 +72,7 @@ def launch(name: str, benchmark: Callable[[Path], None], conda: str | None = Non
 def _run_in_namespaces(conda: str | None) -> int:
     """Runs this program again as the first process of new namespaces. The kernel removes them when it exits."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("FAIRLEAD_", "OTEL_"))}
+    environment["FAIRLEAD_MEMBER_CACHE"] = "off"
     if conda:
         environment[CONDA_PREFIX] = run(CONDA, conda).strip()
     with tempfile.TemporaryDirectory(prefix="fairlead-bench.", dir=os.environ.get("BENCH_DIR", "/var/tmp")) as work:

@@ -78,6 +78,7 @@ def _init(body, binary, tools, group):
     os.umask(0o022)
     os.environ.clear()
     os.environ.update(PATH=PATH, HOME=str(WORK / "home"), LC_ALL="C.UTF-8", TEST_CGROUP=group)
+    os.environ["FAIRLEAD_MEMBER_CACHE"] = "off"
     worker = _fork(body, signal.SIGKILL)
     # Container engines leave their monitors for the first process to reap.
     while os.wait()[0] != worker:

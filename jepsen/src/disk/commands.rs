@@ -7,6 +7,7 @@
 //! | `tear SEED` | Keeps a prefix of each file's changes, cutting one write short, and of the directory changes |
 //! | `sync` | Makes everything durable, such as the harness's own changes to the server's files |
 //! | `sync-delay MS` | Delays each sync by this many milliseconds |
+//! | `hang MS` | Every request, including `stat` and `statfs`, blocks until this many milliseconds from now |
 //! | `fail-sync on`, `off` | Syncs fail with EIO and discard the file's unsynced data |
 //! | `fail-write on`, `off` | Writes fail with EIO |
 //! | `full on`, `off` | Operations that need space fail with ENOSPC, and no free space is reported |
@@ -23,12 +24,12 @@ use serde_json::json;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum length of a command line.
 const MAX_LINE_BYTES: u64 = 256;
-/// Upper limit of the sync delay. A process that waits for a sync cannot be killed until the sync ends.
-const MAX_SYNC_DELAY: Duration = Duration::from_secs(60);
+/// Upper limit of a sync delay or a hang. A process that waits for the disk cannot be killed until its request ends.
+const MAX_DELAY: Duration = Duration::from_secs(60);
 
 /// Accepts control connections until the process exits.
 pub fn listen(listener: &UnixListener, shared: &Arc<SharedState>) {
@@ -63,11 +64,8 @@ fn execute(shared: &SharedState, line: &str) -> anyhow::Result<String> {
             state.lose_power(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?
         }
         ["sync"] => state.sync_all()?,
-        ["sync-delay", milliseconds] => {
-            let delay =
-                Duration::from_millis(milliseconds.parse().context("the delay must be a number of milliseconds")?);
-            state.faults.sync_delay = delay.min(MAX_SYNC_DELAY);
-        }
+        ["sync-delay", milliseconds] => state.faults.sync_delay = parse_delay(milliseconds)?,
+        ["hang", milliseconds] => state.faults.hung_until = Some(Instant::now() + parse_delay(milliseconds)?),
         ["fail-sync", value] => state.faults.fail_sync = parse_on_off(value)?,
         ["fail-write", value] => state.faults.fail_write = parse_on_off(value)?,
         ["full", value] => state.faults.full = parse_on_off(value)?,
@@ -78,6 +76,11 @@ fn execute(shared: &SharedState, line: &str) -> anyhow::Result<String> {
     drop(state);
     shared.wake();
     Ok("ok".to_owned())
+}
+
+fn parse_delay(milliseconds: &str) -> anyhow::Result<Duration> {
+    let milliseconds = milliseconds.parse().context("the delay must be a number of milliseconds")?;
+    Ok(Duration::from_millis(milliseconds).min(MAX_DELAY))
 }
 
 fn parse_on_off(value: &str) -> anyhow::Result<bool> {

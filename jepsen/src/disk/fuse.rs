@@ -14,14 +14,14 @@ use nix::unistd::{Gid, Uid, fchown};
 use std::ffi::OsStr;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const TTL: Duration = Duration::ZERO;
 const GENERATION: Generation = Generation(0);
 /// Maximum name length to report if the backing file system's value is unusable.
 const DEFAULT_NAME_MAX: u32 = 255;
 
-/// The disk's [`State`], with a condition variable that delayed syncs wait on.
+/// The disk's [`State`], with a condition variable that delayed requests wait on.
 pub struct SharedState {
     state: Mutex<State>,
     changed: Condvar,
@@ -39,7 +39,7 @@ impl SharedState {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes delayed syncs so that they recheck the faults and the number of power cuts.
+    /// Wakes delayed requests so that they recheck the faults and the number of power cuts.
     pub fn wake(&self) {
         self.changed.notify_all();
     }
@@ -101,8 +101,13 @@ fn reply_entry(reply: ReplyEntry, result: io::Result<FileAttr>) {
 }
 
 impl FuseFilesystem {
+    /// Locks the state for a request. Blocks while the disk hangs.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state()
+        let mut state = self.0.state();
+        while let Some(left) = state.faults.hung_until.and_then(|end| end.checked_duration_since(Instant::now())) {
+            (state, _) = self.0.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+        }
+        state
     }
 
     fn set_attributes(&self, inode: u64, changes: AttributeChanges) -> io::Result<FileAttr> {

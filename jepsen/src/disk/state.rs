@@ -19,13 +19,15 @@ use std::io;
 use std::os::unix::fs::{DirEntryExt as _, FileExt as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// The active faults.
 #[derive(Default)]
 pub struct Faults {
     /// Delay of each sync.
     pub sync_delay: Duration,
+    /// The time until which no request is served.
+    pub hung_until: Option<Instant>,
     /// Whether syncs fail with EIO.
     pub fail_sync: bool,
     /// Whether writes fail with EIO.

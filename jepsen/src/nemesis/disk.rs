@@ -118,7 +118,7 @@ async fn corrupt_follower(cluster: &Arc<Cluster>, kind: Kind, random: &mut Rando
 
 /// Fails unless every member is present, is a voter and has its data. Fairlead guarantees nothing once a majority has
 /// lost its data.
-pub(super) async fn ensure_all_members_healthy(cluster: &Cluster) -> anyhow::Result<()> {
+pub(crate) async fn ensure_all_members_healthy(cluster: &Cluster) -> anyhow::Result<()> {
     let leader = find_leader(cluster).await?;
     let status = cluster.status(leader, DETECTION_DELAY).await.context("the leader did not respond")?;
     let unhealthy = status.members.iter().find(|member| !member.error.is_empty() || member.revision == 0);

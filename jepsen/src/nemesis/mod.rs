@@ -6,11 +6,13 @@
 
 pub mod clients;
 pub mod disk;
+pub(crate) mod hang;
 pub mod hosts;
 mod members;
 pub(crate) mod moves;
 pub mod network;
 mod power;
+pub(crate) mod procedures;
 pub mod process;
 mod rules;
 

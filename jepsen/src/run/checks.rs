@@ -62,7 +62,8 @@ pub(super) fn check_names(
     checks
 }
 
-fn check_connections(context: &RunContext) -> Verdict {
+/// Reports the connections through the ClusterIP that failed.
+pub(super) fn check_connections(context: &RunContext) -> Verdict {
     let (answered, failed) = (&context.connections.answered, &context.connections.failed);
     let (answered, failed) = (answered.load(Ordering::Relaxed), failed.load(Ordering::Relaxed));
     let failures = lock(&context.connections.failures);
@@ -74,7 +75,7 @@ fn check_connections(context: &RunContext) -> Verdict {
 }
 
 /// Reports panics in the logs of all servers and agents, and members whose state digest differed from the others'.
-fn check_logs(context: &RunContext, scenario: &scenario::Scenario) -> Verdict {
+pub(super) fn check_logs(context: &RunContext, scenario: &scenario::Scenario) -> Verdict {
     // A member whose files were damaged is expected to be stopped.
     let may_diverge = scenario.faults.iter().any(|kind| kind.class() == Class::Corruption);
     let divergence = (!may_diverge).then_some(("diverged", "diverged from its peers"));

@@ -2,12 +2,12 @@
 //! fail, whatever happens to servers and agents.
 
 use super::RunContext;
-use crate::cluster::{POD_PORT, lock};
+use crate::cluster::{Cluster, POD_PORT, lock};
 use crate::hosts::{Host, pod_address};
-use anyhow::Context as _;
-use std::collections::BTreeMap;
+use anyhow::{Context as _, ensure};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -124,4 +124,14 @@ pub(super) fn connect_once(vip: SocketAddr) -> anyhow::Result<()> {
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.write_all(&[0]).with_context(|| format!("sending the request from {local_address}"))?;
     stream.read_exact(&mut [0]).with_context(|| format!("waiting for the response on {local_address}"))
+}
+
+/// Returns the IPv4 addresses that appear in a node's nftables rules.
+pub(crate) async fn addresses_in_rules(cluster: &Cluster, host: Host) -> anyhow::Result<BTreeSet<Ipv4Addr>> {
+    let mut command = tokio::process::Command::from(cluster.hosts.command(host, "nft"));
+    let output = command.args(["list", "ruleset"]).output().await?;
+    ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr).trim());
+    let rules = String::from_utf8_lossy(&output.stdout);
+    let words = rules.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
+    Ok(words.filter_map(|word| word.parse().ok()).collect())
 }

@@ -2,6 +2,7 @@
 //! that loop until the run stops. Workloads only record; the checkers evaluate the results afterwards.
 
 pub mod allocate;
+pub(crate) mod churn;
 pub mod dataplane;
 pub mod dns;
 pub mod failover;
@@ -9,6 +10,7 @@ pub mod kubectl;
 pub mod large_service;
 pub mod lease;
 pub mod lists;
+pub(crate) mod mirror;
 pub mod operator;
 pub mod pools;
 pub mod registers;

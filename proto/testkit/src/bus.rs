@@ -108,7 +108,10 @@ pub fn unit_path(name: &str) -> OwnedObjectPath {
     OwnedObjectPath::try_from(format!("{ROOT}/unit/{escaped}")).unwrap()
 }
 
-struct Root(SharedUnits);
+/// The unit that each alias stands for.
+type Aliases = Arc<Mutex<BTreeMap<String, String>>>;
+
+struct Root(SharedUnits, Aliases);
 
 #[interface(name = "org.freedesktop.systemd1.Manager")]
 impl Root {
@@ -122,7 +125,13 @@ impl Root {
             let (load, empty, root) = ("loaded".to_owned(), String::new(), OwnedObjectPath::try_from("/").unwrap());
             (name.clone(), empty.clone(), load, active.clone(), active, empty.clone(), unit_path(&name), 0, empty, root)
         };
-        units.iter().map(to_entry).collect()
+        units.iter().filter(|(name, _)| name.ends_with(".service")).map(to_entry).collect()
+    }
+
+    fn get_unit(&self, name: String) -> zbus::fdo::Result<OwnedObjectPath> {
+        let id = self.1.lock().unwrap().get(&name).cloned().unwrap_or(name);
+        let exists = self.0.lock().unwrap().contains_key(&id);
+        exists.then(|| unit_path(&id)).ok_or_else(|| zbus::fdo::Error::UnknownObject(id))
     }
 
     fn get_unit_file_state(&self, name: String) -> zbus::fdo::Result<String> {
@@ -131,7 +140,7 @@ impl Root {
     }
 }
 
-struct Unit(SharedUnits, String);
+struct Unit(SharedUnits, String, Aliases);
 
 impl Unit {
     fn state(&self) -> UnitState {
@@ -141,6 +150,37 @@ impl Unit {
 
 #[interface(name = "org.freedesktop.systemd1.Unit")]
 impl Unit {
+    #[zbus(property)]
+    fn id(&self) -> String {
+        self.1.clone()
+    }
+
+    #[zbus(property)]
+    fn names(&self) -> Vec<String> {
+        let aliases = self.2.lock().unwrap();
+        aliases
+            .iter()
+            .filter(|(_, id)| **id == self.1)
+            .map(|(alias, _)| alias.clone())
+            .chain([self.1.clone()])
+            .collect()
+    }
+
+    #[zbus(property)]
+    fn load_state(&self) -> String {
+        "loaded".to_owned()
+    }
+
+    #[zbus(property)]
+    fn active_state(&self) -> String {
+        self.state().active
+    }
+
+    #[zbus(property)]
+    fn sub_state(&self) -> String {
+        self.state().active
+    }
+
     #[zbus(property)]
     fn fragment_path(&self) -> String {
         self.state().files.first().map(|path| path.display().to_string()).unwrap_or_default()
@@ -176,14 +216,16 @@ impl Service {
 pub struct Systemd {
     connection: Connection,
     units: SharedUnits,
+    aliases: Aliases,
 }
 
 impl Systemd {
     /// Connects to the bus and serves `units`.
     pub async fn start(daemon: &Daemon, units: SharedUnits) -> Self {
         let builder = Builder::address(daemon.address().as_str()).unwrap();
-        let builder = builder.serve_at(ROOT, Root(units.clone())).unwrap();
-        let systemd = Self { connection: builder.build().await.unwrap(), units };
+        let aliases = Aliases::default();
+        let builder = builder.serve_at(ROOT, Root(units.clone(), aliases.clone())).unwrap();
+        let systemd = Self { connection: builder.build().await.unwrap(), units, aliases };
         let names: Vec<String> = systemd.units.lock().unwrap().keys().cloned().collect();
         for name in names {
             systemd.serve(&name).await;
@@ -195,8 +237,16 @@ impl Systemd {
 
     async fn serve(&self, name: &str) {
         let server = self.connection.object_server();
-        server.at(unit_path(name), Unit(self.units.clone(), name.to_owned())).await.unwrap();
-        server.at(unit_path(name), Service(Unit(self.units.clone(), name.to_owned()))).await.unwrap();
+        let unit = || Unit(self.units.clone(), name.to_owned(), self.aliases.clone());
+        server.at(unit_path(name), unit()).await.unwrap();
+        if name.ends_with(".service") {
+            server.at(unit_path(name), Service(unit())).await.unwrap();
+        }
+    }
+
+    /// Gives the unit `name` another name.
+    pub fn add_alias(&self, alias: &str, name: &str) {
+        self.aliases.lock().unwrap().insert(alias.to_owned(), name.to_owned());
     }
 
     /// Adds or modifies a unit and emits the corresponding signal.

@@ -137,6 +137,11 @@ pub enum HistoryError {
 }
 
 impl History {
+    /// Returns an empty history in which everything up to `revision` is compacted.
+    pub(crate) fn starting_after(revision: u64) -> Self {
+        Self { compacted: revision, ..Self::default() }
+    }
+
     /// Appends a change and evicts the oldest events that exceed the limits.
     ///
     /// Returns the new compaction revision if any were evicted. A large event can evict several.

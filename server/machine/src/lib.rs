@@ -3,8 +3,8 @@
 //! Invariants, which the tests check against randomly generated command sequences:
 //! - [`apply`] is total and deterministic. It uses no clock, randomness, IO or unordered map, and it can reject an
 //!   entry but cannot fail. Two servers that applied the same entries have the same digest.
-//! - Revisions have no gaps. An entry that changes k objects takes k consecutive revisions, with each cause before its
-//!   effects.
+//! - Revisions have no gaps within a history (see [`fork`]). An entry that changes k objects takes k consecutive
+//!   revisions, with each cause before its effects.
 //! - The pools match the Services. Every ClusterIP and NodePort in use has exactly one owner, and no others are
 //!   allocated.
 //! - The Endpoints of a Service with a selector equal [`derive::derive`] of its pods and nodes. The Endpoints of every
@@ -31,6 +31,7 @@ mod endpoint_hosts;
 mod endpoint_size;
 pub mod expansion;
 mod families;
+pub mod fork;
 pub mod history;
 pub mod hosts;
 mod label_index;

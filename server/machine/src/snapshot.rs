@@ -38,6 +38,10 @@ impl Snapshot {
 
     /// Like [`Self::apply`], but the returned changes can be partial. See [`crate::Change`].
     pub fn apply_partial(&mut self, entry: Entry) -> Applied {
+        if self.state.is_history_pending() {
+            self.state.start_history(&entry);
+            self.history = History::starting_after(self.state.revision());
+        }
         let applied = apply_partial(&mut self.state, entry);
         for change in &applied.changes {
             self.history.push(change);

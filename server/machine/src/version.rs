@@ -17,7 +17,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 14;
+pub const MACHINE_VERSION: u32 = 15;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -42,6 +42,9 @@ pub const TAKEOVER_VERSION: u32 = 13;
 /// The machine version from which a namespace has limits, a node owns its addresses, and no request postpones a
 /// deletion.
 pub const LIMITS_VERSION: u32 = 14;
+
+/// The machine version from which the state records the identity of its history.
+pub const HISTORY_VERSION: u32 = 15;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.

@@ -7,8 +7,8 @@ use crate::api::watch::events;
 use crate::cluster;
 use crate::cluster::Nodes;
 use crate::machine::{Snapshot, State, is_headless};
-use crate::raft::Consensus;
 use crate::raft::membership::describe_member_outside_raft;
+use crate::raft::{Consensus, ReadError};
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::host::stored_report;
@@ -129,6 +129,12 @@ impl cluster_server::Cluster for ClusterService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let snapshot = self.consensus.local_snapshot();
         let mut members = self.nodes.members().await;
+        // This member's view of the leader and the nodes has stopped. Without a leader, it is as good as any other.
+        if let Some(reason) = self.consensus.stall_error()
+            && members.iter().any(|member| member.leader && member.id != self.consensus.status().id)
+        {
+            return Err(crate::api::status::read_failed(&ReadError::Refused(reason)));
+        }
         members.extend(self.consensus.members_outside_raft().into_iter().map(|member| MemberStatus {
             id: member.id,
             error: describe_member_outside_raft(&member.name),
@@ -156,6 +162,7 @@ impl cluster_server::Cluster for ClusterService {
             machine_version: snapshot.state.machine_version(),
             service_cidr: snapshot.state.settings().service_cidr.clone(),
             cluster_time_ms: snapshot.state.at_ms(),
+            history_id: snapshot.state.history_id().to_owned(),
         }))
     }
 

@@ -6,6 +6,7 @@
 use crate::api::audit_log::Audit;
 use crate::api::bearer::{self, BearerAuthenticator, InterruptibleBody};
 use crate::api::inflight_limit::{InflightLimiter, PermitBody, PrefetchedBody};
+use crate::api::member_headers::{self, MEMBERS_HEADER};
 use crate::api::{authz, status};
 use crate::pki::Identity;
 use crate::raft::Consensus;
@@ -168,6 +169,8 @@ where
         };
         let (started, identity) = (Instant::now(), identity.clone());
         let audit = self.guard.audit.as_ref().filter(|_| RECHECKED_RPCS.contains(&rpc)).cloned();
+        let wants_members = identity != Identity::Anonymous && request.headers().contains_key(MEMBERS_HEADER);
+        let consensus = wants_members.then(|| self.guard.consensus.clone());
         let response = self.inner.call(request);
         Box::pin(async move {
             let response = response.await?;
@@ -178,7 +181,10 @@ where
             {
                 record_denial(Some(&audit), &identity, rpc, &error);
             }
-            let (head, body) = response.into_parts();
+            let (mut head, body) = response.into_parts();
+            if let Some(consensus) = consensus {
+                member_headers::insert(&mut head.headers, &consensus.local_snapshot().state);
+            }
             if LONG_RUNNING_RPCS.contains(&rpc) {
                 return Ok(match permit.into_stream(body) {
                     Some(body) => http::Response::from_parts(head, Body::new(body)),

@@ -21,6 +21,7 @@ pub mod inflight_limit;
 pub mod list;
 pub mod list_limit;
 pub mod maintenance;
+pub mod member_headers;
 pub mod members;
 pub mod objects;
 mod pool_status;

@@ -108,6 +108,12 @@ pub fn compacted(requested: u64, oldest: u64) -> Status {
     status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
 }
 
+/// Returns an `Expired` status for a revision that the current history has not issued.
+pub(super) fn other_history(requested: u64, oldest: u64) -> Status {
+    let message = format!("resource version {requested} is from before the cluster was restored or recovered");
+    status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
+}
+
 /// Returns the Kubernetes status for a revision that the cluster has not reached.
 #[must_use]
 pub fn future_revision(requested: u64, current: u64) -> Status {

@@ -1,8 +1,8 @@
 //! Background controllers that keep the replicated state up to date.
 //!
 //! On the leader, they detect failed nodes and expire their leases, check that the members' states are consistent, raise
-//! the machine version, delete old Events, maintain the `kubernetes` Service and write the status of Deployments. Only
-//! [`overlaps`] runs on every member, because it inspects the member's own host.
+//! the machine version, delete old Events and the pods of deleted Nodes, maintain the `kubernetes` Service and write the
+//! status of Deployments. Only [`overlaps`] acts on every member, because it inspects the member's own host.
 
 pub mod apiservers;
 pub(crate) mod apps;
@@ -10,6 +10,7 @@ pub mod consistency_check;
 pub mod events;
 pub(crate) mod failure_detector;
 pub mod lease;
+pub(crate) mod orphaned_pods;
 pub mod overlaps;
 pub mod version;
 

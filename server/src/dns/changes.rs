@@ -25,11 +25,13 @@ pub fn settings(zone: &Zone, state: &State, history_id: &str) -> ZoneSettings {
     let ranges = state.settings().service_cidr.parse::<Cidrs>();
     ZoneSettings {
         cluster_id: state.settings().cluster_id.clone(),
-        history_id: history_id.to_owned(),
+        // Servers pass their fingerprint, which two restores of one backup share.
+        history_id: if state.is_forked() { state.history_id() } else { history_id }.to_owned(),
         domain: zone.apex.to_ascii(),
         ttl_seconds: zone.ttl_seconds,
         service_cidrs: ranges.iter().flat_map(Cidrs::iter).map(|range| range.to_string()).collect(),
         servers: servers.iter().map(ToString::to_string).collect(),
+        members: state.members().map(|member| member.grpc_address.clone()).collect(),
     }
 }
 

@@ -57,8 +57,9 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the router for `/livez`, `/healthz` and `/readyz`.
 ///
-/// A member is live while its storage works. It is ready while it also has its data, a quorum confirms reads and the
-/// cluster is initialized. That tells a client that it may write, and a rolling restart that it may proceed.
+/// A member is live while its storage works and is not stalled. It is ready while it also has its data, a quorum
+/// confirms reads and the cluster is initialized. That tells a client that it may write, and a rolling restart that it
+/// may proceed.
 pub fn health(consensus: Consensus) -> Router {
     Router::new()
         .route("/livez", get(livez))
@@ -177,7 +178,8 @@ async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -
 }
 
 fn check_storage(consensus: &Consensus) -> Check {
-    ("storage", consensus.failure().map(|failure| format!("storage failed: {failure}")))
+    let failure = consensus.failure().map(|failure| format!("storage failed: {failure}"));
+    ("storage", failure.or_else(|| consensus.stall_error()))
 }
 
 /// Builds the response of a health endpoint. The status is 200 if all checks that are not excluded passed.

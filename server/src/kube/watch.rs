@@ -78,7 +78,11 @@ impl RestApi {
                 (ViewSelector::for_synthetic((&query.labels, &query.fields)).map_err(list_failure)?, synthetic.items)
             }
         };
-        let start = self.start_revision(query).await?;
+        let start = match self.start_revision(query).await {
+            // Some clients list again only if this arrives as an event.
+            Err(failure) if failure.code == 410 => return Ok(watch_response(Body::from(error_event(&failure)))),
+            start => start?,
+        };
         selector.set_since(history::hidden_through(&self.consensus.local_snapshot(), identity, &target.namespace));
         let encoder = EventEncoder {
             selector,
@@ -113,10 +117,7 @@ impl RestApi {
                 Err(status) => Some(Ok(error_event(&Failure::from(status)))),
             }
         });
-        let mut response = Response::new(Body::from_stream(lines.take_until(deadline)));
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
-        Ok(response)
+        Ok(watch_response(Body::from_stream(lines.take_until(deadline))))
     }
 
     /// Returns the revision after which the watch starts, or `None` if it starts with the current state. That state is
@@ -138,6 +139,13 @@ impl RestApi {
             ReadRevision::Newest | ReadRevision::Any => Ok(Some(snapshot.state.revision())),
         }
     }
+}
+
+fn watch_response(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache, private"));
+    response
 }
 
 impl EventEncoder {

@@ -25,6 +25,8 @@ const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const CHECK_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
 /// Timeout for the linearizable read that confirms that the state is current.
 const QUORUM_READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// A backup that takes this long raises the alarm.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// When and where to write backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +40,7 @@ pub struct Schedule {
 }
 
 /// Generates and parses the backup file names of one member of one cluster.
+#[derive(Clone)]
 struct BackupNaming {
     /// The prefix of the file names.
     prefix: String,
@@ -91,7 +94,7 @@ fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp)
     backups
 }
 
-/// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail.
+/// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail or hang.
 pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
     run_with(consensus, schedule, None, alarms, cancel).await;
 }
@@ -107,15 +110,21 @@ pub(crate) async fn run_with(
     // A file does not show its recipients, and they may have changed since an earlier run wrote it.
     let mut can_reuse = recipients.is_none();
     let check_interval = (schedule.every / 10).clamp(CHECK_INTERVAL_BOUNDS.1, CHECK_INTERVAL_BOUNDS.0);
+    let (name, folder) = (consensus.status().name, schedule.folder.display());
+    let alarm_message = |error: String| format!("{name}: failed to write a backup to {folder}: {error}");
     loop {
+        // The attempt goes on, because another would only block another thread.
+        let report_stall = async {
+            tokio::time::sleep(STALL_TIMEOUT).await;
+            alarms.set("backup", Some(alarm_message(format!("not finished after {} s", STALL_TIMEOUT.as_secs()))));
+            std::future::pending::<()>().await;
+        };
         let result = tokio::select! {
             () = cancel.cancelled() => return,
+            () = report_stall => continue,
             result = back_up_if_due(&consensus, &schedule, recipients.clone(), can_reuse) => result,
         };
         can_reuse |= result == Ok(true);
-        let folder = schedule.folder.display();
-        let alarm_message =
-            |error| format!("{}: failed to write a backup to {folder}: {error}", consensus.status().name);
         alarms.set("backup", result.err().map(alarm_message));
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -138,13 +147,9 @@ async fn back_up_if_due(
     }
     let naming = BackupNaming::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
-    let mut backups = list_backups(&folder, &naming).map_err(|error| error.to_string())?;
-    // Switching encryption on or off makes a backup due. Retention counts both kinds.
-    let is_wanted_kind = |backup: &BackupFile| backup.is_encrypted == recipients.is_some();
-    let newest = oldest_first(backups.clone(), jiff::Timestamp::now()).pop().filter(is_wanted_kind);
-    backups.retain(is_wanted_kind);
-    // Files with a modification time in the future are ignored: the clock was wrong when they were written.
-    if backups.iter().filter_map(|entry| age(&folder.join(&entry.name))).any(|age| age < schedule.every) {
+    let (listed_folder, listed_naming, is_encrypted) = (folder.clone(), naming.clone(), recipients.is_some());
+    let (newest, least_age) = off_runtime(move || find_newest(&listed_folder, &listed_naming, is_encrypted)).await?;
+    if least_age.is_some_and(|age| age < schedule.every) {
         return Ok(false);
     }
     let confirmed = tokio::time::timeout(QUORUM_READ_TIMEOUT, consensus.read()).await;
@@ -175,8 +180,26 @@ async fn back_up_if_due(
         }
         Ok(())
     };
-    let result = tokio::task::spawn_blocking(work).await;
-    result.map_err(|error| error.to_string())?.map(|()| true).map_err(|error| error.to_string())
+    off_runtime(work).await.map(|()| true)
+}
+
+async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+/// Returns the newest backup if it is of the wanted kind, and the time since any backup of that kind was modified.
+///
+/// Switching encryption on or off therefore makes a backup due. Retention counts both kinds.
+fn find_newest(
+    folder: &Path,
+    naming: &BackupNaming,
+    is_encrypted: bool,
+) -> io::Result<(Option<BackupFile>, Option<Duration>)> {
+    let mut backups = oldest_first(list_backups(folder, naming)?, jiff::Timestamp::now());
+    let wanted = backups.iter().filter(|backup| backup.is_encrypted == is_encrypted);
+    // Files with a modification time in the future are ignored: the clock was wrong when they were written.
+    let least_age = wanted.filter_map(|backup| age(&folder.join(&backup.name))).min();
+    Ok((backups.pop().filter(|backup| backup.is_encrypted == is_encrypted), least_age))
 }
 
 /// Lists this member's backups, creating the directory if necessary and deleting its unfinished files.

@@ -24,6 +24,7 @@ use crate::raft::proposer::Proposer;
 use crate::runtime::time::now_ms;
 use crate::transport::listener::Security;
 use fairlead_proto::internal::v1::{AccessRecord, Authority, PutAccess, access_record, command};
+use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
@@ -70,7 +71,8 @@ pub enum PkiError {
         "this member has no certificates, and it cannot generate the CAs because the cluster has several \
              initial members. Either run `fairlead cert init DIR` once and copy the files in DIR/ca to {0} on \
              every initial member, or start one member alone and have the others --join it with a token, or pass \
-             --insecure to run without TLS"
+             --insecure to run without TLS. If the cluster exists already and this member has lost its data, run \
+             `fairlead member remove` for it instead, and start it with --join and a new join token"
     )]
     Nothing(String),
 }
@@ -199,11 +201,21 @@ impl MemberCertificates {
         }
     }
 
-    async fn keep_current(&self, consensus: &Consensus, proposer: &Proposer) {
+    /// Runs `work`, which uses the certificate files, off the runtime.
+    async fn with_files<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Self) -> Result<T, PkiError> + Send + 'static,
+    ) -> Result<T, PkiError> {
+        let this = self.clone();
+        spawn_blocking(move || work(&this)).await.map_err(std::io::Error::other)?
+    }
+
+    async fn keep_current(self: &Arc<Self>, consensus: &Consensus, proposer: &Proposer) {
         let mut snapshots = consensus.subscribe();
         loop {
             let seen = snapshots.borrow_and_update().clone();
-            if let Err(error) = self.reconcile(&seen.state) {
+            let snapshot = seen.clone();
+            if let Err(error) = self.with_files(move |this| this.reconcile(&snapshot.state)).await {
                 tracing::error!(%error, "failed to renew this member's certificates");
             }
             if consensus.is_leader()
@@ -238,14 +250,14 @@ impl MemberCertificates {
     }
 
     /// Stores the bootstrap CAs in the replicated state, and replaces CA certificates that clients would reject.
-    async fn store_authorities(&self, state: &State, proposer: &Proposer) -> Result<(), PkiError> {
+    async fn store_authorities(self: &Arc<Self>, state: &State, proposer: &Proposer) -> Result<(), PkiError> {
         if state.settings().cluster_id.is_empty() {
             return Ok(());
         }
         for purpose in Purpose::ALL {
             let stored = authorities(state, purpose);
             if stored.is_empty()
-                && let Some(authority) = self.dir.authority(purpose)?
+                && let Some(authority) = self.with_files(move |this| Ok(this.dir.authority(purpose)?)).await?
             {
                 store_authority(proposer, authority, true).await;
             }

@@ -76,12 +76,16 @@ impl Consensus {
 
     /// Returns whether this member campaigns when it has no leader.
     pub(super) fn may_campaign(&self) -> bool {
-        self.may_lead() || (self.inner.failover.is_last_resort.load(Ordering::Relaxed) && self.failure().is_none())
+        self.may_lead() || (self.inner.failover.is_last_resort.load(Ordering::Relaxed) && self.has_working_storage())
     }
 
-    /// Returns whether this member may become the leader: it is not drained, rejoining or failed.
+    /// Returns whether this member may become the leader: it is not drained, rejoining, stalled or failed.
     pub(super) fn may_lead(&self) -> bool {
-        !self.is_drained() && !self.is_rejoining() && self.failure().is_none()
+        !self.is_drained() && !self.is_rejoining() && self.has_working_storage()
+    }
+
+    fn has_working_storage(&self) -> bool {
+        !self.is_stalled() && self.failure().is_none()
     }
 
     /// Keeps this member's in-memory drained flag in sync with the replicated state.
@@ -116,7 +120,7 @@ impl Consensus {
                 () = self.inner.cancel.cancelled() => return,
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            if !self.is_drained() || self.is_rejoining() || self.failure().is_some() {
+            if !self.is_drained() || self.is_rejoining() || !self.has_working_storage() {
                 leaderless = Duration::ZERO;
                 continue;
             }
@@ -150,7 +154,7 @@ impl Consensus {
     /// cluster.
     async fn check_other_leader_candidates(&self) -> Result<(), ManageError> {
         let voters = self.status().voters;
-        let others = voters.iter().filter(|id| **id != self.inner.id);
+        let others = voters.iter().filter(|id| **id != self.inner.id && !self.is_member_stalled(**id));
         let statuses = futures::future::join_all(others.map(|id| self.fetch_member_status(*id))).await;
         let eligible = statuses.into_iter().flatten().filter(|status| !status.drained).count();
         if eligible >= 2.min(voters.len().saturating_sub(1)).max(1) {

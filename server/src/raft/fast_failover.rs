@@ -51,6 +51,8 @@ pub(super) struct FailoverState {
     pub(super) quorum_lost: AtomicBool,
     /// Set while this member campaigns although it is drained.
     pub(super) is_last_resort: AtomicBool,
+    /// Set while this member's disk is stalled.
+    pub(super) is_stalled: AtomicBool,
 }
 
 impl Default for FailoverState {
@@ -61,6 +63,7 @@ impl Default for FailoverState {
             expired_lease: Mutex::default(),
             quorum_lost: AtomicBool::new(false),
             is_last_resort: AtomicBool::new(false),
+            is_stalled: AtomicBool::new(false),
         }
     }
 }

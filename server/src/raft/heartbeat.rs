@@ -5,6 +5,7 @@
 //!
 //! Invariant: a heartbeat succeeds only if this member held the sender's vote after the heartbeat had arrived.
 
+use crate::raft::Consensus;
 use crate::raft::core_state;
 use crate::raft::service::{PeerService, split_request};
 use crate::storage::codec;
@@ -19,8 +20,11 @@ const DISK_WAIT: Duration = Duration::from_millis(5);
 
 #[tonic::async_trait]
 impl peer_health_server::PeerHealth for PeerService {
-    async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
-        Ok(Response::new(PingResponse {}))
+    async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
+        let (caller, PingRequest { header }) = split_request(request);
+        let is_member = header.is_some_and(|header| self.peers.record_ping(&caller, &header));
+        let report = self.consensus.get().filter(|_| is_member).map(Consensus::link_report);
+        Ok(Response::new(report.unwrap_or_default()))
     }
 
     async fn heartbeat(&self, request: Request<AppendRequest>) -> Result<Response<AppendResponse>, Status> {

@@ -2,6 +2,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::core_state;
+use crate::raft::disk_stall::SLOW_CALL;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
@@ -30,10 +31,19 @@ impl ApplyProgress {
 }
 
 impl Consensus {
-    /// Returns whether Raft's core loop responds and the state machine is making progress.
+    /// Returns whether Raft's core loop responds and the state machine is making progress, or both are waiting for the
+    /// disk. A restart would not help then, and would silence the alarm.
     ///
     /// Waits indefinitely for the core loop, so the caller must apply a timeout.
     pub async fn is_responsive(&self) -> bool {
+        tokio::select! {
+            biased;
+            () = self.inner.disk.calls.exceeds(SLOW_CALL) => true,
+            is_progressing = self.is_progressing() => is_progressing,
+        }
+    }
+
+    async fn is_progressing(&self) -> bool {
         let committed =
             core_state::read(&self.inner.raft, |state| state.local_committed().map_or(0, |id| id.index)).await;
         let Some(committed) = committed else { return false };

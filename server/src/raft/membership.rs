@@ -80,6 +80,9 @@ impl Consensus {
     /// # Errors
     /// See [`ManageError`].
     pub async fn manage(&self, change: Change) -> ManageResult {
+        if let Some(reason) = self.stall_error() {
+            return Err(ManageError::Unavailable(reason));
+        }
         if let Change::Drain(drain) = &change {
             let id = self.find_member_id(&drain.name)?;
             return if id == self.inner.id {
@@ -273,6 +276,9 @@ impl Consensus {
                 "{name} is drained; run `fairlead member drain {name} --undo` to let it lead"
             )));
         }
+        if self.is_member_stalled(successor) {
+            return Err(ManageError::Refused(format!("the disk of {} has stalled", self.member_name(successor))));
+        }
         let leader = self.transfer_leadership(successor).await?;
         let name = self.member_name(leader);
         if leader != successor {
@@ -315,6 +321,7 @@ impl Consensus {
         }
         let probes = remaining
             .iter()
+            .filter(|id| !self.is_member_stalled(**id))
             .map(|id| async move { *id == self.inner.id || self.fetch_member_status(*id).await.is_some() });
         let reachable =
             futures::future::join_all(probes).await.into_iter().filter(|is_reachable| *is_reachable).count();

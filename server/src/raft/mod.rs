@@ -7,6 +7,7 @@
 mod addresses;
 mod config;
 mod core_state;
+mod disk_stall;
 mod drained;
 mod election_timer;
 mod fast_failover;
@@ -14,6 +15,8 @@ pub mod fence;
 mod forward;
 mod greeting;
 mod heartbeat;
+mod link_monitor;
+mod links;
 mod liveness;
 pub mod membership;
 mod network;
@@ -37,8 +40,9 @@ pub use start::{ConsensusConfig, StartError};
 pub use timing::{Timing, TimingError};
 
 use crate::machine::Snapshot;
+use crate::runtime::blocking;
 use crate::runtime::trace_contexts::TraceContexts;
-use crate::storage::disk;
+use crate::storage::disk::{ABANDON_AFTER, Disk};
 use crate::storage::log_size::LogSize;
 use crate::storage::raft_types::TypeConfig;
 use crate::storage::{OpenTracker, Published, StateMachine};
@@ -83,6 +87,7 @@ struct Inner {
     id: u64,
     raft: Raft,
     log_size: Arc<LogSize>,
+    disk: Arc<Disk>,
     peers: Arc<Peers>,
     published: watch::Receiver<Published>,
     snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -171,7 +176,7 @@ impl Consensus {
     /// directory.
     pub fn fence(&self, index: u64, reason: &str) {
         let message = format!("the state of this member diverged from its peers at index {index}: {reason}");
-        if let Err(error) = fence::write_marker(&self.inner.data_dir, &message) {
+        if let Err(error) = blocking::in_place(|| fence::write_marker(&self.inner.data_dir, &message)) {
             tracing::error!(%error, "failed to write the fence marker");
         }
         self.inner.failure.send_replace(Some(message));
@@ -190,10 +195,10 @@ impl Consensus {
         &self.inner.trace_contexts
     }
 
-    /// Returns whether this member believes that it is the leader.
+    /// Returns whether this member believes that it is the leader. It does not while its disk is stalled.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.inner.raft.is_leader()
+        self.inner.raft.is_leader() && !self.is_stalled()
     }
 
     /// Returns whether this member is the leader and a quorum has acknowledged it in the last `within`.
@@ -208,7 +213,7 @@ impl Consensus {
         // A single voter is its own quorum.
         let is_only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
         let quorum_acked = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < within);
-        metrics.current_leader == Some(self.inner.id) && (is_only_voter || quorum_acked)
+        metrics.current_leader == Some(self.inner.id) && (is_only_voter || quorum_acked) && !self.is_stalled()
     }
 
     /// Returns whether a leader contacted this member recently, or this member leads and has a quorum.
@@ -292,10 +297,11 @@ impl Consensus {
         propose::MAX_PROPOSALS.saturating_sub(self.inner.proposal_permits.available_permits())
     }
 
-    /// Returns the free bytes on the data directory's file system, or `None` if they cannot be determined.
+    /// Returns the free bytes on the data directory's file system as measured once a second, or `None` if they cannot
+    /// be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
-        disk::free_disk_bytes(&self.inner.data_dir).ok()
+        self.inner.disk.free_bytes()
     }
 
     /// Returns the fatal failure that stopped this member, if any.
@@ -315,7 +321,19 @@ impl Consensus {
     }
 
     /// Transfers leadership if this member is the leader, stops Raft, and waits up to 5 s for storage to close.
+    /// With a hung disk it returns before that.
     pub async fn shutdown(&self) {
+        tokio::select! {
+            biased;
+            () = self.stop_raft() => {}
+            () = self.inner.disk.calls.exceeds(ABANDON_AFTER) => {
+                tracing::warn!("the disk does not respond; shutting down without waiting for storage");
+                self.inner.cancel.cancel();
+            }
+        }
+    }
+
+    async fn stop_raft(&self) {
         if let Some(successor) = self.choose_successor().await
             && self.inner.raft.trigger().transfer_leader(successor).await.is_ok()
         {
@@ -354,7 +372,7 @@ impl Consensus {
             if snapshot_index < purge_index { trigger.snapshot().await } else { trigger.purge_log(purge_index).await };
     }
 
-    /// Chooses the next leader: the reachable, undrained voter with the most up-to-date log.
+    /// Chooses the next leader: the reachable, undrained voter with a working disk and the most up-to-date log.
     ///
     /// Returns `None` if this member is not the leader or no other voter qualifies.
     async fn choose_successor(&self) -> Option<u64> {
@@ -367,7 +385,7 @@ impl Consensus {
         let voters = metrics.membership_config.membership().voter_ids();
         let within = SHUTDOWN_TRANSFER_TIMEOUT + 2 * self.round_trip();
         let others = voters.filter(|id| *id != self.inner.id && self.has_responded_within(*id, within));
-        let mut others: Vec<u64> = others.collect();
+        let mut others: Vec<u64> = others.filter(|id| !self.is_member_stalled(*id)).collect();
         others.sort_by_key(|id| std::cmp::Reverse(matched.get(id).copied().flatten()));
         // A drained member would reject the transfer, forcing a slower election.
         let statuses = others.iter().map(|id| async move { (*id, self.fetch_member_status(*id).await) });

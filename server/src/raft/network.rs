@@ -2,7 +2,7 @@
 
 use crate::raft::peers::Peers;
 use crate::storage::raft_types::{LogId, MemberAddress, TypeConfig, Vote};
-use crate::storage::{SnapshotFile, codec};
+use crate::storage::{SnapshotFile, codec, replication_read};
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
 use fairlead_proto::internal::v1::{self as wire, PeerHeader, peer_client::PeerClient};
 use fairlead_proto::simulation::spawn_blocking;
@@ -162,10 +162,11 @@ impl PeerConnection {
             sent_counter.fetch_add(1, Ordering::Relaxed);
             encode_append_request(&rpc, header.clone())
         });
-        let requests = requests.take_until(cancel.cancelled_owned());
+        let requests = replication_read::cancellable(requests, cancel.clone());
         let stream = self.call(client.append(requests)).await?.into_inner();
         let stall_timeout = self.peers.timing().rpc_timeout();
-        let responses = AppendResponses { stream, sent, received: 0, stall_timeout, _request_guard: request_guard };
+        let responses =
+            AppendResponses { stream, sent, received: 0, stall_timeout, cancel, _request_guard: request_guard };
         Ok(Box::pin(futures::stream::unfold(Some(responses), |responses| async { responses?.next().await })))
     }
 
@@ -217,6 +218,8 @@ struct AppendResponses {
     received: u64,
     /// How long requests may go unanswered before the stream is closed and reopened.
     stall_timeout: Duration,
+    /// Cancelled if the log no longer has the next entry to send.
+    cancel: CancellationToken,
     /// Ends the request stream when dropped.
     _request_guard: DropGuard,
 }
@@ -225,7 +228,12 @@ impl AppendResponses {
     async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         loop {
             let sent_before = self.sent.load(Ordering::Relaxed);
-            match tokio::time::timeout(self.stall_timeout, self.stream.message()).await {
+            let response = tokio::time::timeout(self.stall_timeout, self.stream.message()).await;
+            // After a clean end, openraft would ask for the same entries again.
+            if self.cancel.is_cancelled() {
+                return Some((Err(network_error("the entries to replicate are no longer in the log")), None));
+            }
+            match response {
                 Ok(Ok(Some(response))) => {
                     self.received += 1;
                     return Some((decode_append_response(&response), Some(self)));

@@ -5,18 +5,19 @@
 use crate::pki::Identity;
 use crate::pki::authority::peer_name;
 use crate::raft::Timing;
+use crate::raft::links::Links;
 use crate::runtime::latency::Latency;
 use crate::storage::raft_types::MemberAddress;
 use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
-use fairlead_proto::internal::v1::{PeerHeader, PingRequest, peer_client::PeerClient};
+use fairlead_proto::internal::v1::{PeerHeader, PingRequest, PingResponse, peer_client::PeerClient};
 use fairlead_proto::tls::Transport;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
@@ -38,6 +39,8 @@ pub(crate) const REMOVED_MESSAGE: &str =
 pub(crate) struct Peers {
     own_id: u64,
     fingerprint: String,
+    /// Set once a forked history has started. Two restores of one backup share a fingerprint.
+    pub(super) history_id: OnceLock<String>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     transport: Transport,
     timing: Timing,
@@ -56,9 +59,24 @@ struct Peer {
     channel: Mutex<Channel>,
     /// Notified when `channel` is replaced.
     reconnected: watch::Sender<()>,
-    /// Whether the last ping was answered, so that the next one does not have to connect first.
-    is_connected: AtomicBool,
+    pings: Mutex<Pings>,
     round_trip: Latency,
+}
+
+/// The last ping to a member and the last one from it.
+#[derive(Default)]
+struct Pings {
+    /// Whether the member has been pinged at all.
+    was_sent: bool,
+    /// Set if the last ping was answered, so that the next one does not have to connect first.
+    response: Option<PingResponse>,
+    received_at: Option<Instant>,
+}
+
+impl Peer {
+    fn pings(&self) -> MutexGuard<'_, Pings> {
+        self.pings.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Peers {
@@ -74,6 +92,7 @@ impl Peers {
         let this = Self {
             own_id,
             fingerprint,
+            history_id: OnceLock::new(),
             peers,
             transport: transport.clone(),
             timing,
@@ -112,8 +131,8 @@ impl Peers {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let channel = Mutex::new(self.transport.connect_lazy(&endpoint, peer_name(&address.name)));
-        let (reconnected, is_connected) = (watch::Sender::new(()), AtomicBool::new(false));
-        Ok(Peer { address, channel, endpoint, reconnected, is_connected, round_trip: Latency::new() })
+        let reconnected = watch::Sender::new(());
+        Ok(Peer { address, channel, endpoint, reconnected, pings: Mutex::default(), round_trip: Latency::new() })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
@@ -204,20 +223,22 @@ impl Peers {
     /// minutes to recover after a partition heals.
     async fn ping(&self, id: u64) -> Option<()> {
         let (peer, mut client) = (self.get(id)?, PeerHealthClient::new(self.channel(id)?));
-        let was_connected = peer.is_connected.load(Ordering::Relaxed);
+        let was_connected = peer.pings().response.is_some();
         let timeout = if was_connected { self.timing.election_timeout() } else { self.timing.rpc_timeout() };
         let sent_at = Instant::now();
-        let response = tokio::time::timeout(timeout, client.ping(PingRequest {})).await;
-        let is_connected = match &response {
-            Ok(Ok(_)) => true,
+        let response = tokio::time::timeout(timeout, client.ping(PingRequest { header: Some(self.header(id)) })).await;
+        let report = match &response {
+            Ok(Ok(response)) => Some(response.get_ref().clone()),
             // The rejection by a release without this service takes a round trip too.
-            Ok(Err(status)) => status.code() == tonic::Code::Unimplemented,
-            Err(_) => false,
+            Ok(Err(status)) => (status.code() == tonic::Code::Unimplemented).then(PingResponse::default),
+            Err(_) => None,
         };
-        peer.is_connected.store(is_connected, Ordering::Relaxed);
-        if was_connected && is_connected {
+        if was_connected && report.is_some() {
             peer.round_trip.record(sent_at.elapsed());
         }
+        let mut pings = peer.pings();
+        (pings.was_sent, pings.response) = (true, report);
+        drop(pings);
         if response.is_err() {
             let channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
             *peer.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
@@ -227,12 +248,40 @@ impl Peers {
         Some(())
     }
 
+    /// Records a ping, and returns whether it came from a member. Others may ping too, so their pings log no warning.
+    pub(super) fn record_ping(&self, caller: &Identity, header: &PeerHeader) -> bool {
+        let is_addressed_here = header.cluster_id == self.fingerprint && header.to == self.own_id;
+        let sender =
+            self.get(header.from).filter(|_| is_addressed_here && self.check_header(caller, Some(header)).is_ok());
+        sender.inspect(|sender| sender.pings().received_at = Some(Instant::now())).is_some()
+    }
+
+    /// Returns the IDs of the members that answered their last ping, and of those that did not.
+    pub(super) fn reachability(&self) -> (Vec<u64>, Vec<u64>) {
+        let peers = self.read();
+        let pinged = peers.keys().copied().filter(|id| peers[id].pings().was_sent);
+        pinged.partition(|id| peers[id].pings().response.is_some())
+    }
+
+    /// Returns what the pings have shown about the other members.
+    pub(super) fn links(&self) -> Links {
+        let mut links = Links { own_id: self.own_id, ..Links::default() };
+        let window = self.timing.election_timeout().max(4 * PING_INTERVAL);
+        for (id, peer) in self.read().iter() {
+            let pings = peer.pings();
+            links.reports.extend(pings.response.clone().map(|report| (*id, report)));
+            links.callers.extend(pings.received_at.filter(|at| at.elapsed() < window).map(|_| *id));
+        }
+        links
+    }
+
     pub(crate) fn header(&self, to: u64) -> PeerHeader {
         PeerHeader {
             cluster_id: self.fingerprint.clone(),
             from: self.own_id,
             to,
             machine_version: crate::machine::MACHINE_VERSION,
+            history_id: self.history_id.get().cloned().unwrap_or_default(),
         }
     }
 
@@ -265,6 +314,9 @@ impl Peers {
         };
         if header.cluster_id != self.fingerprint {
             return reject("the sender belongs to another cluster or has a different --initial-cluster");
+        }
+        if !header.history_id.is_empty() && self.history_id.get().is_some_and(|own| *own != header.history_id) {
+            return reject("the sender belongs to another restore of the same backup");
         }
         if header.to != self.own_id {
             return reject("the request is addressed to another member; check the peer addresses");
@@ -304,7 +356,7 @@ mod tests {
     use super::*;
 
     fn header(from: u64) -> PeerHeader {
-        PeerHeader { cluster_id: "f".into(), from, to: 1, machine_version: 1 }
+        PeerHeader { cluster_id: "f".into(), from, to: 1, machine_version: 1, ..PeerHeader::default() }
     }
 
     #[tokio::test]

@@ -57,6 +57,9 @@ impl Consensus {
             span = tracing::info_span!(target: trace::TARGET, "raft.propose");
             entry.traceparent = trace::sampled_context(&span);
         }
+        if self.inner.published.borrow().snapshot.state.is_history_pending() {
+            entry.history_seed = rand::random();
+        }
         self.propose_with_retry(entry.into()).instrument(span)
     }
 
@@ -70,6 +73,7 @@ impl Consensus {
         let mut leadership = self.subscribe_leadership();
         let (mut backoff, max_backoff) = RETRY_BACKOFF;
         loop {
+            self.check_disk()?;
             let leader = timeout_at(deadline, leadership.wait_for(Option::is_some)).await;
             let Some(leader) = leader.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 return Err(ProposeError::NotProposed(last_rejection));
@@ -100,8 +104,13 @@ impl Consensus {
         }
     }
 
-    /// Refuses a write on a leader that is cut off, so that its outcome is known and it can be retried elsewhere.
+    fn check_disk(&self) -> Result<(), ProposeError> {
+        self.stall_error().map_or(Ok(()), |reason| Err(ProposeError::NotProposed(reason)))
+    }
+
+    /// Refuses a write on a leader that is cut off or stalled, so that it can safely be retried elsewhere.
     fn check_quorum(&self) -> Result<(), ProposeError> {
+        self.check_disk()?;
         let is_lost = self.inner.failover.quorum_lost.load(Ordering::Relaxed);
         if is_lost { Err(ProposeError::NotProposed(LEASE_EXPIRED.into())) } else { Ok(()) }
     }

@@ -49,7 +49,7 @@ pub enum ReadError {
         /// Index that the read requires.
         index: u64,
     },
-    /// This member is shutting down or overloaded, or did not reach the requested revision in time.
+    /// This member is shutting down, overloaded or stalled, or did not reach the requested revision in time.
     #[error("read rejected: {0}")]
     Refused(String),
 }
@@ -112,7 +112,9 @@ impl Consensus {
             index = 0;
         }
         let mut published = self.inner.published.clone();
-        let reached = published.wait_for(|published| published.index >= index);
+        // A forked state has no revision to hand out until its first entry has started the new history.
+        let reached =
+            published.wait_for(|published| published.index >= index && !published.snapshot.state.is_history_pending());
         match timeout_at(deadline, reached).await {
             Ok(Ok(published)) if published.snapshot.state.revision() >= revision => {
                 return Ok(published.snapshot.clone());
@@ -149,6 +151,9 @@ impl Consensus {
     }
 
     pub(crate) async fn read_index(&self, deadline: Instant) -> Result<u64, ReadError> {
+        if let Some(reason) = self.stall_error() {
+            return Err(ReadError::Refused(reason));
+        }
         let (waiter, index_rx) = oneshot::channel();
         let queued = self.inner.read_queue.waiters.try_send(waiter);
         queued.map_err(|_| ReadError::Refused("too many reads are waiting".into()))?;

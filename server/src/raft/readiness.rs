@@ -5,7 +5,7 @@ use crate::raft::Consensus;
 
 /// Returns whether the cluster has its ID, its ranges and its first namespaces. No write can succeed before that.
 fn is_initialized(state: &State) -> bool {
-    !state.settings().cluster_id.is_empty()
+    !state.settings().cluster_id.is_empty() && !state.is_history_pending()
 }
 
 impl Consensus {

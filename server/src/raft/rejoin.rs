@@ -48,8 +48,8 @@ pub(super) async fn prepare(
     if query_peers(peers).await.iter().any(|(_, response)| has_different_voters(response, &initial_members)) {
         return Err(StartError::Founding(format!(
             "this member lost its data and cannot rejoin safely, because the voters no longer match \
-                 --initial-cluster; remove it (`fairlead member remove {}`) and start it with --join",
-            config.name
+                 --initial-cluster; move everything out of its data directory, then {}",
+            replacement_advice(&config.name)
         )));
     }
     let to_start_error = |error: std::io::Error| StartError::Raft(error.to_string());
@@ -61,6 +61,11 @@ pub(super) async fn prepare(
         storage.log.save_vote(&vote).await.map_err(to_start_error)?;
     }
     Ok(())
+}
+
+/// Says how a member with an empty data directory returns to a cluster, whatever that has been through.
+pub(super) fn replacement_advice(name: &str) -> String {
+    format!("run `fairlead member remove {name}` and start this server with --join and a new join token")
 }
 
 /// Returns whether a peer reports a voter set that differs from the initial members.
@@ -86,7 +91,8 @@ async fn is_new_member(peers: &Arc<Peers>, member_count: usize) -> bool {
             tracing::warn!(
                 "the data directory is empty; waiting for {} of the other members to confirm whether this \
                      member is new or lost its data ({} responded); check that they are running with the same \
-                     --initial-cluster",
+                     --initial-cluster; if the cluster was restored or recovered without this member, remove the \
+                     member, move everything out of its data directory, and start it with --join",
                 quorum - 1,
                 responses.len()
             );

@@ -114,7 +114,12 @@ impl PeerService {
         if self.rejoining.load(Ordering::Acquire) {
             return Err(Status::unavailable("this member lost its data and has not caught up yet"));
         }
-        Ok(())
+        self.check_disk()
+    }
+
+    /// Rejects a request that would wait for a stalled disk.
+    fn check_disk(&self) -> Result<(), Status> {
+        self.consensus.get().and_then(Consensus::stall_error).map_or(Ok(()), |reason| Err(unavailable(reason)))
     }
 
     /// Like [`Self::check_can_vote`], but lets a rejoining member vote for the newest log if nobody could be elected
@@ -259,6 +264,7 @@ impl peer_server::Peer for PeerService {
         self.check_sender(&caller, first.header.as_ref())?;
         let vote = first.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?;
         let meta = codec::decode_snapshot_meta(&first.meta.unwrap_or_default()).map_err(invalid_argument)?;
+        self.check_disk()?;
         let raft = self.raft()?;
         let _permit = self
             .snapshot_permits

@@ -17,6 +17,7 @@ use crate::raft::rejoin;
 use crate::raft::rollback::RollbackDetector;
 use crate::raft::service::{MAX_INCOMING_SNAPSHOTS, PeerApi, PeerService};
 use crate::raft::{Consensus, Inner, Timing};
+use crate::storage::data_dir::{self, cluster_file};
 use crate::storage::joined::JoinRecord;
 use crate::storage::raft_types::fingerprint;
 use crate::storage::raft_types::{MemberAddress, member_id};
@@ -32,7 +33,7 @@ use fairlead_proto::internal::v1::peer_server::PeerServer;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
-use monitor::{stop_if_removed, watch_raft_metrics};
+use monitor::{announce_history, stop_if_removed, watch_raft_metrics};
 use openraft::storage::RaftStateMachine as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -129,9 +130,8 @@ pub enum StartError {
     Founding(String),
     /// The member was fenced because its state diverged. Holds the data directory and the reason.
     #[error(
-        "{1}; keep {0} for investigation and restart this member with an empty data directory (plus a copy of \
-             the pki directory) to recover its data from its peers; if it was added with --join, remove it and \
-             join again"
+        "{1}; run `fairlead member remove` for this member, keep the contents of {0} elsewhere for investigation, and \
+             start the server with the empty data directory, --join and a new join token"
     )]
     Fenced(PathBuf, String),
     /// openraft failed to start.
@@ -194,6 +194,8 @@ impl Consensus {
         if config.joined.is_none() {
             rejoin::prepare(&mut storage, &peers, &config).await?;
         }
+        // Only now have the other members confirmed the identity of one that started empty.
+        cluster_file::save(&config.data_dir, &storage.founding).map_err(|error| directory_error(&config, error))?;
         let detector = RollbackDetector::start(&config.name, greeter.clone(), &mut storage).await?;
         rejoining.store(storage.returning, Ordering::Release);
         let marker = storage.rejoin_marker();
@@ -235,8 +237,9 @@ impl Consensus {
         #[cfg(test)]
         let database = storage.database.clone();
         let raft_config = Arc::new(raft_config(config, storage.returning).map_err(StartError::Raft)?);
+        announce_history(&peers, snapshots.clone());
         let network = Network(peers.clone());
-        let log_size = storage.log.size.clone();
+        let (log_size, disk) = (storage.log.size.clone(), storage.disk.clone());
         let raft = openraft::Raft::new(id, raft_config, network, storage.log, storage.machine);
         let raft = raft.await.map_err(|error| StartError::Raft(error.to_string()))?;
         let (read_queue, queue) = ReadQueue::new();
@@ -272,6 +275,7 @@ impl Consensus {
             id,
             raft,
             log_size,
+            disk,
             peers,
             greeter,
             published,
@@ -321,6 +325,7 @@ async fn open_data_dir(
     advertised: String,
 ) -> Result<(Storage, Arc<Peers>, Arc<Greeter>), StartError> {
     let unusable = |error: std::io::Error| StartError::Founding(error.to_string());
+    data_dir::finish_interrupted(&config.data_dir).map_err(|error| directory_error(config, error))?;
     if let Some(reason) = fence::read_marker(&config.data_dir).map_err(unusable)? {
         return Err(StartError::Fenced(config.data_dir.clone(), reason));
     }
@@ -332,14 +337,21 @@ async fn open_data_dir(
         }
         None => backup::cluster_identity(&config.initial_cluster, restore_id.as_deref()),
     };
-    let mut storage = open_storage(config, cluster.clone()).await?;
+    let founding = if config.joined.is_some() { cluster.clone() } else { founding_identity(config, &cluster)? };
+    let mut storage = open_storage(config, founding).await?;
     if let Some(joined) = &config.joined {
         joined.mark_started(&config.data_dir).map_err(unusable)?;
     }
     // The fingerprint stays that of the original list, whatever addresses --initial-cluster has now.
     let fingerprint =
         config.joined.as_ref().map_or_else(|| fingerprint(&storage.founding), |joined| joined.fingerprint.clone());
-    let (_, stored) = storage.machine.applied_state().await.map_err(unusable)?;
+    let (applied, mut stored) = storage.machine.applied_state().await.map_err(unusable)?;
+    // At the first start after a fork, the members are only in the snapshot.
+    if applied.is_none()
+        && let Some(snapshot) = storage.snapshots.current().map_err(unusable)?
+    {
+        stored = snapshot.meta.last_membership;
+    }
     let stored: BTreeMap<_, _> = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
     let members = if stored.is_empty() { initial_members(config) } else { stored };
     let peers = Peers::new(config.id(), fingerprint, &config.transport, members, Timing::of(config));
@@ -350,6 +362,24 @@ async fn open_data_dir(
     let versions = storage.data_versions.clone();
     let greeter = Greeter::new(config.id(), advertised, configured, peers.clone(), config.transport.clone(), versions);
     Ok((storage, peers, Arc::new(greeter)))
+}
+
+/// Returns the cluster identity of a member that did not join. `listed` is the one that its flags give.
+fn founding_identity(config: &ConsensusConfig, listed: &str) -> Result<String, StartError> {
+    let saved = cluster_file::read(&config.data_dir).map_err(|error| directory_error(config, error))?;
+    cluster_file::choose(listed, saved.as_deref(), data_dir::has_database(&config.data_dir)).ok_or_else(|| {
+        StartError::Founding(format!(
+            "the database in {} is gone, and this member cannot get it back from --initial-cluster; move everything \
+             out of the directory, then, if other members have a quorum, {}; otherwise restore a backup with \
+             `fairlead snapshot restore`",
+            config.data_dir.display(),
+            rejoin::replacement_advice(&config.name)
+        ))
+    })
+}
+
+fn directory_error(config: &ConsensusConfig, error: std::io::Error) -> StartError {
+    OpenError::Directory { path: config.data_dir.clone(), error }.into()
 }
 
 async fn open_storage(config: &ConsensusConfig, cluster: String) -> Result<Storage, StartError> {

@@ -17,6 +17,8 @@ use std::sync::atomic::Ordering;
 use tokio::io::AsyncReadExt as _;
 use tonic::Status;
 
+mod closed_port;
+
 struct StubPeerApi;
 
 #[tonic::async_trait]

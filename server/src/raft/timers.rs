@@ -67,7 +67,7 @@ impl Consensus {
         (2 * self.round_trip() + 4 * FSYNC.median()).min(2 * self.timing().rpc_timeout())
     }
 
-    /// Runs the timers until this member shuts down.
+    /// Runs the timers, and watches the disk and the links, until this member shuts down.
     pub(super) async fn run_timers(self) {
         let campaign_due = Notify::new();
         tokio::select! {
@@ -76,6 +76,8 @@ impl Consensus {
             _ = self.run_election_timer(&campaign_due) => {}
             () = self.run_campaigns(&campaign_due) => {}
             () = self.inner.peers.ping_periodically() => {}
+            () = self.watch_disk() => {}
+            () = self.watch_links() => {}
         }
     }
 

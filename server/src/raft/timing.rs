@@ -87,6 +87,18 @@ impl Timing {
     pub(super) fn rpc_timeout(self) -> Duration {
         2 * self.election_timeout
     }
+
+    /// Returns how long a call to the disk may take before it is a stall. That is far longer than on a slow disk, whose
+    /// synced writes the election timeout must cover twice.
+    pub(super) fn stall_timeout(self) -> Duration {
+        (10 * self.election_timeout).clamp(Duration::from_secs(5), Duration::from_secs(20))
+    }
+
+    /// Returns how long a link to a running member must fail to count as broken. This outlasts the time for which the
+    /// members disagree about one that has just started or stopped.
+    pub(super) fn link_timeout(self) -> Duration {
+        5 * self.election_timeout.max(Duration::from_secs(1))
+    }
 }
 
 /// Converts a duration to whole milliseconds.

@@ -1,8 +1,8 @@
 //! The `grpc.health.v1.Health` service.
 //!
-//! The server and its services are `SERVING` once the cluster is initialized, with or without a quorum. Clients and load
-//! balancers stop using a server that is not, and one without a quorum still reports its status and serves stale reads.
-//! The name `readiness` also requires a leader.
+//! The server and its services are `SERVING` once the cluster is initialized, with or without a quorum. Clients and
+//! load balancers stop using a server that is not, and one without a quorum still reports its status and serves stale reads.
+//! The name `readiness` also requires a leader. Nothing is `SERVING` while the disk is stalled.
 
 use crate::api::objects::ObjectsService;
 use crate::raft::Consensus;
@@ -41,14 +41,14 @@ pub(super) async fn service(consensus: Consensus, cancel: CancellationToken) -> 
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    Initializing,
+    Unavailable,
     Serving,
     Ready,
 }
 
 fn current(consensus: &Consensus) -> Stage {
-    if !consensus.is_initialized() {
-        Stage::Initializing
+    if !consensus.is_initialized() || consensus.is_stalled() {
+        Stage::Unavailable
     } else if consensus.has_active_leader() && !consensus.is_rejoining() && consensus.failure().is_none() {
         Stage::Ready
     } else {
@@ -59,7 +59,7 @@ fn current(consensus: &Consensus) -> Stage {
 async fn report(reporter: &HealthReporter, stage: Stage) {
     let status = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
     for name in ["", <ObjectsServer<ObjectsService> as NamedService>::NAME, <NodeSyncService as NamedService>::NAME] {
-        reporter.set_service_status(name, status(stage != Stage::Initializing)).await;
+        reporter.set_service_status(name, status(stage != Stage::Unavailable)).await;
     }
     reporter.set_service_status(READINESS, status(stage == Stage::Ready)).await;
 }

@@ -12,6 +12,7 @@ mod grpc_health;
 mod startup;
 
 use crate::api::access::AccessService;
+use crate::api::audit_log::AuditLayer;
 use crate::api::cluster::ClusterService;
 use crate::api::fast_path::{FastPathService, MAX_REQUEST_BYTES};
 use crate::api::guard::Guard;
@@ -25,7 +26,7 @@ use crate::cluster::{Nodes, PeerApiHandler};
 use crate::config::{Config, NodeFailureDetection, RunOptions};
 use crate::controller::failure_detector::{Checker, DEFAULT_KEEP_ENDPOINTS, FailureDetection};
 use crate::controller::overlaps::{self, StartupGate};
-use crate::controller::{apiservers, apps, consistency_check, events, version};
+use crate::controller::{apiservers, apps, consistency_check, events, orphaned_pods, version};
 use crate::dns::{ConsensusSource, NodeDnsService, ReplicatedZone};
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
@@ -38,6 +39,7 @@ use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::metrics::RenderMetrics;
 use crate::sync::cache_updater;
+use crate::sync::members;
 use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
@@ -143,7 +145,7 @@ async fn serve(
     let (api_router, api_limits) = rest_api_router(&objects, &consensus, &nodes, &serving);
     let routes = grpc_routes(objects, admin, zone, &nodes, &sessions).await?;
     let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
-    let routes = TraceLayer { begins: true }.layer(guard.layer(routes));
+    let routes = TraceLayer { begins: true }.layer(AuditLayer(tls_context.audit.clone()).layer(guard.layer(routes)));
     let revocations = tls_context.certificates.as_ref().map(|certificates| certificates.load_revocations(&consensus));
     let clients = revocable_connections(listeners.grpc, tls_context.security(), revocations);
     tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
@@ -211,6 +213,9 @@ fn spawn_sessions(
         quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()),
     );
     sessions.accepts_leave = options.node_failure_detection == NodeFailureDetection::Probe;
+    let notify = members::notify_changes(consensus.clone(), sessions.members_changed.clone(), serving.clone());
+    tasks.spawn_infallible("member addresses", notify);
+    tasks.spawn_infallible("node claims", sessions.claims.clone().maintain_alarm(consensus.alarms(), serving.clone()));
     let sessions = Arc::new(sessions);
     tasks.spawn_infallible("suspicions", suspicions::forward(sessions.clone()));
     sessions
@@ -249,6 +254,7 @@ fn spawn_controllers(
     );
     tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_infallible("events", events::run(consensus.clone(), proposer.clone(), serving.clone()));
+    tasks.spawn_infallible("orphaned pods", orphaned_pods::run(consensus.clone(), proposer.clone(), serving.clone()));
     tasks.spawn_infallible("apps", apps::run(consensus.clone(), proposer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
     let local_status = move || own_status(&status_consensus, &status_nodes);
@@ -266,7 +272,10 @@ fn rest_api_router(
     serving: &CancellationToken,
 ) -> (axum::Router, Limits) {
     let kube = RestApi::from_parts(objects.clone(), consensus.clone(), nodes.clone(), serving.clone());
-    (http::health(consensus.clone()).merge(kube.router()), Limits::REST_API)
+    (
+        http::health(consensus.clone()).merge(kube.router().layer(AuditLayer(objects.audit_log().cloned()))),
+        Limits::REST_API,
+    )
 }
 
 /// Returns the router of the metrics port: metrics, Prometheus service discovery and the health endpoints.

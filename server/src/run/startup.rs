@@ -8,8 +8,9 @@ use crate::error::ServerError;
 use crate::machine::MACHINE_VERSION;
 use crate::maintenance::certificates::{MemberCertificates, PkiConfig, PkiError};
 use crate::pki::Purpose;
-use crate::raft::ConsensusConfig;
+use crate::raft::{ConsensusConfig, StartError};
 use crate::storage::joined::JoinRecord;
+use crate::storage::{OpenError, data_dir};
 use crate::transport::listener::{HttpListener, ListenSocket, Security};
 use fairlead_proto::enroll;
 use fairlead_proto::tls::{self, Transport};
@@ -26,6 +27,9 @@ pub(super) struct TlsContext {
 
 impl TlsContext {
     pub(super) async fn open(config: &Config, consensus: &mut ConsensusConfig) -> Result<Self, ServerError> {
+        // This is the first use of the data directory.
+        data_dir::finish_interrupted(&config.data_dir)
+            .map_err(|error| StartError::Open(OpenError::Directory { path: config.data_dir.clone(), error }))?;
         let Some(tls) = &config.tls else {
             return Ok(Self::default());
         };
@@ -86,7 +90,7 @@ pub(super) async fn load_or_join(
     tls_context: &TlsContext,
 ) -> Result<Option<JoinRecord>, ServerError> {
     let join_error = ServerError::Join;
-    let has_database = config.data_dir.join("db").join("CURRENT").exists();
+    let has_database = data_dir::has_database(&config.data_dir);
     let mut joined =
         match (JoinRecord::read(&config.data_dir).map_err(|error| join_error(error.to_string()))?, &config.join) {
             (Some(joined), _) if joined.id != 0 => return Ok(Some(joined)),
@@ -94,8 +98,8 @@ pub(super) async fn load_or_join(
             (_, None) if has_database => return Ok(None),
             (_, Some(_)) if has_database => {
                 return Err(join_error(format!(
-                    "{} already contains the data of a cluster member; start without --join, or use an empty data \
-                     directory to join another cluster",
+                    "{} already contains the data of a cluster member; start without --join, or move everything \
+                     out of the directory to join as a new member",
                     config.data_dir.display()
                 )));
             }
@@ -183,12 +187,19 @@ pub(super) fn consensus_config(config: &Config, options: &RunOptions) -> Result<
             config.listen_grpc.to_string()
         }
     });
+    let mut initial_cluster = config.initial_cluster.clone();
+    // A founding member that is replaced with --join may still be listed at an address that it has left.
+    if config.join.is_some()
+        && let Some((_, address)) = initial_cluster.iter_mut().find(|(name, _)| *name == config.name)
+    {
+        address.clone_from(own_peer);
+    }
     Ok(ConsensusConfig {
         name: config.name.clone(),
         data_dir: config.data_dir.clone(),
         listen_peer: config.listen_peer,
         grpc_address,
-        initial_cluster: config.initial_cluster.clone(),
+        initial_cluster,
         service_cidr: config.service_cidr,
         node_ports: config.node_ports,
         opened: config.opened.clone(),

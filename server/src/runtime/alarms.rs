@@ -1,11 +1,33 @@
 //! Alarms: conditions that need an operator, shown by `fairlead status` and in metrics.
 
+use fairlead_proto::v1::MemberStatus;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 /// The names of all alarms.
-pub const ALARMS: &[&str] =
-    &["address", "audit", "backup", "disk", "divergence", "mass-failure", "rollback", "space", "twins"];
+pub const ALARMS: &[&str] = &[
+    "address",
+    "audit",
+    "backup",
+    "disk",
+    "disk-stall",
+    "divergence",
+    "hang",
+    "mass-failure",
+    "peer-link",
+    "rollback",
+    "space",
+    "twins",
+];
+
+/// The part of its message that identifies the alarm `disk-stall`. A member's status has only the messages.
+pub(crate) const DISK_STALLED: &str = "disk has stalled";
+
+/// Returns whether a member has raised the alarm `disk-stall`.
+#[must_use]
+pub fn is_disk_stalled(member: &MemberStatus) -> bool {
+    member.alarms.iter().any(|alarm| alarm.contains(DISK_STALLED))
+}
 
 /// The active alarms and their messages, by name.
 #[derive(Default)]

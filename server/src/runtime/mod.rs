@@ -1,6 +1,7 @@
-//! Building blocks without cluster logic: time, latencies, alarms, metric handles and trace contexts.
+//! Building blocks without cluster logic: time, latencies, alarms, blocking calls, metric handles and trace contexts.
 
 pub mod alarms;
+pub(crate) mod blocking;
 pub(crate) mod latency;
 pub mod metrics;
 pub(crate) mod poll_on_wake;

@@ -2,26 +2,24 @@
 //!
 //! Invariant: a data directory is restored completely or not at all. The new cluster's fingerprint derives from the
 //! backup and the initial member list, which excludes members of the old cluster and members that were not restored.
-//! Its revision jumps far ahead and all history is compacted, so watchers and agents resynchronize and never go back in
-//! time.
+//! Its state is a [`fork`] of the backup's.
 
 use crate::machine::DecodeError;
 use crate::machine::Snapshot;
+use crate::machine::fork::{Successor, fork};
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::pki::files::PkiDir;
+use crate::storage::data_dir::{Replacement, cluster_file, populate};
 use crate::storage::encryption::Identities;
-use crate::storage::raft_types::{SnapshotMeta, Vote, member_id};
-use crate::storage::{Identity, OpenError, Storage, codec, snapshot};
+use crate::storage::raft_types::{MemberAddress, SnapshotMeta, member_id};
+use crate::storage::{Identity, OpenError, codec, snapshot};
 use fairlead_proto::internal::v1 as wire;
-use fairlead_proto::internal::v1::state_record::Kind;
 use fairlead_proto::tls::write_private;
 use fairlead_proto::token::hex;
 use fairlead_proto::v1::Kind as ObjectKind;
-use openraft::storage::RaftLogStorage as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -85,7 +83,7 @@ pub struct BackupInfo {
 /// # Errors
 /// Returns any I/O error from `writer`.
 pub fn write(writer: impl Write, snapshot: &Snapshot, position: (u64, u64)) -> io::Result<()> {
-    snapshot::encode(writer, &build_snapshot_meta(position, &[])?, snapshot).map(drop)
+    snapshot::encode(writer, &build_snapshot_meta(position)?, snapshot).map(drop)
 }
 
 /// Reads and verifies a whole backup, and returns its summary.
@@ -129,16 +127,11 @@ fn read(path: &Path, identities: &Identities) -> io::Result<Backup> {
     Ok(Backup { meta, snapshot, bytes, sha256: hex(&hasher.finalize()) })
 }
 
-/// Reads an unencrypted snapshot file.
-pub(super) fn read_unencrypted(path: &Path) -> io::Result<(SnapshotMeta, Snapshot)> {
-    read(path, &Identities::default()).map(|backup| (backup.meta, backup.snapshot))
-}
-
-/// Creates the data directory of member `name` from a backup. Returns the new revision, which is the backup's plus
-/// `revision_bump`.
+/// Creates the data directory of member `name` from a backup. Returns the revision above which the new history
+/// starts, which is at least the backup's plus `revision_bump`.
 ///
 /// # Errors
-/// See [`RestoreError`]. On failure, `data_dir` is left unchanged.
+/// See [`RestoreError`]. On failure, no file is left in `data_dir`.
 pub async fn restore_data_dir(
     backup: &Path,
     data_dir: &Path,
@@ -165,60 +158,39 @@ pub async fn restore_data_dir_with(
     if !initial_cluster.iter().any(|(member, _)| member == name) {
         return Err(RestoreError::Founding(format!("--initial-cluster does not list this member ({name})")));
     }
-    if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
-        let reason = "the directory is not empty; restore into a new or empty directory";
-        return Err(directory_error(io::Error::new(io::ErrorKind::AlreadyExists, reason)));
-    }
-    let Backup { meta: backup_meta, snapshot, sha256, .. } =
+    let Backup { meta, snapshot, sha256, .. } =
         read(backup, identities).map_err(|error| RestoreError::Backup { path: backup.to_owned(), error })?;
-    let restored = reset_for_new_cluster(&snapshot, revision_bump)?;
-    let mut staged = data_dir.as_os_str().to_owned();
-    staged.push(".restoring");
-    let staged = PathBuf::from(staged);
-    let _ = std::fs::remove_dir_all(&staged);
-    let populated = populate_data_dir(&staged, &restored, &backup_meta, name, initial_cluster, &sha256[..16]).await;
-    let result = match populated {
-        Ok(()) => std::fs::rename(&staged, data_dir).map_err(directory_error),
-        Err(error) => Err(error),
+    let restored = fork(&snapshot, Successor::NewCluster, revision_bump)?;
+    // Members whose states differ, because of another bump or release, must not find each other.
+    let restore_id = &hex(&Sha256::digest(format!("{sha256} {}", restored.state.digest_hex())))[..16];
+    let identity = Identity { name: name.to_owned(), founding: cluster_identity(initial_cluster, Some(restore_id)) };
+    let voters = initial_cluster
+        .iter()
+        .map(|(name, address)| (member_id(name), MemberAddress { name: name.clone(), peer_address: address.clone() }));
+    let write = || {
+        std::fs::create_dir_all(data_dir)?;
+        let replacement = Replacement::begin(data_dir)?;
+        if !replacement.is_into_empty_dir()? {
+            let reason = "the directory is not empty; move everything out of it, or restore into another";
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
+        }
+        let files = replacement.files();
+        save_authorities(&files, &restored)?;
+        write_restore_id(&files, restore_id)?;
+        populate(&files, &identity, &restored, meta.last_log_id, voters.collect())?;
+        replacement.commit()
     };
-    if result.is_err() {
-        let _ = std::fs::remove_dir_all(&staged);
-    }
-    result.map(|()| restored.state.revision())
+    write().map_err(directory_error)?;
+    Ok(restored.state.revision())
 }
 
-async fn populate_data_dir(
-    staged: &Path,
-    snapshot: &Snapshot,
-    backup_meta: &SnapshotMeta,
-    name: &str,
-    initial_cluster: &[(String, String)],
-    restore_id: &str,
-) -> Result<(), RestoreError> {
-    let directory_error = |error| RestoreError::Directory { path: staged.to_owned(), error };
-    let folder = PkiDir::open(staged).map_err(directory_error)?;
+/// Saves the newest CAs, with which the member signs its first certificates.
+fn save_authorities(data_dir: &Path, snapshot: &Snapshot) -> io::Result<()> {
+    let folder = PkiDir::open(data_dir)?;
     for purpose in Purpose::ALL {
         if let Some(newest) = authorities(&snapshot.state, purpose).last() {
-            folder.save_authority(newest).map_err(directory_error)?;
+            folder.save_authority(newest)?;
         }
-    }
-    write_restore_id(staged, restore_id).map_err(directory_error)?;
-    let position = backup_meta.last_log_id.as_ref().map(codec::encode_log_id).unwrap_or_default();
-    let position = (position.term.max(1), position.index.max(1));
-    let meta = build_snapshot_meta(position, initial_cluster).map_err(directory_error)?;
-    let snapshots = staged.join("snapshot");
-    std::fs::create_dir_all(&snapshots).map_err(directory_error)?;
-    let file = File::create(snapshots.join("current")).map_err(directory_error)?;
-    snapshot::write(file, &meta, snapshot).map_err(directory_error)?;
-    let identity = Identity { name: name.to_owned(), founding: cluster_identity(initial_cluster, Some(restore_id)) };
-    let mut storage = Storage::open(staged, &identity)?;
-    // Start from the backup's term, so that the new cluster's elections use later terms.
-    let vote: Vote = codec::decode_vote(&wire::Vote { term: position.0, node_id: 0, committed: false });
-    storage.log.save_vote(&vote).await.map_err(directory_error)?;
-    let storage_open = storage.open_tracker();
-    drop(storage);
-    while storage_open.is_open() {
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
     }
     Ok(())
 }
@@ -229,7 +201,7 @@ pub fn cluster_identity(list: &[(String, String)], restore_id: Option<&str>) -> 
     let mut members: Vec<String> = list.iter().map(|(name, address)| format!("{name}={address}")).collect();
     members.sort();
     let list = members.join(",");
-    restore_id.map_or(list.clone(), |restore_id| format!("{list} restored from {restore_id}"))
+    restore_id.map_or(list.clone(), |restore_id| cluster_file::with_restore_id(&list, restore_id))
 }
 
 /// Writes the restore ID of a data directory, which changes its cluster fingerprint.
@@ -252,36 +224,9 @@ pub fn read_restore_id(data_dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Derives a new cluster's state: raises the revision by `revision_bump`, and drops the members, the event history and
-/// the request deduplication sessions.
-pub(super) fn reset_for_new_cluster(snapshot: &Snapshot, revision_bump: u64) -> Result<Snapshot, DecodeError> {
-    let records = snapshot.records().filter_map(|mut record| {
-        match &mut record.kind {
-            Some(Kind::Meta(meta)) => {
-                meta.revision = meta.revision.saturating_add(revision_bump);
-                meta.compacted = meta.revision;
-                meta.dedupe_floor = meta.revision;
-                meta.members.clear();
-                meta.retired_members.clear();
-            }
-            Some(Kind::Event(_) | Kind::Session(_)) => return None,
-            _ => {}
-        }
-        Some(record)
-    });
-    Snapshot::from_records(records)
-}
-
-fn build_snapshot_meta((term, index): (u64, u64), initial_cluster: &[(String, String)]) -> io::Result<SnapshotMeta> {
+fn build_snapshot_meta((term, index): (u64, u64)) -> io::Result<SnapshotMeta> {
     let id = wire::LogId { term, node_id: 0, index };
-    let nodes = initial_cluster.iter().map(|(name, address)| wire::MemberNode {
-        id: member_id(name),
-        name: name.clone(),
-        peer_address: address.clone(),
-    });
-    let ids = initial_cluster.iter().map(|(name, _)| member_id(name)).collect();
-    let configs = if initial_cluster.is_empty() { Vec::new() } else { vec![wire::IdSet { ids }] };
-    let membership = wire::Membership { configs, nodes: nodes.collect() };
+    let membership = wire::Membership::default();
     let wire = wire::SnapshotMeta {
         last_log_id: Some(id),
         last_membership: Some(wire::StoredMembership { log_id: Some(id), membership: Some(membership) }),
@@ -326,14 +271,28 @@ mod tests {
         }
     }
 
-    #[test]
-    fn restore_bumps_revision_and_drops_members() {
-        let old = world().snapshot;
-        let new = reset_for_new_cluster(&old, 1_000).unwrap();
-        assert_eq!(new.state.revision(), old.state.revision() + 1_000);
-        assert!(new.history.after(old.state.revision()).is_err() && new.history.after(new.state.revision()).is_ok());
-        assert_eq!((new.state.members().count(), new.state.list(ObjectKind::Namespace, "").count()), (0, 3));
-        assert_eq!(new.state.settings(), old.state.settings());
+    #[tokio::test]
+    async fn restore_takes_any_empty_directory_and_keeps_its_owner() {
+        use std::os::unix::fs::MetadataExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let backup = dir.path().join("backup");
+        write(std::fs::File::create(&backup).unwrap(), &world().snapshot, (3, 9)).unwrap();
+        for name in ["slash", "disk/lost+found", "target", "interrupted/replacement.tmp/new/db"] {
+            std::fs::create_dir_all(dir.path().join(name)).unwrap();
+        }
+        std::os::unix::fs::symlink("target", dir.path().join("link")).unwrap();
+        if nix::unistd::geteuid().is_root() {
+            // This fails in a user namespace that maps only root, where no other owner can exist.
+            let _ = std::os::unix::fs::chown(dir.path().join("disk"), Some(1), Some(1));
+        }
+        let initial_cluster = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
+        for name in ["slash/", "absent/deeper/", "disk", "link", "interrupted/."] {
+            let data = dir.path().join(name);
+            restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap();
+            let owner = |file: &str| std::fs::metadata(data.join(file)).unwrap().uid();
+            assert_eq!(["db/CURRENT", "snapshot/current", "pki/cluster", "restored"].map(owner), [owner("."); 4]);
+        }
+        assert!(dir.path().join("link").is_symlink() && dir.path().join("disk/lost+found").exists());
     }
 
     #[tokio::test]
@@ -350,6 +309,6 @@ mod tests {
         restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap();
         let error = restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap_err().to_string();
         assert!(error.contains("not empty"), "{error}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the staging directory should be removed");
+        assert!(!data.join("replacement.tmp").exists(), "the staging directory should be removed");
     }
 }

@@ -1,6 +1,44 @@
-//! Free space on the file system of the data directory.
+//! The disk of the data directory: its free space, and whether it responds.
 
-use std::path::Path;
+use crate::runtime::blocking::InFlight;
+use crate::storage::sync_mark::SyncMark;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+/// A shutdown stops waiting for a call that has been in flight for this long.
+pub(crate) const ABANDON_AFTER: Duration = Duration::from_secs(10);
+
+/// The disk of an open database. It does not keep the database open.
+pub(crate) struct Disk {
+    path: PathBuf,
+    pub(super) mark: SyncMark,
+    /// The database's reads and writes, and the probes. Snapshots are left out, because their size has no useful bound.
+    pub(crate) calls: InFlight,
+    free_bytes: Mutex<Option<u64>>,
+}
+
+impl Disk {
+    pub(super) fn new(path: PathBuf, mark: SyncMark) -> Self {
+        let free_bytes = Mutex::new(free_disk_bytes(&path).ok());
+        Self { path, mark, calls: InFlight::default(), free_bytes }
+    }
+
+    /// Returns the free bytes at the last probe, without a call to the disk.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        *self.free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Measures the free space and syncs the mark. Blocks for as long as the disk does.
+    pub(crate) fn probe(&self) {
+        let free_bytes = self.calls.track(|| free_disk_bytes(&self.path).ok());
+        *self.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free_bytes;
+        // A disk that fails, rather than hangs, stops the member at its next write.
+        if let Err(error) = self.calls.track(|| self.mark.sync()) {
+            tracing::debug!(%error, "failed to sync the sync mark");
+        }
+    }
+}
 
 /// Returns the bytes available to this process on the file system that contains `path`.
 ///

@@ -5,6 +5,7 @@
 //! response therefore gets the same response. A server that lost its directory has a new nonce, so it cannot take the
 //! original member's place.
 
+use crate::storage::data_dir::has_database;
 use fairlead_proto::tls::write_private;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -50,10 +51,11 @@ impl JoinRecord {
     /// # Errors
     /// Returns a message with recovery instructions if the database is missing.
     pub fn check_database(&self, data_dir: &Path, name: &str) -> Result<(), String> {
-        if self.started && !data_dir.join("db").join("CURRENT").exists() {
+        if self.started && !has_database(data_dir) {
             return Err(format!(
                 "this member previously joined as {name}, but its database in {} is gone: remove it \
-                     (`fairlead member remove {name}`), empty the directory, and start it with --join again",
+                     (`fairlead member remove {name}`), empty the directory, and start it with --join again \
+                     and a new join token",
                 data_dir.display()
             ));
         }

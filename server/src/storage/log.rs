@@ -9,7 +9,7 @@ use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::writer::{Completion, Job, Writer};
-use crate::storage::{codec, keys, load};
+use crate::storage::{codec, keys, load, replication_read};
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::simulation::spawn_blocking;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
@@ -174,9 +174,8 @@ impl LogStore {
                 (cache.truncations, next..first_cached.min(end))
             };
             let (database, range, remaining_bytes) = (self.database.clone(), disk_range.clone(), max_bytes - bytes);
-            let result = spawn_blocking(move || load::read_entries(&database, range, remaining_bytes))
-                .await
-                .map_err(io::Error::other)?;
+            let read = move || database.disk.calls.track(|| load::read_entries(&database, range, remaining_bytes));
+            let result = spawn_blocking(read).await.map_err(io::Error::other)?;
             disk_read = Some(DiskRead { truncations, disk_range, result });
         }
     }
@@ -212,13 +211,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from, to, usize::MAX).await
     }
 
-    /// Reads a bounded batch for replication. Returns no entries if `start` was purged: openraft would send later
-    /// entries as if they followed `start - 1`, leaving a gap in the follower's log.
+    /// Reads a bounded batch for replication. Unless the range is empty, the result begins with the entry `start`. See
+    /// [`replication_read`] for what happens if the log no longer has it.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, MAX_READ_BYTES).await?;
-        if entries.first().is_some_and(|first| first.log_id.index != start) {
-            tracing::warn!(start, "the entries to replicate were already purged");
-            return Ok(Vec::new());
+        if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
+            return Err(replication_read::abandon(start).await);
         }
         Ok(entries)
     }

@@ -6,6 +6,7 @@
 
 pub mod backup;
 pub mod codec;
+pub(crate) mod data_dir;
 pub(crate) mod data_versions;
 pub mod disk;
 pub mod encryption;
@@ -22,8 +23,10 @@ mod oversized;
 pub mod raft_types;
 pub mod recover;
 pub mod repair;
+pub(crate) mod replication_read;
 mod snapshot;
 mod snapshot_store;
+mod sync_mark;
 mod writer;
 
 #[cfg(test)]

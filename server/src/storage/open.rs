@@ -1,9 +1,11 @@
 //! Opens a data directory: checks its owner and integrity, and loads its contents. A rejected directory keeps its data.
 
 use crate::storage::data_versions::{DataVersionStore, DataVersions};
+use crate::storage::disk::Disk;
 use crate::storage::log::LogStore;
 use crate::storage::machine::StateMachine;
 use crate::storage::snapshot_store::SnapshotStore;
+use crate::storage::sync_mark::SyncMark;
 use crate::storage::writer::Writer;
 use crate::storage::{keys, load};
 use rocksdb::{
@@ -32,6 +34,8 @@ const MAX_WAL_BYTES: u64 = 128 * 1024 * 1024;
 
 /// File that exists while a repair replaces the database. It holds the name of the directory with the damaged files.
 pub(super) const REPAIR_MARKER: &str = "repairing";
+
+type Rocks = rocksdb::DBWithThreadMode<MultiThreaded>;
 
 /// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -88,11 +92,12 @@ pub enum OpenError {
         /// The member that tried to open it.
         is: String,
     },
-    /// The data is corrupt, other than a torn WAL tail, or was written by a newer version.
+    /// The data is corrupt, other than a WAL tail that was never synced, or was written by a newer version.
     #[error(
         "the data in {path} can't be read and was left unchanged: {why}; if it is damaged and the other \
-             members have a quorum, move the directory away and restart, and this member will recover its data \
-             from them before it votes; if it is the only member, run `fairlead operator repair --data-dir {path}`"
+             members have a quorum, run `fairlead member remove` for this member, move everything out of the \
+             directory, and start the server with --join and a new join token; if it is the only member, run \
+             `fairlead operator repair --data-dir {path}`; otherwise restore a backup with `fairlead snapshot restore`"
     )]
     Damaged {
         /// Path of the data directory.
@@ -105,7 +110,8 @@ pub enum OpenError {
 /// The RocksDB database with Fairlead's column families.
 pub struct Database {
     /// The RocksDB handle.
-    pub db: rocksdb::DBWithThreadMode<MultiThreaded>,
+    pub db: Rocks,
+    pub(super) disk: Arc<Disk>,
     /// Declared after `db`, so it is dropped only once the database is closed. See [`OpenTracker`].
     open_token: Arc<()>,
     /// Test hook: the number of commits that still succeed. Later ones fail, simulating a crash or a disk failure.
@@ -128,6 +134,17 @@ impl Database {
     /// Fails on a RocksDB error.
     pub fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>, String> {
         self.db.get_cf(&self.family(family)?, key).map_err(|error| error.to_string())
+    }
+
+    /// Writes `batch` atomically. With `sync`, it and all earlier writes are durable on return.
+    pub(super) fn write(&self, batch: rocksdb::WriteBatch, sync: bool) -> io::Result<()> {
+        let mut options = rocksdb::WriteOptions::default();
+        options.set_sync(sync);
+        self.disk.calls.track(|| {
+            self.db.write_opt(batch, &options).map_err(|error| io::Error::other(error.to_string()))?;
+            // There is only one writer, so the latest sequence number is that of this batch.
+            if sync { self.disk.mark.set(self.db.latest_sequence_number()) } else { Ok(()) }
+        })
     }
 
     fn is_empty(&self, family: &str) -> Result<bool, String> {
@@ -168,6 +185,7 @@ pub struct Storage {
     pub(crate) founding: String,
     /// The data versions when the directory was opened.
     pub(crate) data_versions: DataVersions,
+    pub(crate) disk: Arc<Disk>,
     pub(super) writer: Writer,
     open_tracker: OpenTracker,
     /// Lets tests inject faults into the database.
@@ -208,6 +226,7 @@ impl Storage {
         let weak = Arc::downgrade(&database);
         let writer = Writer::start(database.clone()).map_err(directory_error)?;
         Ok(Self {
+            disk: database.disk.clone(),
             log: LogStore::new(database, writer.clone(), log),
             machine: StateMachine::new(writer.clone(), snapshots.clone(), state),
             snapshots,
@@ -280,16 +299,67 @@ pub(super) fn open_database(path: &Path) -> Result<Database, OpenError> {
     if path.join(REPAIR_MARKER).exists() {
         return Err(OpenError::Damaged { path: path.to_owned(), why: "a repair was interrupted".into() });
     }
-    // Tolerate only a final record torn by a crash. Earlier corruption or a missing WAL file prevents startup.
-    open_with_recovery_mode(path, DBRecoveryMode::TolerateCorruptedTailRecords)
+    let synced = SyncMark::read(&path.join("db"));
+    let mode = match synced {
+        Some(synced) if reaches_mark(path, synced)? => DBRecoveryMode::PointInTime,
+        // Any record may have been acknowledged, so tolerate only a final one that is incomplete.
+        _ => DBRecoveryMode::TolerateCorruptedTailRecords,
+    };
+    open_rocksdb(path, &options(mode, true), synced.unwrap_or(0))
 }
 
-/// Opens the database. A more tolerant `mode` than that of [`open_database`] discards data, so use it only on a copy.
+/// Returns whether the WAL is intact up to the sequence number `synced`, or `false` if RocksDB cannot read the database
+/// at all. This opens it read-only, because a recovery deletes what it skips.
+fn reaches_mark(path: &Path, synced: u64) -> Result<bool, OpenError> {
+    let last_sequence = |mode| {
+        let db = Rocks::open_cf_descriptors_read_only(&options(mode, true), path.join("db"), families(), false);
+        db.ok().map(|db| db.latest_sequence_number())
+    };
+    let undamaged = last_sequence(DBRecoveryMode::AbsoluteConsistency);
+    let Some(last) = undamaged.or_else(|| last_sequence(DBRecoveryMode::PointInTime)) else { return Ok(false) };
+    check_sequence(path, last, synced)?;
+    if undamaged.is_none() {
+        tracing::warn!(synced, last, "discarding the end of the WAL, which is damaged after its last recorded sync");
+    }
+    Ok(true)
+}
+
+fn check_sequence(path: &Path, last: u64, synced: u64) -> Result<(), OpenError> {
+    if last >= synced {
+        return Ok(());
+    }
+    let why = format!("the WAL was synced up to sequence number {synced}, but is readable only up to {last}");
+    Err(OpenError::Damaged { path: path.to_owned(), why })
+}
+
+/// Opens the database without the checks of [`open_database`]. That may discard data, so use it only on a copy.
 pub(super) fn open_with_recovery_mode(path: &Path, mode: DBRecoveryMode) -> Result<Database, OpenError> {
+    open_rocksdb(path, &options(mode, false), 0)
+}
+
+/// Opens the database, which must reach the sequence number `synced`, and marks what RocksDB has recovered and flushed.
+fn open_rocksdb(path: &Path, options: &Options, synced: u64) -> Result<Database, OpenError> {
+    let directory = path.join("db");
+    let db =
+        Rocks::open_cf_descriptors(options, &directory, families()).map_err(|error| to_open_error(path, &error))?;
+    check_sequence(path, db.latest_sequence_number(), synced)?;
+    let mark = SyncMark::create(&directory, db.latest_sequence_number());
+    let mark = mark.map_err(|error| OpenError::Directory { path: path.to_owned(), error })?;
+    Ok(Database {
+        db,
+        disk: Arc::new(Disk::new(directory, mark)),
+        open_token: Arc::default(),
+        #[cfg(test)]
+        commits_left: u64::MAX.into(),
+    })
+}
+
+/// Returns RocksDB's options. With `requires_all_wals`, a missing WAL file is an error.
+fn options(mode: DBRecoveryMode, requires_all_wals: bool) -> Options {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    options.set_track_and_verify_wals_in_manifest(matches!(mode, DBRecoveryMode::TolerateCorruptedTailRecords));
+    options.set_track_and_verify_wals_in_manifest(requires_all_wals);
     options.set_wal_recovery_mode(mode);
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(MAX_WAL_BYTES);
@@ -299,16 +369,12 @@ pub(super) fn open_with_recovery_mode(path: &Path, mode: DBRecoveryMode) -> Resu
     // There is only one writer thread.
     options.set_allow_concurrent_memtable_write(false);
     options.set_max_open_files(512);
+    options
+}
+
+fn families() -> [ColumnFamilyDescriptor; 3] {
     let family = family_options();
-    let families = [keys::META, keys::LOG, keys::STATE].map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
-    let opened = rocksdb::DBWithThreadMode::open_cf_descriptors(&options, path.join("db"), families);
-    let db = opened.map_err(|error| to_open_error(path, &error))?;
-    Ok(Database {
-        db,
-        open_token: Arc::default(),
-        #[cfg(test)]
-        commits_left: u64::MAX.into(),
-    })
+    [keys::META, keys::LOG, keys::STATE].map(|name| ColumnFamilyDescriptor::new(name, family.clone()))
 }
 
 fn to_open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
@@ -405,8 +471,5 @@ fn delete_inactive_generations(database: &Database, generation: u64) -> Result<(
 }
 
 pub(super) fn write_synced(database: &Database, batch: rocksdb::WriteBatch) -> io::Result<()> {
-    let mut options = rocksdb::WriteOptions::default();
-    options.set_sync(true);
-    let written = database.db.write_opt(batch, &options);
-    written.map_err(|error| io::Error::other(error.to_string()))
+    database.write(batch, true)
 }

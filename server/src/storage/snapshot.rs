@@ -5,6 +5,7 @@
 
 use crate::machine::Snapshot;
 use crate::machine::access::access_key;
+use crate::runtime::blocking;
 use crate::storage::raft_types::SnapshotMeta;
 use crate::storage::writer::{self, Write};
 use crate::storage::{codec, keys};
@@ -41,7 +42,7 @@ struct Handle {
 impl Drop for Handle {
     fn drop(&mut self) {
         // The path no longer exists if the file became the current snapshot.
-        let _ = std::fs::remove_file(&self.temp_path);
+        let _ = blocking::in_place(|| std::fs::remove_file(&self.temp_path));
     }
 }
 

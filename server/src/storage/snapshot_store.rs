@@ -155,10 +155,13 @@ impl SnapshotStore {
     /// Fails if the file cannot be created.
     pub async fn receive(&self) -> io::Result<IncomingSnapshot> {
         let temp_path = self.new_temp_path();
-        let file = create_read_write(&temp_path)?;
-        // From here on, dropping the handle deletes the file.
-        let handle = SnapshotFile::new(file.try_clone()?, temp_path)?;
-        Ok(IncomingSnapshot { handle, file: tokio::fs::File::from_std(file), hasher: Sha256::new() })
+        let created = spawn_blocking(move || {
+            let file = create_read_write(&temp_path)?;
+            // From here on, dropping the handle deletes the file.
+            let handle = SnapshotFile::new(file.try_clone()?, temp_path)?;
+            Ok(IncomingSnapshot { handle, file: tokio::fs::File::from_std(file), hasher: Sha256::new() })
+        });
+        created.await.map_err(io::Error::other)?
     }
 }
 

@@ -184,6 +184,7 @@ mod logs;
 mod open_errors;
 mod oversized;
 mod snapshots;
+mod wal_tail;
 
 struct SuiteBuilder;
 

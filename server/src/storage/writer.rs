@@ -4,13 +4,15 @@
 //! ([`Writer::write_deferred`]) may be overtaken by log appends, but by nothing else. An I/O error is permanent: that
 //! job and all later ones fail, and nothing is retried.
 
+use crate::runtime::blocking;
+use crate::storage::disk::{ABANDON_AFTER, Disk};
 use crate::storage::open::Database;
 use crate::storage::raft_types::TypeConfig;
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation;
 use openraft::storage::IOFlushed;
-use rocksdb::{BoundColumnFamily, WriteBatch, WriteOptions};
+use rocksdb::{BoundColumnFamily, WriteBatch};
 use std::collections::HashMap;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
@@ -74,6 +76,7 @@ pub struct Writer(Arc<Thread>);
 struct Thread {
     queue: Arc<Queue>,
     handle: Option<JoinHandle<()>>,
+    disk: Arc<Disk>,
     /// Set in simulations, which have no writer thread: the submitter writes inline. Pending deferred writes are lost
     /// on drop, as in a crash.
     simulated_database: Option<Arc<Database>>,
@@ -81,14 +84,20 @@ struct Thread {
 
 impl Drop for Thread {
     /// Waits until all submitted jobs are written and the thread has released the database. Exiting earlier would
-    /// destroy RocksDB's globals while its threads are running, and abort the process.
+    /// destroy RocksDB's globals while its threads are running, and abort the process. Only a hung disk ends the wait.
     fn drop(&mut self) {
         self.queue.lock().closed = true;
         self.queue.wake.notify_one();
-        if let Some(handle) = self.handle.take()
-            && handle.thread().id() != std::thread::current().id()
-            && handle.join().is_err()
-        {
+        let Some(handle) = self.handle.take().filter(|handle| handle.thread().id() != std::thread::current().id())
+        else {
+            return;
+        };
+        blocking::in_place(|| {
+            while !handle.is_finished() && self.disk.calls.longest() < ABANDON_AFTER {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        });
+        if handle.is_finished() && handle.join().is_err() {
             tracing::error!("the storage writer panicked");
         }
     }
@@ -206,8 +215,9 @@ impl Writer {
         let capacity = Arc::new(Semaphore::new(QUEUE_CAPACITY_KIB as usize));
         let failure = watch::Sender::new(None);
         let queue = Arc::new(Queue { state: Mutex::default(), wake: Condvar::new(), capacity, failure });
+        let disk = database.disk.clone();
         if simulation::is_enabled() {
-            return Ok(Self(Arc::new(Thread { queue, handle: None, simulated_database: Some(database) })));
+            return Ok(Self(Arc::new(Thread { queue, handle: None, disk, simulated_database: Some(database) })));
         }
         let exit_guard = ExitGuard(queue.clone());
         let handle = std::thread::Builder::new().name("storage-writer".into()).spawn(move || {
@@ -215,7 +225,7 @@ impl Writer {
             // Release the database before the exit guard wakes callers, which may reopen it.
             drop(database);
         })?;
-        Ok(Self(Arc::new(Thread { queue, handle: Some(handle), simulated_database: None })))
+        Ok(Self(Arc::new(Thread { queue, handle: Some(handle), disk, simulated_database: None })))
     }
 
     /// Waits for queue capacity for `writes`.
@@ -421,11 +431,10 @@ fn commit(database: &Database, group: &WriteGroup) -> Result<(), String> {
     }
     batch.add(rest)?;
     let sync = group.jobs.iter().any(|job| job.sync);
-    let mut options = WriteOptions::default();
-    options.set_sync(sync && !mutant::is_on(Mutant::NoSync));
     failpoint::pass(Point::BeforeWrite);
     let started = Instant::now();
-    let written = database.db.write_opt(batch.batch, &options).map_err(|error| error.to_string());
+    let written =
+        database.write(batch.batch, sync && !mutant::is_on(Mutant::NoSync)).map_err(|error| error.to_string());
     failpoint::pass(Point::Written);
     if sync {
         metrics::histogram!("fairlead_storage_commit_seconds").record(started.elapsed().as_secs_f64());

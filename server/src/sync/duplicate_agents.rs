@@ -3,6 +3,8 @@
 //!
 //! A restart also creates a new run of the agent. The difference is that after a restart, the old run is never heard
 //! from again.
+//!
+//! `node_claims` refuses the second agent, so both are heard from only through a server that is too old to do that.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -79,25 +81,26 @@ impl DuplicateAgents {
     /// Returns the alarm message if any node has duplicate agents.
     #[must_use]
     pub fn alarm(&self, now: Instant) -> Option<String> {
-        let mut duplicates: Vec<String> = self
-            .0
-            .keys()
-            .filter_map(|node| Some(format!("{node} (at {})", self.find(node, now)?.0.join(" and "))))
-            .collect();
-        duplicates.sort();
-        (!duplicates.is_empty()).then(|| {
-            format!(
-                "several agents claim to be the same node: {}; if a host or its state directory was copied, \
-                     stop the copy's agent, remove its state directory and join it under a different name",
-                duplicates.join(", ")
-            )
-        })
+        let describe = |node: &String| Some(format!("{node} (at {})", self.find(node, now)?.0.join(" and ")));
+        alarm_message(self.0.keys().filter_map(describe).collect())
     }
 
     /// Removes all recorded runs.
     pub fn clear(&mut self) {
         self.0.clear();
     }
+}
+
+/// Returns the message of the `twins` alarm about these nodes, each with its agents' addresses, if there are any.
+pub(super) fn alarm_message(mut nodes: Vec<String>) -> Option<String> {
+    nodes.sort();
+    (!nodes.is_empty()).then(|| {
+        format!(
+            "several agents claim to be the same node: {}; if a host or its state directory was copied, \
+             stop the copy's agent, remove its state directory and join it under a different name",
+            nodes.join(", ")
+        )
+    })
 }
 
 impl Run {

@@ -15,6 +15,8 @@ pub mod duplicate_agents;
 pub mod encoded_delta;
 pub(crate) mod expiry;
 mod host_reports;
+pub(crate) mod members;
+pub(crate) mod node_claims;
 pub mod node_progress;
 pub(crate) mod paths;
 mod pod_reports;

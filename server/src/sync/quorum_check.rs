@@ -13,10 +13,12 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Notifies the waiters of `quorum_lost` each time a linearizable read fails for lack of a leader or because this
-/// member lags. Runs until cancelled.
+/// member lags or is stalled. Runs until cancelled.
 pub async fn monitor(consensus: Consensus, quorum_lost: Arc<Notify>, cancel: CancellationToken) {
-    let has_quorum =
-        || async { !matches!(consensus.read().await, Err(ReadError::NoLeader(_) | ReadError::Behind { .. })) };
+    let has_quorum = || async {
+        !matches!(consensus.read().await, Err(ReadError::NoLeader(_) | ReadError::Behind { .. }))
+            && !consensus.is_stalled()
+    };
     tokio::select! {
         () = cancel.cancelled() => {}
         () = check_periodically(has_quorum, &quorum_lost) => {}

@@ -1,6 +1,7 @@
 //! Validates what an agent says about its node in `Hello`, so that the Node stays valid and small. Pure.
 
 use fairlead_proto::convert::{is_dns1123_subdomain, label_value_problem, qualified_name_problems};
+use fairlead_proto::internal::v1::NodeUp;
 use fairlead_proto::model::host::MAX_ADDRESSES;
 use fairlead_proto::v1::{Hello, Node};
 use ipnet::IpNet;
@@ -40,6 +41,19 @@ pub(super) fn validate(hello: &Hello) -> Result<(), String> {
             Err(format!("pod CIDRs {one} and {other} are of the same IP family"))
         }
         _ => Ok(()),
+    }
+}
+
+/// Returns the command that registers the node for the stream with this ID.
+pub(super) fn node_up(hello: &Hello, stream: &str, machine_version: u32) -> NodeUp {
+    NodeUp {
+        node: hello.node_name.clone(),
+        addresses: hello.node_ips.clone(),
+        labels: hello.labels.clone(),
+        pod_cidr: hello.pod_cidr.clone(),
+        other_pod_cidr: if machine_version >= 7 { hello.other_pod_cidr.clone() } else { String::new() },
+        uid: stream.to_owned(),
+        grace_seconds: hello.grace_seconds,
     }
 }
 

@@ -71,6 +71,9 @@ async fn open_session(
             hello.node_name
         )));
     }
+    if let Some(reason) = sessions.consensus.stall_error() {
+        return Err(Status::unavailable(reason));
+    }
     let session = Session::open(sessions, hello, outbound).await?;
     Ok(Box::pin(session.run(inbound).map(Ok)))
 }

@@ -13,10 +13,10 @@ use crate::runtime::metrics::cached_metric;
 use crate::runtime::poll_on_wake::poll_on_wake;
 use crate::runtime::time::{now_ms, rfc3339};
 use crate::sync::address_reports::AddressReports;
-use crate::sync::cache_updater::LatestCache;
 use crate::sync::delta;
 use crate::sync::delta_cache::DeltaCache;
 use crate::sync::host_reports::HostReports;
+use crate::sync::node_claims;
 use crate::sync::node_progress::AgentStatus;
 use crate::sync::pod_reports::report_pods;
 use crate::sync::registration;
@@ -25,7 +25,7 @@ use crate::transport::grpc::call::Call;
 use crate::transport::grpc::framed::Framed;
 use crate::transport::grpc::stream::MessageSender;
 use failover::FailoverRequests;
-use fairlead_proto::internal::v1::{NodeUp, command, rejection};
+use fairlead_proto::internal::v1::{command, rejection};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
@@ -50,6 +50,9 @@ const MAX_ERROR_CHARS: usize = 4_096;
 const IDLE_DELTA_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a server waits to catch up to a revision that the agent has already seen.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Why a stream ends when the node has a newer one, to this server or another.
+const REPLACED: &str = "replaced by a newer stream from the same node";
 
 /// The server side of one node's stream.
 pub(super) struct Session {
@@ -106,6 +109,9 @@ impl Session {
                 hello.cluster_id
             )));
         }
+        let claim = shared.claims.check(&shared.consensus, &shared.links, &snapshot.state, &hello);
+        // Boxed, because few streams need it.
+        Box::pin(claim).await.map_err(Status::failed_precondition)?;
         let stored = snapshot.state.node(&node);
         match registration::remove_refused_labels(&mut hello.labels, stored) {
             Some(problem) if stored.is_none() => return Err(Status::invalid_argument(problem)),
@@ -114,23 +120,11 @@ impl Session {
             None => {}
         }
         // The agent may be ahead of this server. Catch up first, so that its view does not move backwards.
-        if hello.have > snapshot.state.revision() {
+        if hello.have > snapshot.state.revision() && !snapshot.state.is_forked() {
             let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, shared.consensus.read_at_least(hello.have)).await;
         }
-        let stream = uuid::Uuid::new_v4().to_string();
-        let node_up = NodeUp {
-            node: node.clone(),
-            addresses: hello.node_ips.clone(),
-            labels: hello.labels.clone(),
-            pod_cidr: hello.pod_cidr.clone(),
-            other_pod_cidr: if snapshot.state.machine_version() >= 7 {
-                hello.other_pod_cidr.clone()
-            } else {
-                String::new()
-            },
-            uid: stream.clone(),
-            grace_seconds: hello.grace_seconds,
-        };
+        let stream = node_claims::new_stream_id(&hello.run);
+        let node_up = registration::node_up(&hello, &stream, snapshot.state.machine_version());
         let outcome = shared
             .writer
             .propose(command::Kind::NodeUp(node_up))
@@ -184,7 +178,7 @@ impl Session {
         };
         let end_reason = poll_on_wake(async {
             tokio::select! {
-                () = replaced.cancelled() => "replaced by a newer stream from the same node",
+                () = replaced.cancelled() => REPLACED,
                 () = report_rejected => "the host report was rejected: open a new stream",
                 () = shared.cancel.cancelled() => "server is shutting down",
                 () = shared.lost.notified() => "this server has lost its quorum; try another server",
@@ -209,12 +203,13 @@ impl Session {
         queries: mpsc::Receiver<PendingQuery>,
     ) -> Option<String> {
         let mut query_ready = poll_on_wake(next_query(queries));
+        let mut members_changed = poll_on_wake(next_change(self.shared.members_changed.subscribe()));
         self.send_welcome().await?;
         let (mut latest, cache_rx) = self.shared.subscribe_to_cache().await?;
-        let mut changed = pin!(next_cache_update(cache_rx));
+        let mut changed = pin!(next_change(cache_rx));
         loop {
-            if self.is_lease_lost(&latest) && !self.failover.leaving.is_cancelled() {
-                return Some("the node's lease expired or the node was deleted; open a new stream".to_owned());
+            if let Some(reason) = self.lease_loss(&latest).filter(|_| !self.failover.leaving.is_cancelled()) {
+                return Some(reason.to_owned());
             }
             if !self.waiting_ack {
                 self.send_delta(&latest).await?;
@@ -227,7 +222,11 @@ impl Session {
                     // The cache may have been dropped just before this stream subscribed. It is then rebuilt, so keep
                     // the old one meanwhile.
                     latest = cache_rx.borrow_and_update().clone().unwrap_or(latest);
-                    changed.set(next_cache_update(cache_rx));
+                    changed.set(next_change(cache_rx));
+                }
+                members = &mut members_changed => {
+                    members_changed = poll_on_wake(next_change(members?));
+                    self.send_welcome().await?;
                 }
                 message = inbound.message() => if let Some(kind) = message.ok()??.kind {
                     self.on_message(kind).await;
@@ -260,16 +259,19 @@ impl Session {
         self.outbound.send(encode_message(server_message::Kind::Welcome(welcome))).await
     }
 
-    /// Returns whether the node's lease expired or the node was deleted. The agent must then reconnect and report its
-    /// pods again.
-    fn is_lease_lost(&mut self, cache: &DeltaCache) -> bool {
+    /// Returns why this stream no longer has the node's lease. The agent must then register and report its pods again.
+    fn lease_loss(&mut self, cache: &DeltaCache) -> Option<&'static str> {
+        const ENDED: &str = "the node's lease expired or the node was deleted; open a new stream";
         if cache.leases_since < self.lease_live_revision {
-            return false;
+            return None;
         }
         let state = &cache.snapshot.state;
-        let Some(lease) = state.lease(&self.node) else { return state.revision() > self.up_revision };
+        // A cache at `up_revision` may precede this stream's `NodeUp`, if that changed no object.
+        let is_after_up = state.revision() > self.up_revision;
+        let Some(lease) = state.lease(&self.node) else { return is_after_up.then_some(ENDED) };
         self.lease_live_revision = state.revision();
-        lease.expired
+        let is_replaced = is_after_up && !lease.stream.is_empty() && lease.stream != self.failover.stream;
+        lease.expired.then_some(ENDED).or(is_replaced.then_some(REPLACED))
     }
 
     /// Sends the delta to the latest revision, if any change affects the node. Returns `None` if the stream is closed.
@@ -442,9 +444,9 @@ fn encode_message(kind: server_message::Kind) -> Framed {
     Framed::encode(&ServerMessage { kind: Some(kind) })
 }
 
-/// Waits for the next cache update. Returns `None` if the server is shutting down.
-async fn next_cache_update(mut cache_rx: watch::Receiver<LatestCache>) -> Option<watch::Receiver<LatestCache>> {
-    cache_rx.changed().await.ok().map(|()| cache_rx)
+/// Waits for the next value. Returns `None` if the server is shutting down.
+async fn next_change<T>(mut receiver: watch::Receiver<T>) -> Option<watch::Receiver<T>> {
+    receiver.changed().await.ok().map(|()| receiver)
 }
 
 /// Waits for the next query. Yields `None` when it is time to check whether an idle node needs an empty delta.

@@ -1,10 +1,9 @@
 //! Runs programs and closures in a network namespace. Programs are started directly, without a shell.
 
 use crate::kernel::KernelError;
+use crate::kernel::linux::child;
 use nix::sched::{CloneFlags, setns};
-use std::io::Write as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 /// Runs `work` on a new thread inside the given network namespace, or on the current thread if `namespace` is `None`.
 ///
@@ -24,7 +23,7 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T 
     result.map_err(|source| KernelError::Namespace { path: path.display().to_string(), source })
 }
 
-/// Runs a program to completion with `input` on stdin, and returns its stdout.
+/// Runs a program to completion with `input` on stdin, and returns its stdout. A program that hangs is killed.
 pub(crate) fn run(
     namespace: Option<&Path>,
     program: &str,
@@ -41,21 +40,7 @@ fn run_in_current_namespace(program: &str, arguments: &[&str], input: &str) -> R
         }
         _ => KernelError::Run { program: program.to_owned(), source },
     };
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .env("LC_ALL", "C")
-        .spawn()
-        .map_err(to_kernel_error)?;
-    let stdin = child.stdin.take();
-    // Write from a second thread, to avoid a deadlock with a program that prints before it has read all its input.
-    let output = std::thread::scope(|scope| {
-        scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(input.as_bytes())));
-        child.wait_with_output()
-    });
-    let output = output.map_err(to_kernel_error)?;
+    let output = child::run(program, arguments, input, child::STALL_LIMIT).map_err(to_kernel_error)?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

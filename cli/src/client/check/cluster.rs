@@ -182,8 +182,8 @@ fn check_digests(status: &StatusResponse, rechecks: &[StatusResponse]) -> Option
     if rechecks.is_empty() || rechecks.iter().any(|status| find_digest_mismatch(status).is_none()) {
         return None;
     }
-    let hint = "the leader stops a member that differs from the majority; keep its data directory for analysis and \
-         rejoin it with an empty one";
+    let hint = "the leader stops a member that differs from the majority; keep its data for analysis, run \
+         `fairlead member remove` for it, and start it with an empty data directory and --join";
     Some(Finding::wrong(format!("the state digests of {first} and {second} differ"), hint).with_topic(topic::DIGESTS))
 }
 
@@ -461,7 +461,7 @@ mod tests {
                 },
                 Level::Wrong,
                 "the state digests of n1 and n2 differ",
-                "rejoin",
+                "--join",
             ),
             (
                 |facts| facts.servers[0].clock = Ok(ClockSkew { server: "n1".into(), low_ms: 2_000, high_ms: 2_100 }),

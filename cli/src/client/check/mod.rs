@@ -67,6 +67,7 @@ topics! {
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
     // One for each type of host condition.
+    AGENT_RESPONSIVE = "agentresponsive",
     BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
     CONNTRACK_LIBERAL = "conntrackliberal",
     CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",

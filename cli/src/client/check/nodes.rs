@@ -158,10 +158,7 @@ fn check_workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
         return Finding::ok(format!("workloads: {found}{stopped}"));
     }
     let details = truncate_details(&report.problems, report.problem_count.into());
-    let hint = format!(
-        "fix or remove the invalid definitions on {}; the last valid versions stay in service until then",
-        node.name
-    );
+    let hint = format!("fix these problems on {}; the last valid versions stay in service until then", node.name);
     let text = format!("workloads: {} problem(s)", report.problem_count);
     Finding::wrong(text, hint).with_details(details).with_topic(topic::WORKLOADS)
 }

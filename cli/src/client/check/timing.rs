@@ -3,6 +3,7 @@
 use crate::client::check::topic;
 use crate::client::findings::Finding;
 use fairlead_proto::v1::MemberStatus;
+use fairlead_server::runtime::alarms::is_disk_stalled;
 
 /// Number of round trips that the election timeout must cover: a new connection takes three.
 const ROUND_TRIPS_PER_TIMEOUT: u64 = 4;
@@ -20,9 +21,11 @@ pub fn format_micros(micros: u64) -> String {
     }
 }
 
-/// Returns the findings about the members that report their timing, which older releases do not.
+/// Returns the findings about the members that report their timing, which older releases do not. No timeout helps
+/// against a stalled disk, which has its own alarm.
 pub fn evaluate(members: &[MemberStatus]) -> Vec<Finding> {
-    let members: Vec<&MemberStatus> = members.iter().filter(|member| member.election_timeout_ms > 0).collect();
+    let members: Vec<&MemberStatus> =
+        members.iter().filter(|member| member.election_timeout_ms > 0 && !is_disk_stalled(member)).collect();
     let needed_us = members.iter().map(|member| needed_timeout_us(member)).max().unwrap_or(0);
     // Twice the minimum leaves room for variation.
     let advised_s = needed_us.saturating_mul(2).div_ceil(1_000_000).min(MAX_ELECTION_TIMEOUT_S);

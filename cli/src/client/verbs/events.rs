@@ -11,6 +11,7 @@ use crate::options::duration::age;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::HistoryEvent;
+use fairlead_server::machine::history::MAX_HISTORY_EVENTS;
 use jiff::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,12 +55,16 @@ pub async fn run(global: &GlobalOptions, args: &EventsArgs) -> Result<(), Failur
         None if args.all_namespaces => String::new(),
         None => session.namespace.clone(),
     };
-    let mut last_revision = 0;
+    let mut last_revision = 0_u64;
     let mut seen_drift = SeenDriftEvents::default();
     let mut printer = Printer { args, format, aligner: Aligner::default(), started: false };
     loop {
         let mut events = session.events(&namespace, key.as_ref()).await?;
         let newest = events.iter().map(|event| event.revision).max().unwrap_or(0);
+        // No history reaches that far back, so the cluster was restored and its revisions are lower now.
+        if newest > 0 && last_revision.saturating_sub(newest) > MAX_HISTORY_EVENTS {
+            last_revision = 0;
+        }
         // Servers return only the newest events. Warn if some were missed between two polls.
         if let Some(oldest) = events
             .iter()

@@ -10,6 +10,7 @@ use crate::options::GlobalOptions;
 use clap::Subcommand;
 use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::{DrainRequest, MemberChanged, PromoteRequest, RemoveRequest, TransferRequest};
+use fairlead_server::runtime::alarms::is_disk_stalled;
 use fairlead_server::storage::recover::recover;
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
@@ -100,6 +101,7 @@ pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Fail
                 };
                 let state = match (reachable, member.drained) {
                     (false, _) => member.error,
+                    _ if is_disk_stalled(&member) => "disk stalled".into(),
                     (_, true) => "drained".into(),
                     _ => "ok".into(),
                 };
@@ -191,8 +193,8 @@ pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), 
                 ));
             }
             print(&format!(
-                "{name} is the only member now, at revision {revision} plus {unapplied} entries from its \
-                     log\nstart it as before, then run `fairlead member remove NAME` for each lost member: \
+                "{name} is the only member now, with revision {revision} plus {unapplied} entries from its \
+                     log; the revision jumps ahead, and watchers and nodes read the state again\nstart it as before, then run `fairlead member remove NAME` for each lost member: \
                      {lost}\nadd new servers with --join\n"
             ))
         }

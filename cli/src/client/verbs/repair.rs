@@ -42,7 +42,7 @@ fn render(report: &RepairReport) -> String {
     lines.push(match &report.damaged_files {
         None => "nothing was changed: rerun with --yes to repair, or restore a newer backup if you have one".to_owned(),
         Some(damaged_files) => format!(
-            "{name} was repaired and continues at revision {new_revision} as the only member; start it as \
+            "{name} was repaired and continues above revision {new_revision} as the only member; start it as \
              before\nthe damaged files are in {}; they contain the cluster's private keys",
             damaged_files.display()
         ),

@@ -79,7 +79,7 @@ pub struct RestoreArgs {
     file: PathBuf,
     #[command(flatten)]
     identity: IdentityArgs,
-    /// Data directory to create
+    /// Data directory to fill; it must be empty or not exist yet
     #[arg(long)]
     data_dir: PathBuf,
     /// Name of this member [default: the hostname]
@@ -88,7 +88,7 @@ pub struct RestoreArgs {
     /// All initial members of the new cluster, as NAME=HOST:PEERPORT,… [default: only this member, on 127.0.0.1:7401]
     #[arg(long)]
     initial_cluster: Option<String>,
-    /// Amount to add to the snapshot's revision, so that clients that saw later revisions never see it go backwards
+    /// Least amount to add to the snapshot's revision; use the same value for every member
     #[arg(long, default_value_t = 1_000_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     bump_revision: u64,
 }
@@ -244,7 +244,7 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     .await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
     print(&format!(
-        "restored {} as member {name} of a new cluster at revision {revision}\nrestore every other initial \
+        "restored {} as member {name} of a new cluster, whose history starts above revision {revision}\nrestore every other initial \
              member from the same file, then start each with the --name and --initial-cluster that it was \
              restored with; all members of the old cluster must stay stopped\n",
         args.data_dir.display()

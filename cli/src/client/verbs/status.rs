@@ -45,6 +45,7 @@ pub async fn run(global: &GlobalOptions, args: &StatusArgs) -> Result<(), Failur
 pub(super) fn to_json(status: &StatusResponse) -> Value {
     json!({
         "clusterId": status.cluster_id,
+        "historyId": status.history_id,
         "revision": status.revision,
         "server": status.server,
         "version": status.version,
@@ -110,6 +111,9 @@ fn render_table(status: &StatusResponse) -> String {
         "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
         status.cluster_id, status.revision, status.machine_version, status.server, status.version
     );
+    if !status.history_id.is_empty() && status.history_id != status.cluster_id {
+        text.push_str(&format!("History {} (since the last restore, recovery or repair)\n\n", status.history_id));
+    }
     if let Some(reason) = describe_missing_quorum(status) {
         text.push_str(&format!("WARNING: no quorum: {reason}; it cannot serve writes or consistent reads\n\n"));
     }

@@ -1,4 +1,4 @@
-//! The host conditions of live nodes that apply to one Service. Pure.
+//! The host conditions of live nodes that apply to one Service, and their workload problems. Pure.
 
 use super::{MAX_LISTED, ServiceFacts};
 use crate::client::check::conditions::{condition_finding, is_unreported};
@@ -44,6 +44,17 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
         findings.push(Finding::unexamined(text, "fairlead check"));
     }
     findings
+}
+
+/// Lists the workload problems that live nodes report. Any of them may be the reason why a pod is missing.
+pub(super) fn check_workloads(facts: &ServiceFacts) -> Option<Finding> {
+    let reports = facts.nodes.iter().filter(|node| node.live).filter_map(|node| Some((node, node.workloads.as_ref()?)));
+    let count: u64 = reports.clone().map(|(_, report)| u64::from(report.problem_count)).sum();
+    let problems = reports
+        .flat_map(|(node, report)| report.problems.iter().map(move |problem| format!("node {}: {problem}", node.name)));
+    let text = format!("{count} problem(s) with workloads may explain a missing or outdated pod");
+    let finding = Finding::warn(text, "fairlead check").with_details(problems.take(MAX_LISTED).collect());
+    (count > 0).then(|| finding.with_topic(topic::WORKLOADS))
 }
 
 /// Lists the names of the first few `nodes` and counts the rest.

@@ -149,6 +149,32 @@ fn delayed_sync_succeeds_on_heal_and_fails_on_power_loss() {
 }
 
 #[test]
+fn hang_blocks_requests_until_it_is_healed_or_ends() {
+    let mounted = MountedDisk::new();
+    let file = mounted.create_durable("a", b"");
+    mounted.send("hang 30000");
+    let started = Instant::now();
+    thread::scope(|scope| {
+        let writing = scope.spawn(|| file.write_all_at(b"1", 0));
+        let syncing = scope.spawn(|| file.sync_data());
+        let looking_up = scope.spawn(|| fs::metadata(mounted.path("a")).map(drop));
+        let requests = [writing, syncing, looking_up];
+        thread::sleep(Duration::from_millis(200));
+        let finished = requests.iter().filter(|request| request.is_finished()).count();
+        mounted.send("heal");
+        assert_eq!(finished, 0);
+        for request in requests {
+            request.join().unwrap().unwrap();
+        }
+    });
+    assert!(started.elapsed() < Duration::from_secs(20));
+    let started = Instant::now();
+    mounted.send("hang 200");
+    assert_eq!(fs::read(mounted.path("a")).unwrap(), b"1");
+    assert!(started.elapsed() >= Duration::from_millis(200));
+}
+
+#[test]
 fn failed_sync_drops_data_and_next_sync_succeeds() {
     let mounted = MountedDisk::new();
     let file = mounted.create_durable("a", b"1");
@@ -249,9 +275,20 @@ impl Drop for SmallTmpfs {
 fn rejects_invalid_commands() {
     let mounted = MountedDisk::new();
     let line = "x".repeat(1_000);
-    for command in
-        ["", "sync a", "lose all", "tear", "tear x", "tear -1", "sync-delay", "full", "full maybe", "Lose", &line]
-    {
+    for command in [
+        "",
+        "sync a",
+        "lose all",
+        "tear",
+        "tear x",
+        "tear -1",
+        "sync-delay",
+        "hang",
+        "full",
+        "full maybe",
+        "Lose",
+        &line,
+    ] {
         let response = mounted.disk.command(command);
         assert!(response.is_err(), "{command}: {response:?}");
     }

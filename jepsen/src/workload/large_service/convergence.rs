@@ -5,12 +5,10 @@ use super::{Backends, FinalView, HEADLESS_SERVICE, NAMESPACE, POD_NETWORK, backe
 use crate::client::CALL_TIMEOUT;
 use crate::cluster::{Cluster, lock};
 use crate::hosts::Host;
-use crate::workload::{RunContext, Worker, dns};
-use anyhow::{Context as _, ensure};
+use crate::workload::{RunContext, Worker, dataplane, dns};
+use anyhow::Context as _;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
-use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -96,12 +94,7 @@ async fn resolve(host: Host) -> anyhow::Result<Backends> {
 
 /// Returns the pods whose addresses appear in a node's nftables rules.
 async fn read_kernel(cluster: &Cluster, host: Host) -> anyhow::Result<Backends> {
-    let mut command = tokio::process::Command::from(cluster.hosts.command(host, "nft"));
-    let output = command.args(["list", "ruleset"]).output().await?;
-    ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr).trim());
-    let rules = String::from_utf8_lossy(&output.stdout);
-    let words = rules.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
-    let addresses: BTreeSet<Ipv4Addr> = words.filter_map(|word| word.parse().ok()).collect();
+    let addresses = dataplane::addresses_in_rules(cluster, host).await?;
     let pods = addresses.into_iter().filter(|address| address.octets().starts_with(&POD_NETWORK));
     Ok(pods.map(|address| (address, true)).collect())
 }

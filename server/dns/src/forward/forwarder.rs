@@ -247,6 +247,7 @@ impl Forwarder {
         if read_at.is_some_and(|read_at| read_at.elapsed() < max_age) {
             return;
         }
+        let _call = fairlead_proto::hangs::track("reading the host's resolver settings");
         // The addresses come first, so that no new name server is used without its settings.
         let read = OptionFuture::from(self.config.host_resolvers.map(tokio::task::spawn_blocking));
         let Ok(host_resolvers) = read.await.unwrap_or(Ok(Vec::new())) else { return };

@@ -194,6 +194,7 @@ impl State {
         self.applied_entries = meta.applied_entries;
         self.machine_version = meta.machine_version.max(1);
         self.dedupe_floor = meta.dedupe_floor;
+        self.fork_id = (meta.history_pending || !meta.history_id.is_empty()).then(|| meta.history_id.as_str().into());
         for member in &meta.members {
             self.set_member(member.clone());
         }

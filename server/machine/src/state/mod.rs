@@ -6,6 +6,7 @@
 
 mod change;
 mod failover;
+pub(crate) mod forks;
 mod hosts;
 mod pods;
 mod selections;
@@ -68,6 +69,8 @@ pub struct State {
     /// The highest revision among the outcomes of evicted sessions.
     pub(super) dedupe_floor: u64,
     settings: Arc<Settings>,
+    /// `None` in the cluster's first history, and empty while a new one is pending.
+    fork_id: Option<Arc<str>>,
     members: Map<u64, Member>,
     retired_members: Map<u64, ()>,
     leases: Map<String, LeaseEpoch>,
@@ -116,6 +119,7 @@ impl Default for State {
             machine_version: 1,
             dedupe_floor: 0,
             settings: Arc::default(),
+            fork_id: None,
             members: Map::new_sync(),
             retired_members: Map::new_sync(),
             leases: Map::new_sync(),
@@ -349,6 +353,8 @@ impl State {
             applied_entries: self.applied_entries,
             dedupe_floor: self.dedupe_floor,
             retired_members: self.retired_members.keys().copied().collect(),
+            history_id: self.fork_id.as_deref().unwrap_or_default().to_owned(),
+            history_pending: self.is_history_pending(),
         }
     }
 

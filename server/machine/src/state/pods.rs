@@ -54,6 +54,15 @@ impl State {
         self.pod_keys_on_node(node, start_key("", None)).filter_map(|key| self.get(key))
     }
 
+    /// Returns the names of the nodes that pods are bound to, whether or not they exist. Each costs O(log n).
+    pub fn nodes_with_pods(&self) -> impl Iterator<Item = &str> {
+        let first_from = |node: String| {
+            let mut entries = self.pods_by_node.range((node, Arc::new(start_key("", None)))..);
+            entries.next().map(|((node, _), ())| node.as_str())
+        };
+        std::iter::successors(first_from(String::new()), move |node| first_from(format!("{node}\0")))
+    }
+
     /// Like [`Self::list_stored_after`], but only for the pods that are bound to a node.
     pub fn stored_pods_on_node<'a>(
         &'a self,

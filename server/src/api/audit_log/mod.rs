@@ -1,48 +1,37 @@
 //! The audit log: one JSON object per line for each change, rejected change and denied read, written before the
-//! response is sent.
+//! response is sent. [`AuditLayer`] waits for that, unless the disk hangs.
 //!
 //! The file is append-only. It is rotated at a size limit, and the oldest rotated file is deleted. If an external tool
 //! moves the file, a new one is created. A failed write is counted and raises an alarm, but does not fail the request.
 
+mod layer;
 mod line;
 mod objects;
 mod rate_limit;
+mod writer;
+
+pub(crate) use layer::AuditLayer;
 
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::{now_ms, rfc3339};
 use line::OptionalFields;
 use rate_limit::{Category, Omitted, RateLimit};
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::io;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
+use writer::LogWriter;
 
-/// File size in bytes at which the log is rotated.
-const MAX_FILE_BYTES: u64 = 64 << 20;
-/// Number of rotated files to retain.
-const MAX_ROTATED_FILES: u32 = 4;
 /// How often the number of requests that were left out is recorded.
 const OMITTED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The audit log of one server.
 pub struct Audit {
-    path: PathBuf,
-    log_file: Mutex<LogFile>,
+    writer: LogWriter,
     rate_limit: Mutex<RateLimit>,
-    /// This member's name and alarms, set by [`Self::set_alarms`].
-    alarms: OnceLock<(String, Arc<Alarms>)>,
-}
-
-struct LogFile {
-    file: File,
-    inode: u64,
-    bytes: u64,
-    failed: bool,
 }
 
 /// One line of the audit log.
@@ -70,50 +59,19 @@ impl Audit {
     /// # Errors
     /// Returns the I/O error, prefixed with the path.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let log_file = open_log_file(path)
+        let writer = LogWriter::open(path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok(Self {
-            path: path.to_owned(),
-            log_file: Mutex::new(log_file),
-            rate_limit: Mutex::default(),
-            alarms: OnceLock::new(),
-        })
+        Ok(Self { writer, rate_limit: Mutex::default() })
     }
 
     /// Registers the [`Alarms`] in which `member` raises the `audit` alarm while the log cannot be written.
     pub fn set_alarms(&self, member: &str, alarms: Arc<Alarms>) {
-        let _ = self.alarms.set((member.to_owned(), alarms));
+        let _ = self.writer.log.alarms.set((member.to_owned(), alarms));
     }
 
     /// Appends `record` to the log.
     pub fn write(&self, record: &Record<'_>) {
-        self.append(&line::format(record, OptionalFields::default()));
-    }
-
-    fn append(&self, text: &str) {
-        let mut log_file = self.log_file.lock().unwrap_or_else(PoisonError::into_inner);
-        let written = self
-            .rotate_if_needed(&mut log_file, text.len() as u64)
-            .and_then(|()| log_file.file.write_all(text.as_bytes()));
-        let failed = written.is_err();
-        match &written {
-            Ok(()) => log_file.bytes += text.len() as u64,
-            Err(error) => {
-                metrics::counter!("fairlead_api_audit_errors_total").increment(1);
-                tracing::error!(%error, path = %self.path.display(), "failed to write the audit log");
-            }
-        }
-        if let (true, Some((member, alarms))) = (failed != log_file.failed, self.alarms.get()) {
-            log_file.failed = failed;
-            let path = self.path.display();
-            let alarm_message = |error| {
-                format!(
-                    "{member} cannot write its audit log {path}: {error}; changes are still accepted but are not \
-                     audited"
-                )
-            };
-            alarms.set("audit", written.err().map(alarm_message));
-        }
+        self.writer.append(line::format(record, OptionalFields::default()));
     }
 
     /// Records the outcome of a request: the revision of its change, or the reason it was rejected.
@@ -148,16 +106,20 @@ impl Audit {
             _ => Some(Category::Other),
         };
         if category.is_none_or(|category| self.rate_limit().admit(identity, category, text.len() as u64, now / 1_000)) {
-            self.append(&text);
+            self.writer.append(text);
         }
     }
 
-    /// Periodically records how many requests the rate limit left out, and once more when `cancel` is cancelled.
+    /// Moves the writing to a thread. Periodically checks that it does not hang and records how many requests the rate
+    /// limit left out, and does so once more when `cancel` is cancelled.
     pub(crate) async fn report_omitted(self: Arc<Self>, cancel: CancellationToken) {
+        self.writer.start_thread();
         while !cancel.is_cancelled() {
             let _ = tokio::time::timeout(OMITTED_INTERVAL, cancel.cancelled()).await;
             self.write_omitted();
+            self.writer.log.update_alarm();
         }
+        self.writer.flush().await;
     }
 
     fn write_omitted(&self) {
@@ -169,44 +131,17 @@ impl Audit {
         let counts: Vec<String> = by_caller.iter().map(|(caller, count)| format!("{count} from {caller}")).collect();
         let message = format!("left out {total} rejected requests or dry runs: {}", counts.join(", "));
         let record = Record { time: rfc3339(now), outcome: "Omitted", message: &message, ..Record::default() };
-        self.append(&line::format(&record, OptionalFields { dry_run: false, omitted: Some(total) }));
+        self.writer.append(line::format(&record, OptionalFields { dry_run: false, omitted: Some(total) }));
     }
 
     fn rate_limit(&self) -> MutexGuard<'_, RateLimit> {
         self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn rotate_if_needed(&self, current: &mut LogFile, bytes: u64) -> io::Result<()> {
-        if std::fs::metadata(&self.path).map_or(0, |metadata| metadata.ino()) != current.inode {
-            *current = LogFile { failed: current.failed, ..open_log_file(&self.path)? };
-        }
-        if current.bytes + bytes <= MAX_FILE_BYTES {
-            return Ok(());
-        }
-        let rotated_path = |number: u32| {
-            let mut name = self.path.as_os_str().to_owned();
-            name.push(format!(".{number}"));
-            PathBuf::from(name)
-        };
-        for number in (1..MAX_ROTATED_FILES).rev() {
-            if rotated_path(number).exists() {
-                std::fs::rename(rotated_path(number), rotated_path(number + 1))?;
-            }
-        }
-        std::fs::rename(&self.path, rotated_path(1))?;
-        *current = open_log_file(&self.path)?;
-        Ok(())
-    }
-}
-
-fn open_log_file(path: &Path) -> io::Result<LogFile> {
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path)?;
-    let metadata = file.metadata()?;
-    Ok(LogFile { file, inode: metadata.ino(), bytes: metadata.len(), failed: false })
 }
 
 #[cfg(test)]
 mod tests {
+    use super::writer::{MAX_FILE_BYTES, MAX_ROTATED_FILES};
     use super::*;
     use crate::pki::identity::AuthMethod;
 
@@ -228,7 +163,7 @@ mod tests {
         assert_eq!((line["identity"].as_str(), line["groups"][0].as_str()), (Some("user:ann"), Some("ops")));
         assert_eq!(line["authentication"], "token 0123456789");
         for _ in 0..MAX_ROTATED_FILES + 3 {
-            audit.log_file.lock().unwrap().bytes = MAX_FILE_BYTES;
+            audit.writer.log.file.lock().unwrap().bytes = MAX_FILE_BYTES;
             audit.write(&Record::default());
         }
         let mut names: Vec<_> =

@@ -5,6 +5,7 @@ use crate::api::authz::Verb;
 use crate::api::objects::ObjectsService;
 use crate::pki::Identity;
 use fairlead_proto::model::Key;
+use std::sync::Arc;
 use tonic::Status;
 
 /// Replaces the message of a failed request for a Secret.
@@ -32,8 +33,8 @@ impl Audit {
 
 impl ObjectsService {
     /// Returns the audit log, if it is enabled.
-    pub(crate) fn audit_log(&self) -> Option<&Audit> {
-        self.audit.as_deref()
+    pub(crate) fn audit_log(&self) -> Option<&Arc<Audit>> {
+        self.audit.as_ref()
     }
 
     /// Like [`Self::authorize`], and records a denial as a call of `rpc`.

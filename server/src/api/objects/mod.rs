@@ -1,5 +1,6 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
+mod forks;
 mod input_warnings;
 pub(in crate::api) mod list_response;
 mod service;
@@ -222,6 +223,7 @@ impl ObjectsService {
         consistency: Consistency,
         min_revision: u64,
     ) -> Result<Arc<Snapshot>, Status> {
+        self.reject_other_history(min_revision).await?;
         match consistency {
             Consistency::Linearizable if min_revision == 0 => self.read().await,
             Consistency::Linearizable => {
@@ -278,8 +280,10 @@ impl ObjectsService {
     /// Returns a snapshot at or after `revision`, waiting briefly if this server has not reached it.
     ///
     /// # Errors
-    /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time.
+    /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time, and `OUT_OF_RANGE` if it belongs to another
+    /// history.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<Arc<Snapshot>, Status> {
+        self.reject_other_history(revision).await?;
         let local = self.consensus.local_snapshot();
         if local.state.revision() >= revision {
             return Ok(local);

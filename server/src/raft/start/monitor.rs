@@ -71,6 +71,21 @@ fn log_leader_change(leader: Option<u64>, peers: &Peers) {
     tracing::info!(leader = %id, "leader elected: {name}");
 }
 
+/// Names this member's history in its peer requests: at once if it is known, and otherwise when a fork has started one.
+pub(super) fn announce_history(peers: &Arc<Peers>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
+    let peers = peers.clone();
+    let is_settled = move |snapshot: &Arc<Snapshot>| {
+        let state = &snapshot.state;
+        if state.is_forked() && !state.is_history_pending() {
+            peers.history_id.get_or_init(|| state.history_id().to_owned());
+        }
+        !state.history_id().is_empty()
+    };
+    if !is_settled(&snapshots.borrow()) {
+        tokio::spawn(async move { snapshots.wait_for(is_settled).await.is_ok() });
+    }
+}
+
 /// Stops this member once its own log or a peer reports that it was removed.
 pub(super) async fn stop_if_removed(
     own_id: u64,

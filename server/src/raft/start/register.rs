@@ -26,7 +26,8 @@ impl Consensus {
             }
             let own_member = self.own_member(&config);
             let registered = snapshot.state.member(own_member.id).map(members::identity);
-            if initialized && registered.as_ref() == Some(&own_member) {
+            // After a fork, some entry must start the new history.
+            if initialized && !snapshot.state.is_history_pending() && registered.as_ref() == Some(&own_member) {
                 if own_member.peer_address == self.inner.greeter.advertised {
                     return;
                 }

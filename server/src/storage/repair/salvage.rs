@@ -1,10 +1,10 @@
 //! Reads what is left in a database with a damaged WAL. It works on copies, because RocksDB deletes what it skips.
 
-use crate::machine::Snapshot;
-use crate::storage::open::{self, Database, FORMAT_VERSION};
-use crate::storage::raft_types::{Entry, LogId, Membership};
+use crate::storage::data_dir::{Replayed, replay};
+use crate::storage::open::{self, Database};
+use crate::storage::raft_types::Entry;
 use crate::storage::repair::RepairError;
-use crate::storage::{Identity, OpenError, backup, codec, keys, load};
+use crate::storage::{OpenError, codec, keys};
 use fairlead_proto::internal::v1::command;
 use fairlead_proto::model::Key;
 use openraft::EntryPayload;
@@ -13,76 +13,17 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Soft limit on the bytes of log entries that are read at once.
-const MAX_READ_BYTES: usize = 2 * 1024 * 1024;
-
-/// The state after every log entry before the damage.
-pub(super) struct Salvaged {
-    pub(super) identity: Identity,
-    pub(super) snapshot: Snapshot,
-    pub(super) membership: Membership,
-    /// The last entry that the state reflects.
-    pub(super) last: LogId,
-    /// When the last command in the log was proposed.
-    pub(super) last_write_ms: Option<u64>,
-}
-
-/// Reads the data directory `path` up to the first damaged WAL record, and verifies the result as a server would.
-pub(super) fn read(path: &Path, scratch: &Path) -> Result<Salvaged, RepairError> {
+/// Reads the data directory `path` up to the first damaged WAL record. Also returns when the last command in that part
+/// of the log was proposed.
+pub(super) fn read(path: &Path, scratch: &Path) -> Result<(Replayed, Option<u64>), RepairError> {
     let database = open_copy(path, scratch, DBRecoveryMode::PointInTime)?;
-    replay(&database, &path.join("snapshot/current")).map_err(RepairError::Unrepairable)
-}
-
-fn replay(database: &Database, snapshot_file: &Path) -> Result<Salvaged, String> {
-    if load::read_meta_u64(database, keys::FORMAT)? > Some(FORMAT_VERSION) {
-        return Err("a newer version of fairlead wrote it".into());
-    }
-    let identity = database.get(keys::META, keys::IDENTITY)?.unwrap_or_default();
-    let identity = String::from_utf8_lossy(&identity).into_owned();
-    let (name, founding) = identity.split_once('\n').ok_or("the database has no identity record")?;
-    let log = load::read_log(database)?;
-    let state = load::read_state(database)?;
-    let (mut snapshot, mut applied) = (state.snapshot, state.applied);
-    let mut membership = state.membership.membership().clone();
-    if snapshot_file.exists() {
-        let (meta, newer) =
-            backup::read_unencrypted(snapshot_file).map_err(|error| format!("the Raft snapshot: {error}"))?;
-        if meta.last_log_id > applied {
-            (snapshot, applied, membership) = (newer, meta.last_log_id, meta.last_membership.membership().clone());
-        }
-    }
     // The only voter has committed every entry that it has stored.
-    let end = log.recent.last.or(log.purged).map_or(0, |id| id.index + 1);
-    loop {
-        let next = applied.map_or(0, |id| id.index + 1);
-        if next >= end {
-            break;
-        }
-        let (entries, _) = load::read_entries(database, next..end, MAX_READ_BYTES)?;
-        if entries.is_empty() {
-            return Err(format!("log entry {next} is missing"));
-        }
-        for entry in entries {
-            applied = Some(entry.log_id);
-            match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Membership(newer) => membership = newer,
-                EntryPayload::Normal(encoded) if encoded.has_known_command() => {
-                    snapshot.apply(encoded.take().map_err(|error| error.to_string())?);
-                    load::check_machine_version(&snapshot)?;
-                }
-                EntryPayload::Normal(_) => return Err("a newer version of fairlead wrote it".into()),
-            }
-        }
+    let replayed = replay(&database, path).map_err(RepairError::Unrepairable)?;
+    if replayed.snapshot.state.settings().cluster_id.is_empty() {
+        return Err(RepairError::Unrepairable("the damage precedes the creation of the cluster".into()));
     }
-    let last = applied.filter(|_| !snapshot.state.settings().cluster_id.is_empty());
-    Ok(Salvaged {
-        identity: Identity { name: name.to_owned(), founding: founding.to_owned() },
-        last: last.ok_or("the damage precedes the creation of the cluster")?,
-        snapshot,
-        membership,
-        last_write_ms: entries(database, IteratorMode::End).find_map(decode_command).map(|entry| entry.at_ms),
-    })
+    let last_write_ms = entries(&database, IteratorMode::End).find_map(decode_command).map(|entry| entry.at_ms);
+    Ok((replayed, last_write_ms))
 }
 
 /// Returns the least number of entries after `last_index`, and the objects that the readable ones write.

@@ -63,24 +63,6 @@ async fn state_is_published_first_and_persisted_in_background() {
 }
 
 #[tokio::test]
-async fn torn_wal_tail_never_leaves_state_ahead_of_log() {
-    for torn_bytes in [1, 7, 40, 200, 900] {
-        let mut node = TestStorage::with_entries(20).await;
-        let wal = node.files_with_suffix(".log").pop().unwrap();
-        let length = std::fs::metadata(&wal).unwrap().len();
-        let file = std::fs::File::options().write(true).open(&wal).unwrap();
-        file.set_len(length - torn_bytes).unwrap();
-        drop(file);
-        let storage = node.reopen();
-        let indexes = log_indexes(&mut storage.log).await;
-        assert_eq!(indexes, (0..indexes.len() as u64).collect::<Vec<_>>());
-        let (revision, digest, applied) = digest(&storage.machine);
-        assert!(applied < indexes.len() as u64, "{applied} of {}", indexes.len());
-        assert_eq!((revision, digest), expected_state(applied + 1));
-    }
-}
-
-#[tokio::test]
 async fn stored_history_matches_in_memory_history() {
     let mut node = TestStorage::with_entries(1).await;
     let count = MAX_HISTORY_EVENTS + 600;

@@ -109,7 +109,8 @@ async fn reads_concurrent_with_appends_have_no_gaps() {
         while next < count {
             // Like replication and apply, also read from just before the cached range.
             for from in [next, next.saturating_sub(17)] {
-                let entries = reader.limited_get_log_entries(from, u64::MAX).await.unwrap();
+                let end = reader.get_log_state().await.unwrap().last_log_id.unwrap().index + 1;
+                let entries = reader.limited_get_log_entries(from, end).await.unwrap();
                 let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index).collect();
                 assert_eq!(indexes, (from..from + indexes.len() as u64).collect::<Vec<_>>());
                 next = next.max(from + indexes.len() as u64);
@@ -170,12 +171,17 @@ async fn write_failure_is_permanent() {
 }
 
 #[tokio::test]
-async fn replication_read_is_empty_if_start_is_purged() {
+async fn replication_read_of_a_missing_entry_ends_its_stream() {
     let mut node = TestStorage::with_entries(30).await;
     let log = &mut node.storage().log;
     log.purge(log_id(9)).await.unwrap();
-    // openraft would send a later entry as if it were entry 5.
-    assert!(log.limited_get_log_entries(5, 20).await.unwrap().is_empty());
+    for (start, end) in [(5, 20), (5, 8), (30, 31)] {
+        let cancel = tokio_util::sync::CancellationToken::new();
+        let read = futures::stream::once(log.limited_get_log_entries(start, end));
+        let results: Vec<_> = replication_read::cancellable(read, cancel.clone()).try_collect().await.unwrap();
+        assert!(results.is_empty() && cancel.is_cancelled(), "{start}..{end}");
+        assert!(log.limited_get_log_entries(start, end).await.is_err(), "{start}..{end}");
+    }
     let entries = log.limited_get_log_entries(10, 20).await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), (10..20).collect::<Vec<_>>());
 }

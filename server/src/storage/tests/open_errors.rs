@@ -52,6 +52,7 @@ async fn rejects_unwritable_directory() {
 #[tokio::test]
 async fn rejects_corruption_in_middle_of_wal() {
     let mut node = TestStorage::with_entries(40).await;
+    node.storage().log.save_vote(&vote(2)).await.unwrap();
     let wal = node.files_with_suffix(".log").pop().unwrap();
     let length = std::fs::metadata(&wal).unwrap().len() as usize;
     for offset in [length / 5, length / 3, length / 2] {

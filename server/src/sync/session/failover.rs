@@ -35,7 +35,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// One stream's requests that are still in progress.
 pub(super) struct FailoverRequests {
     /// The UID of the stream's `NodeUp` command.
-    stream: String,
+    pub(super) stream: String,
     suspicion_limit: RateLimit,
     path_report_limit: RateLimit,
     running: FuturesUnordered<BoxFuture<'static, Completion>>,

@@ -5,6 +5,7 @@ use crate::raft::proposer::Proposer;
 use crate::sync::cache_updater::LatestCache;
 use crate::sync::delta_cache::DeltaCache;
 use crate::sync::drift::DriftLog;
+use crate::sync::node_claims::NodeClaims;
 use crate::sync::node_progress::ProgressTable;
 use crate::sync::stream_registry::StreamRegistry;
 use crate::sync::suspicions::Suspicions;
@@ -39,6 +40,10 @@ pub struct Sessions {
     pub lost: Arc<Notify>,
     /// The registered streams of the connected nodes.
     pub links: StreamRegistry,
+    /// Keeps a second agent from taking over a node.
+    pub(crate) claims: Arc<NodeClaims>,
+    /// Notified when the members' addresses change.
+    pub(crate) members_changed: watch::Sender<()>,
     /// Agents' suspicions of dead hosts, on their way to the leader's failure detector.
     pub(crate) suspicions: Suspicions,
     /// Whether a node that announces its departure is taken out of service at once, instead of when its lease runs out.
@@ -68,6 +73,8 @@ impl Sessions {
             cancel,
             lost: Arc::default(),
             links: StreamRegistry::default(),
+            claims: Arc::default(),
+            members_changed: watch::Sender::new(()),
             suspicions: Suspicions::default(),
             accepts_leave: false,
             wait_programmed: OnceLock::new(),

@@ -16,6 +16,7 @@ use super::shared::{Shared, now_ms};
 use crate::client::Session;
 use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
+use crate::client::member_cache::Membership;
 use crate::options::GlobalOptions;
 use futures::StreamExt as _;
 use futures::future::{select_ok, try_join_all};
@@ -91,12 +92,15 @@ fn candidates(session: &Session, model: &Model) -> Vec<Candidate> {
     let configured = session.servers.addresses();
     let mut candidates: Vec<_> =
         configured.iter().map(|address| Candidate { address: address.clone(), required_cluster_id: None }).collect();
-    if let Some(status) = &model.status {
-        let addresses = status.members.iter().map(|member| member.grpc_address.clone());
-        let learned = addresses.filter(|address| !address.is_empty() && !configured.contains(address));
-        candidates
-            .extend(learned.map(|address| Candidate { address, required_cluster_id: Some(status.cluster_id.clone()) }));
-    }
+    let Membership { cluster_id, members } = match &model.status {
+        Some(status) => {
+            let members = status.members.iter().map(|member| member.grpc_address.clone()).collect();
+            Membership { cluster_id: status.cluster_id.clone(), members }
+        }
+        None => session.servers.known.learned(),
+    };
+    let learned = members.into_iter().filter(|address| !address.is_empty() && !configured.contains(address));
+    candidates.extend(learned.map(|address| Candidate { address, required_cluster_id: Some(cluster_id.clone()) }));
     candidates
 }
 

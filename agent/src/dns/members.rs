@@ -1,0 +1,112 @@
+//! The members that the zone stream names, saved in the file `dns-members`.
+//!
+//! The agent and the standby share the file, so each starts with what the other learned while it was not running.
+
+use crate::config::Config;
+use crate::sync::certificate::NodeCertificate;
+use crate::sync::merge_servers;
+use crate::view::records::{push_record, read_optional, take_record};
+use fairlead_proto::hangs;
+use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::v1::ZoneSettings;
+use fairlead_server_dns::Role;
+use prost::Message as _;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+const MAGIC: &[u8] = b"fairlead dns members 1\n";
+const FILE: &str = "dns-members";
+/// The time between two attempts to save the members, while they fail.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Passes the members on to the node's list of servers, and saves them.
+pub(super) struct Members {
+    pub certificate: Arc<NodeCertificate>,
+    configured: Vec<String>,
+    temporary: PathBuf,
+    /// Only the cluster ID and the members are set.
+    latest: watch::Sender<ZoneSettings>,
+    saved: ZoneSettings,
+}
+
+impl Members {
+    /// Adds the saved members of the cluster to the certificate's servers. Blocks.
+    pub fn load(config: &Config, role: Role, cluster_id: &str, certificate: Arc<NodeCertificate>) -> Self {
+        let saved = read_file(&config.state_dir).filter(|saved| saved.cluster_id == cluster_id).unwrap_or_default();
+        certificate.set_servers(merge_servers(&certificate.servers(), &saved.members));
+        certificate.set_dns_members(saved.members.clone());
+        let writer = if role == Role::Agent { "agent" } else { "standby" };
+        let temporary = config.state_dir.join(format!("{FILE}.{writer}.tmp"));
+        let latest = watch::Sender::new(saved.clone());
+        Self { certificate, configured: config.servers.clone(), temporary, latest, saved }
+    }
+
+    /// Adopts the members that a server has sent. An older server sends none.
+    pub fn learn(&self, settings: &ZoneSettings) {
+        if settings.members.is_empty() {
+            return;
+        }
+        self.certificate.set_servers(merge_servers(&self.configured, &settings.members));
+        self.certificate.set_dns_members(settings.members.clone());
+        let (cluster_id, members) = (settings.cluster_id.clone(), settings.members.clone());
+        self.latest.send_replace(ZoneSettings { cluster_id, members, ..ZoneSettings::default() });
+    }
+
+    /// Returns a task that saves each change for as long as `self` exists, so that a slow disk delays no answer.
+    pub fn saver(&self) -> impl Future<Output = ()> + use<> {
+        let (mut latest, mut saved, temporary) = (self.latest.subscribe(), self.saved.clone(), self.temporary.clone());
+        async move {
+            let mut has_failed = false;
+            while let Ok(next) = latest.wait_for(|latest| *latest != saved).await.map(|next| next.clone()) {
+                let (temporary, content) = (temporary.clone(), next.clone());
+                let written = spawn_blocking(move || write_file(&temporary, &content)).await;
+                match written.unwrap_or_else(|error| Err(io::Error::other(error))) {
+                    Ok(()) => (saved, has_failed) = (next, false),
+                    Err(error) => {
+                        if !std::mem::replace(&mut has_failed, true) {
+                            tracing::error!(%error, "failed to save the members for DNS; will retry");
+                        }
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns the file's content, or `None` if it is missing or damaged. The servers can resend it.
+fn read_file(directory: &Path) -> Option<ZoneSettings> {
+    let bytes = read_optional(&directory.join(FILE)).ok()??;
+    ZoneSettings::decode(take_record(&mut bytes.strip_prefix(MAGIC)?)?).ok()
+}
+
+fn write_file(temporary: &Path, content: &ZoneSettings) -> io::Result<()> {
+    let mut bytes = MAGIC.to_vec();
+    push_record(&mut bytes, &content.encode_to_vec());
+    let _call = hangs::track("saving the members for DNS");
+    let mut file = File::create(temporary)?;
+    file.write_all(&bytes)?;
+    file.sync_all()?;
+    std::fs::rename(temporary, temporary.with_file_name(FILE))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_file_counts_as_missing() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(read_file(directory.path()), None);
+        let content = ZoneSettings { cluster_id: "c1".into(), members: vec!["a:1".into()], ..ZoneSettings::default() };
+        write_file(&directory.path().join("temporary"), &content).unwrap();
+        assert_eq!(read_file(directory.path()), Some(content));
+        let bytes = std::fs::read(directory.path().join(FILE)).unwrap();
+        std::fs::write(directory.path().join(FILE), &bytes[..bytes.len() - 1]).unwrap();
+        assert_eq!(read_file(directory.path()), None);
+    }
+}

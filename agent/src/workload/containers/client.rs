@@ -1,0 +1,161 @@
+//! A client for the few requests of the Docker API that the agent makes.
+//!
+//! They are made directly, because generated clients accept only Docker's container states and Podman has more
+//! (`stopping`).
+
+use super::responses::ContainerSummary;
+use bytes::Bytes;
+use http::{Request, Response, header};
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::net::UnixStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+/// Time limit of a request about the whole engine.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for inspecting one container.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response body.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+/// Maximum size of one event.
+const MAX_EVENT_BYTES: usize = 256 << 10;
+/// Maximum number of containers that are tracked per socket.
+const MAX_CONTAINERS: usize = 1_000;
+
+/// An error from a container engine's API. The first field is the socket's path.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EngineError {
+    #[error("{0}: {1}")]
+    Socket(String, std::io::Error),
+    #[error("{0}: {1}")]
+    Http(String, hyper::Error),
+    #[error("{0}: {1} {2}")]
+    Status(String, u16, String),
+    #[error("{0}: {1}")]
+    InvalidMessage(String, String),
+    #[error("{0}: no response within {1} s")]
+    Timeout(String, u64),
+    #[error("{0}: the event stream ended")]
+    EventStreamEnded(String),
+}
+
+/// A client for the API at a Unix socket.
+#[derive(Clone)]
+pub(super) struct EngineClient(pub PathBuf);
+
+impl EngineClient {
+    pub fn name(&self) -> String {
+        self.0.display().to_string()
+    }
+
+    /// Sends a GET request. The connection stays open until the returned [`JoinSet`] is dropped.
+    async fn get(&self, path: &str) -> Result<(Response<Incoming>, JoinSet<()>), EngineError> {
+        let stream = UnixStream::connect(&self.0).await.map_err(|error| EngineError::Socket(self.name(), error))?;
+        let http = |error| EngineError::Http(self.name(), error);
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
+        let mut connections = JoinSet::new();
+        connections.spawn(async move {
+            let _ = connection.await;
+        });
+        let request = Request::get(path).header(header::HOST, "localhost").body(Empty::<Bytes>::new());
+        let request = request.map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
+        Ok((sender.send_request(request).await.map_err(http)?, connections))
+    }
+
+    async fn json(&self, path: &str, timeout: Duration) -> Result<Value, EngineError> {
+        let exchange = async {
+            let (response, _connection) = self.get(path).await?;
+            let status = response.status();
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+            let body = body.map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
+            Ok::<_, EngineError>((status, body.to_bytes()))
+        };
+        let response = tokio::time::timeout(timeout, exchange).await;
+        let (status, body) = response.map_err(|_| EngineError::Timeout(self.name(), timeout.as_secs()))??;
+        if !status.is_success() {
+            let error_body: Value = serde_json::from_slice(&body).unwrap_or_default();
+            let message = error_body["message"].as_str().unwrap_or_default().to_owned();
+            return Err(EngineError::Status(self.name(), status.as_u16(), message));
+        }
+        serde_json::from_slice(&body).map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))
+    }
+
+    /// Like [`Self::json`], but returns null on a 4xx status, which a filtering proxy may send.
+    pub async fn optional_json(&self, path: &str) -> Result<Value, EngineError> {
+        match self.json(path, REQUEST_TIMEOUT).await {
+            Err(EngineError::Status(_, 400..500, _)) => Ok(Value::Null),
+            other => other,
+        }
+    }
+
+    /// Lists the workloads, and after them the other containers that publish a port.
+    pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
+        let mut summaries: Vec<ContainerSummary> =
+            serde_json::from_value(self.json("/containers/json?all=1", REQUEST_TIMEOUT).await?)
+                .map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
+        summaries.retain(|summary| summary.is_workload() || summary.is_publishing());
+        summaries.sort_by_key(|summary| !summary.is_workload());
+        summaries.truncate(MAX_CONTAINERS);
+        Ok(summaries)
+    }
+
+    pub async fn inspect(&self, id: &str) -> Result<Value, EngineError> {
+        self.json(&format!("/containers/{}/json", percent_encode(id)), INSPECT_TIMEOUT).await
+    }
+
+    /// Forwards events, one per line, until the stream ends. Ignores `exec_*` events, such as those of health checks.
+    pub async fn forward_events(self, event_sender: mpsc::Sender<Event>) {
+        let filters = serde_json::json!({"type": ["container", "network"]}).to_string();
+        let path = format!("/events?filters={}", percent_encode(&filters));
+        // There is no time limit, because an engine may not send the response headers until the first event.
+        let Ok((response, _connection)) = self.get(&path).await else { return };
+        let (mut body, mut buffer) = (response.into_body(), Vec::new());
+        while let Some(Ok(frame)) = body.frame().await {
+            let Ok(data) = frame.into_data() else { continue };
+            buffer.extend_from_slice(&data);
+            while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = buffer.drain(..=end).collect();
+                let event = serde_json::from_slice::<Event>(&line).unwrap_or_default();
+                if !event.action.starts_with("exec_") && event_sender.send(event).await.is_err() {
+                    return;
+                }
+            }
+            if buffer.len() > MAX_EVENT_BYTES {
+                return;
+            }
+        }
+    }
+}
+
+/// An event from the `/events` stream.
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Event {
+    pub action: String,
+    pub actor: Actor,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Actor {
+    #[serde(rename = "ID")]
+    pub id: String,
+    pub attributes: BTreeMap<String, String>,
+}
+
+/// Percent-encodes text for use in a URL.
+fn percent_encode(text: &str) -> String {
+    let encode_byte = |byte: u8| match byte {
+        b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
+        other => format!("%{other:02X}"),
+    };
+    text.bytes().map(encode_byte).collect()
+}

@@ -1,0 +1,195 @@
+//! What is known about the containers behind one socket, from their list and from inspecting each. Does no I/O.
+//!
+//! Invariant: only the list removes a container. One that cannot be inspected keeps what was last known about it.
+
+use super::client::{EngineError, Event};
+use super::responses::{ContainerSummary, EngineInfo, parse_signal};
+use crate::plan::published::PublishedPort;
+use crate::workload::bindings;
+use crate::workload::container::{self, Container};
+use crate::workload::desired::{SourceSnapshot, WorkloadState};
+use crate::workload::sockets::Socket;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// Limit on the published ports of one socket that the data plane gets.
+const MAX_PUBLISHED: usize = 16_384;
+const SIGKILL: i64 = 9;
+/// Time beyond its stop timeout after which a container that received its stop signal counts as running again.
+const STOP_MARGIN: Duration = Duration::from_secs(10);
+/// Delay before a failed inspection is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The containers behind one socket.
+#[derive(Default)]
+pub(super) struct Tracker {
+    pub info: EngineInfo,
+    /// The containers by ID.
+    entries: BTreeMap<String, Entry>,
+}
+
+#[derive(Default)]
+struct Entry {
+    summary: ContainerSummary,
+    container: Container,
+    /// Whether `container` comes from an inspection, and not only from `summary`.
+    is_inspected: bool,
+    /// Whether the container may have changed since its last inspection started.
+    is_stale: bool,
+    is_in_flight: bool,
+    failure: Option<Failure>,
+    /// If it received its stop signal: the start time of that run, and until when it counts as stopping.
+    stopping: Option<(String, Instant)>,
+}
+
+/// The failure of a container's last inspection.
+struct Failure {
+    at: Instant,
+    /// `None` if the container was probably removed just after it was listed.
+    message: Option<String>,
+}
+
+/// A container that has to be inspected.
+pub(super) struct Inspection {
+    pub summary: ContainerSummary,
+    /// Whether the previous inspection failed.
+    pub is_retry: bool,
+}
+
+impl Tracker {
+    /// Returns whether `summary` differs from the last list.
+    pub fn is_new(&self, summary: &ContainerSummary) -> bool {
+        self.entries.get(&summary.id).is_none_or(|entry| entry.summary != *summary)
+    }
+
+    pub fn has_workloads(&self) -> bool {
+        self.entries.values().any(|entry| entry.summary.is_workload())
+    }
+
+    /// Records the container list. With `full_scan`, workloads are inspected again even if their entry is unchanged.
+    pub fn record_list(&mut self, list: Vec<ContainerSummary>, full_scan: bool) {
+        let mut previous = std::mem::take(&mut self.entries);
+        for summary in list {
+            let mut entry = previous.remove(&summary.id).unwrap_or_default();
+            let (known, is_workload) = (&mut entry.container, summary.is_workload());
+            // Podman 4.3 shows a change of health neither in the list nor as an event.
+            let may_differ =
+                full_scan || (self.info.is_podman && !known.health.is_empty() && known.status == "running");
+            let has_changed = entry.summary != summary || known.status != summary.state;
+            let needs_details = is_workload || (self.info.is_podman && !self.info.is_rootless);
+            entry.is_stale |= needs_details && (has_changed || (is_workload && may_differ));
+            if !entry.is_inspected {
+                *known = summary.to_container(&Value::Null, &self.info);
+            } else if summary.state != "running" || known.status == "paused" {
+                // A start has to wait for the inspection, which identifies the new run.
+                known.status.clone_from(&summary.state);
+            }
+            entry.summary = summary;
+            self.entries.insert(entry.summary.id.clone(), entry);
+        }
+    }
+
+    /// Returns the inspections to start. A container has at most one in flight.
+    pub fn take_due(&mut self, now: Instant) -> Vec<Inspection> {
+        let is_due = |entry: &&mut Entry| {
+            !entry.is_in_flight
+                && entry.failure.as_ref().map_or(entry.is_stale, |failure| now >= failure.at + RETRY_DELAY)
+        };
+        let start = |entry: &mut Entry| {
+            (entry.is_stale, entry.is_in_flight) = (false, true);
+            Inspection { summary: entry.summary.clone(), is_retry: entry.failure.is_some() }
+        };
+        self.entries.values_mut().filter(is_due).map(start).collect()
+    }
+
+    /// Records the result of an inspection that started when the container's list entry was `summary`.
+    pub fn record_inspection(&mut self, summary: &ContainerSummary, result: Result<Value, EngineError>, now: Instant) {
+        let Some(entry) = self.entries.get_mut(&summary.id) else { return };
+        entry.is_in_flight = false;
+        match result {
+            // The response may be older than the list.
+            Ok(_) if entry.summary != *summary => (entry.failure, entry.is_stale) = (None, true),
+            Ok(inspected) => {
+                entry.container = summary.to_container(&inspected, &self.info);
+                (entry.failure, entry.is_inspected) = (None, true);
+            }
+            Err(error) => {
+                let is_removed = matches!(error, EngineError::Status(_, 404, _)) && entry.failure.is_none();
+                entry.failure = Some(Failure { at: now, message: (!is_removed).then(|| error.to_string()) });
+                // The list has most of what matters about other containers: their ports.
+                entry.is_inspected &= summary.is_workload();
+            }
+        }
+    }
+
+    /// Records a stop signal. Docker sends a `kill` event for it, but lists the container as running until it exits.
+    pub fn record_event(&mut self, event: &Event, now: Instant) {
+        let Some(entry) = self.entries.get_mut(&event.actor.id).filter(|_| event.action == "kill") else { return };
+        let sent_signal = event.actor.attributes.get("signal").map(|text| Value::from(text.as_str()));
+        let Container { stop_signal, stop_seconds, started, .. } = &entry.container;
+        if parse_signal(sent_signal.as_ref()).is_some_and(|signal| signal == *stop_signal || signal == SIGKILL) {
+            let timeout = Duration::from_secs(u64::try_from(*stop_seconds).unwrap_or_default());
+            entry.stopping = Some((started.clone(), now + timeout + STOP_MARGIN));
+        }
+    }
+
+    pub fn snapshot(&self, socket: &Socket, now: Instant) -> SourceSnapshot {
+        let mut snapshot = SourceSnapshot { alive: Some(BTreeSet::new()), ..SourceSnapshot::default() };
+        for entry in self.entries.values().filter(|entry| entry.summary.is_workload()) {
+            entry.add_to_snapshot(socket.origin(&entry.container.name), now, &mut snapshot);
+        }
+        if !self.info.is_rootless {
+            let mut published = self.published();
+            if published.len() > MAX_PUBLISHED {
+                let message =
+                    format!("more than {MAX_PUBLISHED} published ports: Services cannot reach the rest from this node");
+                snapshot.problems.push((String::new(), message));
+                published.truncate(MAX_PUBLISHED);
+            }
+            snapshot.published = Some(published);
+        }
+        snapshot
+    }
+
+    /// Returns the published ports in a stable order, those of workloads first.
+    fn published(&self) -> Vec<PublishedPort> {
+        let (mut labelled, mut others) = (BTreeSet::new(), BTreeSet::new());
+        for Entry { summary, container, .. } in
+            self.entries.values().filter(|entry| container::has_process(&entry.container.status))
+        {
+            if summary.is_workload() { &mut labelled } else { &mut others }
+                .extend(bindings::forwarded_ports(container));
+        }
+        // The containers of a Podman pod all report the pod's ports.
+        labelled.iter().chain(others.difference(&labelled)).copied().collect()
+    }
+}
+
+impl Entry {
+    fn add_to_snapshot(&self, origin: String, now: Instant, snapshot: &mut SourceSnapshot) {
+        let is_stopping =
+            self.stopping.as_ref().is_some_and(|(started, until)| *started == self.container.started && *until > now);
+        let container = Container { is_stopping, ..self.container.clone() };
+        let mut report = |message: &str| {
+            snapshot.problems.push((origin.clone(), format!("{message} (its pods stay as they are)")));
+        };
+        if let Some(message) = self.failure.as_ref().and_then(|failure| failure.message.as_ref()) {
+            report(&format!("cannot inspect the container: {message}"));
+        }
+        match self.is_inspected.then(|| container::to_workload(&container, origin.clone())) {
+            Some(Ok(workload)) => snapshot.workloads.push(workload),
+            // Docker reports no ports for a container without a process, which is not a mistake in its labels.
+            Some(Err(_)) if !container::has_process(&container.status) => return,
+            unusable => {
+                if let Some(Err(message)) = unusable {
+                    report(&message);
+                }
+                snapshot.unknown.insert(origin.clone());
+            }
+        }
+        if container::state(&container) != WorkloadState::Stopped {
+            snapshot.alive.get_or_insert_default().insert(origin);
+        }
+    }
+}

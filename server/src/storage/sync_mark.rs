@@ -1,0 +1,70 @@
+//! The sync mark: a file with RocksDB's sequence number after the last synced write. The WAL does not show how far it
+//! was synced, so only the mark tells a tail that a power cut has damaged from the loss of acknowledged writes.
+//!
+//! Invariant: the mark is never ahead of what is durable. It is written after each sync but synced only periodically,
+//! so a power cut may leave it behind.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+/// The file is in RocksDB's directory, so that it is moved and deleted with the WAL. RocksDB ignores it.
+const FILE_NAME: &str = "SYNCED";
+/// The length of the mark: the sequence number, and its complement as a check.
+const MARK_BYTES: u64 = 16;
+
+/// The open mark of one database.
+pub(super) struct SyncMark(File);
+
+impl SyncMark {
+    /// Returns the mark of the database in `directory`, or `None` if it is missing or unreadable.
+    pub(super) fn read(directory: &Path) -> Option<u64> {
+        let bytes = std::fs::read(directory.join(FILE_NAME)).ok()?;
+        let (sequence, rest) = bytes.split_first_chunk()?;
+        let (sequence, check) = (u64::from_be_bytes(*sequence), u64::from_be_bytes(*rest.first_chunk()?));
+        (sequence == !check).then_some(sequence)
+    }
+
+    /// Durably replaces the mark of the database in `directory`.
+    pub(super) fn create(directory: &Path, sequence: u64) -> io::Result<Self> {
+        let path = directory.join(FILE_NAME);
+        // After an offline command, the file may belong to another user.
+        let _ = std::fs::remove_file(&path);
+        let mark = Self(File::create(path)?);
+        mark.set(sequence)?;
+        mark.0.sync_all()?;
+        File::open(directory)?.sync_all()?;
+        Ok(mark)
+    }
+
+    /// Records that all writes up to `sequence` are durable, without waiting for the disk.
+    pub(super) fn set(&self, sequence: u64) -> io::Result<()> {
+        let mark = u128::from(sequence) << 64 | u128::from(!sequence);
+        self.0.write_all_at(&mark.to_be_bytes(), 0)
+    }
+
+    /// Makes the mark durable. It writes a byte of padding first, so that it reaches the disk even if nothing changed.
+    pub(super) fn sync(&self) -> io::Result<()> {
+        self.0.write_all_at(&[0], MARK_BYTES)?;
+        self.0.sync_data()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damaged_mark_counts_as_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(SyncMark::read(dir.path()), None);
+        let mark = SyncMark::create(dir.path(), 7).unwrap();
+        mark.set(9).and_then(|()| mark.sync()).unwrap();
+        assert_eq!(SyncMark::read(dir.path()), Some(9));
+        for damaged in [&[0; 16][..], &[0xff; 16], &[1; 9], &[]] {
+            std::fs::write(dir.path().join(FILE_NAME), damaged).unwrap();
+            assert_eq!(SyncMark::read(dir.path()), None);
+        }
+    }
+}
