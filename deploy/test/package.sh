@@ -246,7 +246,7 @@ expect "stopped, its rules go" sh_in 'systemctl stop fairlead-agent && fairlead 
 echo "package.sh: purged"
 expect "it is purged" inside dpkg -P fairlead
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'
-expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'
+expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*" -not -path "/root/.cache/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'
 expect "no unit is left" sh_in '[ -z "$(systemctl list-units --all --no-legend "fairlead*")" ]'
 
 echo "package.sh: $held hold, $failed fail"

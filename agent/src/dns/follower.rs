@@ -86,7 +86,7 @@ impl ZoneSource for FollowedZone {
 }
 
 /// Connects to a server with the certificate that the node has now.
-pub(super) async fn connect(
+async fn connect(
     certificate: &NodeCertificate,
     server: &str,
 ) -> Result<NodeDnsClient<Channel>, Box<dyn Error + Send + Sync>> {
@@ -193,7 +193,6 @@ impl Follower {
             // The saved zone is not resumed: the servers' data may have been replaced with an older copy meanwhile.
             revision: if self.followed.progress.borrow().passed > 0 { data.revision() } else { 0 },
             barrier: *requested.borrow_and_update(),
-            only_settings: false,
         };
         let later =
             WatchStream::from_changes(requested).map(|barrier| ZoneRequest { barrier, ..ZoneRequest::default() });

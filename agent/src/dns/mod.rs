@@ -2,10 +2,9 @@
 //!
 //! `follower` keeps the copy current and passes read barriers to a server, `receiver` applies what it sends, and `store`
 //! saves it, so that names resolve after a restart without any server. `members` keeps the servers that the stream
-//! names, and `idle` asks for them while neither the agent nor the standby has a stream.
+//! names.
 
 mod follower;
-mod idle;
 mod members;
 mod receiver;
 pub(crate) mod standby;
@@ -20,8 +19,6 @@ use crate::view::store::read_cluster;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
 use follower::{FollowedZone, Follower};
 use members::Members;
-use nix::fcntl::Flock;
-use std::fs::File;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,8 +29,6 @@ use tokio_util::sync::CancellationToken;
 pub(crate) struct NodeDns {
     server: Server,
     follower: Follower,
-    /// Tells the standby that the agent follows the membership.
-    agent_lock: Option<Flock<File>>,
     /// The address at which clients reach it.
     pub address: SocketAddr,
 }
@@ -56,15 +51,10 @@ impl NodeDns {
         };
         let zone = load_zone(config).await?;
         let (own_config, cluster_id) = (config.clone(), zone.cluster_id.clone());
-        let (members, agent_lock) = run_blocking(move || {
-            let members = Members::load(&own_config, Role::Agent, &cluster_id, certificate);
-            Ok((members, idle::announce_agent(&own_config.state_dir)))
-        })
-        .await?;
+        let members =
+            run_blocking(move || Ok(Members::load(&own_config, Role::Agent, &cluster_id, certificate))).await?;
         match bind(config, listen, Role::Agent).await {
-            Ok(listeners) => {
-                Ok(Some(Self { agent_lock, ..Self::new(config, options, Role::Agent, listeners, zone, members) }))
-            }
+            Ok(listeners) => Ok(Some(Self::new(config, options, Role::Agent, listeners, zone, members))),
             // The user did not ask for this port, so Services must keep working without it.
             Err(error) if options.listen == DnsListen::NodeLocal => {
                 tracing::error!(%error, "node-local DNS is not available");
@@ -99,13 +89,11 @@ impl NodeDns {
             },
             server: Server::new(listeners, &stale, server_options, zone.clone()),
             follower: Follower::new(zone, members, store, options.ttl_seconds),
-            agent_lock: None,
         }
     }
 
     /// Serves until cancelled. The zone is followed until the last query has been answered.
     pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
-        let _agent_lock = self.agent_lock;
         tokio::select! {
             result = self.server.serve(cancel) => result,
             () = self.follower.run() => Ok(()),

@@ -1,10 +1,15 @@
 //! The DNS standby: a second process that answers at the node-local address whenever no agent does.
 //!
-//! It holds no zone and no stream to a server until a query arrives, and drops both when the agent is back.
+//! It holds no zone and no stream to a server until a query arrives, and drops both when the agent is back. Its
+//! own probe of the address is such a query, so it follows the membership whenever no agent does.
 
-use super::{NodeDns, bind, idle, load_zone, prepare_address};
+use super::members::Members;
+use super::{NodeDns, bind, load_zone, prepare_address};
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
-use crate::error::AgentError;
+use crate::error::{AgentError, run_blocking};
+use crate::sync::certificate::NodeCertificate;
+use crate::sync::merge_servers;
+use crate::view::store::read_cluster;
 use fairlead_server_dns::{NODE_LOCAL_PORT, Role};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -13,6 +18,7 @@ use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// The file in the state directory that a running standby locks.
@@ -39,19 +45,27 @@ pub async fn run(
     while !cancel.is_cancelled() {
         let listeners = bind(config, SocketAddr::from((Ipv4Addr::UNSPECIFIED, NODE_LOCAL_PORT)), Role::Standby).await?;
         config.opened.iter().for_each(|opened| opened.notify_one());
-        let queued = tokio::select! {
-            queued = listeners.wait_for_client() => queued,
-            () = idle::follow_members(config) => break,
-            () = cancel.cancelled() => break,
-        };
+        let Some(queued) = cancel.run_until_cancelled(listeners.wait_for_client()).await else { break };
         queued.map_err(|error| failed(&error))?;
         tracing::info!("answering DNS queries in place of the agent");
-        let (members, _) = idle::load_members(config).await?;
+        let members = load_members(config).await?;
         let dns = NodeDns::new(config, options, Role::Standby, listeners, load_zone(config).await?, members);
         dns.serve(cancel.clone()).await.map_err(|error| failed(&error))?;
         tracing::info!("stopped answering DNS queries");
     }
     Ok(())
+}
+
+/// Loads the standby's certificate and every server that the state directory names.
+async fn load_members(config: &Config) -> Result<Members, AgentError> {
+    let config = config.clone();
+    run_blocking(move || {
+        let certificate = Arc::new(NodeCertificate::open(&config)?);
+        let cluster = read_cluster(&config.state_dir).ok().flatten().unwrap_or_default();
+        certificate.set_servers(merge_servers(&config.servers, &cluster.servers));
+        Ok(Members::load(&config, Role::Standby, &cluster.cluster_id, certificate))
+    })
+    .await
 }
 
 fn lock(state_dir: &Path) -> io::Result<Flock<File>> {

@@ -1,6 +1,8 @@
 //! Tests membership changes with real server processes: joining, promotion, draining, removal and recovery.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, service, text};
+use fairlead_proto::v1::objects_client::ObjectsClient;
+use fairlead_proto::v1::{Kind, WatchRequest};
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
@@ -211,6 +213,25 @@ fn drained_member_does_not_lead_until_undrained_across_restarts() {
     let count_drains =
         |fragment: &str| audit_lines.iter().filter(|line| line.contains("Drain") && line.contains(fragment)).count();
     assert_eq!((count_drains("member"), count_drains("undone")), (2, 1), "{audit_lines:?}");
+}
+
+#[test]
+fn server_without_quorum_ends_its_watches() {
+    let mut cluster = Cluster::start(3);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let mut client = ObjectsClient::connect(format!("http://{}", cluster.grpc(0))).await.unwrap();
+        let request = WatchRequest { kind: Kind::Node.into(), ..WatchRequest::default() };
+        let mut events = client.watch(request).await.unwrap().into_inner();
+        assert!(events.message().await.unwrap().unwrap().initial_events_end);
+        cluster.servers[1..].iter_mut().flatten().for_each(Process::kill_9);
+        let end = async {
+            while events.message().await?.is_some() {}
+            Ok::<(), tonic::Status>(())
+        };
+        let status = tokio::time::timeout(Duration::from_secs(60), end).await.unwrap().unwrap_err();
+        assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
+        assert!(status.message().contains("lost its quorum"), "{status}");
+    });
 }
 
 #[test]

@@ -106,8 +106,7 @@ fn idle_standby_follows_the_members_while_no_agent_runs() {
     wait_until_saved(&cluster, "view", &cluster.grpc(0), true);
     agent.kill_9();
     let log = cluster.dir.path().join("standby.log");
-    let standby = Process::start(agent_command(&cluster, "nftables").arg("dns-standby"), log);
+    let _standby = Process::start(agent_command(&cluster, "nftables").arg("dns-standby"), log);
     let (_learner, address) = join(&cluster, "n2");
     wait_until_saved(&cluster, "dns-members", &address, true);
-    assert!(!standby.output().contains("answering DNS queries"), "{}", standby.output());
 }

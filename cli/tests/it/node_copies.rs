@@ -2,6 +2,7 @@
 
 use crate::common::{Cluster, Process, eventually, text};
 use nix::sys::signal::Signal;
+use std::time::Duration;
 
 const ORIGINAL: &str = "127.0.0.2";
 const COPY: &str = "127.0.0.3";
@@ -40,7 +41,7 @@ fn assert_node_stays_with_the_agent_that_responds(servers: usize) {
     let wait_for_refusal = |agent: &Process, owner: &str| {
         eventually("the refusal", || agent.output().contains(&format!("another agent, at {owner}")).then_some(()));
     };
-    let original = start_agent(&cluster, 0, ORIGINAL);
+    let mut original = start_agent(&cluster, 0, ORIGINAL);
     wait_for_owner(ORIGINAL);
 
     let copy = start_agent(&cluster, servers - 1, COPY);
@@ -48,6 +49,16 @@ fn assert_node_stays_with_the_agent_that_responds(servers: usize) {
     let alarm = format!("w1 (at {ORIGINAL} and {COPY})");
     eventually("the alarm", || cluster.status()["alarms"].to_string().contains(&alarm).then_some(()));
     assert!(has_node(&cluster, ORIGINAL));
+
+    if servers == 1 {
+        original.kill_9();
+        std::fs::remove_file(cluster.dir.path().join(format!("{ORIGINAL}.log"))).unwrap();
+        // The copy tries again at least once meanwhile.
+        std::thread::sleep(Duration::from_secs(4));
+        assert!(has_node(&cluster, ORIGINAL), "the copy took the node while its agent restarted");
+        original = start_agent(&cluster, 0, ORIGINAL);
+        eventually("the restart", || original.output().contains("connected server=").then_some(()));
+    }
 
     // A stopped process keeps its connections open, like a host that is switched off.
     original.signal(Signal::SIGSTOP);

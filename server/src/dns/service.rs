@@ -56,10 +56,6 @@ impl NodeDnsService {
                 first.cluster_id, settings.cluster_id
             )));
         }
-        if first.only_settings {
-            let message = Framed::encode(&ZoneMessage { settings: Some(settings), ..ZoneMessage::default() });
-            return Ok(Box::pin(async move { sender.send(message).await.ok_or_else(|| Status::cancelled("")) }));
-        }
         let revision = (first.revision > 0 && first.history_id == settings.history_id).then_some(first.revision);
         let cancel = self.cancel.clone();
         let mut stream = ZoneStream { service: self, sender, revision, settings: None };

@@ -3,7 +3,7 @@
 
 use crate::api::history;
 use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
-use crate::api::watch::wait_for_access_loss;
+use crate::api::watch::wait_for_interruption;
 use crate::kube::failure::Failure;
 use crate::kube::read::{
     LazyItems, authorization_key, item_format_for, list_failure, now_seconds, parse_selector, table_kind_for,
@@ -100,10 +100,10 @@ impl RestApi {
         let (sender, lines) = mpsc::channel(STREAM_BUFFER);
         let key = View::for_resource(target.resource)
             .map_or_else(|| synthetic::authorization_key(target), |view| authorization_key(view, target));
-        let access_lost = wait_for_access_loss(self.consensus.clone(), identity.clone(), key);
+        let interrupted = wait_for_interruption(self.consensus.clone(), identity.clone(), key);
         tokio::spawn(Watcher { lens: encoder, from: start, to: sender }.run(
             self.consensus.subscribe(),
-            access_lost,
+            interrupted,
             self.cancel.clone(),
         ));
         let timeout_seconds =

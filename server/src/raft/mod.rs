@@ -56,7 +56,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
@@ -103,6 +103,7 @@ struct Inner {
     /// Set while this member is drained and should not be the leader.
     drained: Arc<AtomicBool>,
     failover: FailoverState,
+    cut_off: Arc<Notify>,
     /// Tracks the members' addresses and data versions.
     greeter: Arc<greeting::Greeter>,
     /// Serializes membership changes.
@@ -181,6 +182,11 @@ impl Consensus {
         }
         self.inner.failure.send_replace(Some(message));
         self.inner.raft.runtime_config().elect(false);
+    }
+
+    /// Returns what is notified while this member receives no changes, so that streams move to another server.
+    pub(crate) fn cut_off(&self) -> &Arc<Notify> {
+        &self.inner.cut_off
     }
 
     /// Subscribes to published states. A slow receiver sees only the latest one.

@@ -289,6 +289,7 @@ impl Consensus {
             rejoining,
             drained: Arc::default(),
             failover: FailoverState::default(),
+            cut_off: Arc::default(),
             membership_lock: tokio::sync::Mutex::new(()),
             trace_contexts,
             storage_open,

@@ -22,9 +22,12 @@ use uuid::Uuid;
 
 /// Number of leading bytes of a stream ID that come from the run ID. The UUID's version follows them.
 const RUN_BYTES: usize = 6;
+/// The length of an agent's run ID.
+const MAX_RUN_CHARS: usize = 16;
 /// How long the agent that has the node may take to respond, besides the round trip between the members.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a refusal keeps the alarm raised. A refused agent tries one server after another, up to 3 s apart.
+/// How long a refusal keeps the alarm raised, and the node reserved for an agent that restarts. A refused agent tries
+/// one server after another, up to 3 s apart.
 const REFUSAL_EXPIRY: Duration = Duration::from_secs(15);
 const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -42,8 +45,18 @@ fn is_held_by_other_run(state: &State, hello: &Hello) -> bool {
     stream.is_some_and(|stream| stream.as_bytes()[..RUN_BYTES] != Sha256::digest(&hello.run)[..RUN_BYTES])
 }
 
-/// Returns whether an agent responds on a stream of `node` to any member.
-async fn responds(consensus: &Consensus, streams: &StreamRegistry, node: &str) -> bool {
+/// The state of the agent that has a node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Holder {
+    Responds,
+    /// Its stream does not answer, as when its host is off.
+    Silent,
+    /// No member has its stream, as while it restarts.
+    Disconnected,
+}
+
+/// Queries the streams of `node` on all members.
+async fn find_holder(consensus: &Consensus, streams: &StreamRegistry, node: &str) -> Holder {
     // An agent answers this query from memory, and a member without such a stream does not wait for one.
     let query = DataplaneQuery { only_ejections: true, ..DataplaneQuery::default() };
     let answers: FuturesUnordered<BoxFuture<'_, Option<()>>> = FuturesUnordered::new();
@@ -58,21 +71,40 @@ async fn responds(consensus: &Consensus, streams: &StreamRegistry, node: &str) -
         answers.push(call.boxed());
     }
     let any = answers.any(|answer| std::future::ready(answer.is_some()));
-    timeout(RESPONSE_TIMEOUT + consensus.round_trip(), any).await.unwrap_or(false)
+    match timeout(RESPONSE_TIMEOUT + consensus.round_trip(), any).await {
+        Ok(true) => Holder::Responds,
+        Ok(false) => Holder::Disconnected,
+        Err(_) => Holder::Silent,
+    }
+}
+
+/// The latest refusal of an agent while the one that has the node responded.
+struct Refusal {
+    run: String,
+    /// Both agents' addresses.
+    addresses: String,
+    at: Instant,
+}
+
+impl Refusal {
+    fn is_current(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.at) < REFUSAL_EXPIRY
+    }
 }
 
 /// The agents that this server has recently refused.
 #[derive(Default)]
 pub(crate) struct NodeClaims {
-    /// By node: both agents' addresses, and the time of the latest refusal.
-    refused: Mutex<BTreeMap<String, (String, Instant)>>,
+    /// By node.
+    refused: Mutex<BTreeMap<String, Refusal>>,
 }
 
 impl NodeClaims {
     /// Checks that no other agent has the node that `hello` names.
     ///
     /// # Errors
-    /// Returns the message for the agent if another one has it and responds.
+    /// Returns the message for the agent if another one has it and responds, or did so when this agent last tried
+    /// and may be restarting.
     pub(super) async fn check(
         &self,
         consensus: &Consensus,
@@ -81,13 +113,21 @@ impl NodeClaims {
         hello: &Hello,
     ) -> Result<(), String> {
         let node = &hello.node_name;
-        if !is_held_by_other_run(state, hello) || !responds(consensus, streams, node).await {
+        if !is_held_by_other_run(state, hello) {
             return Ok(());
         }
         let status = state.node(node).and_then(|node| node.status.as_ref());
         let holder = status.and_then(|status| status.addresses.first()).map_or("", |entry| &entry.address);
-        let addresses = format!("{holder} and {}", hello.node_ips.first().map_or("", String::as_str));
-        self.lock().insert(node.clone(), (addresses, Instant::now()));
+        let run: String = hello.run.chars().take(MAX_RUN_CHARS).collect();
+        let was_refused = |refusal: &Refusal| refusal.run == run && refusal.is_current(Instant::now());
+        match find_holder(consensus, streams, node).await {
+            Holder::Responds => {
+                let addresses = format!("{holder} and {}", hello.node_ips.first().map_or("", String::as_str));
+                self.lock().insert(node.clone(), Refusal { run, addresses, at: Instant::now() });
+            }
+            Holder::Disconnected if self.lock().get(node).is_some_and(was_refused) => {}
+            Holder::Disconnected | Holder::Silent => return Ok(()),
+        }
         Err(format!(
             "another agent, at {holder}, is running as node {node:?}; if this host or its state directory is a copy, \
              stop this agent, remove its state directory and join it under a different name"
@@ -103,12 +143,12 @@ impl NodeClaims {
 
     fn alarm(&self, now: Instant) -> Option<String> {
         let mut refused = self.lock();
-        refused.retain(|_, (_, at)| now.saturating_duration_since(*at) < REFUSAL_EXPIRY);
-        let nodes = refused.iter().map(|(node, (addresses, _))| format!("{node} (at {addresses})"));
+        refused.retain(|_, refusal| refusal.is_current(now));
+        let nodes = refused.iter().map(|(node, refusal)| format!("{node} (at {})", refusal.addresses));
         duplicate_agents::alarm_message(nodes.collect())
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (String, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Refusal>> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -135,7 +175,9 @@ mod tests {
     #[test]
     fn alarm_clears_after_the_last_refusal() {
         let (claims, now) = (NodeClaims::default(), Instant::now());
-        claims.lock().insert("n1".into(), ("10.0.0.1 and 10.0.0.2".into(), now));
+        claims
+            .lock()
+            .insert("n1".into(), Refusal { run: "b".into(), addresses: "10.0.0.1 and 10.0.0.2".into(), at: now });
         assert!(claims.alarm(now).unwrap().contains("n1 (at 10.0.0.1 and 10.0.0.2)"));
         assert_eq!(claims.alarm(now + REFUSAL_EXPIRY), None);
     }

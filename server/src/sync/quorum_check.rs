@@ -2,6 +2,7 @@
 //!
 //! A server that has no quorum, or lags by seconds, can neither send changes to its nodes nor report their heartbeats
 //! to the leader. It therefore disconnects them, so that they can move to another server before their leases expire.
+//! It ends its watches too.
 
 use crate::raft::{Consensus, ReadError};
 use std::sync::Arc;

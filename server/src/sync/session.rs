@@ -245,7 +245,8 @@ impl Session {
     }
 
     async fn send_welcome(&mut self) -> Option<()> {
-        let snapshot = self.shared.consensus.local_snapshot();
+        // `members_changed` is derived from this channel, which can be ahead of the local snapshot.
+        let snapshot = self.shared.consensus.subscribe().borrow().clone();
         let settings = snapshot.state.settings();
         let (first, last) = settings.node_ports;
         let welcome = Welcome {

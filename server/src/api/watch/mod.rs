@@ -1,4 +1,4 @@
-//! Starts watches, and ends them when the caller loses read access.
+//! Starts watches, and ends them when the caller loses read access or this server stops receiving changes.
 
 mod address_events;
 pub mod events;
@@ -22,19 +22,28 @@ use tonic::Status;
 /// How often a watcher's authorization is rechecked.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Completes with the authorization error once `identity` may no longer read `watched`.
-pub(crate) async fn wait_for_access_loss(consensus: Consensus, identity: Identity, watched: Key) -> Status {
+/// Completes with the error that ends a watch: `identity` may no longer read `watched`, or this server is cut off.
+pub(crate) async fn wait_for_interruption(consensus: Consensus, identity: Identity, watched: Key) -> Status {
+    tokio::select! {
+        biased;
+        error = wait_for_access_loss(&consensus, &identity, &watched) => error,
+        () = consensus.cut_off().notified() => {
+            Status::unavailable("this server has lost its quorum; resume the watch on another server")
+        }
+    }
+}
+
+async fn wait_for_access_loss(consensus: &Consensus, identity: &Identity, watched: &Key) -> Status {
     loop {
         tokio::time::sleep(RECHECK_INTERVAL).await;
-        if let Err(error) = authz::authorize_object(&consensus.local_snapshot().state, &identity, Verb::Read, &watched)
-        {
+        if let Err(error) = authz::authorize_object(&consensus.local_snapshot().state, identity, Verb::Read, watched) {
             return error;
         }
     }
 }
 
 impl ObjectsService {
-    /// Creates a watcher for `identity`, and a future that completes when the caller loses read access.
+    /// Creates a watcher for `identity`, and a future that completes when the watch must end.
     pub(super) async fn watch_for<T>(
         &self,
         identity: &Identity,
@@ -67,7 +76,7 @@ impl ObjectsService {
         selection.since = history::hidden_through(&self.consensus.local_snapshot(), identity, &request.namespace);
         let watched =
             Key::new(request.kind(), effective_namespace(request.kind(), &request.namespace), &selection.name);
-        let access_lost = wait_for_access_loss(self.consensus.clone(), identity.clone(), watched);
-        Ok((Watcher { lens: selection, from, to: sink }, Box::pin(access_lost)))
+        let interrupted = wait_for_interruption(self.consensus.clone(), identity.clone(), watched);
+        Ok((Watcher { lens: selection, from, to: sink }, Box::pin(interrupted)))
     }
 }

@@ -62,6 +62,7 @@ impl Sessions {
         cancel: CancellationToken,
     ) -> Self {
         Self {
+            lost: consensus.cut_off().clone(),
             consensus,
             writer,
             board: Arc::default(),
@@ -71,7 +72,6 @@ impl Sessions {
             cache_rx,
             wanted: Arc::default(),
             cancel,
-            lost: Arc::default(),
             links: StreamRegistry::default(),
             claims: Arc::default(),
             members_changed: watch::Sender::new(()),
