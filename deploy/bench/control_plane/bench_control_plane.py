@@ -58,7 +58,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--agents", type=partial(between, 1, 5000), default=500, help="for the row fan-out (default: 500)")
     add("--changes", type=partial(between, 1, 10_000), default=500, help="for the row fan-out (default: 500)")
     add("--samples", type=partial(between, 1, 1000), default=9, help="of hand-overs and of readiness (default: 9)")
-    add("--soak-seconds", type=partial(between, 10, 86_400), default=240, help="for the row soak (default: 240)")
+    add("--soak-seconds", type=partial(between, 10, 86_400), default=1200, help="for the row soak (default: 1200)")
     add("--alone", action="store_true", help="run only Fairlead in the row kubernetes")
     add("--results", type=Path, metavar="FILE", help="also write the medians as JSON, for chart.py")
     add("--profile", type=Path, metavar="DIRECTORY", help="record each measured step with perf; this distorts results")
