@@ -24,6 +24,8 @@ const WRITE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Number of level 0 files that triggers a compaction. It is high because reads are rare and much of the data is
 /// deleted by then.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
+/// Size at which RocksDB's own text log is rotated. By default it grows until the next start.
+const MAX_INFO_LOG_BYTES: usize = 4 * 1024 * 1024;
 /// Readahead for each file being compacted.
 const COMPACTION_READAHEAD_BYTES: usize = 128 * 1024;
 /// Block cache size. It is small because the state and the log's tail are in memory; the disk is read only at startup
@@ -364,6 +366,7 @@ fn options(mode: DBRecoveryMode, requires_all_wals: bool) -> Options {
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(MAX_WAL_BYTES);
     options.set_keep_log_file_num(4);
+    options.set_max_log_file_size(MAX_INFO_LOG_BYTES);
     // The default is 2 MiB per file being compacted.
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     // There is only one writer thread.
