@@ -25,7 +25,6 @@ pub mod outlier;
 mod path;
 pub mod probe;
 pub mod reconcile;
-mod reset;
 mod run;
 pub mod server_link;
 pub mod shutdown;

@@ -3,7 +3,6 @@
 pub mod agent;
 pub mod dev;
 mod dns_flags;
-mod hold;
 pub mod server;
 mod systemd;
 

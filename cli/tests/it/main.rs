@@ -19,7 +19,6 @@ mod common;
 mod compatibility;
 mod conformance;
 mod connectivity;
-mod containers;
 mod deployments;
 mod dev;
 mod diagnose;

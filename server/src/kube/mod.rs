@@ -31,7 +31,6 @@ mod read;
 mod render;
 mod replica_sets;
 mod request_body;
-mod required_fields;
 mod review;
 mod scale;
 mod service_cidrs;

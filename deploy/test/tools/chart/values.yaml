@@ -2,4 +2,3 @@ greeting: hello
 port: 80
 replicas: 1
 ingress: true
-clusterRole: false

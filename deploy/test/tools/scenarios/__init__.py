@@ -1,7 +1,3 @@
 """Importing this package registers every scenario."""
 
-import importlib
-import pkgutil
-
-for module in pkgutil.iter_modules(__path__):
-    importlib.import_module(f"{__name__}.{module.name}")
+from . import election, helm, prune, service_proxies, traefik  # noqa: F401

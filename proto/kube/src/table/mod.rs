@@ -11,7 +11,6 @@ mod event;
 mod network;
 mod node;
 mod pod;
-mod policy;
 mod record;
 
 use crate::accept::MetaVersion;

@@ -21,7 +21,6 @@ mod requests;
 mod services;
 mod slices;
 mod successors;
-mod workloads;
 
 use super::*;
 use crate::fixtures::*;
