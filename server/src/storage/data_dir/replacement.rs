@@ -2,7 +2,7 @@
 //! mount point or a link.
 //!
 //! Invariant: the new files are complete and on disk before one rename commits them. Until then the old files are
-//! untouched. From then on, whoever uses the directory next finishes moving the new ones into place.
+//! untouched. After a crash past that rename, the next process that opens the directory completes the replacement.
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
