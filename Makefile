@@ -56,10 +56,10 @@ test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker
 	@$(BUILD) $(PROFILE)
 	@deploy/test/dns/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
 
-test-tools: ## test the Kubernetes API with Helm, Traefik, leader election, kube-proxy and CoreDNS (needs root; PROFILE=dev, ONLY=traefik)
-	@$(PREPARE) build run tools
+test-tools: ## test Helm, Traefik, kube-proxy and other tools, and the recipes (needs root; SHORT=1, PROFILE=dev, ONLY=traefik)
+	@$(PREPARE) build run tools $(if $(if $(ONLY),,$(SHORT)),,databases host-profiles)
 	@$(BUILD) $(PROFILE)
-	@deploy/test/tools/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
+	@deploy/test/tools/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
 
 test-failover: ## test dead hosts, dead backends and LoadBalancer addresses (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs, SEEDS=1-200, JOBS=4)
 	@$(PREPARE) build run vm hosts failover
@@ -133,8 +133,8 @@ bench-dns: ## benchmark DNS against CoreDNS and Knot (needs root; ARGS='--rows l
 	@$(BUILD) release
 	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(ARGS)
 
-bench-failover: ## benchmark failover against HAProxy and keepalived (needs root; ARGS='--rows link --rounds 1' shortens it)
-	@$(PREPARE) build run bench-failover
+bench-failover: ## benchmark failover and database switchovers against HAProxy and keepalived (needs root; ARGS='--rows link --rounds 1' shortens it)
+	@$(PREPARE) build run bench-failover databases
 	@$(BUILD) release
 	@deploy/bench/failover/bench_failover.py $(FAIRLEAD) $(ARGS)
 

@@ -59,6 +59,15 @@ const RECORD_MESSAGES: &[&str] = &[
     "Ingress",
     "IngressClass",
     "ResourceQuota",
+    "ServiceAccount",
+    "Role",
+    "ClusterRole",
+    "RbacRoleBinding",
+    "ClusterRoleBinding",
+    "PodDisruptionBudget",
+    "HorizontalPodAutoscaler",
+    "PersistentVolumeClaim",
+    "NetworkPolicy",
 ];
 
 /// Fields whose JSON name is not the camel case of their proto name.

@@ -25,6 +25,7 @@ pub mod outlier;
 mod path;
 pub mod probe;
 pub mod reconcile;
+mod reset;
 mod run;
 pub mod server_link;
 pub mod shutdown;

@@ -6,7 +6,8 @@
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
 # Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns` ·
-# tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver · browser: to test `fairlead ui`
+# tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver · browser: to test `fairlead ui` ·
+# databases: PostgreSQL, Patroni, Redis and their clients, for the recipes
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -24,14 +25,15 @@ for purpose in "$@"; do
     lint) packages+=(git python3-venv shellcheck) ;;
     hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf dnsmasq-base) ;;
     host-profiles)
-      packages+=(podman netavark uidmap slirp4netns busybox-static ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
+      packages+=(podman netavark aardvark-dns uidmap slirp4netns busybox-static ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
       # Docker's own packages conflict with Debian's. Where they are installed, the tests use them.
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     dns-clients)
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx openssl systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
-    tools) packages+=(bind9-dnsutils curl nginx openssl) ;;
+    tools) packages+=(bind9-dnsutils curl nginx openssl util-linux) ;;
+    databases) packages+=(patroni postgresql python3-psycopg python3-psycopg-pool python3-redis redis-sentinel redis-server) ;;
     browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
     differential) packages+=(ca-certificates etcd-server openssl python3-venv) ;;
     ci) packages+=(rsync) ;;
@@ -79,7 +81,8 @@ if ! install 2> /dev/null; then
   install
 fi
 # What a package enabled would start at the next boot.
-for daemon in nginx:nginx haproxy:haproxy keepalived:keepalived bird2:bird etcd-server:etcd knot:knot prometheus:prometheus; do
+for daemon in nginx:nginx haproxy:haproxy keepalived:keepalived bird2:bird etcd-server:etcd knot:knot prometheus:prometheus \
+  patroni:patroni postgresql:postgresql redis-sentinel:redis-sentinel redis-server:redis-server; do
   case " ${missing[*]} " in
     *" ${daemon%%:*} "*)
       if command -v systemctl > /dev/null; then systemctl -q disable "${daemon##*:}" > /dev/null 2>&1 || true; fi

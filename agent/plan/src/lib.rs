@@ -5,6 +5,7 @@
 //! no clock and no randomness.
 
 pub mod chain_names;
+pub mod closing;
 mod compat;
 pub mod ejection;
 mod eligibility;

@@ -1,13 +1,16 @@
 //! Runs a single `httpGet`, `tcpSocket`, `grpc` or `exec` probe, with the kubelet's semantics and messages.
 
 use crate::probe::address::{PortMap, ProbeTarget};
+use crate::probe::exchange;
 use crate::probe::exec::ExecRunner;
 use crate::probe::http::HttpGet;
 use crate::workload::local::LocalWorkload;
+use crate::workload::spec::extension::Exchange;
 use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
@@ -29,6 +32,15 @@ pub enum Check {
         host: String,
         /// The port to connect to.
         port: u16,
+    },
+    /// Opens a TCP connection and sends a request. Succeeds if the response contains the expected bytes.
+    Exchange {
+        /// The IP address or host name to connect to.
+        host: String,
+        /// The port to connect to.
+        port: u16,
+        /// The request and the expected bytes.
+        exchange: Exchange,
     },
     /// Calls `grpc.health.v1.Health/Check`. Succeeds on `SERVING`.
     Grpc {
@@ -65,19 +77,22 @@ impl Check {
 
     /// Runs the probe once.
     pub async fn run(&self, runner: &ExecRunner, timeout: Duration) -> ProbeResult {
-        let probe = async {
-            match self {
-                Self::Exec { user, command } => runner.run(user, command, timeout).await,
-                Self::Http(get) => get.run().await,
-                Self::Tcp { host, port } => connect(host, *port).await.map(|_| ()),
-                Self::Grpc { address, port, service } => check_grpc_health(*address, *port, service).await,
-                Self::Never(reason) => Err(reason.clone()),
+        let deadline = Instant::now() + timeout;
+        let timed_out = |_| format!("timed out after {} s", timeout.as_secs());
+        match self {
+            // systemd enforces the timeout of an exec probe and reports how the command ended.
+            Self::Exec { user, command } => runner.run(user, command, timeout).await,
+            Self::Http(get) => timeout_at(deadline, get.run()).await.map_err(timed_out)?,
+            Self::Tcp { host, port } => timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)?.map(drop),
+            Self::Exchange { host, port, exchange } => {
+                let stream = timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)??;
+                exchange::run(stream, exchange, deadline).await
             }
-        };
-        // systemd enforces the timeout of an exec probe and reports how the command ended.
-        let effective_timeout = if matches!(self, Self::Exec { .. }) { Duration::MAX } else { timeout };
-        let outcome = tokio::time::timeout(effective_timeout, probe).await;
-        outcome.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
+            Self::Grpc { address, port, service } => {
+                timeout_at(deadline, check_grpc_health(*address, *port, service)).await.map_err(timed_out)?
+            }
+            Self::Never(reason) => Err(reason.clone()),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! Invariant: a command never runs as root or as a child of the agent, and it runs only if this host's own files or
 //! units declare it.
 
+use crate::workload::probe_link::EXEC_DENIED;
 use crate::workload::systemd::{Bus, Systemd, SystemdError};
 use crate::workload::units::PROBE_UNIT_PREFIX;
 use fairlead_proto::hangs;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio_stream::StreamExt as _;
 use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, Value};
@@ -20,6 +21,9 @@ use zbus::zvariant::{OwnedObjectPath, Value};
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(5);
 /// `LOG_NOTICE` of syslog(3).
 const LOG_NOTICE: i32 = 5;
+/// The D-Bus errors for a caller that may not manage units, with and without polkit.
+const DENIED_ERRORS: [&str; 2] =
+    ["org.freedesktop.DBus.Error.InteractiveAuthorizationRequired", "org.freedesktop.DBus.Error.AccessDenied"];
 
 /// Runs the commands of `exec` probes. Connects to systemd on first use.
 pub struct ExecRunner {
@@ -28,6 +32,8 @@ pub struct ExecRunner {
     next_id: AtomicU64,
     /// A lock for each user that is being looked up, so that a name service that hangs holds one thread per user.
     lookups: Mutex<BTreeMap<String, Arc<Mutex<()>>>>,
+    /// Whether systemd refused to start the latest command.
+    denied: watch::Sender<bool>,
 }
 
 /// The properties of a transient unit, as D-Bus name and value pairs.
@@ -37,7 +43,19 @@ impl ExecRunner {
     /// Creates a runner that reaches systemd over `bus`.
     #[must_use]
     pub fn new(bus: Bus) -> Self {
-        Self { bus, systemd: Mutex::default(), next_id: AtomicU64::new(0), lookups: Mutex::default() }
+        Self {
+            bus,
+            systemd: Mutex::default(),
+            next_id: AtomicU64::new(0),
+            lookups: Mutex::default(),
+            denied: watch::Sender::default(),
+        }
+    }
+
+    /// Returns a runner that also tells `denied` whether systemd lets it start commands.
+    #[must_use]
+    pub fn reporting_to(&self, denied: watch::Sender<bool>) -> Self {
+        Self { denied, ..Self::new(self.bus.clone()) }
     }
 
     /// Runs `command` as `user`, for at most `timeout`.
@@ -55,12 +73,15 @@ impl ExecRunner {
         let run_job = async {
             let systemd = self.connect().await?;
             let removed_jobs = systemd.jobs_removed().await?;
-            let job = systemd.start_transient(&unit, unit_properties(program, user, command, timeout)).await?;
-            wait_for_job(removed_jobs, &job).await
+            let job = systemd.start_transient(&unit, unit_properties(program, user, command, timeout)).await;
+            let denied = job.as_ref().is_err_and(is_denied);
+            self.denied.send_if_modified(|previous| std::mem::replace(previous, denied) != denied);
+            wait_for_job(removed_jobs, &job?).await
         };
         let reason = match tokio::time::timeout(timeout + TIMEOUT_MARGIN, run_job).await {
             Ok(Ok(result)) if result == "done" => return Ok(()),
             Ok(Ok(result)) => format!("job result {result}; see journalctl -u {unit}"),
+            Ok(Err(error)) if is_denied(&error) => return Err(EXEC_DENIED.to_owned()),
             Ok(Err(error)) => {
                 // Reconnect on the next probe.
                 *self.systemd.lock().await = None;
@@ -94,6 +115,10 @@ impl ExecRunner {
         *cached = Some(systemd.clone());
         Ok(systemd)
     }
+}
+
+fn is_denied(error: &SystemdError) -> bool {
+    matches!(error, SystemdError::Bus(zbus::Error::MethodError(name, ..)) if DENIED_ERRORS.contains(&name.as_str()))
 }
 
 /// Checks that `user` may run `command`, and returns the program's path.

@@ -5,22 +5,27 @@
 
 mod address;
 mod check;
+mod config;
+mod exchange;
 mod exec;
 mod http;
 pub mod pending_reports;
 mod pod;
+mod schedule;
 mod tls;
 
 use crate::probe::pending_reports::PendingReports;
 use crate::view::shared::SharedView;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::local::LocalWorkloads;
+use crate::workload::probe_link::{Declarations, ProbeLink};
 use crate::workload::systemd::Bus;
 use address::NodeAddresses;
+use config::ProbeConfig;
 use exec::ExecRunner;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::{NamespacedName, NodeView};
-use pod::{PodProber, ProbeConfig, ProbeContext};
+use pod::{PodProber, ProbeContext};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -43,6 +48,8 @@ pub struct ProbeController {
     addresses: NodeAddresses,
     locals_receiver: LocalWorkloadsReceiver,
     locals: Arc<LocalWorkloads>,
+    link: Option<ProbeLink>,
+    declarations: Arc<Declarations>,
     probers: BTreeMap<NamespacedName, PodProber>,
 }
 
@@ -63,7 +70,17 @@ impl ProbeController {
         // The saved view has the address of the previous run, in case it changed while the agent was stopped.
         let saved_ip = shared.with_view(registered_addresses).first().copied();
         let addresses = NodeAddresses::new(saved_ip.unwrap_or_else(|| *node_ip.borrow()));
-        Self { shared, context, node_ip, addresses, locals_receiver, locals: Arc::default(), probers: BTreeMap::new() }
+        Self {
+            shared,
+            context,
+            node_ip,
+            addresses,
+            locals_receiver,
+            locals: Arc::default(),
+            link: None,
+            declarations: Arc::default(),
+            probers: BTreeMap::new(),
+        }
     }
 
     /// Tracks changes of the node's address, and moves the pods that use it.
@@ -71,6 +88,15 @@ impl ProbeController {
     pub fn with_node_ip_updates(mut self, node_ip: watch::Receiver<IpAddr>) -> Self {
         self.node_ip = node_ip;
         self
+    }
+
+    /// Connects the task to the workload controller, if there is one.
+    #[must_use]
+    pub(crate) fn with_workloads(mut self, link: Option<ProbeLink>) -> Self {
+        if let Some(link) = &link {
+            self.context.runner = Arc::new(self.context.runner.reporting_to(link.exec_denied.clone()));
+        }
+        Self { link, ..self }
     }
 
     /// Runs until cancelled. If `namespace` is set, probes run in that network namespace.
@@ -111,7 +137,9 @@ impl ProbeController {
             let locals = self.locals_receiver.borrow_and_update().clone().unwrap_or_default();
             let address_changed =
                 self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.with_view(registered_addresses));
-            let old_locals = std::mem::replace(&mut self.locals, locals);
+            let declarations = self.link.as_ref().map(|link| link.declarations.borrow().clone()).unwrap_or_default();
+            let mut outdated = replace_entries(&mut self.locals, locals);
+            outdated.extend(replace_entries(&mut self.declarations, declarations));
             if let Some((changes, is_full_sync)) = self.shared.take_for_probes() {
                 if is_full_sync {
                     let removed: Vec<_> =
@@ -127,7 +155,11 @@ impl ProbeController {
                     );
                 }
             }
-            for name in self.outdated_probers(address_changed, &old_locals) {
+            if address_changed {
+                outdated.extend(self.probers.keys().cloned());
+            }
+            outdated.retain(|name| self.probers.contains_key(name));
+            for name in outdated {
                 let pod = self.shared.with_view(|view| view.pods.get(&name).cloned());
                 self.sync_pod(&name, pod.as_ref(), Duration::ZERO);
             }
@@ -141,37 +173,22 @@ impl ProbeController {
         }
     }
 
-    /// Returns the probed pods whose commands, addresses or local state may have changed.
-    fn outdated_probers(&self, address_changed: bool, old_locals: &Arc<LocalWorkloads>) -> BTreeSet<NamespacedName> {
-        if address_changed {
-            return self.probers.keys().cloned().collect();
-        }
-        if Arc::ptr_eq(old_locals, &self.locals) {
-            return BTreeSet::new();
-        }
-        let has_changed = |name: &&NamespacedName| old_locals.get(*name) != self.locals.get(*name);
-        let changed = old_locals.keys().chain(self.locals.keys()).filter(has_changed);
-        changed.filter(|name| self.probers.contains_key(*name)).cloned().collect()
-    }
-
     fn sync_pod(&mut self, name: &NamespacedName, pod: Option<&Pod>, delay: Duration) {
         let Some(pod) = pod.filter(|pod| !is_finished(pod)) else {
             return self.remove_pod(name);
         };
-        let local = self.locals.get(name);
-        let config = ProbeConfig::new(pod, &self.addresses, local);
-        match self.probers.get_mut(name).filter(|prober| prober.config == config) {
+        let (local, declared) = (self.locals.get(name), self.declarations.get(name));
+        let config = ProbeConfig::new(pod, &self.addresses, local, declared);
+        // A declaration that the pod does not reflect yet would not fit its spec. The previous one stays in use.
+        let is_outdated = self.link.is_some() && config::is_outdated(pod, declared);
+        let is_current = |old: &ProbeConfig| *old == config || (is_outdated && old.has_same_pod(&config));
+        match self.probers.get_mut(name).filter(|prober| is_current(&prober.config)) {
             Some(prober) => {
                 prober.observe_deletion(pod);
                 prober.update_not_ready_reason(local);
             }
             None => {
-                // If only the configuration changed and the UID is the same, carry the readiness over.
-                let last_ready =
-                    self.probers.get(name).filter(|old| old.config.uid == config.uid).and_then(PodProber::ready);
-                // Drop the old prober first, so that it cannot overwrite the new one's reports.
-                self.probers.remove(name);
-                let prober = PodProber::spawn(pod, config, last_ready, delay, local, &self.context);
+                let prober = PodProber::spawn(pod, config, self.probers.remove(name), delay, local, &self.context);
                 self.probers.insert(name.clone(), prober);
             }
         }
@@ -181,6 +198,18 @@ impl ProbeController {
         self.probers.remove(name);
         self.context.reports.remove(name);
     }
+}
+
+/// Replaces `current` with `new`, and returns the names whose entries differ.
+fn replace_entries<T: PartialEq>(
+    current: &mut Arc<BTreeMap<NamespacedName, T>>,
+    new: Arc<BTreeMap<NamespacedName, T>>,
+) -> BTreeSet<NamespacedName> {
+    let old = std::mem::replace(current, new);
+    if Arc::ptr_eq(&old, current) {
+        return BTreeSet::new();
+    }
+    old.keys().chain(current.keys()).filter(|name| old.get(*name) != current.get(*name)).cloned().collect()
 }
 
 /// Returns the addresses that the cluster has for this node, primary first. Without pods they are not needed.

@@ -1,66 +1,26 @@
 //! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
 //! a readiness report.
 
-use crate::probe::address::{NodeAddresses, ProbeTarget};
-use crate::probe::check::{Check, ProbeResult};
+use crate::probe::check::ProbeResult;
+use crate::probe::config::{PlannedProbe, ProbeConfig};
 use crate::probe::exec::ExecRunner;
 use crate::probe::pending_reports::PendingReports;
+use crate::probe::schedule::Schedule;
 use crate::workload::local::LocalWorkload;
-use fairlead_proto::convert::probe::startup_probes;
-use fairlead_proto::model::workload::WorkloadAnnotations;
-use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec, Probe};
-use std::collections::BTreeMap;
+use crate::workload::spec::extension::ProbeKind;
+use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::Instant;
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Maximum length of a report's message, in bytes.
 const MAX_MESSAGE_BYTES: usize = 4096;
 const NOT_PROBED: &str = "not probed yet";
-
-/// Everything that a [`PodProber`] depends on. If any of it changes, the prober is replaced.
-#[derive(Clone, Debug, PartialEq)]
-pub struct ProbeConfig {
-    /// The pod's UID.
-    pub uid: String,
-    spec: PodSpec,
-    /// Startup probes by container name.
-    startup_probes: BTreeMap<String, Probe>,
-    /// Where the pod is reached, or why it has no address.
-    target: Result<ProbeTarget, String>,
-    /// The run ID in the pod's annotations; `None` if the pod does not belong to a workload.
-    run: Option<String>,
-    /// The local workload, if it declares `exec` probes. It has their commands and user.
-    local: Option<LocalWorkload>,
-}
-
-impl ProbeConfig {
-    /// Extracts the configuration from a pod. `local` is set if a workload with this pod name is declared on this host.
-    #[must_use]
-    pub fn new(pod: &Pod, node: &NodeAddresses, local: Option<&LocalWorkload>) -> Self {
-        let spec = pod.spec.clone().unwrap_or_default();
-        let metadata = pod.metadata.clone().unwrap_or_default();
-        let run = WorkloadAnnotations::parse(&metadata.annotations).map(|mark| mark.run.to_owned());
-        let local = local.filter(|_| run.is_some());
-        let target = ProbeTarget::resolve(pod, node, local);
-        let startup_probes =
-            startup_probes(pod).into_iter().map(|startup| (startup.container.name.clone(), startup.probe)).collect();
-        // Leave out the not-ready reason: it changes often and must not restart the prober.
-        let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
-        let local = local.map(|local| LocalWorkload { held: None, ..local.clone() });
-        Self { uid: metadata.uid, spec, startup_probes, target, run, local }
-    }
-
-    /// Returns the reason, if any, why the local workload keeps the pod not ready regardless of its probes.
-    fn not_ready_reason(&self, local: Option<&LocalWorkload>) -> Option<String> {
-        let (run, local) = self.run.as_deref().zip(local)?;
-        let unreachable = self.target.as_ref().err().filter(|_| local.family.is_some());
-        local.not_ready_reason(run).map(str::to_owned).or_else(|| unreachable.cloned())
-    }
-}
+/// Maximum time for which the first probe of a pod that is not ready is postponed to spread the load.
+const MAX_UNREADY_STAGGER: Duration = Duration::from_secs(1);
 
 /// The resources that all [`PodProber`]s share.
 #[derive(Clone)]
@@ -82,18 +42,22 @@ pub struct PodProber {
 }
 
 impl PodProber {
-    /// Starts probing a pod. `last_ready` is the readiness found by the previous prober for the same UID, and `delay`
-    /// postpones the first probe. `local` is set if the pod belongs to a workload declared on this host.
+    /// Starts probing a pod. `previous` is the prober that this one replaces; its readiness is carried over if it had
+    /// the same UID. `delay` postpones the first probe. `local` is set if the pod belongs to a workload declared on this
+    /// host.
     pub fn spawn(
         pod: &Pod,
         config: ProbeConfig,
-        last_ready: Option<bool>,
+        previous: Option<Self>,
         delay: Duration,
         local: Option<&LocalWorkload>,
         context: &ProbeContext,
     ) -> Self {
         let metadata = pod.metadata.clone().unwrap_or_default();
-        let initially_ready = last_ready.unwrap_or_else(|| has_ready_condition(pod));
+        let previous = previous.filter(|previous| previous.config.uid == config.uid);
+        let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or_else(|| has_ready_condition(pod));
+        // This drops the previous prober, so that it cannot overwrite the new one's reports.
+        let has_moved = previous.is_some_and(|previous| config.has_moved_from(&previous.config));
         let template = PodReadiness {
             namespace: metadata.namespace,
             name: metadata.name,
@@ -120,13 +84,13 @@ impl PodProber {
         });
         let mut workers = JoinSet::new();
         for (index, container) in containers.into_iter().enumerate() {
-            let plan = |probe: &Probe| ScheduledProbe {
-                check: Check::plan(container, probe, &config.target, config.local.as_ref()),
-                timing: Timing::from_probe(probe),
-            };
             let worker = Worker {
-                startup: startup(container).map(plan),
-                readiness: container.readiness_probe.as_ref().map(plan),
+                startup: startup(container).map(|probe| config.plan(container, ProbeKind::Startup, probe)),
+                readiness: container
+                    .readiness_probe
+                    .as_ref()
+                    .map(|probe| config.plan(container, ProbeKind::Readiness, probe)),
+                has_moved,
                 index,
                 initially_ready,
                 reporter: reporter.clone(),
@@ -183,7 +147,7 @@ impl PodProber {
     }
 
     /// Returns whether all probed containers are ready, or `None` until each has been probed once.
-    pub fn ready(&self) -> Option<bool> {
+    fn ready(&self) -> Option<bool> {
         let inner = self.reporter.lock();
         inner.containers.iter().all(|state| state.probed).then(|| inner.containers.iter().all(|state| state.ready))
     }
@@ -274,54 +238,12 @@ fn truncate_message(mut text: String) -> String {
     text
 }
 
-/// A probe's timing and thresholds, with the kubelet's defaults applied.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Timing {
-    initial_delay: Duration,
-    period: Duration,
-    timeout: Duration,
-    success_threshold: u32,
-    failure_threshold: u32,
-}
-
-impl Timing {
-    fn from_probe(probe: &Probe) -> Self {
-        let seconds = |value: i32, default: u32| Duration::from_secs(u64::from(positive_or(value, default)));
-        Self {
-            initial_delay: seconds(probe.initial_delay_seconds, 0),
-            period: seconds(probe.period_seconds, 10),
-            timeout: seconds(probe.timeout_seconds, 1),
-            success_threshold: positive_or(probe.success_threshold, 1),
-            failure_threshold: positive_or(probe.failure_threshold, 3),
-        }
-    }
-}
-
-/// Returns `value` if it is positive, otherwise `default`.
-fn positive_or(value: i32, default: u32) -> u32 {
-    u32::try_from(value).ok().filter(|value| *value > 0).unwrap_or(default)
-}
-
-/// A probe and its schedule.
-struct ScheduledProbe {
-    check: Check,
-    timing: Timing,
-}
-
-impl ScheduledProbe {
-    /// Returns an interval that ticks once per period. The first tick is `delay` after `started_at`, or now if that has
-    /// passed.
-    fn interval(&self, started_at: Instant, delay: Duration) -> Interval {
-        let mut ticks = tokio::time::interval_at((started_at + delay).max(Instant::now()), self.timing.period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        ticks
-    }
-}
-
 /// Probes one container.
 struct Worker {
-    startup: Option<ScheduledProbe>,
-    readiness: Option<ScheduledProbe>,
+    startup: Option<PlannedProbe>,
+    readiness: Option<PlannedProbe>,
+    /// Whether the pod's ports have changed, so that it stays ready only if its first probe succeeds.
+    has_moved: bool,
     index: usize,
     initially_ready: bool,
     reporter: Arc<PodReporter>,
@@ -332,29 +254,31 @@ impl Worker {
     async fn run(self, stagger: Duration) {
         // As with the kubelet, both initial delays count from the start of the container.
         let started_at = Instant::now();
-        let ticks = |probe: &ScheduledProbe| {
+        let schedule = |probe: &PlannedProbe| {
+            let (timing, stagger) = (probe.timing, stagger.min(probe.timing.period));
             // A pod that is already ready has been running for a while, so skip the initial delay.
-            let delay = if self.initially_ready { Duration::ZERO } else { probe.timing.initial_delay };
-            probe.interval(started_at, delay + stagger.min(probe.timing.period))
+            let delay =
+                if self.initially_ready { stagger } else { timing.initial_delay + stagger.min(MAX_UNREADY_STAGGER) };
+            Schedule::new(timing, started_at + delay, self.initially_ready)
         };
         if let Some(startup) = &self.startup {
-            self.wait_for_startup(startup, ticks(startup)).await;
+            self.wait_for_startup(startup, schedule(startup)).await;
             // Replaces the message of the last failure.
             let outcome = if self.readiness.is_some() { Err(NOT_PROBED.to_owned()) } else { Ok(()) };
             self.record_result(&outcome, true);
         }
         if let Some(readiness) = &self.readiness {
-            self.watch_readiness(readiness, ticks(readiness)).await;
+            self.watch_readiness(readiness, schedule(readiness)).await;
         }
     }
 
     /// Returns at the first success. The kubelet restarts a container at the failure threshold; the agent cannot, so it
     /// reports that the threshold was reached and keeps probing.
-    async fn wait_for_startup(&self, probe: &ScheduledProbe, mut ticks: Interval) {
+    async fn wait_for_startup(&self, probe: &PlannedProbe, mut schedule: Schedule) {
         let (threshold, mut failures) = (probe.timing.failure_threshold, 0_u32);
         loop {
-            ticks.tick().await;
-            let Err(error) = probe.check.run(&self.runner, probe.timing.timeout).await else { return };
+            let attempt = || probe.check.run(&self.runner, probe.timing.timeout);
+            let Err(error) = schedule.next_result(false, attempt).await else { return };
             failures = failures.saturating_add(1);
             let mut message = format!("Startup probe failed: {error}");
             if failures >= threshold {
@@ -364,15 +288,20 @@ impl Worker {
         }
     }
 
-    async fn watch_readiness(&self, probe: &ScheduledProbe, mut ticks: Interval) {
-        let (mut last_succeeded, mut consecutive) = (None, 0_u32);
+    async fn watch_readiness(&self, probe: &PlannedProbe, mut schedule: Schedule) {
+        let (mut is_ready, mut last_succeeded, mut consecutive) = (self.initially_ready, None, 0_u32);
         loop {
-            ticks.tick().await;
-            let outcome = probe.check.run(&self.runner, probe.timing.timeout).await;
+            let outcome = schedule.next_result(is_ready, || probe.check.run(&self.runner, probe.timing.timeout)).await;
+            let threshold = match outcome {
+                Ok(()) => probe.timing.success_threshold,
+                Err(_) if self.has_moved && last_succeeded.is_none() => 1,
+                Err(_) => probe.timing.failure_threshold,
+            };
             consecutive = if last_succeeded == Some(outcome.is_ok()) { consecutive.saturating_add(1) } else { 1 };
             last_succeeded = Some(outcome.is_ok());
-            let threshold =
-                if outcome.is_ok() { probe.timing.success_threshold } else { probe.timing.failure_threshold };
+            if consecutive >= threshold {
+                is_ready = outcome.is_ok();
+            }
             self.record_result(
                 &outcome.map_err(|error| format!("Readiness probe failed: {error}")),
                 consecutive >= threshold,
@@ -402,6 +331,7 @@ impl Worker {
 mod tests {
     use super::*;
     use crate::plan::Family;
+    use crate::probe::address::NodeAddresses;
     use crate::workload::spec::{self, Placement};
     use fairlead_proto::model::workload::Source;
     use fairlead_proto::v1::Condition;
@@ -413,7 +343,7 @@ mod tests {
             reports: reports.clone(),
             runner: Arc::new(ExecRunner::new(crate::workload::systemd::Bus::Off)),
         };
-        let config = ProbeConfig::new(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local);
+        let config = ProbeConfig::new(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local, None);
         (PodProber::spawn(pod, config, None, Duration::ZERO, local, &context), reports)
     }
 
@@ -496,21 +426,6 @@ mod tests {
         let local = LocalWorkload { at_node: true, family: Some(Family::V6), ..LocalWorkload::default() };
         let (_prober, reports) = start_prober(&workload_pod("ports: [80]"), Some(&local));
         wait_for_report(&reports, Some("only on IPv6")).await;
-    }
-
-    #[test]
-    fn timing_uses_kubelet_defaults() {
-        let seconds = Duration::from_secs;
-        let defaults = Timing {
-            initial_delay: seconds(0),
-            period: seconds(10),
-            timeout: seconds(1),
-            success_threshold: 1,
-            failure_threshold: 3,
-        };
-        assert_eq!(Timing::from_probe(&Probe::default()), defaults);
-        assert_eq!(Timing::from_probe(&Probe { period_seconds: -1, ..Probe::default() }), defaults);
-        assert_eq!(Timing::from_probe(&Probe { period_seconds: 2, ..Probe::default() }).period, seconds(2));
     }
 
     #[tokio::test(start_paused = true)]

@@ -28,6 +28,7 @@ use crate::reconcile::consistent_read::{ActiveReads, ReadRequest};
 use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, DriftCheck};
 use crate::reconcile::drift_reports::DriftReports;
 use crate::reconcile::status::AgentStatus;
+use crate::reset::Resets;
 use crate::view::shared::{ClusterFacts, SharedView};
 use fairlead_proto::view::{NodeView, ViewChanges};
 use std::sync::Arc;
@@ -76,6 +77,8 @@ pub struct Reconciler<P: Plane> {
     adjustments: Adjustments,
     /// The endpoints that outlier detection leaves out of `desired`, if it runs.
     ejections: Option<Ejections>,
+    /// Resets the connections of the Services that ask for it, if it runs.
+    resets: Option<Resets>,
     /// Origin of the millisecond timestamps in `adjustments`.
     epoch: Instant,
     /// When a slow start or a release next changes `desired`. `None` if none is pending, or if the time passed while
@@ -133,6 +136,7 @@ impl<P: Plane> Reconciler<P> {
             recheck_needed: false,
             adjustments: Adjustments::default(),
             ejections: None,
+            resets: None,
             epoch: Instant::now(),
             recompile_at: None,
             stale_flows_deleted: false,
@@ -177,6 +181,13 @@ impl<P: Plane> Reconciler<P> {
         self
     }
 
+    /// Tells `resets` about the Services whose connections it may have to reset.
+    #[must_use]
+    pub(crate) fn with_resets(mut self, resets: Option<Resets>) -> Self {
+        self.resets = resets;
+        self
+    }
+
     /// Overrides the interval between drift checks.
     #[must_use]
     pub fn with_check_interval(mut self, interval: Duration) -> Self {
@@ -200,6 +211,9 @@ impl<P: Plane> Reconciler<P> {
             }
             if let Some(ejections) = self.ejections.as_ref().filter(|_| self.in_sync) {
                 ejections.mark_programmed();
+            }
+            if let Some(resets) = self.resets.as_ref().filter(|_| self.in_sync) {
+                resets.mark_programmed();
             }
             // Subscribe only after the first sync, which notifications for thousands of elements would slow by half.
             if self.in_sync && notifications.is_none() {
@@ -308,6 +322,10 @@ impl<P: Plane> Reconciler<P> {
         }
         if let Some(host) = &mut self.host {
             host.note_services(view, (!recompile_all).then_some(&touched.services), &self.facts);
+        }
+        if let Some(resets) = &self.resets {
+            let changed = (!recompile_all).then(|| touched.services.union(&due));
+            resets.plan(view, changed, &self.facts, |name| self.adjustments.closing_service(view, name));
         }
         if let Some(ejections) = &self.ejections {
             due.append(&mut ejections.take_outdated());

@@ -2,6 +2,7 @@
 
 mod failover;
 pub mod modes;
+mod workloads;
 
 use crate::config::{Config, DnsListen, Mode, RunOptions};
 use crate::diagnostics::inspect::Inspector;
@@ -9,7 +10,7 @@ use crate::diagnostics::queries::DataplaneQueries;
 use crate::dns::{self, NodeDns};
 use crate::error::{AgentError, run_blocking};
 use crate::health::HealthChecks;
-use crate::host::{DnsAddress, Host, PublishedBySource};
+use crate::host::{DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
@@ -26,10 +27,7 @@ use crate::sync::{Greeting, SyncClient};
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store;
 use crate::view::store::{SavedState, ViewStore};
-use crate::workload::hold::{self, HoldContext};
-use crate::workload::report::WorkloadReporter;
 use crate::workload::systemd::Bus;
-use crate::workload::{LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
 use crate::{announce, host, outlier, shutdown, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;
@@ -196,15 +194,17 @@ impl Startup {
                 .with_status(status.clone());
         let sync = sync.with_host(host.node_ip.clone(), host.report).with_failover(failover);
         let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
-        let (sync, local_workloads) =
-            start_workload_discovery(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
+        let (sync, local_workloads, probe_link) =
+            workloads::start(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
         tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
         let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
-            .with_node_ip_updates(host.node_ip);
+            .with_node_ip_updates(host.node_ip)
+            .with_workloads(probe_link);
         let reconcile = Reconciler::new(shared, kernel, facts, progress)
             .with_diagnostics(read_rx, drift_reports)
             .with_ejections(ejections.clone())
+            .with_resets(crate::reset::start(mode, namespace.clone(), &mut tasks, &cancel))
             .with_status(status);
         tasks.spawn_on_thread("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
         tasks.spawn_infallible("sync", sync.run(cancel.clone()));
@@ -275,38 +275,6 @@ pub async fn run_dns_standby(config: Config, options: RunOptions, cancel: Cancel
     config.opened.iter().for_each(|opened| opened.notify_one());
     cancel.cancelled().await;
     Ok(())
-}
-
-/// Starts workload discovery if it is configured. Returns `sync`, set up to send the workload report, and a receiver of
-/// the discovered workloads.
-fn start_workload_discovery(
-    sync: SyncClient,
-    config: &Config,
-    shared: &Arc<SharedView>,
-    published: watch::Sender<PublishedBySource>,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) -> Result<(SyncClient, LocalWorkloadsReceiver), AgentError> {
-    let Some(settings) = config.workloads.clone() else {
-        return Ok((sync, watch::channel(Some(Arc::default())).1));
-    };
-    let (locals, locals_rx) = watch::channel(None);
-    let (channel, channel_rx) = watch::channel(None);
-    let report: Arc<WorkloadReporter> = Arc::default();
-    let hold_context = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
-    let context = WorkloadContext {
-        node: config.node_name.clone(),
-        shared: shared.clone(),
-        channel: channel_rx,
-        locals,
-        report: report.clone(),
-        published,
-    };
-    let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
-    let socket = config.state_dir.join(hold::SOCKET);
-    tasks.spawn_infallible("hold", hold::serve_with_aliases(socket, hold_context, workloads.aliases(), cancel.clone()));
-    tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
-    Ok((sync.with_workloads(report, channel), locals_rx))
 }
 
 /// Removes every rule, chain, table, set, virtual server, address and route that the agent created on this host, and

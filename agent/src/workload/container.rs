@@ -13,7 +13,7 @@ pub use crate::compat::workload::container::*;
 /// The prefix of Fairlead's container labels.
 const LABEL_PREFIX: &str = "fairlead.io/";
 /// The label that names a workload. It is required.
-const NAME_LABEL: &str = "fairlead.io/name";
+pub(super) const NAME_LABEL: &str = "fairlead.io/name";
 
 /// A container, as the engine's API describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -145,7 +145,7 @@ pub fn state(container: &Container) -> WorkloadState {
 }
 
 /// Returns the container's run ID. It includes the start time, because a restarted container keeps its ID.
-fn run_id(container: &Container) -> String {
+pub(super) fn run_id(container: &Container) -> String {
     let id: String = container.id.chars().take(12).collect();
     format!("{id}@{}", container.started)
 }

@@ -7,6 +7,7 @@
 //! Invariant: each container is inspected by a task of its own, and no scan waits for one that hangs.
 
 mod client;
+pub(crate) mod link;
 mod responses;
 mod tracker;
 
@@ -18,13 +19,14 @@ use crate::workload::sockets::Socket;
 use client::{EngineClient, EngineError};
 use fairlead_proto::hangs;
 use fairlead_proto::model::workload::Source;
+use link::{EngineLink, Inventory, Requests};
 use responses::{ContainerSummary, EngineInfo};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tracker::{Inspection, Tracker};
@@ -57,9 +59,23 @@ struct Engine {
     has_scanned: bool,
     /// Set from a request that timed out until the next successful scan.
     hang: Option<hangs::Call>,
+    link: EngineLink,
+    requests: watch::Receiver<Requests>,
+    /// The latest hold request that was made before the last scan or failure.
+    answered_request: u64,
 }
 
 impl Engine {
+    fn snapshot(&self) -> SourceSnapshot {
+        self.tracker.snapshot(&self.socket, &self.requests.borrow(), Instant::now())
+    }
+
+    fn publish_inventory(&self, error: Option<String>) {
+        let containers = self.tracker.listed(&self.socket, Instant::now());
+        let inventory = Inventory { request: self.answered_request, containers, error };
+        self.link.inventories.send_modify(|all| drop(all.insert(self.socket.path.clone(), inventory)));
+    }
+
     fn scan_result(&self, snapshot: Result<SourceSnapshot, String>) -> ScanResult {
         ScanResult { source: self.socket.source, scope: self.socket.scope.clone(), found: snapshot }
     }
@@ -117,6 +133,11 @@ impl Engine {
 
 /// Scans the containers behind `socket` and sends the results until the receiver is dropped. Reconnects after errors.
 pub async fn watch_containers(socket: Socket, scan_sender: mpsc::Sender<ScanResult>) {
+    watch_engine(socket, EngineLink::default(), scan_sender).await;
+}
+
+/// Like [`watch_containers`], but also answers the hold requests of `link`.
+pub(super) async fn watch_engine(socket: Socket, link: EngineLink, scan_sender: mpsc::Sender<ScanResult>) {
     let source = socket.source;
     let mut engine = Engine {
         client: EngineClient(socket.path.clone()),
@@ -126,6 +147,9 @@ pub async fn watch_containers(socket: Socket, scan_sender: mpsc::Sender<ScanResu
         permits: Arc::new(Semaphore::new(MAX_INSPECTIONS)),
         has_scanned: false,
         hang: None,
+        requests: link.requests.subscribe(),
+        link,
+        answered_request: 0,
     };
     let (mut backoff, mut last_logged) = (BACKOFF.0, String::new());
     loop {
@@ -144,8 +168,12 @@ pub async fn watch_containers(socket: Socket, scan_sender: mpsc::Sender<ScanResu
             tracing::info!(why = error, %source, "cannot scan containers; retrying");
             last_logged.clone_from(&error);
         }
+        if !is_idle {
+            engine.answered_request = engine.requests.borrow_and_update().latest;
+            engine.publish_inventory(Some(error.clone()));
+        }
         let result = if engine.hang.is_some() && engine.has_scanned {
-            Ok(engine.tracker.snapshot(&engine.socket, Instant::now()).while_hung(&error))
+            Ok(engine.snapshot().while_hung(&error))
         } else {
             Err(error)
         };
@@ -156,6 +184,7 @@ pub async fn watch_containers(socket: Socket, scan_sender: mpsc::Sender<ScanResu
         tokio::select! {
             () = scan_sender.closed() => return,
             () = tokio::time::sleep(backoff) => {}
+            Ok(()) = engine.requests.changed() => {}
         }
     }
 }
@@ -168,18 +197,23 @@ async fn run_session(engine: &mut Engine, scan_sender: &mpsc::Sender<ScanResult>
     let info = engine.client.optional_json("/info").await?;
     engine.tracker.info = EngineInfo::new(&info);
     engine.tracker.info.is_podman |= info.is_null() && engine.socket.source == Source::Podman;
+    let mut requests = engine.requests.clone();
     let (mut next_scan, mut next_full_scan, mut is_new_session) = (Instant::now(), Instant::now(), true);
     loop {
         if Instant::now() >= next_scan {
             let full_scan = Instant::now() >= next_full_scan;
+            let mut request = engine.answered_request;
             if full_scan {
+                request = engine.requests.borrow_and_update().latest;
                 next_full_scan = Instant::now() + FULL_SCAN_INTERVAL;
             }
             engine.scan(full_scan, std::mem::take(&mut is_new_session)).await?;
+            engine.answered_request = request;
             let interval = if engine.tracker.has_workloads() { LIST_POLL_INTERVAL } else { FULL_SCAN_INTERVAL };
             next_scan = Instant::now() + interval;
         }
-        let snapshot = engine.tracker.snapshot(&engine.socket, Instant::now());
+        engine.publish_inventory(None);
+        let snapshot = engine.snapshot();
         if scan_sender.send(engine.scan_result(Ok(snapshot))).await.is_err() {
             return Ok(());
         }
@@ -187,6 +221,7 @@ async fn run_session(engine: &mut Engine, scan_sender: &mpsc::Sender<ScanResult>
         engine.start_inspections();
         tokio::select! {
             () = sleep_until(next_scan.into()) => {}
+            Ok(()) = requests.changed() => (next_scan, next_full_scan) = (Instant::now(), Instant::now()),
             Some(_) = engine.finish_inspection() => {
                 let others = async { while engine.finish_inspection().await.is_some() {} };
                 let _ = timeout(DEBOUNCE, others).await;

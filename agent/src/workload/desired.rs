@@ -10,6 +10,7 @@ use crate::plan::Family;
 use crate::plan::published::PublishedPort;
 use crate::workload::replicas::{self, Owners};
 use crate::workload::sockets;
+use crate::workload::spec::extension::{self, ProbeExtension};
 use crate::workload::spec::{Placement, WorkloadSpec, build_pod};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
@@ -234,6 +235,7 @@ pub struct DesiredPods {
     unknown: BTreeSet<(Source, String)>,
     alive: BTreeMap<Source, BTreeSet<String>>,
     unreadable_scopes: BTreeSet<(Source, String)>,
+    probe_extensions: BTreeMap<NamespacedName, Vec<ProbeExtension>>,
 }
 
 impl DesiredPods {
@@ -252,6 +254,11 @@ impl DesiredPods {
         } else {
             AbsenceReason::TakenOut
         }
+    }
+
+    /// Returns the fields of a pod's probes that stay on this host.
+    pub(crate) fn probe_extensions(&self, name: &NamespacedName) -> &[ProbeExtension] {
+        self.probe_extensions.get(name).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Adds a workload's pod, or records why it cannot be added.
@@ -309,6 +316,7 @@ impl DesiredPods {
         let (origin, family) = (origin.to_owned(), workload.form.family);
         let desired_pod =
             DesiredPod { pod, source, origin, state: effective.state, run: effective.run, user, unit, family };
+        self.probe_extensions.insert(name.clone(), extension::attached(&workload.form.pod));
         self.pods.insert(name, desired_pod);
     }
 

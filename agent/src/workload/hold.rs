@@ -4,12 +4,19 @@
 //! systemd sends the stop signal at the moment it announces the stop, so an agent that only watches is always too late.
 //! A hold request returns once the unit's pods are marked for deletion and every live node has programmed that change.
 //!
-//! The protocol is one request line and one response line over a Unix socket.
+//! The protocol is one request line and one response line over a Unix socket. Requests for containers are in
+//! `containers`.
+
+mod containers;
+
+pub use containers::{ContainerAction, ContainerHold, ContainerSelector};
 
 use crate::view::shared::SharedView;
 use crate::workload::LocalWorkloadsReceiver;
+use crate::workload::containers::link::EngineLink;
 use crate::workload::local::{LocalWorkload, LocalWorkloads};
 use crate::workload::unit_name::{self, Aliases};
+use containers::ContainerRequest;
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{Pod, WaitProgrammedRequest};
@@ -41,6 +48,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(600);
 const AVAILABILITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The prefix of a successful response.
 const SUCCESS_PREFIX: &str = "held";
+const SHUTTING_DOWN: &str = "the agent is shutting down";
+const NOT_CONNECTED: &str = "the agent is not connected to a server";
 
 /// The transition of a unit that a hold request delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,9 +70,9 @@ impl Transition {
         }
     }
 
-    /// Returns whether the pod has reached the awaited state: terminating or deleted for a stop, and ready in the
-    /// current run for a start.
-    fn is_done(self, pod: Option<&Pod>, local: &LocalWorkload) -> bool {
+    /// Returns whether the pod has reached the awaited state: terminating or deleted for a stop, and ready in
+    /// `current_run` for a start.
+    fn is_done(self, pod: Option<&Pod>, current_run: &str) -> bool {
         let metadata = pod.and_then(|pod| pod.metadata.as_ref());
         let is_marked = metadata.is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
         let run = metadata
@@ -76,7 +85,7 @@ impl Transition {
             .any(|condition| condition.r#type == "Ready" && condition.status == "True");
         match self {
             Self::Stop => metadata.is_none() || is_marked,
-            Self::Start => !is_marked && is_ready && run == Some(local.run.as_str()),
+            Self::Start => !is_marked && is_ready && run == Some(current_run),
         }
     }
 }
@@ -109,14 +118,16 @@ impl RequestedUnit<'_> {
 /// Serves hold requests at `path` until cancelled. If the socket cannot be created, logs a warning and waits for
 /// cancellation, so that the agent keeps running.
 pub async fn serve(path: PathBuf, context: HoldContext, cancel: CancellationToken) {
-    serve_with_aliases(path, context, watch::channel(Aliases::new()).1, cancel).await;
+    serve_with_sources(path, context, watch::channel(Aliases::new()).1, EngineLink::default(), cancel).await;
 }
 
-/// Like [`serve`], but a request and a workload may use different `aliases` of a unit.
-pub(crate) async fn serve_with_aliases(
+/// Like [`serve`], but a request and a workload may use different `aliases` of a unit, and a request may name
+/// the containers of `engines`.
+pub(crate) async fn serve_with_sources(
     path: PathBuf,
     context: HoldContext,
     aliases: watch::Receiver<Aliases>,
+    engines: EngineLink,
     cancel: CancellationToken,
 ) {
     let listener = match listen(&path) {
@@ -131,7 +142,9 @@ pub(crate) async fn serve_with_aliases(
         tokio::select! {
             () = cancel.cancelled() => break,
             accepted = listener.accept(), if requests.len() < MAX_CONCURRENT_REQUESTS => match accepted {
-                Ok((stream, _)) => drop(requests.spawn(serve_connection(stream, context.clone(), aliases.clone()))),
+                Ok((stream, _)) => {
+                    requests.spawn(serve_connection(stream, context.clone(), aliases.clone(), engines.clone()));
+                }
                 // Probably out of file descriptors; retry shortly.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
@@ -152,22 +165,34 @@ fn listen(path: &Path) -> io::Result<UnixListener> {
     Ok(listener)
 }
 
-async fn serve_connection(stream: UnixStream, mut context: HoldContext, aliases: watch::Receiver<Aliases>) {
-    let (reader, mut writer) = stream.into_split();
-    let mut line = String::new();
-    let mut reader = BufReader::new(reader.take(MAX_LINE_BYTES));
-    let read = tokio::time::timeout(Duration::from_secs(5), reader.read_line(&mut line)).await;
-    if !matches!(read, Ok(Ok(_))) {
-        return;
+async fn serve_connection(
+    mut stream: UnixStream,
+    context: HoldContext,
+    aliases: watch::Receiver<Aliases>,
+    engines: EngineLink,
+) {
+    let Ok(Ok(line)) = tokio::time::timeout(Duration::from_secs(5), read_line(&mut stream)).await else { return };
+    if let Ok(request) = serde_json::from_str::<ContainerRequest>(&line) {
+        return request.serve(stream, &context, &engines).await;
     }
     let Some((transition, name, timeout)) = parse_request(&line) else { return };
     let unit = &RequestedUnit { name, aliases };
-    let result = tokio::time::timeout(timeout, context.hold(transition, unit, timeout)).await;
-    let text = match result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs()))) {
+    respond(&mut stream, &context.within(timeout, context.hold_unit(transition, unit, timeout)).await).await;
+}
+
+async fn read_line(stream: &mut UnixStream) -> io::Result<String> {
+    let mut line = String::new();
+    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
+    Ok(line)
+}
+
+/// Sends the number of pods, or the error.
+async fn respond(stream: &mut UnixStream, result: &Result<usize, String>) {
+    let text = match result {
         Ok(pods) => format!("{SUCCESS_PREFIX}: {pods} pods\n"),
         Err(error) => format!("{error}\n"),
     };
-    let _ = writer.write_all(text.as_bytes()).await;
+    let _ = stream.write_all(text.as_bytes()).await;
 }
 
 /// Parses `stop UNIT MILLISECONDS` or `start UNIT MILLISECONDS`.
@@ -180,30 +205,32 @@ fn parse_request(line: &str) -> Option<(Transition, &str, Duration)> {
 }
 
 impl HoldContext {
-    /// Waits until the unit's pods have reached the awaited state and every live node has programmed it. Returns the
-    /// number of pods.
-    async fn hold(
-        &mut self,
-        transition: Transition,
-        unit: &RequestedUnit<'_>,
+    /// Runs `work` until the timeout, and only while the agent is connected.
+    async fn within(
+        &self,
         timeout: Duration,
+        work: impl Future<Output = Result<usize, String>>,
     ) -> Result<usize, String> {
-        let channel = self.channel.clone();
         tokio::select! {
-            result = self.hold_connected(transition, unit, timeout) => result,
-            () = wait_for_disconnect(channel) => Err("the agent is not connected to a server".to_owned()),
+            result = tokio::time::timeout(timeout, work) => {
+                result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
+            }
+            () = wait_for_disconnect(self.channel.clone()) => Err(NOT_CONNECTED.to_owned()),
         }
     }
 
-    async fn hold_connected(
-        &mut self,
+    /// Waits until the unit's pods have reached the awaited state and every live node has programmed it. Returns the
+    /// number of pods.
+    async fn hold_unit(
+        &self,
         transition: Transition,
         unit: &RequestedUnit<'_>,
         timeout: Duration,
     ) -> Result<usize, String> {
+        let mut told = self.told.clone();
         let discovered = tokio::time::timeout(
             AVAILABILITY_TIMEOUT,
-            self.told.wait_for(|workloads| is_discovered(transition, unit, workloads.as_deref())),
+            told.wait_for(|workloads| is_discovered(transition, unit, workloads.as_deref())),
         );
         if !matches!(discovered.await, Ok(Ok(_))) {
             return Err(format!("unit {} is not known as a workload", unit.name));
@@ -211,29 +238,34 @@ impl HoldContext {
         let mut view = self.shared.subscribe();
         let (revision, pods) = loop {
             view.borrow_and_update();
-            let locals = self.told.borrow_and_update().clone().unwrap_or_default();
+            let locals = told.borrow_and_update().clone().unwrap_or_default();
             let pods: Vec<_> = unit_workloads(unit, &locals).collect();
             if pods.is_empty() {
                 return Ok(0);
             }
-            let is_done = |name: &NamespacedName, local| {
-                self.shared.with_view(|view| transition.is_done(view.pods.get(name), local))
+            let is_done = |name: &NamespacedName, local: &LocalWorkload| {
+                self.shared.with_view(|view| transition.is_done(view.pods.get(name), &local.run))
             };
             if pods.iter().all(|(name, local)| is_done(name, local)) {
                 break (self.shared.with_view(|view| view.revision), pods.len());
             }
             let changed = tokio::select! {
                 changed = view.changed() => changed,
-                changed = self.told.changed() => changed,
+                changed = told.changed() => changed,
             };
-            changed.map_err(|_| "the agent is shutting down".to_owned())?;
+            changed.map_err(|_| SHUTTING_DOWN)?;
         };
-        let channel = self.channel.borrow().clone().ok_or("the agent is not connected to a server")?;
+        self.wait_programmed(revision, timeout).await.map(|()| pods)
+    }
+
+    /// Waits until every live node has programmed `revision`.
+    async fn wait_programmed(&self, revision: u64, timeout: Duration) -> Result<(), String> {
+        let channel = self.channel.borrow().clone().ok_or(NOT_CONNECTED)?;
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let result = ClusterClient::new(channel).wait_programmed(WaitProgrammedRequest { revision, timeout_ms }).await;
         let response = result.map_err(|status| status.message().to_owned())?.into_inner();
         if response.programmed {
-            return Ok(pods);
+            return Ok(());
         }
         let names: Vec<&str> = response.laggards.iter().map(|node| node.name.as_str()).take(5).collect();
         Err(format!("nodes that have not programmed the change yet: {}", names.join(", ")))
@@ -275,20 +307,29 @@ pub async fn request_hold(
     unit: &str,
     timeout: Duration,
 ) -> io::Result<String> {
-    let path = state_dir.join(SOCKET);
     let unit = unit_name::mangle(unit).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
-    let exchange = async {
+    let request = format!("{} {unit} {}", transition.as_str(), timeout.as_millis());
+    Ok(exchange(state_dir, &request, timeout).await?.1)
+}
+
+/// Sends a request, and returns the connection and the response if it reports success.
+async fn exchange(state_dir: &Path, request: &str, timeout: Duration) -> io::Result<(UnixStream, String)> {
+    let path = state_dir.join(SOCKET);
+    let attempt = async {
         let mut stream = UnixStream::connect(&path).await?;
-        stream.write_all(format!("{} {unit} {}\n", transition.as_str(), timeout.as_millis()).as_bytes()).await?;
-        let mut response = String::new();
-        stream.take(MAX_LINE_BYTES).read_to_string(&mut response).await?;
-        Ok::<_, io::Error>(response.trim().to_owned())
+        stream.write_all(format!("{request}\n").as_bytes()).await?;
+        let response = read_line(&mut stream).await?.trim().to_owned();
+        Ok::<_, io::Error>((stream, response))
     };
     // The agent enforces the timeout. This one only guards against an agent that does not respond.
-    let response = tokio::time::timeout(timeout + Duration::from_secs(1), exchange).await;
-    let response = response.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    let response = response.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    if response.starts_with(SUCCESS_PREFIX) { Ok(response) } else { Err(io::Error::other(response)) }
+    let result = tokio::time::timeout(timeout + Duration::from_secs(1), attempt).await;
+    let result = result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let (stream, response) =
+        result.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
+    if response.is_empty() {
+        return Err(io::Error::other("the agent did not answer: it has stopped, or is older than this command"));
+    }
+    if response.starts_with(SUCCESS_PREFIX) { Ok((stream, response)) } else { Err(io::Error::other(response)) }
 }
 
 #[cfg(test)]
@@ -297,18 +338,19 @@ mod tests {
     use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, RUN, SOURCE};
     use fairlead_proto::v1::{Condition, ObjectMeta, PodStatus};
 
+    pub(super) fn pod(source: &str, origin: &str, run: &str, ready: &str, deletion_timestamp: &str) -> Pod {
+        let entries = [(SOURCE, source), (ORIGIN, origin), (HASH, "1"), (MIRROR, "1"), (RUN, run)];
+        let annotations = entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
+        let metadata =
+            ObjectMeta { annotations, deletion_timestamp: deletion_timestamp.into(), ..ObjectMeta::default() };
+        let ready = Condition { r#type: "Ready".into(), status: ready.into(), ..Condition::default() };
+        let status = PodStatus { conditions: vec![ready], ..PodStatus::default() };
+        Pod { metadata: Some(metadata), status: Some(status), ..Pod::default() }
+    }
+
     #[test]
     fn stop_waits_for_deletion_and_start_for_new_run_readiness() {
-        let pod = |run: &str, ready: &str, deletion_timestamp: &str| {
-            let entries = [(SOURCE, "systemd"), (ORIGIN, "web.service"), (HASH, "1"), (MIRROR, "1"), (RUN, run)];
-            let annotations = entries.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-            let metadata =
-                ObjectMeta { annotations, deletion_timestamp: deletion_timestamp.into(), ..ObjectMeta::default() };
-            let ready = Condition { r#type: "Ready".into(), status: ready.into(), ..Condition::default() };
-            let status = PodStatus { conditions: vec![ready], ..PodStatus::default() };
-            Pod { metadata: Some(metadata), status: Some(status), ..Pod::default() }
-        };
-        let local = LocalWorkload { run: "r2".into(), ..LocalWorkload::default() };
+        let pod = |run: &str, ready: &str, deleted: &str| pod("systemd", "web.service", run, ready, deleted);
         for (pod, stop, start) in [
             (None, true, false),
             (Some(pod("r2", "True", "")), false, true),
@@ -316,7 +358,7 @@ mod tests {
             (Some(pod("r1", "True", "")), false, false),
             (Some(pod("r2", "True", "now")), true, false),
         ] {
-            let is_done = |transition: Transition| transition.is_done(pod.as_ref(), &local);
+            let is_done = |transition: Transition| transition.is_done(pod.as_ref(), "r2");
             assert_eq!((is_done(Transition::Stop), is_done(Transition::Start)), (stop, start), "{pod:?}");
         }
     }

@@ -14,6 +14,7 @@ mod files;
 pub mod hold;
 pub mod local;
 mod pod_tracker;
+pub(crate) mod probe_link;
 pub mod reconcile;
 pub mod replicas;
 pub mod report;
@@ -27,12 +28,14 @@ mod write;
 
 use crate::plan::published::PublishedPort;
 use crate::view::shared::SharedView;
+use containers::link::EngineLink;
 use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS, UnitStatus, WorkloadState};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use local::LocalWorkloads;
 use pod_tracker::{PodTracker, copy_pods};
+use probe_link::ProbeLink;
 use reconcile::plan_writes;
 use replicas::Owners;
 use report::WorkloadReporter;
@@ -119,6 +122,8 @@ pub struct WorkloadController {
     /// The systemd units that workload files refer to.
     referenced_units: watch::Sender<BTreeSet<String>>,
     aliases: watch::Sender<Aliases>,
+    engine_link: EngineLink,
+    probe_link: ProbeLink,
     sources: SourceStates,
     desired: DesiredPods,
     /// The owners that `desired` was computed with; `None` if there was no view.
@@ -153,6 +158,8 @@ impl WorkloadController {
             context,
             referenced_units: watch::Sender::new(BTreeSet::new()),
             aliases: watch::Sender::default(),
+            engine_link: EngineLink::default(),
+            probe_link: ProbeLink::default(),
             sources,
             desired: DesiredPods::default(),
             owners: None,
@@ -170,6 +177,16 @@ impl WorkloadController {
         self.aliases.subscribe()
     }
 
+    /// Returns the link through which hold requests reach the container engines' tasks.
+    pub(crate) fn engine_link(&self) -> EngineLink {
+        self.engine_link.clone()
+    }
+
+    /// Returns the channels between this task and the probes.
+    pub(crate) fn probe_link(&self) -> ProbeLink {
+        self.probe_link.clone()
+    }
+
     /// Runs until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         let (scan_sender, mut scans) = mpsc::channel(SCAN_CHANNEL_CAPACITY);
@@ -185,11 +202,12 @@ impl WorkloadController {
             ));
         }
         for socket in self.engines.sockets() {
-            source_tasks.spawn(containers::watch_containers(socket.clone(), scan_sender.clone()));
+            source_tasks.spawn(containers::watch_engine(socket.clone(), self.engine_link(), scan_sender.clone()));
         }
         drop(scan_sender);
         let mut view = self.context.shared.subscribe_local();
         let mut channel = self.context.channel.clone();
+        let mut exec_denied = self.probe_link.exec_denied.subscribe();
         let mut wait = Duration::ZERO;
         loop {
             tokio::select! {
@@ -201,6 +219,7 @@ impl WorkloadController {
                 },
                 changed = self.relevant_pod_changed(&mut view) => if changed.is_err() { return },
                 changed = channel.changed() => if changed.is_err() { return },
+                Ok(()) = exec_denied.changed() => {}
                 () = tokio::time::sleep(wait) => {}
             }
             while let Ok(scan) = scans.try_recv() {
@@ -272,6 +291,7 @@ impl WorkloadController {
         );
         let sources = || self.sources.values().chain(self.engines.states());
         if !sources().any(SourceState::is_pending) {
+            self.probe_link.publish(&self.desired);
             self.context.locals.send_replace(Some(Arc::new(local::local_workloads(&self.desired))));
         }
         self.next_expiry_ms = next_expiry(sources(), now);
@@ -303,7 +323,8 @@ impl WorkloadController {
             wait = wait.min(outcome.again.unwrap_or(wait));
         }
         let problems = self.desired.problems.iter().chain(&plan.problems).map(ToString::to_string);
-        let problems = problems.chain(self.writer.rejections()).collect();
+        let problems =
+            problems.chain(self.writer.rejections()).chain(self.probe_link.problems(&self.desired)).collect();
         if self.context.report.update(&self.desired, problems)
             && let Some(channel) = &channel
         {

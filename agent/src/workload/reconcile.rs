@@ -4,8 +4,7 @@
 //! - After a plan is applied, the next plan is empty.
 //! - A pod without this node's workload annotations is never modified.
 //! - A pod whose workload is unknown is left unchanged.
-//! - A change of labels or annotations updates a pod in place. Only a change of an immutable field or of the run ID
-//!   replaces it.
+//! - A pod is updated in place unless its run ID or its address changes.
 
 use crate::workload::desired::{AbsenceReason, DesiredPod, DesiredPods, Problem, WorkloadState};
 use fairlead_proto::model::workload::WorkloadAnnotations;
@@ -24,7 +23,7 @@ const DEFAULT_GRACE_SECONDS: i64 = 30;
 pub enum PodOp {
     /// Creates a pod.
     Create(Pod),
-    /// Updates a pod's labels and annotations.
+    /// Updates a pod's labels, annotations and spec.
     Update {
         /// The UID of the pod to update.
         uid: String,
@@ -150,16 +149,27 @@ fn op_for_existing(
         WorkloadState::Running(_) if terminating => Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() }),
         WorkloadState::Running(_) => {
             let hash = config_hash(&desired_pod.pod);
-            let immutable_part = |hash: &str| hash.split_once('-').map(|(immutable, _)| immutable.to_owned());
+            let content_part = |hash: &str| hash.split_once('-').map(|(content, _)| content.to_owned());
             if annotations.hash == hash {
                 None
-            } else if immutable_part(annotations.hash) == immutable_part(&hash) {
+            } else if content_part(annotations.hash) == content_part(&hash)
+                || (annotations.run == desired_pod.run && keeps_address(pod, &desired_pod.pod))
+            {
                 Some(PodOp::Update { uid, pod: desired_pod.pod.clone() })
             } else {
                 Some(PodOp::Replace { uid, pod: desired_pod.pod.clone() })
             }
         }
     }
+}
+
+/// Returns whether `pod` can stand for `desired` with the addresses in its status, which an update does not change. The
+/// probes report the node's address for a workload that declares none.
+fn keeps_address(pod: &Pod, desired: &Pod) -> bool {
+    let host_network = |pod: &Pod| pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+    let addresses = |pod: &Pod| pod.status.as_ref().map(|status| status.pod_ips.clone()).unwrap_or_default();
+    host_network(pod) == host_network(desired)
+        && (addresses(desired).is_empty() || addresses(desired) == addresses(pod))
 }
 
 /// Returns the write, if any, for a pod whose workload is no longer present.

@@ -1,6 +1,9 @@
 //! Parses workload declarations: a Pod or the short form in a file, and key-value pairs in a unit's section or a
 //! container's labels. Each is converted to a Pod manifest and validated against Kubernetes' schema and rules.
 
+mod compact_probe;
+pub(crate) mod extension;
+
 use crate::plan::Family;
 use crate::workload::unit_name;
 use fairlead_proto::convert;
@@ -76,6 +79,9 @@ pub struct ShortForm {
     /// The readiness probe in the compact syntax of units and labels, such as `http:/healthz`.
     #[serde(skip)]
     probe: String,
+    /// The `send` and `expect` fields for that probe.
+    #[serde(skip)]
+    exchange: Map<String, Value>,
 }
 
 /// A port in the short form.
@@ -140,10 +146,14 @@ impl ShortForm {
             return Err("name: Required value".to_owned());
         }
         if !self.probe.is_empty() {
-            let probe = parse_probe(&self.probe, self.ports.first().map(|port| port.port))?;
+            let probe = compact_probe::parse(&self.probe, self.ports.first().map(|port| port.port))?;
             self.merge_probe(probe);
         }
-        let pod = decode_pod(&self.manifest()).map_err(|problems| format_short_form_errors(&problems))?;
+        if !self.exchange.is_empty() {
+            let socket = self.readiness_probe.as_mut().and_then(|probe| probe.get_mut("tcpSocket")?.as_object_mut());
+            socket.ok_or("ProbeSend and ProbeExpect need Probe=tcp:[PORT]")?.append(&mut self.exchange);
+        }
+        let pod = decode_pod(self.manifest()).map_err(|problems| format_short_form_errors(&problems))?;
         let unit = self.systemd.as_deref().map(unit_name::mangle).transpose();
         let unit = unit.map_err(|error| format!("systemd: {error}"))?;
         Ok(WorkloadSpec { pod, unit, user: self.user, short: true, family: None })
@@ -225,9 +235,9 @@ impl ShortForm {
                     Some(parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
             }
             "probe" => value.clone_into(&mut self.probe),
-            "probeperiod" => {
-                self.set_probe_field("periodSeconds", parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
-            }
+            "probesend" => drop(self.exchange.insert("send".into(), value.into())),
+            "probeexpect" => drop(self.exchange.insert("expect".into(), value.into())),
+            "probeperiod" => self.set_probe_period(value).ok_or_else(|| invalid("seconds, or 100ms to 999ms"))?,
             "probetimeout" => {
                 self.set_probe_field("timeoutSeconds", parse_seconds(value).ok_or_else(|| invalid(EXPECTED_SECONDS))?)
             }
@@ -261,6 +271,17 @@ impl ShortForm {
         }
     }
 
+    /// Sets the period from seconds or milliseconds, replacing an earlier one in either unit.
+    fn set_probe_period(&mut self, text: &str) -> Option<()> {
+        let (field, other, number) = match text.strip_suffix("ms") {
+            Some(number) => (extension::PERIOD_FIELD, "periodSeconds", number.parse().ok()?),
+            None => ("periodSeconds", extension::PERIOD_FIELD, parse_seconds(text)?),
+        };
+        self.set_probe_field(field, number);
+        self.readiness_probe.as_mut()?.as_object_mut()?.remove(other);
+        Some(())
+    }
+
     fn set_probe_field(&mut self, field: &str, number: i64) {
         self.merge_probe(json!({field: number}));
     }
@@ -268,7 +289,7 @@ impl ShortForm {
 
 const EXPECTED_SECONDS: &str = "a number of seconds";
 const KNOWN_KEYS: &str = "Name, Namespace, Labels, Annotation, Port, Address, User, Grace, Probe, ProbePeriod, ProbeTimeout, \
-     ProbeDelay, ProbeFailures and ProbeSuccesses";
+     ProbeDelay, ProbeFailures, ProbeSuccesses, ProbeSend and ProbeExpect";
 
 /// Parses a number of seconds, written as `30` or `30s`, from 0 up to one day.
 fn parse_seconds(text: &str) -> Option<i64> {
@@ -304,7 +325,7 @@ fn parse_document(document: Value) -> Result<WorkloadSpec, String> {
     match kind.as_str() {
         "Pod" => {
             let user = document.pointer("/spec/securityContext/runAsUser").and_then(Value::as_u64);
-            let pod = decode_pod(&document).map_err(|problems| format_errors(&problems))?;
+            let pod = decode_pod(document).map_err(|problems| format_errors(&problems))?;
             Ok(WorkloadSpec { pod, user: user.map(|id| id.to_string()), ..WorkloadSpec::default() })
         }
         SHORT_KIND => parse_short_form(document),
@@ -324,8 +345,9 @@ fn parse_short_form(mut document: Value) -> Result<WorkloadSpec, String> {
 
 /// Decodes a Pod manifest. Rejects unknown fields and keeps only the addresses from the status. A pod with neither an
 /// address nor a published port gets `hostNetwork`, because Fairlead provides no pod network.
-fn decode_pod(document: &Value) -> Result<Pod, Vec<Invalid>> {
-    let decoded = manifest::decode(document)?;
+fn decode_pod(mut document: Value) -> Result<Pod, Vec<Invalid>> {
+    let extensions = extension::extract(&mut document).map_err(|problem| vec![problem])?;
+    let decoded = manifest::decode(&document)?;
     if let Some(path) = decoded.unknown.first() {
         return Err(vec![Invalid::invalid(path, "", "unknown field")]);
     }
@@ -340,6 +362,7 @@ fn decode_pod(document: &Value) -> Result<Pod, Vec<Invalid>> {
     let is_published = spec.containers.iter().flat_map(|container| &container.ports).any(|port| port.host_port != 0);
     spec.host_network |= pod_ips.is_empty() && !is_published;
     pod.status = Some(PodStatus { pod_ip: declared_status.pod_ip, pod_ips, ..PodStatus::default() });
+    extension::attach(&mut pod, &extensions);
     Ok(pod)
 }
 
@@ -363,6 +386,8 @@ pub struct Placement<'a> {
 /// Returns a one-line message if the pod is invalid.
 pub fn build_pod(workload_spec: &WorkloadSpec, placement: Placement<'_>) -> Result<Pod, String> {
     let mut pod = workload_spec.pod.clone();
+    let mark = if extension::has_exchange(&extension::attached(&pod)) { extension::EXCHANGE_MARK } else { "" };
+    extension::attach(&mut pod, &[]);
     let metadata = pod.metadata.get_or_insert_default();
     if metadata.name.is_empty() {
         return Err("metadata.name: Required value".to_owned());
@@ -395,11 +420,11 @@ pub fn build_pod(workload_spec: &WorkloadSpec, placement: Placement<'_>) -> Resu
     annotations.extend(non_empty.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let mut object = Object::from(object::Kind::Pod(pod));
     convert::default_object(&mut object);
-    // The hash has two parts. A change in the first (spec, status and run ID) replaces the pod; a change in the second
-    // (metadata) updates it. The run ID is included so that a restarted workload does not inherit its old readiness.
+    // The hash has two parts. While the first (spec, status and run ID) stays the same, the pod is never replaced. The
+    // servers read the second (metadata).
     let rendered = manifest::canonical(manifest::render(&object));
-    let immutable = format!("{}{}{}", rendered["spec"], rendered["status"], placement.run);
-    let hash = format!("{}-{}", digest(immutable.as_bytes()), digest(rendered["metadata"].to_string().as_bytes()));
+    let content = format!("{}{}{}", rendered["spec"], rendered["status"], placement.run);
+    let hash = format!("{}-{}{mark}", digest(content.as_bytes()), digest(rendered["metadata"].to_string().as_bytes()));
     if let Some(metadata) = object.metadata_mut() {
         metadata.annotations.insert(workload::HASH.to_owned(), hash);
     }
@@ -432,37 +457,6 @@ fn parse_port(text: &str) -> Option<Port> {
     let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
     let port = number.parse().ok().filter(|number| *number != 0)?;
     Some(Port { name: name.to_owned(), port, protocol: protocol.to_ascii_uppercase(), ..Port::default() })
-}
-
-/// Parses `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…` into a Kubernetes probe. The
-/// port defaults to `default_port`.
-fn parse_probe(value: &str, default_port: Option<u16>) -> Result<Value, String> {
-    const SYNTAX: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
-    let (handler, rest) = value.split_once(':').unwrap_or((value, ""));
-    let port = |text: &str| match text.parse::<u16>() {
-        _ if text.is_empty() => default_port
-            .map(Value::from)
-            .ok_or_else(|| format!("Probe={value}: no port is given; add one to the probe or set Port")),
-        Ok(number) => Ok(number.into()),
-        Err(_) => Ok(text.into()),
-    };
-    match handler {
-        "http" | "https" => {
-            let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            let path = if path.is_empty() { "/" } else { path };
-            Ok(json!({"httpGet": {"scheme": handler.to_ascii_uppercase(), "port": port(number)?, "path": path}}))
-        }
-        "tcp" => Ok(json!({"tcpSocket": {"port": port(rest)?}})),
-        "grpc" => {
-            let (number, service) = rest.split_once('/').unwrap_or((rest, ""));
-            Ok(json!({"grpc": {"port": port(number)?, "service": service}}))
-        }
-        "exec" if !rest.trim().is_empty() => {
-            let command = shlex::split(rest).ok_or_else(|| format!("Probe={value}: unterminated quote"))?;
-            Ok(json!({"exec": {"command": command}}))
-        }
-        _ => Err(format!("Probe={value} is invalid: expected {SYNTAX}")),
-    }
 }
 
 fn format_errors(problems: &[Invalid]) -> String {

@@ -24,6 +24,8 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
 /// A write conflicts with another node's once its backoff has reached this, about 3 s after the first failure.
 const VIEW_LAG: Duration = Duration::from_secs(3);
+/// Part of the error with which servers before machine version 16 reject a change of a pod's spec.
+const IMMUTABLE_SPEC: &str = "pod updates may not change fields";
 /// Maximum number of Events sent per minute.
 const MAX_EVENTS_PER_MINUTE: u32 = 20;
 
@@ -167,8 +169,14 @@ async fn execute(
     };
     let response = match op {
         PodOp::Create(pod) => client.write_pod(write("", pod)).await?,
-        PodOp::Update { uid, pod } => client.write_pod(write(uid, pod)).await?,
-        PodOp::Replace { uid, pod } => {
+        PodOp::Update { uid, pod } | PodOp::Replace { uid, pod } => {
+            if matches!(op, PodOp::Update { .. }) {
+                match client.write_pod(write(uid, pod)).await {
+                    Err(status)
+                        if status.code() == Code::InvalidArgument && status.message().contains(IMMUTABLE_SPEC) => {}
+                    response => return Ok(response?.into_inner().revision),
+                }
+            }
             ignore_not_found(client.delete_pod(delete(uid, 0)).await)?;
             client.write_pod(write("", pod)).await?
         }

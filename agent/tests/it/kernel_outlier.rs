@@ -5,11 +5,11 @@
 //! connections keep working. A connection that is not rescued therefore never succeeds, however long the client waits.
 
 use crate::common::agent::assert_within;
-use crate::common::mock_server::{AgentStream, accept_stream, start_server};
 use crate::common::net::{Net, sh};
-use crate::common::{endpoint, full_delta, guest_kernel, service};
+use crate::common::node::{Node, PATIENCE};
+use crate::common::{endpoint, guest_kernel, service};
+use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::Nftables;
-use fairlead_agent::{AgentError, Config, Mode, RunOptions};
 use fairlead_proto::model::annotations::{OUTLIER_EJECTION, SCHEDULER};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, Endpoint, ServiceItem, server_message};
@@ -20,9 +20,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio_util::sync::{CancellationToken, DropGuard};
 
-const PATIENCE: Duration = Duration::from_secs(40);
 const DROP: &str = "DROP";
 const REFUSE: &str = "REJECT --reject-with tcp-reset";
 /// With this many connections, each of two endpoints is all but certain to get one.
@@ -47,71 +45,7 @@ fn annotated(key: &str, value: &str) -> Web {
     web
 }
 
-/// An agent in the node's namespace, and the server's end of its stream.
-struct Node {
-    net: Arc<Net>,
-    stream: AgentStream,
-    revision: u64,
-    /// Messages that arrived while another one was awaited.
-    received: Vec<Kind>,
-    /// Stops the agent if an assertion fails. Its threads would otherwise keep the runtime alive.
-    cancel: DropGuard,
-    agent: tokio::task::JoinHandle<Result<(), AgentError>>,
-    _state: tempfile::TempDir,
-}
-
 impl Node {
-    async fn start(net: Arc<Net>, mode: Mode) -> Self {
-        let (server, mut streams) = start_server().await;
-        let (state, cancel) = (tempfile::tempdir().unwrap(), CancellationToken::new());
-        let config = Config {
-            node_name: "node1".into(),
-            servers: vec![server],
-            mode,
-            state_dir: state.path().to_owned(),
-            node_ip: "192.0.2.1".parse().ok(),
-            other_node_ip: "2001:db8::1".parse().ok(),
-            cluster_cidrs: vec!["10.244.0.0/16".parse().unwrap(), "fd00:244::/32".parse().unwrap()],
-            netns: Some(net.path("node")),
-            ..Config::default()
-        };
-        // Path probes would find a dead endpoint before the clients of a test do.
-        let mut options = RunOptions::default();
-        options.probe_paths = false;
-        let agent = tokio::spawn(fairlead_agent::run_with(config, options, cancel.clone()));
-        let cancel = cancel.drop_guard();
-        assert_within("the agent connects", PATIENCE, || !streams.is_empty()).await;
-        let stream = accept_stream(&mut streams).await;
-        stream.send_welcome().await;
-        Self { net, stream, revision: 0, received: Vec::new(), cancel, agent, _state: state }
-    }
-
-    async fn stop(self) -> Arc<Net> {
-        drop(self.cancel);
-        self.agent.await.unwrap().unwrap();
-        self.net
-    }
-
-    /// Returns what `select` makes of the first message that it accepts.
-    async fn expect<T>(&mut self, what: &str, select: impl Fn(&Kind) -> Option<T>) -> T {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        loop {
-            if let Some(index) = self.received.iter().position(|message| select(message).is_some()) {
-                return select(&self.received.remove(index)).unwrap();
-            }
-            let message = tokio::time::timeout_at(deadline, self.stream.inbound.recv()).await.ok().flatten();
-            self.received.push(message.unwrap_or_else(|| panic!("no {what} among {:?}", self.received)));
-        }
-    }
-
-    async fn program(&mut self, web: Web) {
-        self.revision += 1;
-        let revision = self.revision;
-        self.stream.send_delta(full_delta(revision, &[web])).await;
-        let is_applied = |message: &Kind| matches!(message, Kind::Applied(applied) if applied.revision == revision);
-        self.expect("acknowledgement", |message| is_applied(message).then_some(())).await;
-    }
-
     /// Waits for the report that `endpoint` was ejected, and returns the reason.
     async fn expect_ejection(&mut self, endpoint: &str) -> String {
         self.expect(&format!("ejection of {endpoint}"), |message| {
@@ -150,10 +84,6 @@ impl Node {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         self.received.retain(|message| !matches!(message, Kind::Ejections(_)));
-    }
-
-    fn run(&self, namespace: &str, line: &str) -> String {
-        sh(&format!("ip netns exec {} {line}", self.net.name(namespace)))
     }
 
     /// Makes a pod apply `verdict` to the SYNs for `port`.

@@ -21,6 +21,7 @@ mod kernel_large_service;
 mod kernel_nftables;
 mod kernel_outlier;
 mod kernel_path;
+mod kernel_reset;
 mod kernel_shares;
 mod kernel_trace;
 mod packet_trace;

@@ -60,7 +60,8 @@ impl Resource {
                 "" => &lower,
                 group => lower.strip_suffix(group).and_then(|head| head.strip_suffix('.')).unwrap_or(&lower),
             };
-            let bare = bare.strip_suffix(".v1").unwrap_or(bare);
+            let version = resource.api_version.rsplit('/').next().unwrap_or_default();
+            let bare = bare.strip_suffix(version).and_then(|head| head.strip_suffix('.')).unwrap_or(bare);
             let names = [resource.plural, resource.singular, resource.short_name()];
             !bare.is_empty() && (names.contains(&bare) || resource.short_names.contains(&bare))
         });
@@ -137,6 +138,7 @@ mod tests {
             ("addresspool.fairlead.io", "addresspools"),
             ("Deploy", "deployments"),
             ("statefulsets.v1.apps", "statefulsets"),
+            ("hpa.v2.autoscaling", "horizontalpodautoscalers"),
             ("ep", "endpoints"),
             ("ev", "events"),
             ("no", "nodes"),

@@ -279,7 +279,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Auth(verb) => access::auth(global, verb).await,
         Verb::User(verb) => access::user(global, verb).await,
         Verb::Config(verb) => contexts::run(global, verb),
-        Verb::Kubeconfig(args) => kubeconfig::run(global, &args),
+        Verb::Kubeconfig(args) => kubeconfig::run(global, &args).await,
     }
 }
 

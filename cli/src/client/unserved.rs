@@ -128,10 +128,10 @@ mod tests {
     #[test]
     fn recognizes_kubernetes_kinds_and_custom_resources() {
         for (version, kind, expected) in [
-            ("v1", "ServiceAccount", "ServiceAccount"),
+            ("v1", "LimitRange", "LimitRange"),
             ("batch/v1", "Job", "Job"),
             ("policy/v1beta1", "PodSecurityPolicy", "PodSecurityPolicy"),
-            ("networking.k8s.io/v1", "NetworkPolicy", "NetworkPolicy"),
+            ("networking.k8s.io/v1", "ServiceCIDR", "ServiceCIDR"),
             ("cert-manager.io/v1", "Certificate", "Certificate.cert-manager.io"),
             ("serving.knative.dev/v1", "Service", "Service.serving.knative.dev"),
             ("apps.kruise.io/v1beta1", "StatefulSet", "StatefulSet.apps.kruise.io"),
@@ -156,7 +156,8 @@ mod tests {
             ("networking.k8s.io", "Ingress", "in version \"networking.k8s.io/v1\"?"),
             ("fairlead.io/v1", "AdressPool", "kind \"AddressPool\""),
             ("fairleed.io/v1", "AddressPool", "in version \"fairlead.io/v1\"?"),
-            ("rbac.authorization.k8s.io/v1", "RoleBindng", "kind \"RoleBinding\"?"),
+            ("rbac.authorization.k8s.io/v1", "RoleBindng", "kind \"RoleBinding\" in version"),
+            ("autoscaling/v1", "HorizontalPodAutoscaler", "in version \"autoscaling/v2\"?"),
             ("v1", "CronJob", "in the group \"batch\"?"),
             ("batch/1", "Job", "api-resources"),
             ("v1", "Widget", "api-resources"),

@@ -1,18 +1,18 @@
 //! The `fairlead agent` command and its subcommands. Builds the agent's configuration
 //! from flags, environment variables and the TOML file.
 
+use crate::daemon::hold::HoldArgs;
 use crate::daemon::{cancel_on_signal, dns_flags, stop_agent_on_signal, systemd};
+use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
-use crate::options::{GlobalOptions, duration};
 use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::workload::Settings as WorkloadSettings;
 use fairlead_agent::workload::containers::Sockets;
-use fairlead_agent::workload::hold::{self, Transition};
 use fairlead_agent::workload::systemd::Bus;
 use fairlead_agent::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security as AgentSecurity};
 use fairlead_server::http::Limits;
@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -199,37 +198,12 @@ enum AgentCommand {
     /// Answer node-local DNS queries whenever the agent is not running. Run it as the agent's user, with the same settings
     DnsStandby,
     /// Delay a systemd unit's stop until no node sends new connections to its pods (use as the first ExecStop=), or its
-    /// start until they receive traffic (use with --start as ExecStartPost=)
+    /// start until they receive traffic (use with --start as ExecStartPost=). For containers, drain them, run the command
+    /// that replaces them, and wait until they receive traffic
     Hold(HoldArgs),
     /// Renew this node's certificate now, for example after `fairlead cert rotate client`. Restart a running agent to
     /// use the new certificate
     Renew,
-}
-
-/// Flags of `agent hold`.
-#[derive(Args)]
-struct HoldArgs {
-    /// Full name of the systemd unit; use %n in a unit file
-    unit: String,
-    /// Wait for a starting unit's pods to be ready on all nodes, instead of waiting for a stopping unit's pods to drain
-    #[arg(long)]
-    start: bool,
-    /// Maximum time to wait, such as 20s or 1m
-    #[arg(long, default_value = "20s", value_parser = duration::parse)]
-    timeout: Duration,
-    /// Extra time for requests in flight to finish before the unit stops
-    #[arg(long, default_value = "1s", value_parser = duration::parse)]
-    linger: Duration,
-}
-
-/// Runs `agent hold` through the local agent. Succeeds only once all live nodes have programmed the change.
-async fn run_hold(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
-    let transition = if args.start { Transition::Start } else { Transition::Stop };
-    println!("{}", hold::request_hold(state_dir, transition, &args.unit, args.timeout).await?);
-    if transition == Transition::Stop {
-        tokio::time::sleep(args.linger).await;
-    }
-    Ok(())
 }
 
 /// Runs a subcommand, or the agent until a signal stops it. The kernel rules stay in place after the agent stops.
@@ -260,8 +234,7 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         return fairlead_agent::sync::certificate::renew(&config).await.context("failed to renew the node certificate");
     }
     if let Some(AgentCommand::Hold(hold_args)) = &args.command {
-        return run_hold(&args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into()), hold_args)
-            .await;
+        return hold_args.run(&args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into())).await;
     }
     let (insecure, options) = (global.insecure || file.insecure, run_options(&args, &file)?);
     if matches!(args.command, Some(AgentCommand::DnsStandby)) {

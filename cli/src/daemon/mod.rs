@@ -3,6 +3,7 @@
 pub mod agent;
 pub mod dev;
 mod dns_flags;
+mod hold;
 pub mod server;
 mod systemd;
 

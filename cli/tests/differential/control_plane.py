@@ -12,8 +12,6 @@ from pathlib import Path
 
 from case import Server, Session
 
-# cli/tests/it/differential.rs gives Fairlead the same ranges.
-SERVICE_CIDRS = "10.96.0.0/12,fd00:96::/108"
 GATES = "--feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true"
 CONTROLLERS = (
     "endpoints-controller,endpointslice-controller,endpointslice-mirroring-controller,garbage-collector-controller"
@@ -46,7 +44,7 @@ def kubeconfig(server: Server) -> str:
 
 
 @contextmanager
-def kubernetes(programs: Path) -> Iterator[Server]:
+def kubernetes(programs: Path, service_cidrs: str) -> Iterator[Server]:
     """Starts the Kubernetes programs in the directory `programs`, and etcd from PATH."""
     with ExitStack() as stack:
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fairlead-differential-")))
@@ -71,7 +69,7 @@ def kubernetes(programs: Path) -> Iterator[Server]:
         )
         apiserver = start(
             programs / "kube-apiserver",
-            *(f"--etcd-servers={etcd}", f"--secure-port={port}", f"--service-cluster-ip-range={SERVICE_CIDRS}", GATES),
+            *(f"--etcd-servers={etcd}", f"--secure-port={port}", f"--service-cluster-ip-range={service_cidrs}", GATES),
             *("--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--endpoint-reconciler-type=none"),
             *("--tls-cert-file=tls.crt", "--tls-private-key-file=tls.key", "--token-auth-file=tokens.csv"),
             *("--service-account-key-file=tls.key", "--service-account-signing-key-file=tls.key"),

@@ -7,7 +7,7 @@ import secrets
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -18,6 +18,8 @@ HERE = Path(__file__).resolve().parent
 DOCUMENT = HERE.parents[2] / "docs/differences.md"
 MODULES = sorted(path.stem for path in (HERE / "cases").glob("*.py"))
 CONCURRENT_CASES = 16
+# The ranges for a module that does not set SERVICE_CIDRS. cli/tests/it/differential.rs starts a server for each value.
+DUAL_STACK = "10.96.0.0/12,fd00:96::/108"
 # The answers of each case, by the case's name and then by label.
 Answers = dict[str, dict[str, Json]]
 
@@ -52,6 +54,27 @@ def run_module(server: Server, module: str) -> Answers:
             zip((case.name for case in concurrent), pool.map(partial(run_case, server), concurrent), strict=True)
         )
     return {case.name: answers[case.name] for case in cases}
+
+
+def service_cidrs(module: str) -> str:
+    return getattr(importlib.import_module(f"cases.{module}"), "SERVICE_CIDRS", DUAL_STACK)
+
+
+def modules_for(server: Server, modules: list[str]) -> list[str]:
+    """Returns those of `modules` that are written for the Service ranges of `server`."""
+    session = Session(server, "default")
+    with closing(session.connection):
+        cidrs = ",".join(session.must("GET", "/apis/networking.k8s.io/v1/servicecidrs/kubernetes")["spec"]["cidrs"])
+    if selected := [module for module in modules if service_cidrs(module) == cidrs]:
+        return selected
+    raise ValueError(f"none of {modules} is written for the Service ranges {cidrs}")
+
+
+def record(server: Server, modules: list[str]) -> None:
+    for module in modules_for(server, modules):
+        answers = run_module(server, module)
+        save(module, answers)
+        print(f"{module}: recorded {len(answers)} cases")
 
 
 def save(module: str, answers: Answers) -> None:
@@ -94,7 +117,7 @@ def replay(server: Server, modules: list[str]) -> list[str]:
     """Returns the problems: unexplained mismatches, and differences that are undocumented or no longer occur."""
     problems = []
     seen: Counter[str] = Counter()
-    for module in modules:
+    for module in modules_for(server, modules):
         differences: list[Difference] = importlib.import_module(f"cases.{module}").DIFFERENCES
         seen.update({difference.name: 0 for difference in differences})
         recorded, actual = load(module), run_module(server, module)
@@ -129,18 +152,21 @@ def main() -> int:
         help="record: the directory of kube-apiserver and kube-controller-manager, or a JSON file with the url, token "
         "and ca_file of a running control plane; replay: the URL of a Fairlead server without TLS",
     )
-    parser.add_argument("modules", nargs="*", default=MODULES, help="modules of cases/ (default: all)")
+    parser.add_argument(
+        "modules", nargs="*", default=MODULES, help="modules of cases/ (default: all that suit the server)"
+    )
     arguments = parser.parse_args()
     if arguments.action == "replay":
         problems = replay(Server(arguments.target), arguments.modules)
         print(*problems, f"{len(problems)} problems", sep="\n")
         return 1 if problems else 0
     target = Path(arguments.target).resolve()
-    with kubernetes(target) if target.is_dir() else nullcontext(Server(**json.loads(target.read_text()))) as server:
-        for module in arguments.modules:
-            answers = run_module(server, module)
-            save(module, answers)
-            print(f"{module}: recorded {len(answers)} cases")
+    if not target.is_dir():
+        record(Server(**json.loads(target.read_text())), arguments.modules)
+        return 0
+    for cidrs in sorted({service_cidrs(module) for module in arguments.modules}):
+        with kubernetes(target, cidrs) as server:
+            record(server, arguments.modules)
     return 0
 
 

@@ -139,6 +139,14 @@ def empty_selector(case: str, kubernetes: Json, fairlead: Json) -> bool:
     return '{"selector":{}}' in case and same_except(kubernetes, fairlead, without("selector"))
 
 
+def headless_families(case: str, kubernetes: Json, fairlead: Json) -> bool:
+    if " headless " not in case or not accepted(fairlead):
+        return False
+    if invalid(kubernetes):
+        return all(field.startswith("spec.ipFamil") for field in fields(kubernetes))
+    return "PreferDualStack" in case and same_except(kubernetes, fairlead, without("ipFamilies"))
+
+
 def difference(name: str, rule: Callable[[str, Json, Json], bool]) -> Difference:
     def explains(mismatch: Mismatch) -> bool:
         answers = mismatch.kubernetes, mismatch.fairlead
@@ -172,4 +180,9 @@ METADATA = [
     difference("source-ranges-annotation", ignored_annotation),
     difference("service-generation", service_generation),
     difference("null-values", null_values),
+]
+SINGLE_STACK = [
+    difference("accepted-with-warning", tolerated),
+    difference("address-errors", address_errors),
+    difference("headless-families", headless_families),
 ]

@@ -468,7 +468,8 @@ async fn simple_commands_print_expected_output() {
     ok(&["label", "svc", "web", "app-"], "service/web unlabeled\n").await;
     ok(
         &["api-resources", "-o", "name", "--namespaced=false"],
-        "namespaces\nnodes\naddresspools.fairlead.io\ningressclasses.networking.k8s.io\n",
+        "namespaces\nnodes\naddresspools.fairlead.io\ningressclasses.networking.k8s.io\n\
+         clusterrolebindings.rbac.authorization.k8s.io\nclusterroles.rbac.authorization.k8s.io\n",
     )
     .await;
     let output = fairlead(&[&mock], &["completion", "bash"], "").await;

@@ -56,7 +56,7 @@ fn status_expose_and_why_follow_the_registered_pods() {
         assert!(succeeded && output.matches(WARNING).count() == expected, "{output}");
     }
 
-    let manifests = ["ServiceAccount", "PersistentVolumeClaim", "ConfigMap"]
+    let manifests = ["LimitRange", "PersistentVolume", "ConfigMap"]
         .map(|kind| format!("apiVersion: v1\nkind: {kind}\nmetadata: {{name: mixed}}\n"));
     let (succeeded, output) = kubectl("apply -f -", &manifests.join("---\n"));
     assert!(!succeeded && output.contains("configmap/mixed created"), "{output}");

@@ -456,7 +456,7 @@ fn malformed_reads_are_rejected() {
     for (path, code) in [
         ("/api/v1/namespaces/default/services/../../../../etc/passwd", 400),
         ("/api/v1/namespaces/%2e%2e/services", 400),
-        ("/api/v1/serviceaccounts", 404),
+        ("/api/v1/limitranges", 404),
         ("/apis/apps/v1beta1/deployments", 404),
         ("/api/v1/namespaces/default/services?labelSelector=a%20in", 400),
         ("/api/v1/namespaces/default/services?fieldSelector=spec.nothing=1", 400),

@@ -19,6 +19,7 @@ mod common;
 mod compatibility;
 mod conformance;
 mod connectivity;
+mod containers;
 mod deployments;
 mod dev;
 mod diagnose;

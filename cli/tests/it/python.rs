@@ -1,9 +1,9 @@
-//! Runs `python/session.py`, which uses the unmodified Kubernetes Python client from PyPI, against a server with TLS
-//! and an agent.
+//! Runs `python/session.py` and `python/every_kind.py`, which use the unmodified Kubernetes Python client from PyPI,
+//! against a server with TLS and an agent.
 //!
 //! `deploy/build/python-client.sh` fetches the client, which needs network access the first time.
 
-use crate::common::{Cluster, text};
+use crate::common::{Cluster, Process, run, text, write};
 use crate::conformance::ConformanceResults;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -66,4 +66,27 @@ fn python_client_behaves_as_with_kubernetes() {
     assert!(exit_status.success(), "{}\n{}", std::fs::read_to_string(stderr_log).unwrap(), cluster.logs());
     assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
     results.check_or_update("python");
+}
+
+#[test]
+fn python_client_decodes_every_kind() {
+    let python = python();
+    let cluster = Cluster::start_secure(1, &[]);
+    let (admin, _) = cluster.kubeconfigs("default");
+    let (dir, workloads) = (cluster.dir.path(), cluster.dir.path().join("workloads"));
+    std::fs::create_dir(&workloads).unwrap();
+    let workload = "apiVersion: fairlead.io/v1\nkind: Workload\nname: web\nlabels: {app: web}\nports: [{port: 80}]\n";
+    write(&workloads, "web.yaml", workload);
+    let mut agent = cluster.fairlead();
+    agent.args(["--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
+    agent.args(["--node-name", "a1", "--container-socket", "off", "--systemd", "off"]);
+    agent.arg("--state-dir").arg(dir.join("a1")).arg("--workloads-dir").arg(&workloads);
+    agent.env("FAIRLEAD_TOKEN", cluster.ok(&["token", "create"], "").trim()).env("FAIRLEAD_DNS_UPSTREAM", "none");
+    let agent = Process::start(&mut agent, dir.join("a1.log"));
+
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
+    let mut command = Command::new("timeout");
+    command.arg("300").arg(python).arg("-B").arg(tests.join("python/every_kind.py")).arg(admin);
+    let output = run(command.env("HOME", dir).env("PYTHONPATH", tests.join("differential")), "");
+    assert!(output.status.success(), "{}\n{}-- agent\n{}", text(&output.stderr), cluster.logs(), agent.output());
 }

@@ -9,6 +9,8 @@ use fairlead_proto::v1::workloads_client::WorkloadsClient;
 use fairlead_proto::v1::{Container, DeletePodRequest, ObjectMeta, Pod, PodSpec, TellRequest, WritePodRequest};
 use fairlead_testkit::bus::{Daemon, SharedUnits, Systemd, UnitState};
 use serde_json::Value;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
@@ -87,6 +89,13 @@ impl Host {
         started.elapsed()
     }
 
+    /// Waits until the message of a pod's `Ready` condition contains `text`.
+    fn wait_for_message(&self, name: &str, text: &str) {
+        eventually(&format!("{name} reports {text:?}"), || {
+            self.pod(name)?["status"]["conditions"].to_string().contains(text).then_some(())
+        });
+    }
+
     fn wait_gone(&self, name: &str) {
         eventually(&format!("{name} is gone"), || self.pod(name).is_none().then_some(()));
     }
@@ -119,19 +128,19 @@ fn workload_files_sync_to_pods_across_agent_crashes() {
     eventually("the pod is an endpoint", || host.endpoints("web").contains("127.0.0.1").then_some(()));
     let web_uid = host.uid("web-n1");
 
-    // Changing a label updates the pod in place. Changing a port replaces it.
+    // Changing a label or a port updates the pod in place.
     host.write_workload("web.yaml", "name: web\nlabels: {app: web, v: \"2\"}\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
     eventually("the label is updated", || (host.pod("web-n1")?["metadata"]["labels"]["v"] == "2").then_some(()));
     assert_eq!(host.uid("web-n1"), web_uid);
     assert!(host.is_ready("web-n1"), "a label change must not reset readiness");
     host.write_workload("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
-    // The pod may be briefly absent while it is replaced.
-    eventually("the pod is replaced", || (host.pod("web-n1")?["metadata"]["uid"] != web_uid.as_str()).then_some(()));
-    host.wait_ready("web-n1");
+    let port = || host.pod("web-n1")?["spec"]["containers"][0]["ports"][0]["containerPort"].as_u64();
+    eventually("the port is updated", || (port()? == 8081).then_some(()));
+    assert!(host.pod("web-n1").unwrap()["metadata"]["labels"]["v"].is_null());
+    assert!(host.uid("web-n1") == web_uid && host.is_ready("web-n1"));
 
     // A broken file is reported by `check` and in an event, and its pod is left alone.
     assert!(host.check().0.contains("workloads: 1 from file"), "{}", host.check().0);
-    let web_uid = host.uid("web-n1");
     host.write_workload("web.yaml", "name: web\nprots: [8080]\n");
     eventually("check reports the broken file", || host.check().0.contains("web.yaml: unknown field").then_some(()));
     assert!(!host.check().1);
@@ -170,6 +179,76 @@ fn workload_files_sync_to_pods_across_agent_crashes() {
     std::fs::rename(host.cluster.dir.path().join("aside"), &host.workloads).unwrap();
     eventually("check passes", || host.check().1.then_some(()));
     assert_eq!((host.uid("db-n1"), host.uid("other")), (db_uid, other_uid), "{}", host.log());
+}
+
+/// Starts a server that reports its role to clients that know the password. Returns its port and the role.
+fn start_database() -> (u16, Arc<Mutex<&'static str>>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (port, role) = (listener.local_addr().unwrap().port(), Arc::new(Mutex::new("slave")));
+    let current = role.clone();
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut line = String::new();
+            let _ = BufReader::new(&stream).read_line(&mut line);
+            let response = match line.as_str() {
+                "AUTH hunter2\r\n" => format!("+OK\r\nrole:{}\r\n", current.lock().unwrap()),
+                other => format!("-WRONGPASS {other}"),
+            };
+            let _ = stream.write_all(response.as_bytes());
+        }
+    });
+    (port, role)
+}
+
+#[test]
+fn role_probe_starts_quickly_changes_in_place_and_keeps_its_password() {
+    let mut host = Host::start(&["--systemd", "off", "--container-socket", "off"]);
+    let (port, role) = start_database();
+    let file = |password: &str, timing: &str| {
+        let socket = format!(r"{{port: {port}, send: 'AUTH {password}\r\n', expect: 'role:master'}}");
+        format!("name: db\nports: [{port}]\nreadinessProbe: {{tcpSocket: {socket}, failureThreshold: 1, {timing}}}\n")
+    };
+    host.write_workload("db.yaml", &file("hunter1", "periodSeconds: 600"));
+    host.wait_for_message("db-n1", "(it starts with WRONGPASS)");
+    host.write_workload("db.yaml", &file("hunter2", "periodSeconds: 600"));
+    host.wait_for_message("db-n1", "does not contain the expected text\"");
+    *role.lock().unwrap() = "master";
+    println!("ready after {:?}, with a period of ten minutes", host.wait_ready("db-n1"));
+
+    host.cluster.ok(&["label", "pod", "db-n1", "role=primary"], "");
+    host.cluster.ok(&["annotate", "pod", "db-n1", "note=kept"], "");
+    let before = host.pod("db-n1").unwrap();
+    host.write_workload("db.yaml", &file("hunter2", "periodMilliseconds: 200"));
+    let after = eventually("the period is updated", || {
+        host.pod("db-n1").filter(|pod| pod["spec"]["containers"][0]["readinessProbe"]["periodSeconds"] == 1)
+    });
+    for field in ["/metadata/uid", "/metadata/labels", "/metadata/annotations/note", "/status"] {
+        assert_eq!(after.pointer(field).unwrap(), before.pointer(field).unwrap(), "{field}");
+    }
+    assert!(!format!("{before}{after}{}", host.log()).contains("hunter"));
+    *role.lock().unwrap() = "slave";
+    eventually("the replica is not ready", || (!host.is_ready("db-n1")).then_some(()));
+
+    // Without its declaration, the probe must not settle for a connection.
+    host.agent.as_mut().unwrap().kill_9();
+    host.write_workload("db.yaml", "name: [");
+    host.start_agent();
+    host.wait_for_message("db-n1", "send and expect are unknown");
+}
+
+#[test]
+fn missing_polkit_rule_is_reported_while_an_exec_probe_needs_it() {
+    let daemon = Daemon::start();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let _systemd = runtime.block_on(Systemd::start(&daemon, SharedUnits::default()));
+    let host = Host::start(&["--systemd", &daemon.address(), "--container-socket", "off"]);
+    host.write_workload("db.yaml", "name: db\nuser: nobody\nreadinessProbe: {exec: {command: [/bin/true]}}\n");
+    let problem = "exec probes need a polkit rule";
+    host.wait_for_message("db-n1", problem);
+    eventually("check names the file", || host.check().0.contains(&format!("db.yaml: {problem}")).then_some(()));
+    host.write_workload("db.yaml", "name: db\n");
+    host.wait_ready("db-n1");
+    eventually("the problem is gone", || (!host.check().0.contains("problem(s)")).then_some(()));
 }
 
 #[test]
@@ -383,7 +462,7 @@ fn node_can_write_only_its_own_workloads() {
         assert_eq!(code(n1.write_pod(write(labelled, &db)).await), Code::Ok);
         assert_eq!(uid("db-n1"), db);
         let changed_spec = workload_pod("db-n1", "n1", |pod| pod.spec.as_mut().unwrap().host_network = true);
-        assert_eq!(code(n1.write_pod(write(changed_spec, &db)).await), Code::InvalidArgument, "the spec is immutable");
+        assert_eq!(code(n1.write_pod(write(changed_spec, &db)).await), Code::Ok, "its node may change the spec");
         assert_eq!(code(n1.write_pod(write(workload_pod("db-n1", "n1", |_| {}), "other")).await), Code::Aborted);
         assert_eq!(code(n1.delete_pod(delete("db-n1", "other")).await), Code::Aborted);
         assert_eq!(

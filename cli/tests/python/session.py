@@ -82,7 +82,7 @@ def told_versions(api):
     services = next(one for one in resources if one.name == "services")
     same((services.kind, services.namespaced, services.short_names), ("Service", True, ["svc"]))
     groups = {group.name for group in client.ApisApi(api).get_api_versions().groups}
-    assert "discovery.k8s.io" in groups and "policy" not in groups, groups
+    assert "discovery.k8s.io" in groups and "storage.k8s.io" not in groups, groups
     found = dynamic.DynamicClient(api).resources.get(api_version="v1", kind="Namespace")
     assert "default" in {item.metadata.name for item in found.get().items}
     works("discovery")

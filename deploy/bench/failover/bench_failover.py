@@ -18,13 +18,14 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import cost  # noqa: E402
 import faults  # noqa: E402
 import rack  # noqa: E402
+import switchover  # noqa: E402
 from figures import Figures  # noqa: E402
 from lab import run  # noqa: E402
 from launcher import between, check_machine, executable, launch, list_of  # noqa: E402
 from testbed import RATE, TIMEOUT_SECONDS, Testbed  # noqa: E402
 
-TOOLS = ("haproxy", "iptables", "keepalived", "nft")
-ROWS = [*faults.TRIALS, "probes", "rack", "cost"]
+TOOLS = ("haproxy", "iptables", "keepalived", "nft", "patroni", "redis-sentinel")
+ROWS = [*faults.TRIALS, *switchover.DATABASES, "probes", "rack", "cost"]
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -38,7 +39,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--nodes", type=partial(between, 4, 50), default=12, help="for the row probes (default: 12)")
     add("--rack-nodes", type=partial(between, 10, 120), default=100, help="for the row rack (default: 100)")
     arguments = parser.parse_args()
-    check_machine(parser, TOOLS, "bench-failover")
+    check_machine(parser, TOOLS, "bench-failover databases")
     return arguments
 
 
@@ -55,6 +56,10 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
             if name in arguments.rows:
                 announce(f"{name}, round {number + 1} of {arguments.rounds}")
                 trial(testbed, figures)
+    for name in switchover.DATABASES:
+        if name in arguments.rows:
+            announce(name)
+            switchover.measure(testbed, figures, name, arguments.rounds)
     if "probes" in arguments.rows:
         announce("probes")
         cost.probe_traffic(testbed, figures, arguments.nodes, arguments.rounds)

@@ -20,7 +20,7 @@ from lab import SCENARIOS  # noqa: E402
 from run import DEPLOY  # noqa: E402
 
 
-def build_tools(directory):
+def build_tools(directory, _scenarios):
     """Fills the directory that each sandbox mounts as `lab.TOOLS_ROOT`."""
     directory.chmod(0o755)
     (directory / "bin").mkdir()

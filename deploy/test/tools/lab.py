@@ -3,15 +3,21 @@
 lan   10.0.0.1    the server, with TLS and default flags, and the administrator
 n1    10.0.0.11   a node with an agent and the backends
 n2    10.0.0.12   a host without an agent, for the program under test
+
+A scenario that asks for machines has its servers on those instead:
+
+m1…   10.0.0.21…  nodes with an agent and `fairlead dns install`; the first three also have a server
 """
 
 import json
 import os
 import re
 
+from case import LAN
 from catalog import PROFILES, profile
 from cluster import workloads_directory
 from daemons import BOOTSTRAP, Daemon, Servers
+from machine import Machine
 from outside import start_nginx
 from sandbox import WORK
 from system import wait_for
@@ -25,16 +31,27 @@ _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
 # {name: (profile, data planes)}
 SCENARIOS = {}
+SLOW = []
+# {name: function that adds to the directory that becomes TOOLS_ROOT}
+PREPARATIONS = {}
 
 
-def scenario(name, summary, **arguments):
-    """Registers a function that takes a Lab and `arguments`. A function may be registered several times."""
+def scenario(name, summary, *, machines=0, containers=False, slow=False, prepare=None, **arguments):
+    """Registers a function that takes a Lab and `arguments`. A function may be registered several times.
+
+    With `containers`, the agent of each machine uses the Docker daemon that the scenario starts on that machine.
+    `prepare` runs outside the sandbox, where it can download programs. --short leaves out a `slow` scenario.
+    """
 
     def register(function):
         # The host profiles are in the same catalog.
         key = f"tools/{name}"
-        profile(key, summary)(lambda case: function(Lab(case), **arguments))
+        profile(key, summary)(lambda case: function(Lab(case, machines, containers), **arguments))
         SCENARIOS[name] = (PROFILES[key], ("nftables",))
+        if slow:
+            SLOW.append(name)
+        if prepare:
+            PREPARATIONS[name] = prepare
         return function
 
     return register
@@ -49,19 +66,59 @@ def log_lines(daemon):
 
 
 class Lab:
-    def __init__(self, case):
+    def __init__(self, case, machines, containers):
+        self._containers = containers
         self.expect, self.eventually, self.mode = case.expect, case.eventually, case.mode
         case.build()
         self.lan, self.n1, self.n2 = case.lan, case.n1, case.n2
         os.chdir(HOME)
         os.environ["FAIRLEAD_DNS_UPSTREAM"] = "none"
-        self.cluster = Servers(self.lan, [self.lan], [])
+        self.machines = [self._add_machine(number) for number in range(1, machines + 1)]
+        self.cluster = Servers(self.lan, self.machines[:3] or [self.lan], [])
         self.cluster.wait_until_ready()
         self.cluster.cli("kubeconfig", "-o", HOME / "admin.kubeconfig")
         os.environ["KUBECONFIG"] = str(HOME / "admin.kubeconfig")
         # A new cluster stores record kinds only once it has raised its machine version.
         trial = ("create", "configmap", "trial", "--dry-run=server")
         wait_for("record kinds", lambda: self.kubectl(*trial, check=False).returncode == 0)
+        for machine in self.machines:
+            self._start_node(machine)
+        for machine in self.machines:
+            wait_for(f"the agent of {machine.name}", machine.answers_dns)
+            machine.run("fairlead", "dns", "install")
+
+    def _add_machine(self, number: int) -> Machine:
+        machine = Machine.create(f"m{number}")
+        self.lan.connect(machine.name, machine, "eth0", bridge="br0")
+        machine.add_address("eth0", LAN, 20 + number)
+        machine.route("add", None, self.lan.ip)
+        machine.boot()
+        return machine
+
+    def _start_node(self, machine: Machine) -> None:
+        machine.write("/etc/fairlead/token", self.cluster.cli("token", "create").stdout)
+        flags = ["--token-file=/etc/fairlead/token", f"--mode={self.mode}", "--systemd=off"]
+        # The machine's own /run, so only an engine that the scenario starts there.
+        flags.append("--container-socket=/run/docker.sock" if self._containers else "--container-socket=off")
+        machine.start("agent", "fairlead", "--server", ",".join(self.cluster.grpc), "agent", *flags)
+
+    def power_off(self, machine: Machine) -> None:
+        """Cuts the link first, so that no other host hears of it, and then kills every process."""
+        self.lan.configure(f"link set {machine.name} down")
+        machine.halt()
+        for server in self._servers_on(machine):
+            server.kill()
+
+    def power_on(self, machine: Machine) -> None:
+        """Starts the machine's server and agent again. The scenario starts its own programs."""
+        self.lan.configure(f"link set {machine.name} up")
+        machine.boot()
+        for server in self._servers_on(machine):
+            server.start()
+        self._start_node(machine)
+
+    def _servers_on(self, machine: Machine) -> list[Daemon]:
+        return [server for server in self.cluster.members if server.host is machine]
 
     def start_agent(self):
         agent, _ = self.cluster.agent(self.n1, self.mode, [])
@@ -96,8 +153,8 @@ class Lab:
         self.lan.run("fairlead", "--config", config, "kubeconfig", "-o", kubeconfig)
         return kubeconfig
 
-    def administrator_shell(self, script):
-        return self.lan.shell(f"export FAIRLEAD_CONFIG={BOOTSTRAP / 'admin.yaml'}\n{script}")
+    def administrator_shell(self, script, host=None):
+        return (host or self.lan).shell(f"export FAIRLEAD_CONFIG={BOOTSTRAP / 'admin.yaml'}\n{script}")
 
     def kubectl(self, *arguments, **options):
         return self.lan.run("kubectl", *arguments, **options)

@@ -1,15 +1,33 @@
-"""The examples of docs/tools.md, so that scenarios run them as written."""
+"""The code blocks of the manual, so that scenarios run them as written.
+
+A block in any language but `sh` is a file if its first line is a comment with only the file's name.
+"""
 
 import re
 
 from lab import HOME, TOOLS_ROOT
+from machine import Machine
 
 
-def load_examples(heading):
-    """Saves the section's YAML blocks under the names in their first lines, and returns its shell blocks."""
-    section = (TOOLS_ROOT / "tools.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    blocks = re.findall(r"^```(\w+)\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
+def load_examples(heading: str) -> list[str]:
+    """Saves the files of a section of docs/tools.md, and returns its shell blocks."""
+    return _load((TOOLS_ROOT / "docs/tools.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0], ())
+
+
+def load_recipe(name: str, *machines: Machine) -> list[str]:
+    """Saves the files of docs/recipes/NAME.md, and returns its shell blocks. Absolute paths are on `machines`."""
+    return _load((TOOLS_ROOT / f"docs/recipes/{name}.md").read_text(), machines)
+
+
+def _load(markdown: str, machines: tuple[Machine, ...]) -> list[str]:
+    blocks = re.findall(r"^```(\w+)\n(.*?)^```$", markdown, re.MULTILINE | re.DOTALL)
     for language, text in blocks:
-        if language == "yaml":
-            (HOME / text.splitlines()[0].removeprefix("# ")).write_text(text)
+        if language == "sh" or not (named := re.match(r"# (\S+)\n", text)):
+            continue
+        if named[1].startswith("/"):
+            for machine in machines:
+                machine.write(named[1], text)
+        else:
+            (HOME / named[1]).parent.mkdir(parents=True, exist_ok=True)
+            (HOME / named[1]).write_text(text)
     return [text for language, text in blocks if language == "sh"]

@@ -1,12 +1,10 @@
 #!/usr/bin/env python3
-"""Tests Fairlead's Kubernetes API with unmodified Helm, Traefik, kubectl, kube-proxy and others. Needs root.
+"""Tests Fairlead's Kubernetes API with unmodified Helm, Traefik and others, and the recipes. Needs root.
 
 Every scenario runs in a sandbox of the host profiles (../hosts), which has no link to the machine's network.
 """
 
-import os
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
@@ -19,7 +17,8 @@ sys.path.append(str(HERE.parent / "dns"))
 
 import scenario_runner  # noqa: E402
 import scenarios  # noqa: E402, F401 - registers the scenarios
-from lab import SCENARIOS  # noqa: E402
+from lab import PREPARATIONS, SCENARIOS, SLOW  # noqa: E402
+from programs import add_program  # noqa: E402
 from run import DEPLOY  # noqa: E402
 
 # {name in the sandbox: (pin file in deploy/build/conda, program)}
@@ -34,22 +33,18 @@ PROGRAMS = {
 }
 
 
-def collect_tools(directory):
+def collect_tools(directory: Path, selected: list[str]) -> None:
     """Fills the directory that each sandbox mounts as `lab.TOOLS_ROOT`."""
+    directory.chmod(0o755)
     (directory / "bin").mkdir()
     for name, (pins, program) in PROGRAMS.items():
-        installed = subprocess.run([DEPLOY / "build/conda.sh", pins], stdout=subprocess.PIPE, text=True, check=False)
-        if installed.returncode != 0:
-            sys.exit(f"run.py: could not install {name}")
-        # Not a symbolic link, because the sandbox's mounts may cover the cache.
-        source, target = Path(installed.stdout.strip(), "bin", program), directory / "bin" / name
-        try:
-            os.link(source, target)
-        except OSError:
-            shutil.copy(source, target)
+        add_program(directory, name, pins, program)
+    for prepare in dict.fromkeys(PREPARATIONS[name] for name in selected if name in PREPARATIONS):
+        prepare(directory)
     shutil.copytree(HERE / "chart", directory / "chart")
-    shutil.copy(DEPLOY.parent / "docs/tools.md", directory)
+    shutil.copytree(HERE / "guest", directory / "guest")
+    shutil.copytree(DEPLOY.parent / "docs", directory / "docs")
 
 
 if __name__ == "__main__":
-    sys.exit(scenario_runner.main(__doc__, SCENARIOS, collect_tools))
+    sys.exit(scenario_runner.main(__doc__, SCENARIOS, collect_tools, SLOW))

@@ -296,7 +296,7 @@ mod tests {
 
     #[test]
     fn unknown_groups_and_versions_have_no_document() {
-        assert_eq!(api_group("policy"), None);
+        assert_eq!(api_group("storage.k8s.io"), None);
         assert_eq!(api_group(""), None);
         assert_eq!(api_resources("discovery.k8s.io", "v1beta1"), None);
         assert_eq!(api_resources("discovery.k8s.io", ""), None);

@@ -46,8 +46,6 @@ pub struct Kind {
 const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
 const WITHOUT_DELETE_COLLECTION: &[&str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
 const READ: &[&str] = &["get", "list", "watch"];
-/// For objects that are computed for each request, so that there are no changes to watch.
-const READ_WITHOUT_WATCH: &[&str] = &["get", "list"];
 const CREATE: &[&str] = &["create"];
 const STATUS: Subresource = Subresource { name: "status", verbs: &["get", "patch", "update"] };
 const SCALE: Subresource = Subresource { name: "scale", ..STATUS };
@@ -76,7 +74,7 @@ const COMPUTED: &[Kind] = &[
         kind: "ReplicaSet",
         short_names: &["rs"],
         namespaced: true,
-        verbs: READ_WITHOUT_WATCH,
+        verbs: READ,
         definition: "io.k8s.api.apps.v1.ReplicaSet",
         ..DEFAULTS
     },
@@ -138,18 +136,9 @@ const COMPUTED: &[Kind] = &[
     },
 ];
 
-/// The kinds that are always empty. `kubectl apply --prune` fails unless it can list each of them.
+/// The kinds that are always empty, because clients fail unless they can list them. kubectl and Terraform look for
+/// schemas among the CustomResourceDefinitions, and `kubectl apply --prune` lists the others.
 const PLACEHOLDERS: &[Kind] = &[
-    Kind {
-        plural: "persistentvolumeclaims",
-        singular: "persistentvolumeclaim",
-        kind: "PersistentVolumeClaim",
-        short_names: &["pvc"],
-        namespaced: true,
-        verbs: READ,
-        definition: "io.k8s.api.core.v1.PersistentVolumeClaim",
-        ..DEFAULTS
-    },
     Kind {
         plural: "persistentvolumes",
         singular: "persistentvolume",
@@ -167,6 +156,16 @@ const PLACEHOLDERS: &[Kind] = &[
         namespaced: true,
         verbs: READ,
         definition: "io.k8s.api.core.v1.ReplicationController",
+        ..DEFAULTS
+    },
+    Kind {
+        group: "apiextensions.k8s.io",
+        plural: "customresourcedefinitions",
+        singular: "customresourcedefinition",
+        kind: "CustomResourceDefinition",
+        short_names: &["crd", "crds"],
+        verbs: READ,
+        definition: "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
         ..DEFAULTS
     },
     Kind {
@@ -209,7 +208,7 @@ fn from_stored(kind: StoredKind) -> Kind {
     let package = match info.group.split_once('.') {
         None if info.group.is_empty() => "io.k8s.api.core".to_owned(),
         None => format!("io.k8s.api.{}", info.group),
-        Some((package, "k8s.io")) => format!("io.k8s.api.{package}"),
+        Some((package, "k8s.io" | "authorization.k8s.io")) => format!("io.k8s.api.{package}"),
         // The reversed group, as for custom resources.
         Some(_) => info.group.rsplit('.').collect::<Vec<_>>().join("."),
     };
@@ -380,15 +379,19 @@ mod tests {
     fn groups_are_unique_with_core_first() {
         let groups: Vec<_> = group_versions().into_iter().map(|(group, _)| group).collect();
         let others = [
+            "apiextensions.k8s.io",
             "apps",
             "authentication.k8s.io",
             "authorization.k8s.io",
+            "autoscaling",
             "batch",
             "coordination.k8s.io",
             "discovery.k8s.io",
             "events.k8s.io",
             "fairlead.io",
             "networking.k8s.io",
+            "policy",
+            "rbac.authorization.k8s.io",
         ];
         assert_eq!(groups, [&[""][..], &others].concat());
     }

@@ -14,8 +14,10 @@ pub(super) const MAX_PROBLEMS: usize = 1_000;
 pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     let metadata = object.metadata();
     let kind = object.object_kind();
-    let name_problems = |name: &str| {
-        if kind.info().name_is_label { names::label_problems(name) } else { names::subdomain_problems(name) }
+    let name_problems = |name: &str| match kind {
+        _ if kind.is_rbac() => names::path_segment_problems(name),
+        _ if kind.info().name_is_label => names::label_problems(name),
+        _ => names::subdomain_problems(name),
     };
     if metadata.name.is_empty() {
         let detail = if metadata.generate_name.is_empty() { "name or generateName is required" } else { "" };

@@ -111,7 +111,7 @@ pub fn validate_new_pod_ips(new: &Object, old: Option<&Object>) -> Vec<Invalid> 
     new.as_pod().map(|new| pod::validate_new_ips(new, old.and_then(Object::as_pod))).unwrap_or_default()
 }
 
-/// Returns the warnings that Kubernetes would send for `object` in `Warning:` headers.
+/// Returns the warnings for a write of `object`: those that Kubernetes would send, and those about what has no effect.
 #[must_use]
 pub fn warnings(object: &Object) -> Vec<String> {
     if let Some(inner) = object.as_endpoints() {
@@ -119,6 +119,9 @@ pub fn warnings(object: &Object) -> Vec<String> {
     }
     if object.as_resource_quota().is_some() {
         return record::quota::warnings(object);
+    }
+    if let Some(warning) = record::no_effect_warning(object.object_kind()) {
+        return vec![warning];
     }
     let slice_warnings = object.as_slice().map(slice::warnings).unwrap_or_default();
     object.as_service().map(service::warnings).unwrap_or(slice_warnings)

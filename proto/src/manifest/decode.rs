@@ -1,7 +1,7 @@
 //! Decodes a manifest into a message, validating its fields against the Kubernetes schema.
 
 use crate::manifest::codec::Codec;
-use crate::manifest::{kind_by_name, overlay, render, schema, slices, typed};
+use crate::manifest::{kind_by_name, overlay, published_ports, render, schema, slices, typed};
 use crate::model::Invalid;
 use crate::model::kinds::stored_kinds;
 use crate::v1::{Kind, Object, object};
@@ -81,6 +81,9 @@ fn to_message(kind: Kind, value: &mut Value) -> Result<Object, Vec<Invalid>> {
     let revision = value.get_mut("metadata").and_then(|metadata| metadata.as_object_mut()?.remove("resourceVersion"));
     if kind == Kind::EndpointSlice {
         slices::drop_topology(value);
+    }
+    if kind == Kind::Pod {
+        published_ports::restore_container_ports(value);
     }
     macro_rules! deserialize_by_kind {
         ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {

@@ -6,6 +6,7 @@
 //! - A three-way merge is idempotent.
 
 mod codec;
+mod daemon_endpoints;
 mod decode;
 mod documents;
 mod endpoints;
@@ -14,17 +15,20 @@ mod merge;
 pub mod merge_keys;
 mod overlay;
 mod parsed_document;
+mod published_ports;
 mod render;
 mod schema;
 mod slices;
 mod typed;
 mod yaml;
 
+pub use daemon_endpoints::set_kubelet_port;
 pub use decode::{Decoded, decode, decode_in_place, decode_merged, drop_nulls};
 pub use documents::{MAX_FILE_BYTES, MAX_MANIFEST_BYTES, ManifestError, documents, raw_documents};
 pub use merge::three_way;
 pub use overlay::{canonical, with_field_from};
 pub use parsed_document::ParsedDocument;
+pub use published_ports::restore_container_ports;
 pub use render::render;
 pub use slices::{
     has_slice_ranges, record_of_slice, records_of_slice, render_slice_ranges, render_slices, starts_slice_range,

@@ -12,7 +12,7 @@ use std::fmt;
 /// The schema types that the table of kinds names.
 mod api {
     pub(super) use crate::manifest::fairlead_kinds as fairlead;
-    pub(super) use k8s_openapi::api::{apps, coordination, core, discovery, networking};
+    pub(super) use k8s_openapi::api::{apps, autoscaling, coordination, core, discovery, networking, policy, rbac};
 }
 
 /// The location of a field in a manifest.

@@ -21,6 +21,9 @@ pub const SLOW_START: &str = "fairlead.io/slow-start";
 pub const SCHEDULER: &str = "fairlead.io/scheduler";
 /// Service annotation: `false` stops nodes from ejecting endpoints to which their connections fail.
 pub const OUTLIER_EJECTION: &str = "fairlead.io/outlier-ejection";
+/// Service annotation: `true` makes nodes reset the TCP connections to an endpoint that is no longer ready or no longer
+/// part of the Service.
+pub const CLOSE_ON_UNREADY: &str = "fairlead.io/close-on-unready";
 /// Service annotation: the addresses to assign from a pool, separated by commas, at most one per IP family.
 pub const LOAD_BALANCER_IPS: &str = "fairlead.io/load-balancer-ips";
 /// Service annotation: the name of the AddressPool to assign addresses from.
@@ -125,7 +128,15 @@ pub fn parse_slow_start(text: &str) -> Option<u32> {
 pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) {
     let supported: &[&str] = match kind {
         Kind::Pod => &[WEIGHT],
-        Kind::Service => &[SLOW_START, SCHEDULER, OUTLIER_EJECTION, LOAD_BALANCER_IPS, ADDRESS_POOL, ALLOW_SHARED_IP],
+        Kind::Service => &[
+            SLOW_START,
+            SCHEDULER,
+            OUTLIER_EJECTION,
+            CLOSE_ON_UNREADY,
+            LOAD_BALANCER_IPS,
+            ADDRESS_POOL,
+            ALLOW_SHARED_IP,
+        ],
         Kind::Node => &[DRAIN],
         _ => &[],
     };
@@ -144,7 +155,9 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
                 let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
                 format!("must be one of {}", names.join(", "))
             }
-            OUTLIER_EJECTION if value != "true" && value != "false" => "must be \"true\" or \"false\"".to_owned(),
+            OUTLIER_EJECTION | CLOSE_ON_UNREADY if value != "true" && value != "false" => {
+                "must be \"true\" or \"false\"".to_owned()
+            }
             LOAD_BALANCER_IPS if pool::parse_load_balancer_ips(value).is_none() => {
                 "must be an IP address, or an IPv4 and an IPv6 address separated by a comma".to_owned()
             }
@@ -180,6 +193,8 @@ mod tests {
             (Kind::Service, SCHEDULER, "mh"),
             (Kind::Service, OUTLIER_EJECTION, "false"),
             (Kind::Service, OUTLIER_EJECTION, "true"),
+            (Kind::Service, CLOSE_ON_UNREADY, "true"),
+            (Kind::Service, CLOSE_ON_UNREADY, "false"),
             (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200"),
             (Kind::Service, LOAD_BALANCER_IPS, "2001:db8::1, 192.0.2.200"),
             (Kind::Service, ADDRESS_POOL, "lan"),
@@ -198,6 +213,9 @@ mod tests {
             (Kind::Service, SLOW_START, "99999999999m"),
             (Kind::Service, SCHEDULER, "random"),
             (Kind::Service, OUTLIER_EJECTION, "off"),
+            (Kind::Service, CLOSE_ON_UNREADY, "True"),
+            (Kind::Service, CLOSE_ON_UNREADY, ""),
+            (Kind::Pod, CLOSE_ON_UNREADY, "true"),
             (Kind::Service, LOAD_BALANCER_IPS, ""),
             (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200,"),
             (Kind::Service, LOAD_BALANCER_IPS, "192.0.2.200,192.0.2.201"),

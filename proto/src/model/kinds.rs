@@ -22,7 +22,7 @@ pub struct KindInfo {
     pub namespaced: bool,
     /// Whether `get all` includes the kind.
     pub in_all: bool,
-    /// Whether names must be DNS labels. Otherwise they are DNS subdomains.
+    /// Whether names must be DNS labels. Otherwise they are DNS subdomains, except those of the RBAC kinds.
     pub name_is_label: bool,
     /// Whether `metadata.generation` counts changes to the spec.
     pub has_generation: bool,
@@ -242,6 +242,81 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
+            ServiceAccount, as_service_account, core::v1::ServiceAccount {
+                plural: "serviceaccounts",
+                singular: "serviceaccount",
+                short_names: &["sa"],
+                is_record: true,
+            }
+            Role, as_role, rbac::v1::Role {
+                plural: "roles",
+                singular: "role",
+                group: "rbac.authorization.k8s.io",
+                api_version: "rbac.authorization.k8s.io/v1",
+                is_record: true,
+            }
+            ClusterRole, as_cluster_role, rbac::v1::ClusterRole {
+                plural: "clusterroles",
+                singular: "clusterrole",
+                group: "rbac.authorization.k8s.io",
+                api_version: "rbac.authorization.k8s.io/v1",
+                namespaced: false,
+                selectable_fields: &["metadata.name"],
+                is_record: true,
+            }
+            RoleBinding, as_role_binding, rbac::v1::RoleBinding {
+                plural: "rolebindings",
+                singular: "rolebinding",
+                group: "rbac.authorization.k8s.io",
+                api_version: "rbac.authorization.k8s.io/v1",
+                is_record: true,
+            }
+            ClusterRoleBinding, as_cluster_role_binding, rbac::v1::ClusterRoleBinding {
+                plural: "clusterrolebindings",
+                singular: "clusterrolebinding",
+                group: "rbac.authorization.k8s.io",
+                api_version: "rbac.authorization.k8s.io/v1",
+                namespaced: false,
+                selectable_fields: &["metadata.name"],
+                is_record: true,
+            }
+            PodDisruptionBudget, as_pod_disruption_budget, policy::v1::PodDisruptionBudget {
+                plural: "poddisruptionbudgets",
+                singular: "poddisruptionbudget",
+                short_names: &["pdb"],
+                group: "policy",
+                api_version: "policy/v1",
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            HorizontalPodAutoscaler, as_horizontal_pod_autoscaler, autoscaling::v2::HorizontalPodAutoscaler {
+                plural: "horizontalpodautoscalers",
+                singular: "horizontalpodautoscaler",
+                short_names: &["hpa"],
+                group: "autoscaling",
+                api_version: "autoscaling/v2",
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            PersistentVolumeClaim, as_persistent_volume_claim, core::v1::PersistentVolumeClaim {
+                plural: "persistentvolumeclaims",
+                singular: "persistentvolumeclaim",
+                short_names: &["pvc"],
+                has_generation: true,
+                has_status: true,
+                is_record: true,
+            }
+            NetworkPolicy, as_network_policy, networking::v1::NetworkPolicy {
+                plural: "networkpolicies",
+                singular: "networkpolicy",
+                short_names: &["netpol"],
+                group: "networking.k8s.io",
+                api_version: "networking.k8s.io/v1",
+                has_generation: true,
+                is_record: true,
+            }
         }
     };
 }
@@ -301,6 +376,12 @@ impl Kind {
     #[must_use]
     pub fn is_record(self) -> bool {
         self.info().is_record
+    }
+
+    /// Returns true for Kubernetes' roles and bindings, whose names may be any path segment, such as `system:view`.
+    #[must_use]
+    pub fn is_rbac(self) -> bool {
+        self.group() == Self::Role.group()
     }
 
     /// Returns true if objects of this kind belong to a namespace.

@@ -55,6 +55,19 @@ pub fn subdomain_problems(name: &str) -> Vec<String> {
     problems
 }
 
+/// Returns the reasons why `name` cannot be a segment of a request path. Kubernetes has no limit on the length, and
+/// allows control characters.
+pub(crate) fn path_segment_problems(name: &str) -> Vec<String> {
+    let mut problems = Vec::new();
+    if name.len() > 253 {
+        problems.push(too_long(253));
+    }
+    if matches!(name, "." | "..") || name.contains(['/', '%']) || name.contains(char::is_control) {
+        problems.push("may not be '.' or '..', or contain '/', '%' or control characters".to_owned());
+    }
+    problems
+}
+
 fn is_well_formed_name(name: &str) -> bool {
     let is_alphanumeric = |letter: char| letter.is_ascii_alphanumeric();
     name.starts_with(is_alphanumeric)

@@ -27,6 +27,13 @@ static NO_METADATA: ObjectMeta = ObjectMeta {
     managed_fields: String::new(),
 };
 
+/// The message of each kind, under the kind's name.
+mod message {
+    // This takes precedence over `v1::RoleBinding`, which belongs to Fairlead's own access control.
+    pub use crate::v1::RbacRoleBinding as RoleBinding;
+    pub use crate::v1::*;
+}
+
 macro_rules! impl_object_accessors {
     ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
         impl Object {
@@ -77,15 +84,15 @@ macro_rules! impl_object_accessors {
             $(
                 #[doc = concat!("Returns the ", stringify!($kind), ", or `None` for an object of another kind.")]
                 #[must_use]
-                pub fn $accessor(&self) -> Option<&v1::$kind> {
+                pub fn $accessor(&self) -> Option<&message::$kind> {
                     if let Some(object::Kind::$kind(inner)) = &self.kind { Some(inner) } else { None }
                 }
             )*
         }
 
         $(
-            impl From<v1::$kind> for Object {
-                fn from(inner: v1::$kind) -> Self {
+            impl From<message::$kind> for Object {
+                fn from(inner: message::$kind) -> Self {
                     Self { kind: Some(object::Kind::$kind(inner)) }
                 }
             }

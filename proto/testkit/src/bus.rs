@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use zbus::zvariant::{OwnedObjectPath, Value};
+use zbus::zvariant::{OwnedObjectPath, OwnedValue, Value};
 use zbus::{Connection, connection::Builder, interface};
 
 const UNIT: &str = "org.freedesktop.systemd1.Unit";
@@ -17,6 +17,7 @@ pub const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 pub const ROOT: &str = "/org/freedesktop/systemd1";
 
 type UnitListEntry = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
+type UnitProperties = Vec<(String, OwnedValue)>;
 
 /// A `dbus-daemon` process that is stopped when dropped.
 pub struct Daemon {
@@ -132,6 +133,17 @@ impl Root {
         let id = self.1.lock().unwrap().get(&name).cloned().unwrap_or(name);
         let exists = self.0.lock().unwrap().contains_key(&id);
         exists.then(|| unit_path(&id)).ok_or_else(|| zbus::fdo::Error::UnknownObject(id))
+    }
+
+    /// Refuses, as systemd does if no polkit rule allows the caller.
+    fn start_transient_unit(
+        &self,
+        _name: String,
+        _mode: String,
+        _properties: UnitProperties,
+        _auxiliary_units: Vec<(String, UnitProperties)>,
+    ) -> zbus::fdo::Result<OwnedObjectPath> {
+        Err(zbus::fdo::Error::InteractiveAuthorizationRequired("Interactive authentication required.".into()))
     }
 
     fn get_unit_file_state(&self, name: String) -> zbus::fdo::Result<String> {

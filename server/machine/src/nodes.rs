@@ -12,10 +12,11 @@ use crate::derive;
 use crate::outcome::CommandResult;
 use crate::ranges::{Stack, family_of};
 use crate::transaction::Transaction;
-use crate::version::{HOST_NETWORKS_VERSION, LIMITS_VERSION};
+use crate::version::{APPLICATIONS_VERSION, HOST_NETWORKS_VERSION, LIMITS_VERSION};
 use crate::{State, hosts, node_addresses, outcome, readdress};
 use fairlead_proto::convert::{label_value_problem, qualified_name_problems};
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
+use fairlead_proto::manifest::set_kubelet_port;
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEffect};
 use ipnet::IpNet;
@@ -42,6 +43,9 @@ pub(super) fn node_up(txn: &mut Transaction<'_>, command: &NodeUp) -> Result<Com
     update_node(&mut node, command, &now);
     if txn.state.machine_version() >= LIMITS_VERSION {
         remove_invalid_labels(&mut node);
+    }
+    if txn.state.machine_version() >= APPLICATIONS_VERSION {
+        set_kubelet_port(&mut node, command.metrics_port);
     }
     let lease_changed = open_lease(txn, command);
     let written = txn.write(node.into());

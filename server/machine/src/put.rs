@@ -10,9 +10,11 @@ use crate::delete::{self, Removable};
 use crate::outcome::CommandResult;
 use crate::quota;
 use crate::transaction::Transaction;
+use crate::version::APPLICATIONS_VERSION;
 use crate::{expansion, outcome, service, slices};
 use fairlead_proto::convert::record;
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
+use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{EndpointSlice, Kind, NamespaceStatus, Object, WriteEffect, object};
@@ -48,7 +50,7 @@ pub(super) fn put(txn: &mut Transaction<'_>, by: &str, mut put: Put) -> Result<C
         }
         Some(current) => {
             check_preconditions(&put, &key, &object, &current)?;
-            if put.status_only { update_status(txn, &object, &current) } else { update(txn, *object, &current) }
+            if put.status_only { update_status(txn, &object, &current) } else { update(txn, by, *object, &current) }
         }
     }
 }
@@ -101,7 +103,12 @@ fn create(txn: &mut Transaction<'_>, by: &str, key: &Key, mut object: Object) ->
     Ok(write_result(txn.write(object), WriteEffect::Created))
 }
 
-fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) -> Result<CommandResult, Rejection> {
+fn update(
+    txn: &mut Transaction<'_>,
+    by: &str,
+    mut object: Object,
+    current: &ObjectRef,
+) -> Result<CommandResult, Rejection> {
     let key = current.key();
     let mut problems = check_no_new_finalizers(&object, current);
     preserve_server_fields(&mut object, current);
@@ -126,7 +133,15 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
         (Some(object::Kind::EndpointSlice(new)), Some(_)) => check_slice_limits(txn, &key, new)?,
         _ => {}
     }
-    problems.extend(convert::validate_update(&object, current));
+    if txn.state.machine_version() >= APPLICATIONS_VERSION
+        && is_own_workload(by, &object)
+        && is_own_workload(by, current)
+    {
+        // The pod describes a process that keeps running while its declaration changes, so its spec is mutable.
+        problems.extend(convert::validate_create(&object));
+    } else {
+        problems.extend(convert::validate_update(&object, current));
+    }
     if !problems.is_empty() {
         return Err(outcome::invalid(&key, &problems));
     }
@@ -144,6 +159,12 @@ fn update(txn: &mut Transaction<'_>, mut object: Object, current: &ObjectRef) ->
     }
     quota::check_resource_quotas(txn.state, &key, Some(current.as_ref()), &object)?;
     Ok(write_or_remove(txn, object, &key))
+}
+
+/// Returns whether `object` is the pod of a workload on the node that `by`, the author of the entry, names.
+fn is_own_workload(by: &str, object: &Object) -> bool {
+    let pod_and_node = object.as_pod().zip(by.strip_prefix("node:"));
+    pod_and_node.is_some_and(|(pod, node)| WorkloadAnnotations::from_pod(pod, node).is_some())
 }
 
 fn update_status(txn: &mut Transaction<'_>, object: &Object, current: &ObjectRef) -> Result<CommandResult, Rejection> {

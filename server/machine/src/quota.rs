@@ -5,7 +5,7 @@
 //! - The status of a ResourceQuota is written in the same entry as the change that it counts.
 
 use crate::state::ObjectUsage;
-use crate::version::LIMITS_VERSION;
+use crate::version::{LIMITS_VERSION, record_version};
 use crate::{Change, State, outcome};
 use fairlead_proto::convert::record::quota::{self, Counted, Limit};
 use fairlead_proto::internal::v1::Rejection;
@@ -77,7 +77,15 @@ fn format_amounts(limits: &[Limit], amount: impl Fn(&Limit) -> u64) -> String {
 pub(super) fn set_status(state: &State, object: &mut Object) {
     let key = object.key();
     let added = ObjectUsage::of((!state.has(&key)).then_some(&*object));
-    quota::set_status(object, |counted| state.used(&key.namespace, counted) + added.amount(counted));
+    quota::set_status(object, |counted| {
+        is_counted(state, counted).then(|| state.used(&key.namespace, counted) + added.amount(counted))
+    });
+}
+
+/// Returns false for a kind that is not stored yet. An older member would leave it out of the status.
+pub(crate) fn is_counted(state: &State, counted: Counted) -> bool {
+    let Counted::Objects(kind) = counted else { return true };
+    record_version(kind).is_none_or(|version| version <= state.machine_version())
 }
 
 /// Returns true if a change may have outdated the status of a ResourceQuota in its namespace.

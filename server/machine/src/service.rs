@@ -13,7 +13,7 @@ use crate::families::is_headless;
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
 use crate::state::{cluster_addresses, node_ports};
-use crate::version::RECORDS_VERSION;
+use crate::version::{APPLICATIONS_VERSION, RECORDS_VERSION};
 use crate::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
@@ -51,7 +51,8 @@ pub(super) fn keep_allocations(state: &State, new: &mut Service, old: &Service) 
     };
     if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         carry_addresses(spec, old);
-        if state.stack() == Stack::Dual {
+        // A headless Service can have two families in a single-stack cluster too.
+        if state.stack() == Stack::Dual || state.machine_version() >= APPLICATIONS_VERSION {
             families::downgrade(spec, old);
         }
     }

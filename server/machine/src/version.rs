@@ -9,15 +9,17 @@
 use crate::ranges::Cidrs;
 use crate::{access, slices};
 use fairlead_proto::internal::v1::{InitCluster, command};
-use fairlead_proto::model::annotations::{ADDRESS_POOL, ALLOW_SHARED_IP, LOAD_BALANCER_IPS, OUTLIER_EJECTION};
-use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, Service};
+use fairlead_proto::model::annotations::{
+    ADDRESS_POOL, ALLOW_SHARED_IP, CLOSE_ON_UNREADY, LOAD_BALANCER_IPS, OUTLIER_EJECTION,
+};
+use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, ObjectKey, Service};
 
 #[doc(hidden)]
 pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 15;
+pub const MACHINE_VERSION: u32 = 16;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -46,25 +48,23 @@ pub const LIMITS_VERSION: u32 = 14;
 /// The machine version from which the state records the identity of its history.
 pub const HISTORY_VERSION: u32 = 15;
 
+/// The machine version from which ServiceAccounts, the RBAC kinds and four more record kinds are stored, Services can
+/// close the connections to endpoints that are not ready, a Node's `status.daemonEndpoints` has the port of its agent's
+/// metrics, and a node may change the spec of its workloads' pods.
+pub const APPLICATIONS_VERSION: u32 = 16;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
+    if let Some(version) = written_kind(command).and_then(record_version) {
+        return version;
+    }
     match command {
-        command::Kind::Put(put) if put.object.as_deref().and_then(Object::as_resource_quota).is_some() => {
-            LIMITS_VERSION
-        }
-        command::Kind::Delete(delete) if delete.key.as_ref().is_some_and(|key| key.kind() == Kind::ResourceQuota) => {
-            LIMITS_VERSION
-        }
+        // An older binary would reject the annotation as unknown.
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_close_annotation) => APPLICATIONS_VERSION,
         command::Kind::ReportAddresses(_) => TAKEOVER_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_takeover_fields) => TAKEOVER_VERSION,
-        command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.object_kind().is_record()) => {
-            RECORDS_VERSION
-        }
-        command::Kind::Delete(delete) if delete.key.as_ref().is_some_and(|key| key.kind().is_record()) => {
-            RECORDS_VERSION
-        }
         command::Kind::Put(put)
             if put.object.as_deref().and_then(Object::as_slice).is_some_and(slices::has_newer_ports) =>
         {
@@ -77,6 +77,7 @@ pub fn required_version(command: &command::Kind) -> u32 {
         command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => {
             HOST_NETWORKS_VERSION
         }
+        command::Kind::NodeUp(up) if up.metrics_port != 0 => APPLICATIONS_VERSION,
         // Older binaries support only one pod CIDR per node.
         command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
         // Older binaries support only one Service CIDR.
@@ -109,6 +110,30 @@ pub fn required_version(command: &command::Kind) -> u32 {
     }
 }
 
+/// Returns the machine version from which a record kind is stored, or `None` for another kind.
+pub(crate) fn record_version(kind: Kind) -> Option<u32> {
+    match kind {
+        Kind::Deployment
+        | Kind::StatefulSet
+        | Kind::DaemonSet
+        | Kind::ConfigMap
+        | Kind::Secret
+        | Kind::Lease
+        | Kind::Ingress
+        | Kind::IngressClass => Some(RECORDS_VERSION),
+        Kind::ResourceQuota => Some(LIMITS_VERSION),
+        _ => kind.is_record().then_some(APPLICATIONS_VERSION),
+    }
+}
+
+fn written_kind(command: &command::Kind) -> Option<Kind> {
+    match command {
+        command::Kind::Put(put) => put.object.as_deref().map(Object::object_kind),
+        command::Kind::Delete(delete) => delete.key.as_ref().map(ObjectKey::kind),
+        _ => None,
+    }
+}
+
 /// Removes the fields that `version` does not support from a host report. Returns true if it had any.
 pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
     if version < FAILOVER_VERSION {
@@ -120,6 +145,10 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         support.unserved_services.clear();
     }
     is_withheld
+}
+
+fn has_close_annotation(object: &Object) -> bool {
+    object.as_service().is_some() && object.metadata().annotations.contains_key(CLOSE_ON_UNREADY)
 }
 
 fn has_takeover_fields(report: &HostReport) -> bool {
@@ -268,6 +297,21 @@ mod tests {
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 6 }));
         assert_eq!(world.run(dual_stack).outcome.rejection, None);
         assert_eq!(world.snapshot.state.settings().service_cidr, "10.96.0.0/12,fd00:96::/112");
+    }
+
+    #[test]
+    fn close_on_unready_requires_version_16() {
+        use crate::fixtures::{put_with, service};
+        let mut world = World::new();
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 15 }));
+        let put = || {
+            let mut object: Object = service("web").into();
+            object.metadata_mut().unwrap().annotations.insert(CLOSE_ON_UNREADY.into(), "true".into());
+            put_with(object, None)
+        };
+        assert_eq!(world.run(put()).outcome.rejection.unwrap().code(), Code::Unsupported);
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 16 }));
+        assert_eq!(world.run(put()).outcome.rejection, None);
     }
 
     #[test]

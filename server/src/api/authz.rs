@@ -6,11 +6,12 @@
 //! namespace.
 
 use crate::api::status;
+use crate::controller::apiservers;
 use crate::machine::State;
 use crate::pki::Identity;
 use crate::pki::identity::ADMINS_GROUP;
 use fairlead_proto::internal::v1::access_record;
-use fairlead_proto::model::Key;
+use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{Kind, Problem};
 use tonic::{Code, Status};
 
@@ -219,6 +220,12 @@ pub fn authorize(state: &State, identity: &Identity, verb: Verb, namespace: &str
 /// # Errors
 /// See [`authorize`].
 pub fn authorize_object(state: &State, identity: &Identity, verb: Verb, key: &Key) -> Result<(), Status> {
+    // Any user may find the API's address, which `fairlead kubeconfig --in-cluster` needs.
+    let is_api_service =
+        key.kind == Kind::Service && key.namespace == DEFAULT_NAMESPACE && key.name == apiservers::NAME;
+    if is_api_service && verb == Verb::Read && matches!(identity, Identity::User { .. }) {
+        return Ok(());
+    }
     // Read access within a namespace includes reading the Namespace object itself.
     let reads_namespace = key.kind == Kind::Namespace && verb == Verb::Read;
     let namespace = if reads_namespace { &key.name } else { &key.namespace };
@@ -286,6 +293,23 @@ mod tests {
         let binding = Binding { subject: subject.into(), role: role.name().into(), namespace: namespace.into() };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Binding(binding)) });
         world.run(command::Kind::PutAccess(PutAccess { record, create: false }));
+    }
+
+    #[test]
+    fn any_user_reads_only_the_kubernetes_service() {
+        let (world, bob) = (World::new(), user("bob", &[]));
+        for (identity, verb, (kind, namespace, name), allowed) in [
+            (&bob, Verb::Read, (Kind::Service, "default", "kubernetes"), true),
+            (&bob, Verb::Write, (Kind::Service, "default", "kubernetes"), false),
+            (&bob, Verb::Read, (Kind::Secret, "default", "kubernetes"), false),
+            (&bob, Verb::Read, (Kind::Service, "team", "kubernetes"), false),
+            (&bob, Verb::Read, (Kind::Service, "default", ""), false),
+            (&Identity::Anonymous, Verb::Read, (Kind::Service, "default", "kubernetes"), false),
+        ] {
+            let key = Key::new(kind, namespace, name);
+            let decision = authorize_object(&world.snapshot.state, identity, verb, &key);
+            assert_eq!(decision.is_ok(), allowed, "{identity} {verb:?} {key}");
+        }
     }
 
     #[test]

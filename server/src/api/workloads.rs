@@ -3,6 +3,8 @@
 //! A node has no role. It may only write Pods that are bound to it and carry its [`WorkloadAnnotations`], and record
 //! Events about itself.
 
+mod merge;
+
 use crate::api::admission::{self, Admitted, RandomValues};
 use crate::api::audit_log::Audit;
 use crate::api::guard::{IDEMPOTENCY_KEY_HEADER, caller};
@@ -10,6 +12,7 @@ use crate::api::idempotency::IdempotencyKey;
 use crate::api::objects::ObjectsService;
 use crate::api::status::{self, admission_failed};
 use crate::machine::State;
+use crate::machine::version::APPLICATIONS_VERSION;
 use crate::maintenance::quota::QuotaGate;
 use crate::pki::Identity;
 use crate::raft::Consensus;
@@ -77,10 +80,11 @@ impl WorkloadsService {
 
     async fn write(&self, request: WritePodRequest) -> Result<WorkloadResponse, Status> {
         let WritePodRequest { node, pod, uid } = request;
-        let pod = pod.ok_or_else(|| status::bad_request("the pod field is required"))?;
+        let mut pod = pod.ok_or_else(|| status::bad_request("the pod field is required"))?;
         if let Some(message) = workload::rejection_reason(&pod, &node) {
             return Err(forbidden(message));
         }
+        merge::record(pod.metadata.get_or_insert_default());
         let admitted = decode_pod(pod)?;
         if uid.is_empty() {
             if count_workloads(&self.consensus.local_snapshot().state, &node) >= MAX_PODS_PER_NODE {
@@ -93,8 +97,9 @@ impl WorkloadsService {
             return outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?);
         }
         let key = admitted.object.key();
+        let version = self.consensus.local_snapshot().state.machine_version();
         if let Some(live) = self.get_local(&key).filter(|live| check_ownership(live, &node, &uid).is_ok()) {
-            let outcome = self.propose(&node, update_command(&admitted, &live)?).await?;
+            let outcome = self.propose(&node, update_command(&admitted, &live, version)?).await?;
             let was_stale = outcome.rejection.as_ref().is_some_and(|rejected| {
                 matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound)
             });
@@ -104,7 +109,7 @@ impl WorkloadsService {
         }
         let live = self.get_latest(&key).await?;
         check_ownership(&live, &node, &uid)?;
-        outcome_to_response(self.propose(&node, update_command(&admitted, &live)?).await?)
+        outcome_to_response(self.propose(&node, update_command(&admitted, &live, version)?).await?)
     }
 
     async fn delete(&self, request: DeletePodRequest) -> Result<WorkloadResponse, Status> {
@@ -233,8 +238,18 @@ fn decode_pod(pod: Pod) -> Result<Admitted, Status> {
     admission::decode(Some(input), &WriteOptions::default()).map_err(admission_failed)
 }
 
-fn update_command(admitted: &Admitted, live: &Object) -> Result<command::Kind, Status> {
-    let mut put = admission::update(admitted, live, false).map_err(admission_failed)?;
+fn update_command(declared: &Admitted, live: &Object, machine_version: u32) -> Result<command::Kind, Status> {
+    let mut merged = Admitted { object: declared.object.clone(), manifest: None, warnings: Vec::new() };
+    if let Some(metadata) = merged.object.metadata_mut() {
+        merge::keep_client_changes(metadata, live.metadata());
+    }
+    // A node may change the spec too, so the pod only has to be valid as a new one.
+    let put = if machine_version >= APPLICATIONS_VERSION {
+        admission::create(&merged, RandomValues { uid: live.metadata().uid.clone(), suffix: String::new() })
+    } else {
+        admission::update(&merged, live, false)
+    };
+    let mut put = put.map_err(admission_failed)?;
     put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
     Ok(command::Kind::Put(put))
 }

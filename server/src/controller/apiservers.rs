@@ -6,14 +6,19 @@
 //! removed: if no member responds, it is the leader that is cut off. Servers that run without TLS or listen only on
 //! loopback are not endpoints, and with no endpoints the Service is not created.
 //!
+//! The Service asks nodes to reset the connections to a removed endpoint. Otherwise a watch on a dead server would stay
+//! silent until the client's own timeout.
+//!
 //! [`plan_writes`] is pure.
 
 use crate::machine::ranges::Cidrs;
+use crate::machine::version::APPLICATIONS_VERSION;
 use crate::machine::{State, derive, slices};
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, command, put::Precondition};
+use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{
     Endpoint, EndpointPort, Endpoints, IntOrString, Kind, MemberStatus, Object, ObjectMeta, Service, ServicePort,
@@ -63,8 +68,21 @@ pub fn plan_writes(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String;
     }
     let [service_uid, endpoints_uid] = uids;
     let mut puts = Vec::new();
-    if service.is_none() {
-        puts.push(create_command(build_service(state, service_uid).into()));
+    match service {
+        None => {
+            let mut service = build_service(state, service_uid);
+            add_reset_annotation(state, &mut service);
+            puts.push(create_command(service.into()));
+        }
+        // It may have been created before the cluster supported the annotation.
+        Some(current) => {
+            let mut service = current.clone();
+            add_reset_annotation(state, &mut service);
+            if service != *current {
+                let revision = current.metadata.as_ref().map_or(0, |metadata| metadata.revision);
+                puts.push(update_command(service.into(), revision));
+            }
+        }
     }
     let endpoints: Vec<Endpoint> = servers.iter().map(endpoint).collect();
     match state.get(&key(Kind::Endpoints)) {
@@ -75,9 +93,8 @@ pub fn plan_writes(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String;
         Some(current) if current.as_endpoints().is_some_and(|record| has_endpoints(record, &endpoints)) => {}
         Some(current) => {
             let metadata = Some(current.metadata().clone());
-            let object = Some(Box::new(Endpoints { metadata, endpoints, ..Endpoints::default() }.into()));
-            let precondition = Some(Precondition::ExpectRevision(current.metadata().revision));
-            puts.push(Put { object, precondition, status_only: false });
+            let object = Endpoints { metadata, endpoints, ..Endpoints::default() }.into();
+            puts.push(update_command(object, current.metadata().revision));
         }
     }
     puts
@@ -95,6 +112,18 @@ fn has_endpoints(record: &Endpoints, endpoints: &[Endpoint]) -> bool {
 fn create_command(mut object: Object) -> Put {
     convert::default_object(&mut object);
     Put { object: Some(object.into()), precondition: Some(Precondition::Create(true)), status_only: false }
+}
+
+fn update_command(object: Object, revision: u64) -> Put {
+    Put { object: Some(object.into()), precondition: Some(Precondition::ExpectRevision(revision)), status_only: false }
+}
+
+/// Turns on connection resets, unless the cluster does not support them yet or an administrator has chosen a value.
+fn add_reset_annotation(state: &State, service: &mut Service) {
+    if state.machine_version() >= APPLICATIONS_VERSION {
+        let annotations = &mut service.metadata.get_or_insert_default().annotations;
+        annotations.entry(CLOSE_ON_UNREADY.to_owned()).or_insert_with(|| "true".to_owned());
+    }
 }
 
 fn metadata(uid: String) -> ObjectMeta {
@@ -214,8 +243,8 @@ pub async fn run(
             futures::future::join_all(requests).await.into_iter().chain([(status.id, Some(own_status()))]).collect();
         let servers = tracker.record_poll(status.term, &responses);
         polls = polls.saturating_add(1);
-        // A new leader may not have heard from every member yet, so it removes none during its first polls.
-        if polls <= MAX_MISSED_POLLS {
+        // A new leader does not know the members that have not responded yet, and gives them as many polls as others.
+        if polls < MAX_MISSED_POLLS {
             continue;
         }
         let uids = [uuid::Uuid::new_v4().to_string(), uuid::Uuid::new_v4().to_string()];
@@ -267,6 +296,24 @@ mod tests {
         world.delete(Kind::Service, NAME);
         assert!(write(&mut world, &["10.0.0.2:8443"]) > 0, "a deleted Service is recreated");
         assert_eq!(world.endpoints(NAME).len(), 1);
+    }
+
+    #[test]
+    fn annotates_new_and_existing_service_but_keeps_another_value() {
+        for (existing, expected) in [(None, "true"), (Some(None), "true"), (Some(Some("false")), "false")] {
+            let mut world = World::newest();
+            if let Some(value) = existing {
+                let mut service = build_service(&world.snapshot.state, "old".into());
+                let annotations = &mut service.metadata.as_mut().unwrap().annotations;
+                annotations.extend(value.map(|value: &str| (CLOSE_ON_UNREADY.to_owned(), value.to_owned())));
+                assert_eq!(world.run(command::Kind::Put(create_command(service.into()))).outcome.rejection, None);
+            }
+            write(&mut world, &["10.0.0.1:7443"]);
+            let service = world.service(NAME);
+            assert_eq!(service.metadata.unwrap().annotations[CLOSE_ON_UNREADY], expected);
+            assert_eq!(service.spec.unwrap().cluster_ips, ["10.96.0.1"]);
+            assert_eq!(write(&mut world, &["10.0.0.1:7443"]), 0);
+        }
     }
 
     #[test]

@@ -39,8 +39,12 @@ impl RestApi {
         };
         let object = response.decode();
         let is_deleted = response.rest.effect() == WriteEffect::Deleted;
-        // Like kube-apiserver, return the final object for Pods and Services, and a `Status` for other kinds.
-        if is_deleted && !matches!(kind, Kind::Pod | Kind::Service) {
+        // Like kube-apiserver, return the final object for these kinds, and a `Status` for the others.
+        let returns_object = matches!(
+            kind,
+            Kind::PersistentVolumeClaim | Kind::Pod | Kind::ResourceQuota | Kind::Service | Kind::ServiceAccount
+        );
+        if is_deleted && !returns_object {
             return Ok(ApiResponse::json(&failure::delete_success(&key, &object.metadata().uid)));
         }
         Ok(context.respond(response, 200))

@@ -45,10 +45,6 @@ pub(super) fn respond(segments: &[String], accept_header: &str) -> Result<ApiRes
         ["api", version] => discovery::api_resources("", version),
         ["apis", group] => discovery::api_group(group),
         ["apis", group, version] => discovery::api_resources(group, version),
-        // kubectl lists these to validate a kind that has no schema. If that fails, it skips the rest of the file.
-        ["apis", "apiextensions.k8s.io", "v1", "customresourcedefinitions"] => Some(json!({
-            "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinitionList", "metadata": {}, "items": [],
-        })),
         ["openapi", "v2"] => return openapi_v2(accept_header),
         ["openapi", "v3"] => Some(openapi::v3_index()),
         ["openapi", "v3", rest @ ..] => {

@@ -2,6 +2,7 @@
 //! to `v1`, and responses back. Pure.
 
 use crate::kube::request::Target;
+use crate::kube::required_fields::{add_required_fields, micro_time};
 use bytes::Bytes;
 use fairlead_kube::kinds;
 use serde_json::Value;
@@ -61,7 +62,9 @@ pub(super) fn response_from_core(json: &[u8]) -> Bytes {
 /// Recursion ends at the objects, which are at most two levels below the response.
 fn convert_events(value: &mut Value) {
     if value["kind"] == "Event" {
-        return convert(value, (CORE_VERSION, API_VERSION), RENAMED_FIELDS.map(|(own, core)| (core, own)));
+        convert(value, (CORE_VERSION, API_VERSION), RENAMED_FIELDS.map(|(own, core)| (core, own)));
+        add_event_time(value);
+        return add_required_fields(value);
     }
     for (name, field) in value.as_object_mut().into_iter().flatten() {
         match (name.as_str(), field) {
@@ -69,6 +72,17 @@ fn convert_events(value: &mut Value) {
             ("object", object) => convert_events(object),
             _ => {}
         }
+    }
+}
+
+/// Sets a missing `eventTime`, which is optional in `v1` and required in this API.
+fn add_event_time(event: &mut Value) {
+    let mut times = ["/deprecatedFirstTimestamp", "/metadata/creationTimestamp"].into_iter();
+    if event["eventTime"].is_null()
+        && let Some(time) = times.find_map(|pointer| micro_time(event.pointer(pointer)?.as_str()?))
+        && let Some(fields) = event.as_object_mut()
+    {
+        fields.insert("eventTime".to_owned(), time);
     }
 }
 
@@ -117,6 +131,20 @@ mod tests {
         for wrap in wrappers {
             let response = response_from_core(wrap(&core).to_string().as_bytes());
             assert_eq!(serde_json::from_slice::<Value>(&response).unwrap(), wrap(&event));
+        }
+    }
+
+    #[test]
+    fn event_time_defaults_to_first_occurrence_then_creation() {
+        for (field, value, expected) in [
+            ("eventTime", "2027-01-15T07:00:00.000001Z", "2027-01-15T07:00:00.000001Z"),
+            ("firstTimestamp", "2027-01-15T07:00:00Z", "2027-01-15T07:00:00.000000Z"),
+            ("reason", "Started", "2027-01-15T08:00:00.000000Z"),
+        ] {
+            let metadata = json!({"creationTimestamp": "2027-01-15T08:00:00Z"});
+            let mut event = json!({"apiVersion": "v1", "kind": "Event", "metadata": metadata, field: value});
+            convert_events(&mut event);
+            assert_eq!(event["eventTime"], expected);
         }
     }
 

@@ -31,6 +31,7 @@ mod read;
 mod render;
 mod replica_sets;
 mod request_body;
+mod required_fields;
 mod review;
 mod scale;
 mod service_cidrs;

@@ -1,5 +1,6 @@
 //! Renders a stored object as the Kubernetes API returns it. Pure.
 
+use crate::kube::required_fields::add_required_fields;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{Container, Object, Pod};
 use serde_json::{Value, json};
@@ -12,6 +13,15 @@ pub fn render(object: &Object) -> Value {
     value
 }
 
+/// Like [`render`], but with the zero values of required fields. Only responses have those, so that a patch that changes
+/// nothing does not store them.
+pub(super) fn render_response(object: &Object) -> Value {
+    let mut value = render_unmanaged(object);
+    add_required_fields(&mut value);
+    add_managed_fields(&mut value, object);
+    value
+}
+
 /// Like [`render`], but without `managedFields`.
 pub(super) fn render_unmanaged(object: &Object) -> Value {
     let mut value = manifest::render(object);
@@ -19,9 +29,11 @@ pub(super) fn render_unmanaged(object: &Object) -> Value {
     value
 }
 
-/// Returns the JSON text of [`render`]. It copies the stored text of `managedFields`, which is often the larger part.
+/// Returns the JSON text of [`render_response`]. It copies the stored text of `managedFields`, which is often the larger
+/// part.
 pub(super) fn render_text(object: &Object) -> Vec<u8> {
-    let (value, managed_fields) = (render_unmanaged(object), &object.metadata().managed_fields);
+    let (mut value, managed_fields) = (render_unmanaged(object), &object.metadata().managed_fields);
+    add_required_fields(&mut value);
     let is_list =
         managed_fields.starts_with("[{") && serde_json::from_str::<serde::de::IgnoredAny>(managed_fields).is_ok();
     let mut text = Vec::with_capacity(managed_fields.len() + 1024);
@@ -101,7 +113,7 @@ mod tests {
         for mut object in [Object::from(service("web")), pod("web-1", "web", "10.0.0.1").into()] {
             for managed_fields in ["", "[]", entry, "[{", "[{}]}"] {
                 object.metadata_mut().unwrap().managed_fields = managed_fields.to_owned();
-                assert_eq!(String::from_utf8(render_text(&object)).unwrap(), render(&object).to_string());
+                assert_eq!(String::from_utf8(render_text(&object)).unwrap(), render_response(&object).to_string());
             }
         }
     }

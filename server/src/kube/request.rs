@@ -43,7 +43,8 @@ pub enum ApiPath {
 /// NUL after decoding.
 pub fn parse_path(raw: &str) -> Result<ApiPath, Failure> {
     // Skipping an empty namespace or name would make the path mean another object.
-    if raw.split_once("/v1").is_some_and(|(_, resource_path)| resource_path.contains("//")) {
+    let after_version = raw.split_once("/v1").or_else(|| raw.split_once("/v2"));
+    if after_version.is_some_and(|(_, resource_path)| resource_path.contains("//")) {
         return Err(Failure::bad_request("the request path has an empty segment"));
     }
     let mut segments = Vec::new();
@@ -58,7 +59,6 @@ pub fn parse_path(raw: &str) -> Result<ApiPath, Failure> {
     }
     let parts: Vec<&str> = segments.iter().map(String::as_str).collect();
     let (group, version, rest) = match parts.as_slice() {
-        ["apis", "apiextensions.k8s.io", "v1", "customresourcedefinitions"] => return Ok(ApiPath::Document(segments)),
         ["api", version, rest @ ..] if !rest.is_empty() => ("", *version, rest),
         ["apis", group, version, rest @ ..] if !rest.is_empty() => (*group, *version, rest),
         _ => return Ok(ApiPath::Document(segments)),
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn rejects_unknown_and_unsafe_paths() {
         for raw in [
-            "/api/v1/serviceaccounts",
+            "/api/v1/limitranges",
             "/api/v2/services",
             "/apis/apps/v1beta1/deployments",
             "/api/v1/services/web",
@@ -356,6 +356,7 @@ mod tests {
         }
         for raw in [
             "/api/v1/namespaces//services",
+            "/apis/autoscaling/v2/namespaces//horizontalpodautoscalers",
             "/api/v1/namespaces/a/services/..",
             "/api/v1/namespaces/%2e%2e/services",
             "/api/v1/namespaces/a%2fb/services",

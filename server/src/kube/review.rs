@@ -15,7 +15,14 @@ const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 const EVENTS_GROUP: &str = "events.k8s.io";
 const READ_VERBS: &[&str] = &["get", "list", "watch"];
 /// The kinds for which a role in the request's namespace does not decide access in the usual way.
-const SPECIAL_KINDS: [Kind; 4] = [Kind::AddressPool, Kind::IngressClass, Kind::ResourceQuota, Kind::Secret];
+const SPECIAL_KINDS: [Kind; 6] = [
+    Kind::AddressPool,
+    Kind::ClusterRole,
+    Kind::ClusterRoleBinding,
+    Kind::IngressClass,
+    Kind::ResourceQuota,
+    Kind::Secret,
+];
 
 /// Evaluates a review of the caller's own access or identity. Returns `None` if `plural` is not a review resource.
 #[must_use]
@@ -162,7 +169,7 @@ fn subject_review(_: &State, identity: &Identity, mut review: Value) -> Result<V
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::fixtures::World;
+    use crate::machine::fixtures::{World, record};
     use crate::pki::identity::AuthMethod;
     use fairlead_proto::internal::v1::{AccessRecord, Binding, PutAccess, access_record, command};
 
@@ -194,6 +201,26 @@ mod tests {
             Identity::User { name: "bob".into(), groups: Vec::new(), proof: AuthMethod::Token("0123456789".into()) };
         let whoami = evaluate(state, &bob, "selfsubjectreviews", json!({})).unwrap().unwrap();
         assert_eq!(whoami["status"]["userInfo"]["extra"][CREDENTIAL_ID_KEY], json!(["TOKEN=0123456789"]));
+    }
+
+    #[test]
+    fn rbac_objects_grant_nothing() {
+        let mut world = World::newest();
+        let bindings = r#"{"roleRef":{"apiGroup":"rbac.authorization.k8s.io","kind":"ClusterRole","name":"admin"},
+            "subjects":[{"apiGroup":"rbac.authorization.k8s.io","kind":"User","name":"bob"}]}"#;
+        let rules = r#"{"rules":[{"apiGroups":["*"],"resources":["*"],"verbs":["*"]}]}"#;
+        for (kind, fields) in
+            [(Kind::ClusterRole, rules), (Kind::RoleBinding, bindings), (Kind::ClusterRoleBinding, bindings)]
+        {
+            let mut object = record(kind, "admin");
+            object.set_extra_json(fields.to_owned());
+            world.create(object);
+        }
+        let bob = Identity::user("bob", Vec::new());
+        let review =
+            json!({"spec": {"resourceAttributes": {"verb": "get", "namespace": "default", "resource": "pods"}}});
+        let answer = evaluate(&world.snapshot.state, &bob, "selfsubjectaccessreviews", review).unwrap().unwrap();
+        assert_eq!(answer["status"]["allowed"], false);
     }
 
     #[test]

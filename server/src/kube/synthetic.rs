@@ -22,22 +22,30 @@ use serde_json::Value;
 pub(super) fn table_kind(resource: &kinds::Kind) -> TableKind {
     match resource.plural {
         "leases" => TableKind::Lease,
-        "replicasets" => TableKind::ReplicaSet,
+        replica_sets::PLURAL => TableKind::ReplicaSet,
         "servicecidrs" => TableKind::ServiceCidr,
         _ => TableKind::Generic,
     }
 }
 
-/// Returns the key that a caller must be allowed to read in order to see the synthetic objects of `target`.
-pub(super) fn authorization_key(target: &Target) -> Key {
-    if target.resource.namespaced && target.resource.stored().is_none() {
-        Key::new(Kind::Deployment, &target.namespace, "")
-    } else {
-        Key::new(Kind::Node, "", "")
+/// Returns the key that a caller must be allowed to read in order to see the synthetic objects of `target`, or `None` if
+/// every authenticated caller may see them.
+pub(super) fn authorization_key(target: &Target) -> Option<Key> {
+    match target.resource {
+        // Clients list these to find the schema of any kind, also for a user whose roles are all in namespaces.
+        resource if resource.plural == "customresourcedefinitions" => None,
+        resource if resource.namespaced && resource.stored().is_none() => {
+            Some(Key::new(Kind::Deployment, &target.namespace, ""))
+        }
+        _ => Some(Key::new(Kind::Node, "", "")),
     }
 }
 
 impl RestApi {
+    fn authorize_synthetic(&self, identity: &Identity, target: &Target) -> Result<(), Failure> {
+        authorization_key(target).map_or(Ok(()), |key| Ok(self.objects.authorize(identity, Verb::Read, &key)?))
+    }
+
     /// Builds the synthetic objects of the target's resource, without applying selectors.
     pub(super) async fn synthesize(
         &self,
@@ -45,7 +53,7 @@ impl RestApi {
         target: &Target,
         query: &QueryOptions,
     ) -> Result<SyntheticList<LazyItems>, Failure> {
-        self.objects.authorize(identity, Verb::Read, &authorization_key(target))?;
+        self.authorize_synthetic(identity, target)?;
         let snapshot = self.snapshot(query).await?;
         let (revision, table) = (snapshot.state.revision(), table_kind(target.resource));
         let items: LazyItems = match table {
@@ -77,7 +85,7 @@ impl RestApi {
     ) -> Result<Vec<Value>, Failure> {
         if target.resource.plural != Kind::Lease.plural()
             || !["", leases::NAMESPACE].contains(&target.namespace.as_str())
-            || self.objects.authorize(identity, Verb::Read, &authorization_key(target)).is_err()
+            || self.authorize_synthetic(identity, target).is_err()
         {
             return Ok(Vec::new());
         }

@@ -8,7 +8,8 @@
 
 use crate::api::list::{Selection, check_selector_lengths};
 use crate::api::watch::stream::watch_event;
-use crate::kube::events_api;
+use crate::kube::render::render_response;
+use crate::kube::{events_api, replica_sets};
 use crate::machine::{Change, State};
 use fairlead_kube::kinds;
 use fairlead_kube::table::{Layout, TableKind};
@@ -96,7 +97,7 @@ impl View {
     #[must_use]
     pub fn render(self, object: &Object) -> Vec<Value> {
         match self {
-            _ if self.serves_directly(object.object_kind()) => vec![render(object)],
+            _ if self.serves_directly(object.object_kind()) => vec![render_response(object)],
             Self::Own(_) => Vec::new(),
             Self::Slices => object.as_endpoints().map(manifest::render_slices).unwrap_or_default(),
             Self::Addresses => ip_addresses(object),
@@ -151,6 +152,8 @@ pub struct ViewSelector {
     labels: LabelSelector,
     /// The field selector for derived items, as (path, must be equal, value).
     fields: Vec<(Vec<String>, bool, String)>,
+    /// Builds the item of a source object, for a synthetic resource that follows stored objects.
+    synthesize: Option<fn(&Object) -> Value>,
 }
 
 impl ViewSelector {
@@ -161,7 +164,7 @@ impl ViewSelector {
     pub fn parse(view: View, namespace: &str, selectors: (&str, &str)) -> Result<Self, crate::api::list::ListError> {
         if let View::Own(kind) = view {
             let bases = vec![Selection::parse(kind, namespace, selectors)?];
-            return Ok(Self { view, bases, labels: LabelSelector::default(), fields: Vec::new() });
+            return Ok(Self { view, bases, labels: LabelSelector::default(), fields: Vec::new(), synthesize: None });
         }
         check_selector_lengths(selectors)?;
         let namespace = if view == View::Slices { namespace } else { "" };
@@ -181,7 +184,7 @@ impl ViewSelector {
         // Label selector syntax is the same for every kind, so any kind will do for parsing it.
         let labels = Selection::parse(Kind::Namespace, "", (selectors.0, ""))?.labels;
         let fields = parse_field_selector(selectors.1).map_err(crate::api::list::ListError::BadRequest)?;
-        Ok(Self { view, bases, labels, fields })
+        Ok(Self { view, bases, labels, fields, synthesize: None })
     }
 
     /// Parses selectors for a synthetic resource. It has no source objects, so no change produces events.
@@ -190,6 +193,20 @@ impl ViewSelector {
     /// See [`Self::parse`].
     pub fn for_synthetic(selectors: (&str, &str)) -> Result<Self, crate::api::list::ListError> {
         Ok(Self { bases: Vec::new(), ..Self::parse(View::Slices, "", selectors)? })
+    }
+
+    /// Parses selectors for ReplicaSets, which change with their Deployments.
+    pub(super) fn for_replica_sets(
+        namespace: &str,
+        selectors: (&str, &str),
+    ) -> Result<Self, crate::api::list::ListError> {
+        let bases = vec![Selection::parse(Kind::Deployment, namespace, ("", ""))?];
+        Ok(Self { bases, synthesize: Some(replica_sets::synthesize), ..Self::for_synthetic(selectors)? })
+    }
+
+    /// Returns the items of one source object, selected or not.
+    pub(super) fn render(&self, object: &Object) -> Vec<Value> {
+        self.synthesize.map_or_else(|| self.view.render(object), |synthesize| vec![synthesize(object)])
     }
 
     /// Restricts the selection to objects written after `revision` (see [`crate::api::history::hidden_through`]).
@@ -281,7 +298,7 @@ impl ViewSelector {
                 ranges.map(|ranges| manifest::render_slice_ranges(&ranges))
             }
             _ => [change.complete_old(), change.complete_new()]
-                .map(|object| object.filter(is_selected).map(|object| self.view.render(&object)).unwrap_or_default()),
+                .map(|object| object.filter(is_selected).map(|object| self.render(&object)).unwrap_or_default()),
         };
         versions.map(|values| {
             values
@@ -298,7 +315,10 @@ fn stored_event(selection: &Selection, change: &Change) -> Option<(EventType, Ev
     // An object that still exists but no longer matches is sent as its old content with the new revision. Render it
     // here: in the cache, that revision identifies the new content.
     let left_selection = kind == EventType::Deleted && change.new.is_some();
-    Some((kind, if left_selection { EventObject::Value(render(&object)) } else { EventObject::Object(object) }))
+    Some((
+        kind,
+        if left_selection { EventObject::Value(render_response(&object)) } else { EventObject::Object(object) },
+    ))
 }
 
 /// The object carried by a watch event.

@@ -1,6 +1,7 @@
 //! The `watch` verb: streams one line of JSON per event, as full objects, metadata or table rows. Watchers that use the
 //! same format share the serialized objects.
 
+use crate::api::authz::Verb;
 use crate::api::history;
 use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
 use crate::api::watch::wait_for_interruption;
@@ -11,7 +12,7 @@ use crate::kube::read::{
 use crate::kube::render_cache::{self, ItemFormat, RenderCache};
 use crate::kube::request::{QueryOptions, ReadRevision, Target};
 use crate::kube::view::{EventObject, View, ViewSelector};
-use crate::kube::{RestApi, events_api, synthetic};
+use crate::kube::{RestApi, events_api, replica_sets, synthetic};
 use crate::machine::{Change, Snapshot};
 use crate::pki::Identity;
 use axum::body::Body;
@@ -66,12 +67,21 @@ impl RestApi {
         format: ResponseFormat,
     ) -> Result<Response<Body>, Failure> {
         let local_query = QueryOptions { revision: ReadRevision::Any, ..query.clone() };
-        let (mut selector, synthetic) = match View::for_resource(target.resource) {
+        let view = View::for_resource(target.resource);
+        let key =
+            view.map_or_else(|| synthetic::authorization_key(target), |view| Some(authorization_key(view, target)));
+        if let Some(key) = &key {
+            self.objects.authorize(identity, Verb::Read, key)?;
+        }
+        let (mut selector, synthetic) = match view {
             Some(view) => {
-                self.authorize_read(identity, view, target)?;
                 let selector = parse_selector(view, target, query)?;
                 let leases = self.node_leases(identity, target, &local_query).await?;
                 (selector, Box::new(leases.into_iter()) as LazyItems)
+            }
+            None if target.resource.plural == replica_sets::PLURAL => {
+                let selector = ViewSelector::for_replica_sets(&target.namespace, (&query.labels, &query.fields));
+                (selector.map_err(list_failure)?.with_name(&target.name), Box::new(std::iter::empty()) as LazyItems)
             }
             None => {
                 let synthetic = self.list_synthetic(identity, target, &local_query).await?;
@@ -98,9 +108,13 @@ impl RestApi {
             columns_sent: AtomicBool::new(false),
         };
         let (sender, lines) = mpsc::channel(STREAM_BUFFER);
-        let key = View::for_resource(target.resource)
-            .map_or_else(|| synthetic::authorization_key(target), |view| authorization_key(view, target));
-        let interrupted = wait_for_interruption(self.consensus.clone(), identity.clone(), key);
+        let (consensus, watcher_identity) = (self.consensus.clone(), identity.clone());
+        let interrupted = async move {
+            match key {
+                Some(key) => wait_for_interruption(consensus, watcher_identity, key).await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::spawn(Watcher { lens: encoder, from: start, to: sender }.run(
             self.consensus.subscribe(),
             interrupted,
@@ -217,7 +231,7 @@ impl WatchView for EventEncoder {
             if view.serves_directly(object.object_kind()) {
                 return self.encode_object(EventType::Added, &object);
             }
-            let matching = view.render(&object).into_iter().filter(|value| self.selector.matches(value));
+            let matching = self.selector.render(&object).into_iter().filter(|value| self.selector.matches(value));
             matching.map(|value| self.encode_value(EventType::Added, &value)).collect()
         })))
     }

@@ -152,8 +152,8 @@ impl RestApi {
         let key = Key::new(kind, &context.target.namespace, &context.target.name);
         let uid = admitted.object.metadata().uid.as_str();
         // Kubernetes lets a PUT create these kinds (AllowCreateOnUpdate).
-        let may_create =
-            matches!(kind, Kind::Service | Kind::Endpoints | Kind::Lease) && context.target.subresource.is_empty();
+        let may_create = (matches!(kind, Kind::Service | Kind::Endpoints | Kind::Lease) || kind.is_rbac())
+            && context.target.subresource.is_empty();
         for attempt in 0..MAX_ATTEMPTS {
             let live = match self.live_object(&key, attempt, context).await {
                 Err(failure) if failure.code == 404 && may_create => {

@@ -1,12 +1,13 @@
 //! Validates what an agent says about its node in `Hello`, so that the Node stays valid and small. Pure.
 
+use crate::machine::version::APPLICATIONS_VERSION;
 use fairlead_proto::convert::{is_dns1123_subdomain, label_value_problem, qualified_name_problems};
 use fairlead_proto::internal::v1::NodeUp;
 use fairlead_proto::model::host::MAX_ADDRESSES;
 use fairlead_proto::v1::{Hello, Node};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// An agent adds no label to a Node that has this many.
 const MAX_LABELS: usize = 256;
@@ -54,7 +55,14 @@ pub(super) fn node_up(hello: &Hello, stream: &str, machine_version: u32) -> Node
         other_pod_cidr: if machine_version >= 7 { hello.other_pod_cidr.clone() } else { String::new() },
         uid: stream.to_owned(),
         grace_seconds: hello.grace_seconds,
+        metrics_port: metrics_port(hello).filter(|_| machine_version >= APPLICATIONS_VERSION).unwrap_or(0).into(),
     }
+}
+
+/// Returns the port of the agent's metrics, if it serves them at the node's first address.
+fn metrics_port(hello: &Hello) -> Option<u16> {
+    let address: SocketAddr = hello.metrics_address.parse().ok()?;
+    (hello.node_ips.first()?.parse() == Ok(address.ip())).then_some(address.port())
 }
 
 /// Removes the labels that the agent may not give its `node`, and returns the first one's problem.

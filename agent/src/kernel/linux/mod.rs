@@ -14,7 +14,7 @@ mod save;
 pub mod sysctl;
 pub(crate) mod wire;
 
-pub(crate) use conntrack::ConntrackSocket;
+pub(crate) use conntrack::{ConntrackSocket, reset_connections};
 pub use conntrack::{FlowTuple, lookup_reply_sources};
 pub(crate) use iptables::is_legacy_in_use;
 pub use iptables::{Flavor, Iptables};

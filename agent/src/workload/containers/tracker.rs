@@ -3,6 +3,7 @@
 //! Invariant: only the list removes a container. One that cannot be inspected keeps what was last known about it.
 
 use super::client::{EngineError, Event};
+use super::link::{ListedContainer, Requests};
 use super::responses::{ContainerSummary, EngineInfo, parse_signal};
 use crate::plan::published::PublishedPort;
 use crate::workload::bindings;
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 /// Limit on the published ports of one socket that the data plane gets.
 const MAX_PUBLISHED: usize = 16_384;
 const SIGKILL: i64 = 9;
+/// The label that Docker Compose and podman-compose put on a project's containers.
+const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Time beyond its stop timeout after which a container that received its stop signal counts as running again.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Delay before a failed inspection is repeated.
@@ -134,10 +137,32 @@ impl Tracker {
         }
     }
 
-    pub fn snapshot(&self, socket: &Socket, now: Instant) -> SourceSnapshot {
+    /// Returns the workloads for hold requests to select from.
+    pub fn listed(&self, socket: &Socket, now: Instant) -> Vec<ListedContainer> {
+        let list = |entry: &Entry| {
+            let known = &entry.container;
+            ListedContainer {
+                source: socket.source,
+                origin: socket.origin(&known.name),
+                name: known.name.clone(),
+                workload: known
+                    .labels
+                    .get(container::NAME_LABEL)
+                    .map_or(known.name.as_str(), |name| name.trim())
+                    .to_owned(),
+                project: known.labels.get(PROJECT_LABEL).cloned(),
+                run: container::run_id(known),
+                is_running: !entry.is_stopping(now) && matches!(container::state(known), WorkloadState::Running(_)),
+                is_pending: entry.is_stale || entry.is_in_flight || entry.failure.is_some(),
+            }
+        };
+        self.entries.values().filter(|entry| entry.summary.is_workload()).map(list).collect()
+    }
+
+    pub fn snapshot(&self, socket: &Socket, requests: &Requests, now: Instant) -> SourceSnapshot {
         let mut snapshot = SourceSnapshot { alive: Some(BTreeSet::new()), ..SourceSnapshot::default() };
         for entry in self.entries.values().filter(|entry| entry.summary.is_workload()) {
-            entry.add_to_snapshot(socket.origin(&entry.container.name), now, &mut snapshot);
+            entry.add_to_snapshot(socket.origin(&entry.container.name), requests, now, &mut snapshot);
         }
         if !self.info.is_rootless {
             let mut published = self.published();
@@ -167,10 +192,18 @@ impl Tracker {
 }
 
 impl Entry {
-    fn add_to_snapshot(&self, origin: String, now: Instant, snapshot: &mut SourceSnapshot) {
-        let is_stopping =
-            self.stopping.as_ref().is_some_and(|(started, until)| *started == self.container.started && *until > now);
-        let container = Container { is_stopping, ..self.container.clone() };
+    /// Returns whether the current run has received its stop signal.
+    fn is_stopping(&self, now: Instant) -> bool {
+        self.stopping.as_ref().is_some_and(|(started, until)| *started == self.container.started && *until > now)
+    }
+
+    fn add_to_snapshot(&self, origin: String, requests: &Requests, now: Instant, snapshot: &mut SourceSnapshot) {
+        let mut container = Container { is_stopping: self.is_stopping(now), ..self.container.clone() };
+        if container::state(&container) != WorkloadState::Stopped
+            && requests.is_held(&container::run_id(&container), now)
+        {
+            "stopping".clone_into(&mut container.status);
+        }
         let mut report = |message: &str| {
             snapshot.problems.push((origin.clone(), format!("{message} (its pods stay as they are)")));
         };
@@ -180,7 +213,7 @@ impl Entry {
         match self.is_inspected.then(|| container::to_workload(&container, origin.clone())) {
             Some(Ok(workload)) => snapshot.workloads.push(workload),
             // Docker reports no ports for a container without a process, which is not a mistake in its labels.
-            Some(Err(_)) if !container::has_process(&container.status) => return,
+            Some(Err(_)) if !container::has_process(&self.container.status) => return,
             unusable => {
                 if let Some(Err(message)) = unusable {
                     report(&message);

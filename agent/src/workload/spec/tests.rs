@@ -180,7 +180,7 @@ fn parses_unit_and_label_pairs() {
 }
 
 #[test]
-fn hash_separates_mutable_and_immutable_fields() {
+fn hash_separates_metadata_from_other_fields() {
     let hash = |text: &str, run: &str| {
         let pod = build_pod(&parse_file(text).unwrap()[0], placement("web.yaml", run)).unwrap();
         annotation(&pod, workload::HASH).split_once('-').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap()
@@ -193,6 +193,58 @@ fn hash_separates_mutable_and_immutable_fields() {
     for other in ["{name: web, ports: [81]}", "{name: web, ports: [80], address: 10.0.0.9}"] {
         assert_ne!(base.0, hash(other, "").0, "{other}");
     }
+}
+
+#[test]
+fn probe_extensions_are_the_same_in_every_form_and_stay_out_of_the_pod() {
+    let file = |password: &str| {
+        let socket = format!(r"{{port: 6379, send: 'AUTH {password}\r\n\xff\\', expect: 'role:master'}}");
+        format!("name: db\nreadinessProbe: {{tcpSocket: {socket}, periodMilliseconds: 250}}\n")
+    };
+    let mut short = ShortForm::with_name("db".into());
+    for (key, value) in [
+        ("probe-send", r"AUTH hunter2\r\n\xff\\"),
+        ("ProbeExpect", "role:master"),
+        ("Probe", "tcp:6379"),
+        ("ProbePeriod", "5"),
+        ("ProbePeriod", "250ms"),
+    ] {
+        short.set_option(key, value).unwrap();
+    }
+    let spec = short.into_spec().unwrap();
+    assert_eq!(parse_file(&file("hunter2")).unwrap()[0], spec);
+    let parsed = extension::attached(&spec.pod).remove(0);
+    assert_eq!((parsed.exchange.unwrap().send, parsed.period_ms), (b"AUTH hunter2\r\n\xff\\".to_vec(), Some(250)));
+    let written = pod(&file("hunter2")).unwrap();
+    assert_eq!(written, pod(&file("other")).unwrap(), "not even the hash may depend on the password");
+    assert!(annotation(&written, workload::HASH).ends_with(extension::EXCHANGE_MARK));
+
+    let manifest = "apiVersion: v1\nkind: Pod\nmetadata: {name: db}\n\
+                    spec: {containers: [{name: c, image: i, startupProbe: {tcpSocket: {port: 22, expect: SSH}}}]}\n";
+    assert_eq!(extension::attached(&parse_file(manifest).unwrap()[0].pod)[0].kind, extension::ProbeKind::Startup);
+    assert!(!pod(manifest).unwrap().extra_json.contains("SSH"));
+}
+
+#[test]
+fn invalid_probe_extensions_are_reported_without_the_password() {
+    let long = format!("tcpSocket: {{port: 1, send: hunter2{}, expect: a}}", "x".repeat(1_024));
+    for (probe, expected) in [
+        ("tcpSocket: {port: 1, send: hunter2}", "readinessProbe.tcpSocket.expect: Required value"),
+        (r"tcpSocket: {port: 1, send: 'hunter2\q', expect: a}", "a backslash must start"),
+        (r"tcpSocket: {port: 1, send: 'hunter2\x4', expect: a}", "a backslash must start"),
+        ("tcpSocket: {port: 1, send: [hunter2], expect: a}", "must be a string"),
+        ("tcpSocket: {port: 1, sned: hunter2, expect: a}", "unknown field"),
+        ("tcpSocket: {port: 1}, send: hunter2", "unknown field"),
+        (long.as_str(), "more than 1024 bytes"),
+        ("tcpSocket: {port: 1}, periodMilliseconds: 99", "from 100 to 999"),
+        ("tcpSocket: {port: 1}, periodMilliseconds: 100, periodSeconds: 1", "combined with periodSeconds"),
+        ("exec: {command: [/a]}, periodMilliseconds: 100", "combined with exec"),
+    ] {
+        let error = pod(&format!("name: db\nreadinessProbe: {{{probe}}}\n")).unwrap_err();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{probe}: {error}");
+    }
+    let error = pod_from_pairs(&[("Name", "db"), ("Probe", "http:80/"), ("ProbeExpect", "a")]).unwrap_err();
+    assert!(error.contains("need Probe=tcp"), "{error}");
 }
 
 #[test]

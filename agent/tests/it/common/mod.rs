@@ -6,6 +6,7 @@ pub mod distribution;
 pub mod fake_kernel;
 pub mod guest_kernel;
 pub mod mock_server;
+pub mod node;
 pub mod programmed_kernel;
 pub mod requests;
 pub mod strategies;

@@ -157,9 +157,11 @@ mod tests {
             })
         };
         let text = list(None).unwrap();
-        assert!(text.starts_with("NAME             SHORTNAMES   APIVERSION               NAMESPACED   KIND\nconfigmaps       cm           v1                       true         ConfigMap\n"), "{text}");
+        assert!(text.starts_with("NAME                       SHORTNAMES   APIVERSION                     NAMESPACED   KIND\nconfigmaps                 cm           v1                             true         ConfigMap\n"), "{text}");
         assert!(
-            text.contains("addresspools     pool         fairlead.io/v1           false        AddressPool\n"),
+            text.contains(
+                "addresspools               pool         fairlead.io/v1                 false        AddressPool\n"
+            ),
             "{text}"
         );
         assert!(list(Some("name")).unwrap().contains("\nservices\ndaemonsets.apps\ndeployments.apps\n"));

@@ -174,8 +174,10 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
 fn build_ports(object: &DisplayObject, args: &ExposeArgs) -> Ports {
     let object_ports: Vec<(i64, String)> = match object.resource.kind {
         Kind::Pod | Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet => {
-            let pod = object.value.pointer("/spec/template").unwrap_or(&object.value);
-            let containers = array_at(pod, "/spec/containers").iter();
+            let mut pod = object.value.pointer("/spec/template").unwrap_or(&object.value).clone();
+            // Replicas have the inner port in common, but not the host port.
+            manifest::restore_container_ports(&mut pod);
+            let containers = array_at(&pod, "/spec/containers").iter();
             containers
                 .flat_map(|container| array_at(container, "/ports"))
                 .map(|port| (i64_at(port, "/containerPort"), protocol_or_default(port)))

@@ -133,7 +133,11 @@ impl PruneScope {
                     chunk_size: DEFAULT_CHUNK_SIZE,
                     ..Filter::default()
                 };
-                let objects = session.list_stored(resource, &filter).await?;
+                let objects = match session.list_stored(resource, &filter).await {
+                    // An older server does not know the kind, and so has no such objects.
+                    Err(Failure::Server(problem)) if resource.is_record && problem.reason == "BadRequest" => continue,
+                    objects => objects?,
+                };
                 obsolete.extend(objects.into_iter().filter(|object| self.is_obsolete(object)));
             }
         }

@@ -41,7 +41,7 @@ pub async fn check_discovery(client: &Client, results: &mut ConformanceResults) 
         assert!(core.recommended_kind("Node").unwrap().1.scope == Scope::Cluster);
         let slices = groups.get("discovery.k8s.io").unwrap().recommended_kind("EndpointSlice").unwrap().1;
         assert!(slices.supports_operation(verbs::LIST) && slices.supports_operation(verbs::WATCH));
-        assert!(!groups.has_group("policy"), "groups that are not served must not be advertised");
+        assert!(!groups.has_group("storage.k8s.io"), "groups that are not served must not be advertised");
     }
     // A dynamic client, without static types.
     let (resource, _) = pinned_kind(client, &GroupVersionKind::gvk("", "v1", "Namespace")).await.unwrap();
@@ -49,7 +49,7 @@ pub async fn check_discovery(client: &Client, results: &mut ConformanceResults) 
     let names: Vec<_> =
         namespaces.list(&ListParams::default()).await.unwrap().iter().map(|item| item.name_any()).collect();
     assert!(names.contains(&"default".to_owned()) && names.contains(&TEAM.to_owned()), "{names:?}");
-    assert!(pinned_kind(client, &GroupVersionKind::gvk("policy", "v1", "PodDisruptionBudget")).await.is_err());
+    assert!(pinned_kind(client, &GroupVersionKind::gvk("storage.k8s.io", "v1", "StorageClass")).await.is_err());
     results.record_works("discovery");
 }
 

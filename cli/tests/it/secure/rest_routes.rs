@@ -18,20 +18,32 @@ fn allowed_callers(resource: &str) -> (&'static str, &'static str) {
         | "endpoints"
         | "endpointslices"
         | "events"
+        | "horizontalpodautoscalers"
         | "ingresses"
         | "jobs"
         | "leases"
+        | "networkpolicies"
         | "persistentvolumeclaims"
+        | "poddisruptionbudgets"
         | "pods"
         | "replicasets"
         | "replicationcontrollers"
+        | "rolebindings"
+        | "roles"
+        | "serviceaccounts"
         | "services"
         | "statefulsets" => ("tvdeqa", "deqa"),
         "secrets" => ("deqa", "deqa"),
         "resourcequotas" => ("tvdeqa", "a"),
-        "ingressclasses" | "ipaddresses" | "namespaces" | "nodes" | "persistentvolumes" | "servicecidrs" => {
-            ("vea", "ea")
-        }
+        "clusterrolebindings"
+        | "clusterroles"
+        | "ingressclasses"
+        | "ipaddresses"
+        | "namespaces"
+        | "nodes"
+        | "persistentvolumes"
+        | "servicecidrs" => ("vea", "ea"),
+        "customresourcedefinitions" => (AUTHENTICATED, ""),
         "addresspools" => ("vea", "a"),
         "selfsubjectaccessreviews" | "selfsubjectreviews" | "selfsubjectrulesreviews" => ("", AUTHENTICATED),
         _ => panic!("{resource} is missing from the table of allowed callers"),
@@ -90,7 +102,7 @@ fn routes(cluster: &Cluster) -> Vec<Route> {
     for path in ["/", "/api", "/api/v1", "/apis", "/apis/apps", "/apis/apps/v1", "/openapi/v2", "/openapi/v3"] {
         get(path, AUTHENTICATED);
     }
-    get("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", AUTHENTICATED);
+    get("/api/v1/namespaces/default/services/kubernetes", "stvdeqa");
     get("/api/v1/namespaces/team", "tvdeqa");
     get("/version", &format!("n{AUTHENTICATED}"));
     for path in ["/livez", "/healthz", "/readyz"] {

@@ -2,3 +2,4 @@ greeting: hello
 port: 80
 replicas: 1
 ingress: true
+clusterRole: false

@@ -1,3 +1,7 @@
 """Importing this package registers every scenario."""
 
-from . import election, helm, prune, service_proxies, traefik  # noqa: F401
+import importlib
+import pkgutil
+
+for module in pkgutil.iter_modules(__path__):
+    importlib.import_module(f"{__name__}.{module.name}")

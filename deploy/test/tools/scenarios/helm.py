@@ -2,14 +2,21 @@
 
 import base64
 import json
+import shutil
 
 from lab import ERROR_LINE, TOOLS_ROOT, differs, log_lines, scenario
+from sandbox import WORK
 from system import COMMAND_SECONDS, wait_for
 
 NAMESPACE = "shop"
 CHART = TOOLS_ROOT / "chart"
-KINDS = "deployments,statefulsets,daemonsets,services,configmaps,secrets,ingresses"
-OBJECTS = {f"{kind}/web" for kind in ("deployment", "statefulset", "daemonset", "service", "configmap", "secret")}
+ALWAYS_RENDERED = (
+    *("deployment", "statefulset", "daemonset", "service", "configmap", "secret"),
+    *("serviceaccount", "role", "rolebinding", "networkpolicy"),
+    *("poddisruptionbudget", "horizontalpodautoscaler", "persistentvolumeclaim"),
+)
+KINDS = ",".join([*ALWAYS_RENDERED, "ingress"])
+OBJECTS = {f"{kind}/web" for kind in ALWAYS_RENDERED}
 WAIT = ("--wait", "--timeout=90s")
 
 
@@ -56,6 +63,24 @@ def install_before_the_pod_exists(lab, release):
     lab.expect_no_errors(install)
 
 
+def stock_chart_life(lab, release):
+    """Uses the chart that `helm create` generates, with the pod that is already registered."""
+    chart = WORK / "stock"
+    shutil.rmtree(chart, ignore_errors=True)
+    release.helm("create", chart)
+    labels = ("app.kubernetes.io/name=stock", "app.kubernetes.io/instance=stock")
+    lab.kubectl("label", "pods", "-n", NAMESPACE, "-l", "app=web", *labels)
+    install = release.helm("install", "stock", chart, *WAIT)
+    lab.expect("Helm shows the warning", [] if "has no effect" in install.output else [install.output])
+    address = lab.cluster.api(f"/api/v1/namespaces/{NAMESPACE}/services/stock")["spec"]["clusterIP"]
+    lab.expect_response("traffic through the stock chart", lab.n1, "web", f"http://{address}")
+    release.helm("upgrade", "stock", chart, "--set", "autoscaling.enabled=true", *WAIT)
+    objects = {f"{kind}/stock" for kind in ("deployment", "service", "serviceaccount", "horizontalpodautoscaler")}
+    lab.expect("objects of the stock chart", differs(lab.names(KINDS, "-n", NAMESPACE, "-l", "owner!=helm"), objects))
+    release.helm("uninstall", "stock", *WAIT)
+    lab.expect("uninstalling the stock chart leaves nothing", differs(lab.names(KINDS, "-n", NAMESPACE), set()))
+
+
 @scenario("helm-4", "Helm 4 installs, upgrades, rolls back and uninstalls a chart, with --wait", program="helm-4")
 @scenario("helm-3", "the same with Helm 3, which patches and waits differently", program="helm-3")
 def release_life(lab, program):
@@ -78,7 +103,11 @@ def release_life(lab, program):
     release.helm("uninstall", "web", *WAIT)
     lab.expect("uninstall leaves nothing", differs(lab.names(KINDS, "-n", NAMESPACE), set()))
 
-    lab.lan.run(program, "install", "web", CHART, "-n", "other", "--create-namespace")
+    stock_chart_life(lab, release)
+
+    lab.lan.run(program, "install", "web", CHART, "-n", "other", "--create-namespace", "--set", "clusterRole=true")
+    cluster_objects = lab.names("clusterroles,clusterrolebindings")
+    lab.expect("cluster-scoped objects", differs(cluster_objects, {"clusterrole/web", "clusterrolebinding/web"}))
     releases = json.loads(lab.lan.run(program, "list", "--all-namespaces", "-o", "json").stdout)
     listed = [(entry["namespace"], entry["status"]) for entry in releases]
     lab.expect("an administrator installs into a new namespace", differs(listed, [("other", "deployed")]))

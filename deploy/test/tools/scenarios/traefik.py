@@ -4,6 +4,7 @@ import json
 
 from lab import differs, scenario
 from manual import load_examples
+from system import wait_for
 
 # As in the manual.
 ADDRESS, HOST, NAMESPACE = "192.0.2.10", "shop.example.com", "shop"
@@ -40,7 +41,7 @@ def route_to_headless_service(lab):
 
 def expect_least_privilege(lab):
     def allowed(*request):
-        return lab.kubectl("--kubeconfig", "traefik.kubeconfig", *request, check=False).returncode == 0
+        return lab.n1.run("kubectl", "--kubeconfig", "traefik.kubeconfig", *request, check=False).returncode == 0
 
     lab.expect("Traefik reads its namespace's Secrets", differs(allowed("get", "secrets", "-n", NAMESPACE), True))
     lab.expect("Traefik reads no other Secrets", differs(allowed("get", "secrets", "-n", "default"), False))
@@ -56,6 +57,8 @@ def traefik(lab):
     lab.lan.configure(f"route add {ADDRESS} via {lab.n1.ip[4]}")
     lab.start_agent()
     issue_certificate(lab)
+    wait_for("the kubernetes Service", lambda: "service/kubernetes" in lab.names("services"))
+    lab.cluster.cli("wait", "service/kubernetes", "--for=programmed")
     lab.administrator_shell(create_user)
     proxy = lab.start("traefik", "sh", "-ec", start_traefik, host=lab.n1)
     lab.add_backend("old", 8080, NAMESPACE)

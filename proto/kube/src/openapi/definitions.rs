@@ -5,7 +5,7 @@
 
 use serde_json::{Map, Value, json};
 
-use super::merges::{DEFAULTS, UNIONS, add_extensions};
+use super::merges::{DEFAULTS, PATCH_STRATEGIES, add_extensions};
 use super::{address_pool, placeholder};
 use crate::kinds::{Kind, SCALE_KIND, group_versions, kinds};
 use crate::schema_cursor::Definitions;
@@ -38,10 +38,7 @@ pub(super) fn build_all() -> Definitions {
     let mut definitions: Definitions = serde_json::from_str(GENERATED_JSON).unwrap_or_default();
     definitions.values_mut().for_each(rewrite_references);
     definitions.extend(address_pool::definitions());
-    for (name, schema) in placeholder::definitions() {
-        // PersistentVolumeClaim has its full definition, as a part of StatefulSet.
-        definitions.entry(name).or_insert(schema);
-    }
+    definitions.extend(placeholder::definitions());
     definitions.values_mut().for_each(|schema| make_optional(schema, "metadata"));
     for (definition, field) in OPTIONAL_FIELDS {
         if let Some(schema) = definitions.get_mut(&format!("io.k8s.{definition}")) {
@@ -163,9 +160,9 @@ fn add_merge_extensions(definitions: &mut Definitions) {
             add_extensions(*merge, schema);
         }
     }
-    for (definition, field) in UNIONS {
+    for (definition, field, strategy) in PATCH_STRATEGIES {
         if let Some(schema) = schema_mut(definitions, definition, field) {
-            schema.insert("x-kubernetes-patch-strategy".to_owned(), json!("retainKeys"));
+            schema.insert("x-kubernetes-patch-strategy".to_owned(), json!(strategy));
         }
     }
     for (definition, field, value) in DEFAULTS {

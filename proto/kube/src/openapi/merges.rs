@@ -35,9 +35,12 @@ pub(super) fn add_extensions(merge: Merge, schema: &mut Map<String, Value>) {
     insert("patch-strategy", json!(strategy));
 }
 
-/// Rows of (definition, field) for objects in which a strategic merge patch keeps only the fields that it names. This
-/// lets `kubectl apply` drop a defaulted `rollingUpdate` when the type of the strategy changes.
-pub(super) const UNIONS: &[(&str, &str)] = &[("api.apps.v1.DeploymentSpec", "strategy")];
+/// Rows of (definition, field, strategy) for objects that a strategic merge patch does not simply merge.
+pub(super) const PATCH_STRATEGIES: &[(&str, &str, &str)] = &[
+    // This lets `kubectl apply` drop a defaulted `rollingUpdate` when the type of the strategy changes.
+    ("api.apps.v1.DeploymentSpec", "strategy", "retainKeys"),
+    ("api.policy.v1.PodDisruptionBudgetSpec", "selector", "replace"),
+];
 
 /// Rows of (definition, field, default value), sorted. Merging needs the defaults of fields that are list keys.
 pub(super) const DEFAULTS: &[(&str, &str, &str)] = &[
@@ -98,8 +101,9 @@ mod tests {
                     definition.contains(definition_part) && name == list && key == field
                 };
                 let has_default = defaults.into_iter().any(matches);
-                // Kubernetes marks the type of these conditions as optional, although it is their key.
-                let is_exempt = definition.starts_with("api.apps.") && *name == "conditions";
+                // Kubernetes marks these keys as optional.
+                let is_exempt = definition.starts_with("api.apps.") && *name == "conditions"
+                    || (*definition, *name) == ("api.core.v1.ServiceAccount", "secrets");
                 assert_eq!(required || is_exempt, !has_default, "{definition}.{name}[{key}]");
                 assert_eq!(schema.get("default").is_some(), has_default, "{definition}.{name}[{key}]");
             }

@@ -202,7 +202,7 @@ fn index_urls_contain_content_hashes() {
         assert_eq!(text, v3(key).unwrap().to_string());
     }
     assert!(names.contains("api/v1") && names.contains("apis/discovery.k8s.io/v1"));
-    for absent in ["", "v1", "api/v2", "apis/policy/v1", "/api/v1"] {
+    for absent in ["", "v1", "api/v2", "apis/storage.k8s.io/v1", "/api/v1"] {
         assert_eq!((v3(absent), v3_text(absent)), (None, None), "{absent}");
     }
 }
@@ -324,7 +324,7 @@ fn patch_operations_advertise_features_for_kubectl() {
         assert_eq!(v2_operations[route]["consumes"], json!(types));
         patches += 1;
     }
-    assert_eq!(patches, 18 + 9 + 2, "expected one PATCH per patchable kind and per subresource");
+    assert_eq!(patches, 27 + 12 + 2, "expected one PATCH per patchable kind and per subresource");
 }
 
 #[test]

@@ -320,7 +320,10 @@ fn lists_supported_kinds() {
     ] {
         assert!(kinds.contains(&kind), "{kind:?}");
     }
-    assert_eq!(kinds.len(), 32);
+    assert_eq!(kinds.len(), 39);
+    for kind in fairlead_proto::v1::Kind::ALL.into_iter().filter(|kind| kind.is_record()) {
+        assert!(kinds.contains(&(kind.api_version(), kind.title())), "{kind:?}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! Names, types and priorities match Kubernetes. Clients show priority 1 columns only with `-o wide`.
 
-use crate::table::{age_cell, event, name_cell, network, node, pod, record};
+use crate::table::{age_cell, event, name_cell, network, node, pod, policy, record};
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 
@@ -72,7 +72,7 @@ impl TableKind {
             Kind::Secret => Self::Secret,
             Kind::Ingress => Self::Ingress,
             Kind::IngressClass => Self::IngressClass,
-            Kind::ResourceQuota => Self::Generic,
+            _ => Self::Generic,
         }
     }
 }
@@ -83,15 +83,18 @@ impl TableKind {
 pub enum Layout {
     /// The table of a [`TableKind`].
     Kind(TableKind),
-    /// ResourceQuotas.
-    ResourceQuota,
+    /// The table of a record kind that has no [`TableKind`].
+    Record(Kind),
 }
 
 impl Layout {
     /// Returns the table that shows objects of a stored kind.
     #[must_use]
     pub fn stored(kind: Kind) -> Self {
-        if kind == Kind::ResourceQuota { Self::ResourceQuota } else { TableKind::stored(kind).into() }
+        match TableKind::stored(kind) {
+            TableKind::Generic => Self::Record(kind),
+            table => table.into(),
+        }
     }
 
     /// Like [`row_cells`].
@@ -99,7 +102,7 @@ impl Layout {
     pub fn row_cells(self, object: &Value, now: i64) -> Vec<Value> {
         match self {
             Self::Kind(kind) => row_cells(kind, object, now),
-            Self::ResourceQuota => record::resource_quota_cells(object, now),
+            Self::Record(kind) => record_table(kind).1(object, now),
         }
     }
 
@@ -108,7 +111,7 @@ impl Layout {
     pub fn column_list(self) -> &'static [Column] {
         match self {
             Self::Kind(kind) => column_list(kind),
-            Self::ResourceQuota => RESOURCE_QUOTA,
+            Self::Record(kind) => record_table(kind).0,
         }
     }
 
@@ -161,6 +164,23 @@ pub fn row_cells(kind: TableKind, object: &Value, now: i64) -> Vec<Value> {
         TableKind::Ingress => record::ingress_cells(object, now),
         TableKind::IngressClass => record::ingress_class_cells(object, now),
         TableKind::Generic => vec![name_cell(object), age_cell(object, now)],
+    }
+}
+
+/// Returns the cells of an object's row at a given time.
+type Cells = fn(&Value, i64) -> Vec<Value>;
+
+fn record_table(kind: Kind) -> (&'static [Column], Cells) {
+    match kind {
+        Kind::ResourceQuota => (RESOURCE_QUOTA, record::resource_quota_cells),
+        Kind::ServiceAccount => (SERVICE_ACCOUNT, policy::service_account_cells),
+        Kind::Role | Kind::ClusterRole => (ROLE, policy::role_cells),
+        Kind::RoleBinding | Kind::ClusterRoleBinding => (BINDING, policy::binding_cells),
+        Kind::PodDisruptionBudget => (DISRUPTION_BUDGET, policy::disruption_budget_cells),
+        Kind::HorizontalPodAutoscaler => (AUTOSCALER, policy::autoscaler_cells),
+        Kind::PersistentVolumeClaim => (VOLUME_CLAIM, policy::volume_claim_cells),
+        Kind::NetworkPolicy => (NETWORK_POLICY, policy::network_policy_cells),
+        _ => (column_list(TableKind::Generic), |object, now| row_cells(TableKind::Generic, object, now)),
     }
 }
 
@@ -351,3 +371,48 @@ const INGRESS_CLASS: &[Column] = &[
     narrow("Parameters", "Object that configures the controller."),
     AGE,
 ];
+
+const SERVICE_ACCOUNT: &[Column] = &[NAME, narrow("Secrets", "Number of Secrets that the account lists."), AGE];
+
+const ROLE: &[Column] = &[NAME, narrow("Created At", "Time at which the object was created.")];
+
+const BINDING: &[Column] = &[
+    NAME,
+    narrow("Role", "Role that the binding refers to."),
+    AGE,
+    wide("Users", "Users among the subjects."),
+    wide("Groups", "Groups among the subjects."),
+    wide("ServiceAccounts", "ServiceAccounts among the subjects."),
+];
+
+const DISRUPTION_BUDGET: &[Column] = &[
+    NAME,
+    narrow("Min Available", "Pods that should stay available."),
+    narrow("Max Unavailable", "Pods that may be unavailable."),
+    narrow("Allowed Disruptions", "Evictions that the status allows."),
+    AGE,
+];
+
+const AUTOSCALER: &[Column] = &[
+    NAME,
+    narrow("Reference", "Object to scale."),
+    narrow("Targets", "Target of each metric."),
+    narrow("MinPods", "Lowest number of replicas."),
+    narrow("MaxPods", "Highest number of replicas."),
+    narrow("Replicas", "Number of replicas in the status."),
+    AGE,
+];
+
+const VOLUME_CLAIM: &[Column] = &[
+    NAME,
+    narrow("Status", "Phase of the claim."),
+    narrow("Volume", "Volume that the claim names."),
+    narrow("Capacity", "Size in the status."),
+    narrow("Access Modes", "Access modes in the status."),
+    narrow("StorageClass", "Requested class of storage."),
+    narrow("VolumeAttributesClass", "Requested class of volume attributes."),
+    AGE,
+    wide("VolumeMode", "Filesystem or Block."),
+];
+
+const NETWORK_POLICY: &[Column] = &[NAME, narrow("Pod-Selector", "Pods that the policy selects."), AGE];

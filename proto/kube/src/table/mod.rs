@@ -11,6 +11,7 @@ mod event;
 mod network;
 mod node;
 mod pod;
+mod policy;
 mod record;
 
 use crate::accept::MetaVersion;

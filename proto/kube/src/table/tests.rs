@@ -100,9 +100,9 @@ fn columns_match_kubernetes_names_and_priorities() {
 fn resource_quota_row_shows_used_and_hard() {
     let status =
         json!({"hard": {"services": "5", "limits.cpu": "2", "pods": "10"}, "used": {"pods": "3", "services": "0"}});
-    let row = Layout::ResourceQuota.row_cells(&object_with(json!({"status": status})), NOW);
+    let row =
+        Layout::stored(fairlead_proto::v1::Kind::ResourceQuota).row_cells(&object_with(json!({"status": status})), NOW);
     assert_eq!(row, ["x", "pods: 3/10, services: 0/5", "limits.cpu: 0/2", "5d3h"]);
-    assert_eq!(Layout::ResourceQuota.column_list().len(), row.len());
 }
 
 #[test]

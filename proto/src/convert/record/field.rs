@@ -1,5 +1,6 @@
 //! Reads and defaults the fields of a JSON manifest. A field that is absent or has the wrong type reads as empty.
 
+use crate::convert::meta::MAX_PROBLEMS;
 use crate::model::{DisplayValue, Invalid};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -55,6 +56,22 @@ impl<'a> Field<'a> {
 
     pub fn forbidden(&self, detail: &str) -> Invalid {
         Invalid::forbidden(&self.path, detail)
+    }
+
+    /// Checks each item of a list, until there are [`MAX_PROBLEMS`] problems.
+    pub fn check_items(&self, problems: &mut Vec<Invalid>, check: impl Fn(&Field<'_>, &mut Vec<Invalid>)) {
+        for item in self.items() {
+            if problems.len() >= MAX_PROBLEMS {
+                return;
+            }
+            check(&item, problems);
+        }
+    }
+
+    pub fn check_present(&self, problems: &mut Vec<Invalid>) {
+        if is_empty(self.value) {
+            problems.push(self.required(""));
+        }
     }
 
     pub fn check_text(&self, check: fn(&str) -> Vec<String>, problems: &mut Vec<Invalid>) {

@@ -4,13 +4,19 @@
 //! the mistakes that would otherwise surface only in the tool that reads the object. The schema check has already
 //! verified the fields' types, but no function here relies on that.
 
+mod autoscaler;
 mod config;
+mod disruption_budget;
 mod field;
 mod ingress;
 mod lease;
+mod network_policy;
 mod pod_template;
 mod quantity;
 pub mod quota;
+mod rbac;
+mod selector;
+mod volume_claim;
 mod workload;
 
 use crate::manifest;
@@ -46,6 +52,13 @@ impl Rules {
             Kind::Ingress => &ingress::INGRESS,
             Kind::IngressClass => &ingress::INGRESS_CLASS,
             Kind::ResourceQuota => &quota::RESOURCE_QUOTA,
+            Kind::ServiceAccount => &rbac::SERVICE_ACCOUNT,
+            Kind::Role | Kind::ClusterRole => &rbac::ROLE,
+            Kind::RoleBinding | Kind::ClusterRoleBinding => &rbac::BINDING,
+            Kind::PodDisruptionBudget => &disruption_budget::DISRUPTION_BUDGET,
+            Kind::HorizontalPodAutoscaler => &autoscaler::AUTOSCALER,
+            Kind::PersistentVolumeClaim => &volume_claim::VOLUME_CLAIM,
+            Kind::NetworkPolicy => &network_policy::NETWORK_POLICY,
             _ => return None,
         })
     }
@@ -80,6 +93,21 @@ pub(super) fn validate_update(new: &Object, old: &Object, problems: &mut Vec<Inv
     if let Some(rules) = Rules::of(new) {
         (rules.validate_update)(&Field::root(&fields(new)), &Field::root(&fields(old)), problems);
     }
+}
+
+/// Returns the warning for every write of a kind that is stored only so that charts and manifests apply.
+#[must_use]
+pub fn no_effect_warning(kind: Kind) -> Option<String> {
+    let consequence = match kind {
+        Kind::ServiceAccount => "it gets no token and cannot authenticate",
+        _ if kind.is_rbac() => "nothing is granted or enforced; grant access with `fairlead auth bind`",
+        Kind::NetworkPolicy => "nothing is granted or enforced, so it blocks no traffic",
+        Kind::PodDisruptionBudget => "it protects no pods",
+        Kind::HorizontalPodAutoscaler => "nothing is scaled",
+        Kind::PersistentVolumeClaim => "no storage is provided, although its phase is Bound",
+        _ => return None,
+    };
+    Some(format!("Fairlead stores this {}, but it has no effect: {consequence}", kind.title()))
 }
 
 /// Gives a record the status of a new object, whatever the client sent. Does nothing for other kinds.

@@ -19,7 +19,6 @@ const UNCOUNTED_KEYS: &[&str] = &[
     "limits.ephemeral-storage",
     "limits.memory",
     "memory",
-    "persistentvolumeclaims",
     "replicationcontrollers",
     "requests.cpu",
     "requests.ephemeral-storage",
@@ -57,6 +56,7 @@ impl Counted {
             "services" => Self::Objects(Kind::Service),
             "configmaps" => Self::Objects(Kind::ConfigMap),
             "secrets" => Self::Objects(Kind::Secret),
+            "persistentvolumeclaims" => Self::Objects(Kind::PersistentVolumeClaim),
             "resourcequotas" => Self::Objects(Kind::ResourceQuota),
             _ => {
                 let resource = key.strip_prefix("count/")?;
@@ -97,11 +97,12 @@ fn limits_in(fields: &Value) -> Vec<Limit> {
     limits
 }
 
-/// Replaces the status of a ResourceQuota: `hard` repeats the spec, and `used` has the count for each enforced key.
-pub fn set_status(quota: &mut Object, used: impl Fn(Counted) -> u64) {
+/// Replaces the status of a ResourceQuota: `hard` repeats the spec, and `used` has the count for each enforced key
+/// for which `used` returns one.
+pub fn set_status(quota: &mut Object, used: impl Fn(Counted) -> Option<u64>) {
     let mut fields = fields(quota);
-    let entry = |limit: Limit| (limit.key, Value::from(used(limit.counted).to_string()));
-    let counts: Map<String, Value> = limits_in(&fields).into_iter().map(entry).collect();
+    let entry = |limit: Limit| Some((limit.key, Value::from(used(limit.counted)?.to_string())));
+    let counts: Map<String, Value> = limits_in(&fields).into_iter().filter_map(entry).collect();
     let mut status = json!({"hard": fields["spec"]["hard"], "used": counts});
     drop_empty(&mut status, &["hard", "used"]);
     fields["status"] = status;
@@ -115,7 +116,8 @@ pub(in crate::convert) fn warnings(quota: &Object) -> Vec<String> {
         return vec![format!("{field}: scopes are not supported, so this quota is stored but not enforced")];
     }
     let keys = fields["spec"]["hard"].as_object().into_iter().flatten().map(|(key, _)| key.as_str());
-    let ignored: Vec<&str> = keys.filter(|key| Counted::from_key(key).is_none()).collect();
+    let limits = limits_in(&fields);
+    let ignored: Vec<&str> = keys.filter(|key| limits.iter().all(|limit| limit.key != *key)).collect();
     if ignored.is_empty() {
         return Vec::new();
     }
@@ -146,7 +148,8 @@ fn validate(_: &Object, root: &Field<'_>, problems: &mut Vec<Invalid>) {
     }
     for (key, entry) in hard.entries() {
         problems.extend(key_problems(key).iter().map(|problem| Invalid::invalid(&entry.path, key, problem)));
-        let is_count = key.starts_with("count/") || Counted::from_key(key).is_some();
+        // Servers that do not count claims accept a fraction of them, and all members must decide alike.
+        let is_count = key.starts_with("count/") || Counted::from_key(key).is_some() && key != "persistentvolumeclaims";
         let problem = match quantity::parse(entry.text()) {
             None => "must be a quantity, such as 10, 500m or 1Gi",
             Some(Quantity::Negative) => "must be greater than or equal to 0",

@@ -26,6 +26,21 @@ fn valid(kind: Kind) -> Value {
         Kind::Ingress => json!({"spec": {"rules": [{"host": "*.example.com", "http": {"paths": paths}}]}}),
         Kind::ResourceQuota => json!({"spec": {"hard": {"pods": "10"}}}),
         Kind::IngressClass => json!({"spec": {"controller": "traefik.io/ingress-controller"}}),
+        Kind::ServiceAccount => json!({}),
+        Kind::Role | Kind::ClusterRole => {
+            json!({"rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}]})
+        }
+        Kind::RoleBinding | Kind::ClusterRoleBinding => {
+            json!({"roleRef": {"kind": "ClusterRole", "name": "view"}, "subjects": [{"kind": "User", "name": "a"}]})
+        }
+        Kind::PodDisruptionBudget => json!({"spec": {"minAvailable": "50%"}}),
+        Kind::HorizontalPodAutoscaler => {
+            json!({"spec": {"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 3}})
+        }
+        Kind::PersistentVolumeClaim => {
+            json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}})
+        }
+        Kind::NetworkPolicy => json!({"spec": {"ingress": [{}]}}),
         _ => json!({"spec": {"selector": {"matchLabels": {"app": "web"}}, "template": template}}),
     }
 }
@@ -180,7 +195,7 @@ fn quota_enforces_counts_and_warns_of_the_rest() {
     let limits: Vec<_> = quota::limits(&mixed).into_iter().map(|limit| (limit.counted, limit.hard)).collect();
     assert_eq!(limits, [(quota::Counted::Objects(Kind::Deployment), 1_000), (quota::Counted::UnfinishedPods, 2)]);
     assert!(quota::warnings(&mixed)[0].ends_with(": count/deployments, count/nodes, cpu"));
-    quota::set_status(&mut mixed, |_| 1);
+    quota::set_status(&mut mixed, |_| Some(1));
     let status = json!({"hard": fields(&mixed)["spec"]["hard"], "used": {"count/deployments.apps": "1", "pods": "1"}});
     assert_eq!(fields(&mixed)["status"], status);
 
@@ -188,6 +203,35 @@ fn quota_enforces_counts_and_warns_of_the_rest() {
     assert_eq!(quota::limits(&scoped), []);
     assert!(quota::warnings(&scoped)[0].starts_with("spec.scopes: "));
     assert!(quota::warnings(&object(Kind::ResourceQuota, valid(Kind::ResourceQuota))).is_empty());
+}
+
+#[test]
+fn kinds_without_an_effect_say_so() {
+    let warnings = |kind| crate::convert::warnings(&object(kind, valid(kind))).concat();
+    let kinds_with =
+        |text| record_kinds().into_iter().filter(|kind| warnings(*kind).contains(text)).collect::<Vec<_>>();
+    assert_eq!(kinds_with("has no effect").len(), 9);
+    assert_eq!(
+        kinds_with("nothing is granted or enforced"),
+        [Kind::Role, Kind::ClusterRole, Kind::RoleBinding, Kind::ClusterRoleBinding, Kind::NetworkPolicy]
+    );
+}
+
+#[test]
+fn rbac_names_are_path_segments_of_limited_length() {
+    let (longest, too_long) = ("a".repeat(253), "a".repeat(254));
+    for (name, is_valid) in [("system:A_b", true), (&longest, true), (&too_long, false), ("a/b", false), ("a\0", false)]
+    {
+        let mut role = object(Kind::ClusterRole, valid(Kind::ClusterRole));
+        role.metadata_mut().unwrap().name = name.to_owned();
+        assert_eq!(validate_create(&role).is_empty(), is_valid, "{name:?}");
+    }
+}
+
+#[test]
+fn long_invalid_list_is_checked_only_in_part() {
+    let problems = validate_create(&with(Kind::Role, "rules", vec![json!({}); 5_000].into()));
+    assert!((1_000..1_010).contains(&problems.len()), "{}", problems.len());
 }
 
 #[test]
@@ -202,8 +246,8 @@ fn debug_output_omits_a_secrets_content() {
 }
 
 fn json_values() -> impl Strategy<Value = Value> {
-    let names =
-        "spec|status|template|selector|containers|ports|strategy|rules|data|stringData|type|renewTime|image|hard";
+    let names = "spec|status|template|selector|containers|ports|strategy|rules|data|stringData|type|renewTime|image|hard|\
+                 subjects|roleRef|behavior|metrics|egress|to|podSelector";
     let leaves = prop_oneof![Just(Value::Null), any::<i8>().prop_map(Value::from), "\\PC{0,24}".prop_map(Value::from)];
     leaves.prop_recursive(6, 48, 6, move |inner| {
         prop_oneof![

@@ -1,8 +1,7 @@
 //! The rules of Deployments, StatefulSets and DaemonSets.
 
-use super::field::{Field, drop_empty, fill, is_empty, items_mut, mapping};
-use super::{Rules, pod_template};
-use crate::convert::meta;
+use super::field::{Field, fill, is_empty, mapping};
+use super::{Rules, pod_template, selector};
 use crate::model::{Invalid, names};
 use serde_json::{Value, json};
 
@@ -65,10 +64,7 @@ fn default_spec(fields: &mut Value, defaults: Value) -> &mut Value {
     let spec = mapping(fields, "spec");
     fill(spec, defaults);
     fill(spec, json!({"revisionHistoryLimit": 10}));
-    if let Some(selector) = spec.get_mut("selector") {
-        drop_empty(selector, &["matchLabels", "matchExpressions"]);
-        items_mut(selector, "matchExpressions").for_each(|expression| drop_empty(expression, &["values"]));
-    }
+    selector::default(spec, "selector");
     pod_template::default(mapping(spec, "template"));
     spec
 }
@@ -96,28 +92,8 @@ fn validate_spec(root: &Field<'_>, problems: &mut Vec<Invalid>) {
     } else if !selects(&selector, labels.value) {
         problems.push(labels.invalid("`selector` does not match template `labels`"));
     }
-    let required_labels = selector.get("matchLabels");
-    meta::validate_labels(&required_labels.path, &required_labels.string_map(), problems);
-    selector.get("matchExpressions").items().iter().for_each(|expression| validate_expression(expression, problems));
+    selector::validate(&selector, problems);
     pod_template::validate(&spec.get("template"), problems);
-}
-
-fn validate_expression(expression: &Field<'_>, problems: &mut Vec<Invalid>) {
-    expression.get("key").check_text(names::qualified_name_problems, problems);
-    let (operator, values) = (expression.get("operator"), expression.get("values"));
-    match (operator.text(), values.exists()) {
-        ("In" | "NotIn", false) => {
-            problems.push(values.required("must be specified when `operator` is 'In' or 'NotIn'"));
-        }
-        ("Exists" | "DoesNotExist", true) => {
-            problems.push(values.forbidden("may not be specified when `operator` is 'Exists' or 'DoesNotExist'"));
-        }
-        ("In" | "NotIn" | "Exists" | "DoesNotExist", _) => {}
-        _ => problems.push(operator.invalid("not a valid selector operator")),
-    }
-    for value in values.items() {
-        problems.extend(names::label_value_problem(value.text()).map(|problem| value.invalid(&problem)));
-    }
 }
 
 /// Returns whether `selector` matches `labels`. An unknown operator matches, because it is reported by itself.

@@ -32,6 +32,7 @@ const PURE: &[&str] = &[
     "agent/src/workload/desired.rs",
     "cli/src/host_dns/plan.rs",
     "cli/src/host_dns/render.rs",
+    "agent/src/workload/spec",
     "agent/src/workload/spec.rs",
     "agent/src/workload/local.rs",
     "agent/src/workload/reconcile.rs",

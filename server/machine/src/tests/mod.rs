@@ -21,6 +21,7 @@ mod requests;
 mod services;
 mod slices;
 mod successors;
+mod workloads;
 
 use super::*;
 use crate::fixtures::*;

@@ -49,6 +49,21 @@ fn node_up_creates_and_updates_node() {
 }
 
 #[test]
+fn node_shows_metrics_port_of_its_agent() {
+    let mut world = World::newest();
+    let mut connect = |metrics_port| {
+        let addresses = vec!["192.168.0.1".into()];
+        let up = NodeUp { node: "n1".into(), addresses, uid: "uid-n1".into(), metrics_port, ..NodeUp::default() };
+        let effect = world.run(command::Kind::NodeUp(up)).outcome.effect();
+        (effect, world.node("n1").extra_json)
+    };
+    let shown = r#"{"status":{"daemonEndpoints":{"kubeletEndpoint":{"Port":7491}}}}"#;
+    assert_eq!(connect(7491), (WriteEffect::Created, shown.to_owned()));
+    assert_eq!(connect(7491), (WriteEffect::Unchanged, shown.to_owned()));
+    assert_eq!(connect(0), (WriteEffect::Configured, String::new()));
+}
+
+#[test]
 fn invalid_node_up_reports_every_problem() {
     let mut world = World::new();
     let bad =

@@ -1,7 +1,7 @@
 //! Tests of ResourceQuotas and of the Event limit. `fixtures::record::check_quotas` checks each status after every entry.
 
 use super::*;
-use crate::version::LIMITS_VERSION;
+use crate::version::{APPLICATIONS_VERSION, LIMITS_VERSION};
 use fairlead_proto::manifest::render;
 
 fn quota(name: &str, hard: &str) -> Object {
@@ -90,6 +90,21 @@ fn status_counts_the_quota_itself_and_cannot_be_written() {
     }
     let (_, message) = world.expect_rejection(create_command(quota("last", "{}")));
     assert!(message.contains("the limit of 16 ResourceQuotas is reached in namespace default"), "{message}");
+}
+
+#[test]
+fn newer_kinds_are_counted_from_their_machine_version() {
+    let mut world = World::new();
+    world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: APPLICATIONS_VERSION - 1 }));
+    let created = world.create(quota("counts", r#"{"persistentvolumeclaims":"1","count/serviceaccounts":"0"}"#));
+    assert!(render(&created)["status"]["used"].is_null());
+    world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: APPLICATIONS_VERSION }));
+    assert_eq!(used(&world, "count/serviceaccounts"), "0");
+    world.create(record(Kind::PersistentVolumeClaim, "a"));
+    assert_eq!(used(&world, "persistentvolumeclaims"), "1");
+    for kind in [Kind::PersistentVolumeClaim, Kind::ServiceAccount] {
+        assert_eq!(world.expect_rejection(create_command(record(kind, "b"))).0, Code::Forbidden);
+    }
 }
 
 #[test]

@@ -13,7 +13,11 @@ fn edited(object: &Object, from: &str, to: &str) -> Object {
 #[test]
 fn records_require_their_machine_version() {
     for kind in record_kinds() {
-        let version = if kind == Kind::ResourceQuota { 14 } else { 12 };
+        let version = match kind {
+            _ if kind < Kind::ResourceQuota => 12,
+            Kind::ResourceQuota => 14,
+            _ => 16,
+        };
         let mut world = World::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: version - 1 }));
         for command in [create_command(record(kind, "a")), delete_command(kind, "a")] {

@@ -1,4 +1,4 @@
-//! Brings existing endpoints and LoadBalancer addresses up to date in the entry that raises the machine version.
+//! Brings existing endpoints, LoadBalancer addresses and quotas up to date in the entry that raises the machine version.
 //!
 //! Each step scans all objects of a kind, but only once in a cluster's lifetime.
 
@@ -6,7 +6,7 @@ use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
 use crate::ranges::{Stack, family_of};
 use crate::state::Selection;
-use crate::version::{LIMITS_VERSION, TAKEOVER_VERSION};
+use crate::version::{APPLICATIONS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Pod};
 
@@ -21,6 +21,10 @@ impl Transaction<'_> {
         if old_version < LIMITS_VERSION && self.state.machine_version() >= LIMITS_VERSION {
             self.dirty.addresses.extend(self.state.contested_addresses());
             self.mark_oversized_services();
+        }
+        if old_version < APPLICATIONS_VERSION && self.state.machine_version() >= APPLICATIONS_VERSION {
+            let quotas = self.state.list_stored_after(Kind::ResourceQuota, "", None);
+            self.dirty.quotas.extend(quotas.map(|(key, _)| key.namespace.clone()));
         }
         let rules = self.state.rules();
         if rules.host_ips != old_rules.host_ips {

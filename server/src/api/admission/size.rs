@@ -18,7 +18,7 @@ const MAX_OBJECT_BYTES: usize = 8 << 20;
 /// Maximum number of rules that one Service needs on each node. See [`service_frontends`].
 const MAX_SERVICE_FRONTENDS: usize = 100_000;
 /// The lists in which even an empty item takes kilobytes once it is decoded.
-const LISTS_OF_LARGE_ITEMS: [&str; 8] = [
+const LISTS_OF_LARGE_ITEMS: [&str; 10] = [
     "containers",
     "initContainers",
     "ephemeralContainers",
@@ -27,6 +27,8 @@ const LISTS_OF_LARGE_ITEMS: [&str; 8] = [
     "ephemeralContainerStatuses",
     "volumes",
     "volumeClaimTemplates",
+    "metrics",
+    "currentMetrics",
 ];
 
 /// A limit on a manifest.
@@ -39,7 +41,7 @@ struct Limit {
 
 const MANIFEST_LIMITS: [Limit; 4] = [
     Limit { field: "<document>", unit: "values", max: MAX_VALUES, measure: count_values },
-    Limit { field: "spec", unit: "containers or volumes in one list", max: 1_000, measure: longest_list },
+    Limit { field: "spec", unit: "containers, volumes or metrics in one list", max: 1_000, measure: longest_list },
     Limit { field: "subsets", unit: "addresses times ports", max: 20_000, measure: endpoint_ports },
     Limit { field: "subsets", unit: "addresses times bytes of port names", max: 4 << 20, measure: endpoint_port_bytes },
 ];

@@ -65,7 +65,7 @@ impl Warnings {
 
     fn generate_name(&mut self, requested: &Object) {
         let prefix = &requested.metadata().generate_name;
-        if prefix.is_empty() {
+        if prefix.is_empty() || requested.object_kind().is_rbac() {
             return;
         }
         let name = prefix.strip_suffix('-').map_or_else(|| prefix.clone(), |start| format!("{start}a"));

@@ -8,6 +8,7 @@
 //! Invariant: a TCP connection to an endpoint that a later batch serves again is not deleted. The same holds for flows
 //! of any protocol in the sweep at startup.
 
+mod reset;
 mod socket;
 mod table;
 
@@ -18,6 +19,7 @@ use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
+pub(crate) use reset::reset_connections;
 pub(crate) use socket::ConntrackSocket;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

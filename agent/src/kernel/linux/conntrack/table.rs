@@ -20,6 +20,7 @@ use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFI
 use nix::errno::Errno;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 /// Size of the receive buffer for one datagram of a dump.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
@@ -27,37 +28,39 @@ const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 const MAX_DELETIONS_PER_SEND: usize = 256;
 
 const SUBSYSTEM: u16 = 1 << 8;
-const NEW: u16 = SUBSYSTEM;
-const GET: u16 = SUBSYSTEM | 1;
-const DELETE: u16 = SUBSYSTEM | 2;
+pub(super) const NEW: u16 = SUBSYSTEM;
+pub(super) const GET: u16 = SUBSYSTEM | 1;
+pub(super) const DELETE: u16 = SUBSYSTEM | 2;
 const STATISTICS: u16 = SUBSYSTEM | 5;
 /// CTA_STATS_GLOBAL_ENTRIES.
 const ENTRIES: u16 = 1;
 /// Size of `struct nfgenmsg`.
-const NFGENMSG_BYTES: usize = 4;
+pub(super) const NFGENMSG_BYTES: usize = 4;
 
 // linux/netfilter/nfnetlink_conntrack.h
-const TUPLE_ORIGINAL: u16 = 1;
-const TUPLE_REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL_STATE: u16 = 4;
-const MARK: u16 = 8;
-const ID: u16 = 12;
+pub(super) const TUPLE_ORIGINAL: u16 = 1;
+pub(super) const TUPLE_REPLY: u16 = 2;
+pub(super) const STATUS: u16 = 3;
+pub(super) const PROTOCOL_STATE: u16 = 4;
+pub(super) const MARK: u16 = 8;
+pub(super) const ID: u16 = 12;
 const ZONE: u16 = 18;
 const MARK_MASK: u16 = 21;
 const FILTER: u16 = 25;
 const STATUS_MASK: u16 = 26;
 const TUPLE_IP: u16 = 1;
-const TUPLE_PROTOCOL: u16 = 2;
+pub(super) const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
-const DESTINATION_PORT: u16 = 3;
-const TCP: u16 = 1;
-const TCP_STATE: u16 = 1;
+pub(super) const DESTINATION_PORT: u16 = 3;
+pub(super) const TCP: u16 = 1;
+pub(super) const TCP_STATE: u16 = 1;
 /// IPS_SEEN_REPLY.
-const SEEN_REPLY: u32 = 1 << 1;
+pub(super) const SEEN_REPLY: u32 = 1 << 1;
 /// TCP_CONNTRACK_SYN_SENT: the client's SYN has not been answered.
 const SYN_SENT: u8 = 1;
+/// TCP_CONNTRACK_SYN_RECV to TCP_CONNTRACK_CLOSE_WAIT: at least one end may still send data.
+const OPEN: RangeInclusive<u8> = 2..=5;
 /// TCP_CONNTRACK_TIME_WAIT: both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
 
@@ -88,12 +91,16 @@ pub(super) struct Entry<'a> {
     closed: bool,
     /// Whether this is a TCP connection whose SYN has not been answered.
     pub(super) unanswered: bool,
+    /// Whether this is a TCP connection that was answered and has not ended.
+    pub(super) is_open: bool,
     /// Whether a Service's rules have marked the flow.
     pub(super) is_service_flow: bool,
     /// The original source.
     pub(super) source: SocketAddr,
+    /// The destination of replies. It differs from `source` if the flow is masqueraded.
+    pub(super) reply_destination: SocketAddr,
     tuple: &'a [u8],
-    id: &'a [u8],
+    pub(super) id: &'a [u8],
 }
 
 /// A dump filter with the fields that all requests of a dump have in common, so that the kernel returns fewer entries.
@@ -241,17 +248,7 @@ impl Table {
         let family = Family::from_ip(flow.to.ip());
         let mut request = Vec::new();
         put_message(&mut request, GET, REQUEST, self.sequence, family_number(family), 0, |out| {
-            put_nested(out, TUPLE_ORIGINAL, |out| {
-                put_nested(out, TUPLE_IP, |out| {
-                    put_ip(out, family, true, flow.from.ip());
-                    put_ip(out, family, false, flow.to.ip());
-                });
-                put_nested(out, TUPLE_PROTOCOL, |out| {
-                    put_attribute(out, PROTOCOL_NUMBER, &[protocol_number(flow.protocol)]);
-                    put_attribute(out, SOURCE_PORT, &flow.from.port().to_be_bytes());
-                    put_attribute(out, DESTINATION_PORT, &flow.to.port().to_be_bytes());
-                });
-            });
+            put_tuple(out, TUPLE_ORIGINAL, flow);
         });
         send(&self.request_socket, &request)?;
         let (bytes, _) = self.request_socket.recv_from_full()?;
@@ -280,7 +277,8 @@ impl Table {
             family,
             |out| filter.write(family, out),
             |mut entries, delete| {
-                entries.retain(|entry| !entry.closed);
+                // An entry that leads to port 0 belongs to a connection that is being reset.
+                entries.retain(|entry| !entry.closed && entry.flow.answered_from.port() != 0);
                 if entries.is_empty() { Ok(0) } else { on_entries(entries, delete) }
             },
         )
@@ -410,8 +408,10 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         flow,
         closed: state == Some(TIME_WAIT),
         unanswered: state == Some(SYN_SENT),
+        is_open: state.is_some_and(|state| OPEN.contains(&state)),
         is_service_flow: mark & SERVICE_FLOW_MARK != 0,
         source: parse_tuple_end(tuple, family, true)?,
+        reply_destination: parse_tuple_end(reply?, family, false)?,
         tuple,
         id,
     })
@@ -427,6 +427,22 @@ fn parse_tuple_end(tuple: &[u8], family: Family, is_source: bool) -> Option<Sock
         Family::V6 => IpAddr::from(<[u8; 16]>::try_from(address).ok()?),
     };
     Some(SocketAddr::new(address, u16::from_be_bytes(port.try_into().ok()?)))
+}
+
+/// Appends the tuple of `flow` as the attribute `kind`.
+pub(super) fn put_tuple(out: &mut Vec<u8>, kind: u16, flow: &FlowTuple) {
+    let family = Family::from_ip(flow.to.ip());
+    put_nested(out, kind, |out| {
+        put_nested(out, TUPLE_IP, |out| {
+            put_ip(out, family, true, flow.from.ip());
+            put_ip(out, family, false, flow.to.ip());
+        });
+        put_nested(out, TUPLE_PROTOCOL, |out| {
+            put_attribute(out, PROTOCOL_NUMBER, &[protocol_number(flow.protocol)]);
+            put_attribute(out, SOURCE_PORT, &flow.from.port().to_be_bytes());
+            put_attribute(out, DESTINATION_PORT, &flow.to.port().to_be_bytes());
+        });
+    });
 }
 
 fn put_ip(out: &mut Vec<u8>, family: Family, is_source: bool, address: IpAddr) {

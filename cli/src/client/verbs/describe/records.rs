@@ -4,9 +4,10 @@
 
 use super::{add_if_set, add_metadata, join_or_none, or_none};
 use crate::client::jsonpath::format_result;
-use crate::client::output::{array_at, i64_at, join_labels, sorted_pairs, str_at};
+use crate::client::output::{array_at, i64_at, join_labels, sorted_pairs, str_at, to_yaml_string};
 use crate::client::table::Description;
 use fairlead_kube::table::format_label_selector;
+use fairlead_proto::convert::record::no_effect_warning;
 use fairlead_proto::v1::Kind;
 use serde_json::Value;
 
@@ -53,7 +54,17 @@ pub(super) fn describe_record(kind: Kind, value: &Value, description: &mut Descr
                 description.field("Parameters", format_reference(parameters));
             }
         }
-        _ => {}
+        _ => add_fields(kind, value, description),
+    }
+}
+
+/// Describes a kind that has no effect: says so, and shows its fields as they are stored.
+fn add_fields(kind: Kind, value: &Value, description: &mut Description) {
+    add_if_set(description, "Note", &no_effect_warning(kind).unwrap_or_default());
+    let fields = value.as_object().into_iter().flatten();
+    for (name, field) in fields.filter(|(name, _)| !["apiVersion", "kind", "metadata"].contains(&name.as_str())) {
+        let yaml = to_yaml_string(&serde_json::json!({name: field})).unwrap_or_default();
+        yaml.lines().for_each(|line| description.line(line));
     }
 }
 

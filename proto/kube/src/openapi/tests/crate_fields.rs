@@ -12,11 +12,17 @@ use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet}
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
 use k8s_openapi::api::autoscaling::v1::Scale;
+use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Event, Namespace, Node, Pod, ResourceQuota, Secret, Service};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, Endpoints, Event, Namespace, Node, PersistentVolumeClaim, Pod, ResourceQuota, Secret, Service,
+    ServiceAccount,
+};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::events;
-use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, ServiceCIDR};
+use k8s_openapi::api::networking::v1::{IPAddress, Ingress, IngressClass, NetworkPolicy, ServiceCIDR};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ListMeta, Status};
 use serde::de::value::{Error, StrDeserializer};
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, SeqAccess, Visitor};
@@ -124,7 +130,7 @@ fn record<T: DeserializeOwned>(recorded: &RecordedFields) {
 #[test]
 fn definitions_match_k8s_openapi_fields() {
     let recorded = RecordedFields::default();
-    let recorders: [fn(&RecordedFields); 27] = [
+    let recorders: [fn(&RecordedFields); 36] = [
         record::<Endpoints>,
         record::<Event>,
         record::<Namespace>,
@@ -143,6 +149,15 @@ fn definitions_match_k8s_openapi_fields() {
         record::<Ingress>,
         record::<IngressClass>,
         record::<ResourceQuota>,
+        record::<ServiceAccount>,
+        record::<Role>,
+        record::<ClusterRole>,
+        record::<RoleBinding>,
+        record::<ClusterRoleBinding>,
+        record::<PodDisruptionBudget>,
+        record::<HorizontalPodAutoscaler>,
+        record::<PersistentVolumeClaim>,
+        record::<NetworkPolicy>,
         record::<events::v1::Event>,
         record::<IPAddress>,
         record::<ServiceCIDR>,

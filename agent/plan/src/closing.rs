@@ -1,0 +1,202 @@
+//! Selects the TCP connections to reset for Services with the `close-on-unready` annotation. Pure; callers pass the
+//! time.
+//!
+//! A reset needs the connection's conntrack entry, which the data planes delete as soon as its endpoint is gone. An
+//! endpoint that leaves such a Service therefore stays in the plan for [`LINGER_MS`], as one that is not ready.
+//!
+//! Invariant: a connection to an endpoint that is ready, or that gets new connections, is never selected.
+
+use crate::flows::{Frontend, bindings};
+use crate::service::{Protocol, plan_frontends, plan_ports, target_address};
+use crate::{Family, NodeFacts};
+use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
+use fairlead_proto::v1::Endpoint;
+use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+/// How long a departed endpoint stays in the plan, in milliseconds.
+const LINGER_MS: u64 = 5_000;
+
+/// Pairs of a frontend and an endpoint whose connections are reset.
+pub type ClosedEndpoints = BTreeSet<(Frontend, SocketAddr)>;
+
+/// The Services that have the annotation, and the endpoints that recently left them.
+#[derive(Clone, Debug, Default)]
+pub struct ClosingServices {
+    services: BTreeMap<NamespacedName, Closing>,
+    /// The times at which departed endpoints may expire.
+    expiries: BTreeSet<(u64, NamespacedName)>,
+}
+
+#[derive(Clone, Debug)]
+struct Closing {
+    /// The endpoints that were last observed.
+    endpoints: EndpointList,
+    /// Each with its expiry time.
+    departed: BTreeMap<EndpointId, (u64, Endpoint)>,
+}
+
+impl ClosingServices {
+    /// Records the current state of a Service, or its deletion. `now_ms` is measured from an arbitrary fixed instant.
+    pub fn observe(&mut self, name: &NamespacedName, service: Option<&ServiceView>, now_ms: u64) {
+        let Some(service) = service.filter(|service| is_annotated(service)) else {
+            self.services.remove(name);
+            return;
+        };
+        let first = || Closing { endpoints: service.endpoints.clone(), departed: BTreeMap::new() };
+        let closing = self.services.entry(name.clone()).or_insert_with(first);
+        let previous = std::mem::replace(&mut closing.endpoints, service.endpoints.clone());
+        for change in service.endpoints.changes_since(&previous) {
+            let remains = |old: &Endpoint| change.new.as_ref().is_some_and(|new| !new.lost && new.ports == old.ports);
+            let Some(old) = change.old.as_ref().filter(|old| !old.lost && !remains(old)) else { continue };
+            // The Service may still have an endpoint of this name. No pod's name starts with a slash.
+            let pod_name = format!("/{}", old.pod_name);
+            let departed = Endpoint { pod_name, ready: false, serving: false, ..old.clone() };
+            closing.departed.insert(endpoint_id(&departed), (now_ms + LINGER_MS, departed));
+            self.expiries.insert((now_ms + LINGER_MS, name.clone()));
+        }
+    }
+
+    /// Removes the Services for which `exists` returns `false`.
+    pub fn retain(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
+        self.services.retain(|name, _| exists(name));
+    }
+
+    /// Removes the expired endpoints and returns the Services that they belonged to.
+    pub fn expire(&mut self, now_ms: u64) -> BTreeSet<NamespacedName> {
+        let mut changed = BTreeSet::new();
+        while self.next_expiry().is_some_and(|next| next <= now_ms)
+            && let Some((_, name)) = self.expiries.pop_first()
+        {
+            let Some(closing) = self.services.get_mut(&name) else { continue };
+            closing.departed.retain(|_, (expires_at_ms, _)| *expires_at_ms > now_ms);
+            changed.insert(name);
+        }
+        changed
+    }
+
+    /// Returns the earliest time at which an endpoint may expire.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<u64> {
+        self.expiries.first().map(|(expires_at_ms, _)| *expires_at_ms)
+    }
+
+    /// Returns whether the Service had the annotation when it was last observed.
+    #[must_use]
+    pub fn contains(&self, name: &NamespacedName) -> bool {
+        self.services.contains_key(name)
+    }
+
+    /// Returns `service` with its departed endpoints added.
+    #[must_use]
+    pub fn add_to_service<'a>(&self, name: &NamespacedName, mut service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
+        for (_, endpoint) in self.services.get(name).into_iter().flat_map(|closing| closing.departed.values()) {
+            service.to_mut().endpoints.insert(endpoint);
+        }
+        service
+    }
+}
+
+fn is_annotated(service: &ServiceView) -> bool {
+    service.item().annotations.get(CLOSE_ON_UNREADY).is_some_and(|value| value == "true")
+}
+
+/// Returns the TCP endpoints of `service` that are not ready and get no new connections, at each of their frontends.
+#[must_use]
+pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpoints {
+    let item = service.item();
+    let ready: Vec<Endpoint> = service.endpoints.values().filter(|endpoint| endpoint.ready).collect();
+    let mut closed = ClosedEndpoints::new();
+    for family in Family::ALL {
+        let ports = plan_frontends(&item, facts, family).into_iter().map(|(port, _)| port);
+        // The zone chooses only among ready endpoints, so it makes no difference here.
+        let plans = ports.zip(plan_ports(service, facts, "", family));
+        for (port, plan) in plans.filter(|(_, plan)| plan.protocol == Protocol::Tcp) {
+            let open: BTreeSet<SocketAddr> =
+                ready.iter().filter_map(|endpoint| target_address(endpoint, port, facts)).collect();
+            let unready = plan.kept.iter().filter(|address| !open.contains(address));
+            for frontend in bindings([&plan]).into_keys() {
+                closed.extend(unready.clone().map(|address| (frontend, *address)));
+            }
+        }
+    }
+    closed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{EndpointPort, ServiceItem, ServicePort};
+
+    fn service(annotation: &str, endpoints: &[Endpoint]) -> ServiceView {
+        let item = ServiceItem {
+            cluster_ips: vec!["10.96.0.10".into()],
+            ports: vec![ServicePort { port: 80, protocol: "TCP".into(), ..ServicePort::default() }],
+            annotations: [(CLOSE_ON_UNREADY.into(), annotation.into())].into(),
+            ..ServiceItem::default()
+        };
+        ServiceView::new(&item, endpoints.iter().cloned().collect())
+    }
+
+    fn ready(address: &str, port: i32) -> Endpoint {
+        let ports = vec![EndpointPort { port, protocol: "TCP".into(), ..EndpointPort::default() }];
+        Endpoint { address: address.into(), ready: true, serving: true, ports, ..Endpoint::default() }
+    }
+
+    fn name() -> NamespacedName {
+        NamespacedName::new("default", "db")
+    }
+
+    fn closed(tracker: &ClosingServices, service: &ServiceView) -> Vec<String> {
+        let closed = closed_endpoints(&tracker.add_to_service(&name(), Cow::Borrowed(service)), &NodeFacts::default());
+        closed.iter().map(|(_, endpoint)| endpoint.to_string()).collect()
+    }
+
+    #[test]
+    fn closes_endpoint_that_is_neither_ready_nor_chosen() {
+        let (old, new) = (ready("10.0.0.1", 1), ready("10.0.0.2", 1));
+        let unready = Endpoint { ready: false, serving: false, ..old.clone() };
+        let terminating = Endpoint { ready: false, terminating: true, ..old.clone() };
+        for (case, endpoints, is_closed) in [
+            ("not ready", vec![unready.clone(), new.clone()], true),
+            ("the last one is not ready", vec![unready.clone()], true),
+            ("removed", vec![new.clone()], true),
+            ("lost", vec![Endpoint { lost: true, ..unready }], true),
+            ("another port", vec![ready("10.0.0.1", 2)], true),
+            ("terminating", vec![terminating.clone(), new.clone()], true),
+            ("terminating, but the only one that serves", vec![terminating], false),
+            ("weight 0", vec![Endpoint { weight: Some(0), ..old.clone() }, new], false),
+            ("another pod at the address", vec![Endpoint { pod_name: "other".into(), ..old.clone() }], false),
+        ] {
+            let mut tracker = ClosingServices::default();
+            tracker.observe(&name(), Some(&service("true", std::slice::from_ref(&old))), 0);
+            let changed = service("true", &endpoints);
+            tracker.observe(&name(), Some(&changed), 0);
+            assert_eq!(closed(&tracker, &changed), Vec::from_iter(is_closed.then_some("10.0.0.1:1")), "{case}");
+        }
+    }
+
+    #[test]
+    fn departed_endpoint_expires() {
+        let (mut tracker, empty) = (ClosingServices::default(), service("true", &[]));
+        tracker.observe(&name(), Some(&service("true", &[ready("10.0.0.1", 1)])), 0);
+        tracker.observe(&name(), Some(&empty), 100);
+        assert!(tracker.expire(LINGER_MS).is_empty());
+        assert_eq!(closed(&tracker, &empty), ["10.0.0.1:1"]);
+        assert_eq!(tracker.expire(LINGER_MS + 100), [name()].into());
+        assert!(closed(&tracker, &empty).is_empty() && tracker.next_expiry().is_none());
+    }
+
+    #[test]
+    fn forgets_service_that_is_deleted_or_turns_the_annotation_off() {
+        for last in [None, Some(service("false", &[]))] {
+            let mut tracker = ClosingServices::default();
+            tracker.observe(&name(), Some(&service("true", &[])), 0);
+            assert!(tracker.contains(&name()));
+            tracker.observe(&name(), last.as_ref(), 0);
+            assert!(!tracker.contains(&name()));
+        }
+    }
+}

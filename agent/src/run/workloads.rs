@@ -1,0 +1,49 @@
+//! Starts workload discovery and the hold socket.
+
+use crate::config::Config;
+use crate::error::AgentError;
+use crate::host::PublishedBySource;
+use crate::sync::SyncClient;
+use crate::view::shared::SharedView;
+use crate::workload::hold::{self, HoldContext};
+use crate::workload::probe_link::ProbeLink;
+use crate::workload::report::WorkloadReporter;
+use crate::workload::{LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
+use fairlead_proto::tasks::Tasks;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// Starts workload discovery if it is configured. Returns `sync`, set up to send the workload report, a receiver of
+/// the discovered workloads, and the link for their probes.
+pub(super) fn start(
+    sync: SyncClient,
+    config: &Config,
+    shared: &Arc<SharedView>,
+    published: watch::Sender<PublishedBySource>,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) -> Result<(SyncClient, LocalWorkloadsReceiver, Option<ProbeLink>), AgentError> {
+    let Some(settings) = config.workloads.clone() else {
+        return Ok((sync, watch::channel(Some(Arc::default())).1, None));
+    };
+    let (locals, locals_rx) = watch::channel(None);
+    let (channel, channel_rx) = watch::channel(None);
+    let report: Arc<WorkloadReporter> = Arc::default();
+    let hold_context = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
+    let context = WorkloadContext {
+        node: config.node_name.clone(),
+        shared: shared.clone(),
+        channel: channel_rx,
+        locals,
+        report: report.clone(),
+        published,
+    };
+    let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
+    let (socket, aliases, engines) =
+        (config.state_dir.join(hold::SOCKET), workloads.aliases(), workloads.engine_link());
+    tasks.spawn_infallible("hold", hold::serve_with_sources(socket, hold_context, aliases, engines, cancel.clone()));
+    let probe_link = workloads.probe_link();
+    tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
+    Ok((sync.with_workloads(report, channel), locals_rx, Some(probe_link)))
+}

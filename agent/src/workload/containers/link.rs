@@ -1,0 +1,72 @@
+//! The state that hold requests share with the tasks that scan container engines.
+//!
+//! A request asks for a scan and names the runs to treat as stopping. Each task answers with an [`Inventory`].
+
+use fairlead_proto::model::workload::Source;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Instant;
+use tokio::sync::watch;
+
+/// The inventory of each socket, by path.
+pub(crate) type Inventories = BTreeMap<PathBuf, Inventory>;
+
+/// Connects hold requests with the tasks that scan container engines.
+#[derive(Clone, Default)]
+pub(crate) struct EngineLink {
+    /// Every change triggers a full scan of each engine.
+    pub requests: watch::Sender<Requests>,
+    pub inventories: watch::Sender<Inventories>,
+}
+
+/// What hold requests want from the engines' tasks.
+#[derive(Default)]
+pub(crate) struct Requests {
+    /// The number of the latest request.
+    pub latest: u64,
+    /// The holds, by run ID.
+    pub holds: BTreeMap<String, Hold>,
+}
+
+impl Requests {
+    /// Returns whether the container with this run ID counts as stopping although it runs.
+    pub fn is_held(&self, run: &str, now: Instant) -> bool {
+        self.holds.get(run).is_some_and(|hold| hold.until > now)
+    }
+}
+
+/// Keeps one run of a container out of its Services.
+#[derive(Clone, Copy)]
+pub(crate) struct Hold {
+    /// The number of the request that made it.
+    pub request: u64,
+    pub until: Instant,
+}
+
+/// The workloads behind one socket.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Inventory {
+    /// The latest request that was made before the last scan or failure.
+    pub request: u64,
+    pub containers: Vec<ListedContainer>,
+    /// Why the engine cannot be read. `containers` is then what was last known.
+    pub error: Option<String>,
+}
+
+/// A container with Fairlead's labels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ListedContainer {
+    pub source: Source,
+    pub origin: String,
+    /// The container's name.
+    pub name: String,
+    /// The name of its workload.
+    pub workload: String,
+    /// Its Compose project, if it has one.
+    pub project: Option<String>,
+    pub run: String,
+    /// Whether it has neither stopped nor begun to stop. A hold does not change this.
+    pub is_running: bool,
+    /// Whether an inspection is due, is in flight or has failed, so that `run` may be outdated.
+    pub is_pending: bool,
+}

@@ -1,0 +1,34 @@
+//! Parses the one-line probe syntax of units and container labels. Does no I/O.
+
+use serde_json::{Value, json};
+
+/// Parses `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…` into a Kubernetes probe. The
+/// port defaults to `default_port`.
+pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, String> {
+    const SYNTAX: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
+    let (handler, rest) = value.split_once(':').unwrap_or((value, ""));
+    let port = |text: &str| match text.parse::<u16>() {
+        _ if text.is_empty() => default_port
+            .map(Value::from)
+            .ok_or_else(|| format!("Probe={value}: no port is given; add one to the probe or set Port")),
+        Ok(number) => Ok(number.into()),
+        Err(_) => Ok(text.into()),
+    };
+    match handler {
+        "http" | "https" => {
+            let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            let path = if path.is_empty() { "/" } else { path };
+            Ok(json!({"httpGet": {"scheme": handler.to_ascii_uppercase(), "port": port(number)?, "path": path}}))
+        }
+        "tcp" => Ok(json!({"tcpSocket": {"port": port(rest)?}})),
+        "grpc" => {
+            let (number, service) = rest.split_once('/').unwrap_or((rest, ""));
+            Ok(json!({"grpc": {"port": port(number)?, "service": service}}))
+        }
+        "exec" if !rest.trim().is_empty() => {
+            let command = shlex::split(rest).ok_or_else(|| format!("Probe={value}: unterminated quote"))?;
+            Ok(json!({"exec": {"command": command}}))
+        }
+        _ => Err(format!("Probe={value} is invalid: expected {SYNTAX}")),
+    }
+}

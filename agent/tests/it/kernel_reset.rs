@@ -1,0 +1,177 @@
+//! Tests the annotation `close-on-unready` with a running agent and real packets, in all three data planes. The IPVS
+//! test runs in a User-mode Linux guest.
+//!
+//! pod1 is the primary at first. The clients only read, so they notice nothing unless a reset is sent to them.
+
+use crate::common::agent::assert_within;
+use crate::common::net::{Net, sh};
+use crate::common::node::{Node, PATIENCE};
+use crate::common::{endpoint, guest_kernel, service};
+use fairlead_agent::Mode;
+use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
+use fairlead_proto::v1::{Endpoint, ServiceItem};
+use std::io::{ErrorKind, Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Each client's namespace and destination.
+const CLIENTS: [(&str, &str); 7] = [
+    ("node", "10.96.0.10:81"),
+    ("node", "[fd00:96::10]:81"),
+    ("pod2", "10.96.0.10:81"),
+    ("out", "10.96.0.10:81"),
+    ("out", "[fd00:96::10]:81"),
+    ("out", "192.0.2.1:30081"),
+    ("out", "198.51.100.7:81"),
+];
+/// Longer than the agent's first two scans take.
+const SCANS: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Pod {
+    Ready,
+    Unready,
+    Terminating,
+    Lost,
+    Absent,
+}
+
+/// Returns an annotated, dual-stack Service with the endpoints of pod1 and pod2. pod2 is on another node.
+fn database(pods: [Pod; 2]) -> (ServiceItem, Vec<Endpoint>) {
+    let mut item = service("db", "10.96.0.10", &["echo:81:30081/TCP"]);
+    item.r#type = "LoadBalancer".into();
+    item.cluster_ips.push("fd00:96::10".into());
+    item.load_balancer_ips.push("198.51.100.7".into());
+    item.annotations.insert(CLOSE_ON_UNREADY.into(), "true".into());
+    let endpoints = (1..).zip(pods).filter(|(_, pod)| *pod != Pod::Absent).flat_map(|(number, pod)| {
+        [format!("10.244.{number}.2"), format!("fd00:244:{number}::2")].map(|address| Endpoint {
+            ready: pod == Pod::Ready,
+            serving: matches!(pod, Pod::Ready | Pod::Terminating),
+            terminating: pod == Pod::Terminating,
+            lost: pod == Pod::Lost,
+            ..endpoint(&address, &format!("node{number}"), &["echo:8081/TCP"])
+        })
+    });
+    (item, endpoints.collect())
+}
+
+/// One connection of each of the [`CLIENTS`].
+struct Pool(Vec<TcpStream>);
+
+impl Pool {
+    fn connect(net: &Net) -> Self {
+        let connect = |(from, to): (&str, &str)| {
+            let connected = net.inside(from, || TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE));
+            let stream = connected.unwrap_or_else(|error| panic!("{from} to {to}: {error}"));
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            stream
+        };
+        let pool = Self(CLIENTS.map(connect).into());
+        pool.assert_open("new");
+        pool
+    }
+
+    fn assert_open(&self, case: &str) {
+        for (client, mut stream) in CLIENTS.iter().zip(&self.0) {
+            let echoed = stream.write_all(b"x").and_then(|()| stream.read_exact(&mut [0]));
+            assert!(echoed.is_ok(), "{case}: {client:?}: {echoed:?}");
+        }
+    }
+
+    fn assert_reset(self, case: &str) {
+        for (client, mut stream) in CLIENTS.iter().zip(self.0) {
+            let result = stream.read(&mut [0]).map_err(|error| error.kind());
+            assert_eq!(result, Err(ErrorKind::ConnectionReset), "{case}: {client:?}");
+        }
+    }
+}
+
+/// Counts the established connections of pod1's echo server.
+fn connections_of_primary(node: &Node) -> usize {
+    let is_established = |line: &&str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        fields[1].ends_with(&format!(":{:04X}", 8081)) && fields[3] == "01"
+    };
+    node.run("pod1", "cat /proc/net/tcp6").lines().filter(is_established).count()
+}
+
+async fn connect_to_primary(node: &mut Node) -> Pool {
+    node.program(database([Pod::Ready, Pod::Unready])).await;
+    Pool::connect(&node.net)
+}
+
+async fn check_both_ends_are_reset(node: &mut Node) {
+    for pods in [[Pod::Unready, Pod::Ready], [Pod::Absent, Pod::Ready], [Pod::Unready, Pod::Absent]] {
+        let pool = connect_to_primary(node).await;
+        assert!(connections_of_primary(node) >= CLIENTS.len());
+        node.program(database(pods)).await;
+        pool.assert_reset(&format!("{pods:?}"));
+        assert_within("the endpoint is reset", PATIENCE, || connections_of_primary(node) == 0).await;
+    }
+}
+
+async fn check_other_connections_are_kept(node: &mut Node) {
+    let pool = connect_to_primary(node).await;
+    let mut without_annotation = database([Pod::Unready, Pod::Ready]);
+    without_annotation.0.annotations.clear();
+    for (case, service) in
+        [("no annotation", without_annotation), ("the last one", database([Pod::Terminating, Pod::Unready]))]
+    {
+        node.program(service).await;
+        tokio::time::sleep(SCANS).await;
+        pool.assert_open(case);
+    }
+    node.program(database([Pod::Terminating, Pod::Ready])).await;
+    pool.assert_reset("another endpoint is ready");
+    let reconnected = Pool::connect(&node.net);
+    tokio::time::sleep(SCANS).await;
+    reconnected.assert_open("the new primary");
+}
+
+/// Without a local endpoint, the rules drop the packets of external clients.
+async fn check_local_policy(node: &mut Node) {
+    let local = |pods| {
+        let (item, endpoints) = database(pods);
+        (ServiceItem { external_local: true, ..item }, endpoints)
+    };
+    node.program(local([Pod::Ready, Pod::Unready])).await;
+    let pool = Pool::connect(&node.net);
+    node.program(local([Pod::Unready, Pod::Ready])).await;
+    pool.assert_reset("Local");
+}
+
+async fn check_mode(mode: Mode) {
+    let mut node = Node::start(Arc::new(Net::build("r")), mode).await;
+    check_both_ends_are_reset(&mut node).await;
+    check_other_connections_are_kept(&mut node).await;
+    check_local_policy(&mut node).await;
+
+    let pool = connect_to_primary(&mut node).await;
+    let mut node = Node::start(node.stop().await, mode).await;
+    node.program(database([Pod::Unready, Pod::Ready])).await;
+    pool.assert_reset("a failover while no agent ran");
+
+    // With this setting, deleting a conntrack entry would not reset even a client that writes.
+    node.run("node", "sysctl -qw net.netfilter.nf_conntrack_tcp_loose=0");
+    let pool = connect_to_primary(&mut node).await;
+    sh(&format!("ip -n {} link set eth0 down", node.net.name("pod1")));
+    node.program(database([Pod::Lost, Pod::Ready])).await;
+    pool.assert_reset("a dead host");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closes_on_unready_with_nftables() {
+    check_mode(Mode::Nftables).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn closes_on_unready_with_iptables() {
+    check_mode(Mode::Iptables).await;
+}
+
+#[test]
+fn closes_on_unready_with_ipvs() {
+    guest_kernel::run_in_guest(400, || tokio::runtime::Runtime::new().unwrap().block_on(check_mode(Mode::Ipvs)));
+}
