@@ -174,7 +174,8 @@ def resolved_tls(lab):
     lab.uninstall()
 
     use_resolved("", dns=[upstream.address])
-    lab.install()
+    installed = lab.install().output
+    lab.expect("the server is listed without TLS", [] if lab.servers[0].address in "".join(uplinks()) else [installed])
     run("resolvectl", "dns", "eth0", f"{upstream.address}#{TLS_NAME}")
     run("resolvectl", "dnsovertls", "eth0", "yes")
     lab.expect_check("fails for a listed server once the link needs TLS", 1, "clear text")

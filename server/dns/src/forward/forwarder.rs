@@ -20,6 +20,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
+/// Limits how often requests can make the forwarder read the host's configuration.
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Maximum number of times that a CNAME chain may pass from one zone's upstreams to another's.
 const MAX_ZONE_CHANGES: usize = 4;
 
@@ -51,7 +54,7 @@ pub struct Forwarder {
     waiting_queries: Semaphore,
     cache_hits: Counter,
     cache_misses: Counter,
-    /// Reads how the host uses its name servers, and when it last did. Without it, the defaults apply.
+    /// Reads how the host uses its name servers, and when it last began to. Without it, the defaults apply.
     host: tokio::sync::Mutex<(Option<PolicyReader>, Option<Instant>)>,
 }
 
@@ -241,12 +244,18 @@ impl Forwarder {
         }
     }
 
-    /// Reads the host's configuration, unless the last reading is younger than `max_age`.
+    /// Reads the host's configuration, unless a reading began at most `max_age` before this call. Callers that wait
+    /// together share a reading.
     pub(super) async fn refresh(&self, max_age: Duration) {
+        let called_at = Instant::now();
         let (reader, read_at) = &mut *self.host.lock().await;
-        if read_at.is_some_and(|read_at| read_at.elapsed() < max_age) {
-            return;
+        if let Some(read_at) = *read_at {
+            if called_at.saturating_duration_since(read_at) <= max_age {
+                return;
+            }
+            tokio::time::sleep(MIN_READ_INTERVAL.saturating_sub(read_at.elapsed())).await;
         }
+        let began_at = Instant::now();
         let _call = fairlead_proto::hangs::track("reading the host's resolver settings");
         // The addresses come first, so that no new name server is used without its settings.
         let read = OptionFuture::from(self.config.host_resolvers.map(tokio::task::spawn_blocking));
@@ -257,7 +266,7 @@ impl Forwarder {
         };
         let Some(policy) = policy else { return };
         self.update_routes(host_resolvers, policy);
-        *read_at = Some(Instant::now());
+        *read_at = Some(began_at);
         self.has_policy.store(true, Ordering::Release);
     }
 

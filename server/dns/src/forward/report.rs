@@ -22,7 +22,8 @@ const OTHER_FAMILY_WAIT: Duration = Duration::from_millis(100);
 impl Forwarder {
     /// Returns the current upstreams. With a `time_limit`, it tests those that matter to this host.
     pub(crate) async fn describe(&self, time_limit: Option<Duration>) -> Vec<UpstreamInfo> {
-        self.refresh(Duration::from_millis(200)).await;
+        // The caller may have changed the host's settings a moment ago.
+        self.refresh(Duration::ZERO).await;
         let routes = self.routes();
         let describe = async |server: &Arc<NameServer>| {
             let mut info = UpstreamInfo::new(&server.zone, server.address);

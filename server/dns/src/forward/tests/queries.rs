@@ -280,3 +280,17 @@ async fn follows_the_hosts_resolvers_and_skips_its_own_addresses() {
     eventually("the new resolver is used", || forwarder.serves(&name("a.example."))).await;
     assert_eq!(host_of(&forwarder, "a.example.").await, 2);
 }
+
+#[tokio::test]
+async fn description_includes_a_change_made_just_before_it() {
+    use std::sync::atomic::{AtomicU16, Ordering};
+    static PORT: AtomicU16 = AtomicU16::new(0);
+    let host_resolvers = || vec![(std::net::Ipv4Addr::LOCALHOST, PORT.load(Ordering::Relaxed)).into()];
+    let config = ForwardConfig { upstreams: Vec::new(), host_resolvers: Some(host_resolvers) };
+    let forwarder = Forwarder::with_limits(config, Arc::new(|_| false), Limits::default(), None);
+    // Without a time limit, nothing is sent.
+    for port in [5301, 5302] {
+        PORT.store(port, Ordering::Relaxed);
+        assert_eq!(forwarder.describe(None).await[0].address.port(), port);
+    }
+}
