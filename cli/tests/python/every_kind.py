@@ -25,9 +25,11 @@ MERGE = "application/merge-patch+json"
 API = config.new_client_from_config(config_file=sys.argv[1])
 
 # Valid objects that leave out required fields wherever Kubernetes accepts that, so that the server has to add them.
+# Their quantities are numbers, which the client accepts only as strings.
 CONTAINER = {
     "name": "web",
     "image": "web:1",
+    "resources": {"limits": {"cpu": 1}, "requests": {"cpu": 0.5}},
     "readinessProbe": {"httpGet": {"port": 80, "httpHeaders": [{"name": "a"}]}},
 }
 POD_SPEC = {"containers": [CONTAINER], "securityContext": {"sysctls": [{"name": "kernel.shm_rmid_forced"}]}}

@@ -1,14 +1,15 @@
-//! Completes a response with the fields that Kubernetes' schema requires. Pure.
+//! Completes a response with the fields that Kubernetes' schema requires, and makes its quantities strings. Pure.
 //!
 //! kube-apiserver sends such a field even if it has its zero value, whereas we omit zero values and keep records as they
-//! were written. Generated clients, such as the one for Python, reject a whole list if one item lacks a required field.
+//! were written. Generated clients, such as the one for Python, reject a whole list if one item lacks a required field,
+//! or has a number such as `cpu: 1` for a quantity.
 
 use fairlead_kube::schema_cursor::SchemaCursor;
 use fairlead_kube::{kinds, openapi};
 use serde_json::{Value, json};
 
 /// Gives each missing required field of a manifest its zero value. Times have none that clients accept, so they get the
-/// object's creation time.
+/// object's creation time. Also converts the quantities that were written as numbers to strings.
 pub(super) fn add_required_fields(manifest: &mut Value) {
     let text = |pointer: &str| manifest.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let kind = kinds::of_object(text("/apiVersion"), text("/kind"));
@@ -39,19 +40,25 @@ fn complete(value: &mut Value, schema: SchemaCursor<'_>, created: &str) {
                     fields.insert(name.to_owned(), zero);
                 }
             }
-            for (name, field) in fields.iter_mut().filter(|(_, field)| field.is_object() || field.is_array()) {
+            let may_change = |field: &Value| field.is_object() || field.is_array() || field.is_number();
+            for (name, field) in fields.iter_mut().filter(|(_, field)| may_change(field)) {
                 if let Some(field_schema) = schema.field(name) {
                     complete(field, field_schema, created);
                 }
             }
         }
+        Value::Number(number) if definition_name(schema) == Some("Quantity") => *value = number.to_string().into(),
         _ => {}
     }
 }
 
+/// Returns the name of the schema's definition without its package.
+fn definition_name(schema: SchemaCursor<'_>) -> Option<&str> {
+    schema.name()?.rsplit('.').next()
+}
+
 fn zero_value(schema: SchemaCursor<'_>, created: &str) -> Option<Value> {
-    let definition = schema.name().and_then(|name| name.rsplit('.').next());
-    match (definition, schema.keyword("type").and_then(Value::as_str)) {
+    match (definition_name(schema), schema.keyword("type").and_then(Value::as_str)) {
         (Some("Time"), _) => (!created.is_empty()).then(|| created.into()),
         (Some("MicroTime"), _) => micro_time(created),
         (Some("Quantity"), _) => Some(json!("0")),
@@ -80,6 +87,21 @@ mod tests {
                 assert!(!value[field.as_str().unwrap()].is_null(), "{name}.{field}");
             }
         }
+    }
+
+    #[test]
+    fn only_quantities_become_strings() {
+        let pod = |whole: Value, fraction: Value| {
+            let container = json!({
+                "name": "a", "ports": [{"containerPort": 80}], "readinessProbe": {"tcpSocket": {"port": 80}},
+                "resources": {"limits": {"cpu": whole, "memory": "1Gi"}, "requests": {"cpu": fraction}},
+            });
+            let volume = json!({"name": "a", "emptyDir": {"sizeLimit": whole}});
+            json!({"apiVersion": "v1", "kind": "Pod", "spec": {"containers": [container], "volumes": [volume]}})
+        };
+        let mut written = pod(json!(2), json!(0.5));
+        add_required_fields(&mut written);
+        assert_eq!(written, pod(json!("2"), json!("0.5")));
     }
 
     #[test]
