@@ -19,6 +19,14 @@ def prepare(directory: Path) -> None:
     add_program(directory, "prometheus", "prometheus", "prometheus")
 
 
+def add_node_without_metrics(lab: Lab) -> None:
+    """Prometheus discovers such a node with port 0."""
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": "no-metrics"}}
+    lab.administrator_shell(f"echo '{json.dumps(node)}' | kubectl create -f -")
+    status = {"status": {"addresses": [{"type": "InternalIP", "address": lab.n2.ip[4]}]}}
+    lab.kubectl("patch", "node", "no-metrics", "--subresource=status", "--type=merge", "-p", json.dumps(status))
+
+
 @scenario(
     "prometheus",
     "Prometheus finds every replica and no dead target, as in docs/recipes/prometheus.md",
@@ -40,6 +48,7 @@ def prometheus(lab: Lab) -> None:
     wait_for("the agent", machine.answers_dns)
     lab.administrator_shell(create_service)
     lab.administrator_shell(create_user)
+    add_node_without_metrics(lab)
     server = machine.start("prometheus", "sh", "-ec", start_prometheus)
 
     def targets() -> list[tuple[str, str, str]]:
