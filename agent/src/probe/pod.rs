@@ -37,14 +37,16 @@ pub struct PodProber {
     pub config: ProbeConfig,
     reporter: Arc<PodReporter>,
     workers: JoinSet<()>,
+    /// When the pod's first prober started. As with the kubelet, both initial delays count from then.
+    started_at: Instant,
     /// When the deletion was first seen, and the shortest grace period since.
     termination: Option<(Instant, Duration)>,
 }
 
 impl PodProber {
-    /// Starts probing a pod. `previous` is the prober that this one replaces; its readiness is carried over if it had
-    /// the same UID. `delay` postpones the first probe. `local` is set if the pod belongs to a workload declared on this
-    /// host.
+    /// Starts probing a pod. `previous` is the prober that this one replaces; its readiness and start time are
+    /// carried over if it had the same UID. `delay` postpones the first probe. `local` is set if the pod belongs to a
+    /// workload declared on this host.
     pub fn spawn(
         pod: &Pod,
         config: ProbeConfig,
@@ -56,6 +58,7 @@ impl PodProber {
         let metadata = pod.metadata.clone().unwrap_or_default();
         let previous = previous.filter(|previous| previous.config.uid == config.uid);
         let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or_else(|| has_ready_condition(pod));
+        let started_at = previous.as_ref().map_or_else(Instant::now, |previous| previous.started_at);
         // This drops the previous prober, so that it cannot overwrite the new one's reports.
         let has_moved = previous.is_some_and(|previous| config.has_moved_from(&previous.config));
         let template = PodReadiness {
@@ -96,14 +99,14 @@ impl PodProber {
                 reporter: reporter.clone(),
                 runner: context.runner.clone(),
             };
-            workers.spawn(worker.run(delay));
+            workers.spawn(worker.run(started_at, delay));
         }
         // Report at once, unless the pod is already ready and has probes: then the first probe result triggers the
         // report.
         if !initially_ready || has_no_probes(&reporter) {
             reporter.report();
         }
-        let mut prober = Self { config, reporter, workers, termination: None };
+        let mut prober = Self { config, reporter, workers, started_at, termination: None };
         prober.observe_deletion(pod);
         prober
     }
@@ -251,9 +254,7 @@ struct Worker {
 }
 
 impl Worker {
-    async fn run(self, stagger: Duration) {
-        // As with the kubelet, both initial delays count from the start of the container.
-        let started_at = Instant::now();
+    async fn run(self, started_at: Instant, stagger: Duration) {
         let schedule = |probe: &PlannedProbe| {
             let (timing, stagger) = (probe.timing, stagger.min(probe.timing.period));
             // A pod that is already ready has been running for a while, so skip the initial delay.
@@ -419,6 +420,20 @@ mod tests {
         wait_for_report(&start_prober(&pod, Some(&declared("/bin/true"))).1.clone(), Some("don't run as root")).await;
         pod.metadata.get_or_insert_default().annotations.clear();
         wait_for_report(&start_prober(&pod, Some(&declared("/bin/true"))).1.clone(), rejected).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn edit_does_not_repeat_the_initial_delay() {
+        let pod = workload_pod("readinessProbe: {exec: {command: [/bin/true]}, initialDelaySeconds: 10}");
+        for (edited_at, probed_at) in [(6, 10), (15, 15)] {
+            let (start, (old, reports)) = (Instant::now(), start_prober(&pod, None));
+            tokio::time::sleep(Duration::from_secs(edited_at)).await;
+            let runner = Arc::new(ExecRunner::new(crate::workload::systemd::Bus::Off));
+            let (config, context) = (old.config.clone(), ProbeContext { reports: reports.clone(), runner });
+            let _new = PodProber::spawn(&pod, config, Some(old), Duration::ZERO, None, &context);
+            wait_for_report(&reports, Some("Readiness probe failed")).await;
+            assert_eq!(start.elapsed().as_secs(), probed_at);
+        }
     }
 
     #[tokio::test]

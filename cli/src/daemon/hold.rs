@@ -4,9 +4,15 @@ use crate::options::duration;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use fairlead_agent::workload::hold::{self, ContainerAction, ContainerHold, ContainerSelector, Transition};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::ffi::OsString;
+use std::io;
 use std::path::Path;
+use std::process::ExitStatus;
 use std::time::Duration;
+use tokio::process::Command;
+use tokio::signal::unix::{self, SignalKind};
 
 /// Flags of `agent hold`.
 #[derive(Args)]
@@ -55,11 +61,15 @@ impl HoldArgs {
                 let name = program.to_string_lossy();
                 let drained = self.hold_containers(state_dir, ContainerAction::StopWhileConnected, &selectors).await;
                 let hold = drained.with_context(|| format!("did not run {name}"))?;
-                let status = tokio::process::Command::new(program).args(arguments).status().await;
+                let mut terminate = unix::signal(SignalKind::terminate())?;
+                let status = run_to_end(Command::new(program).args(arguments), &mut terminate).await;
                 let status = status.with_context(|| format!("cannot run {name}"))?;
                 ensure!(status.success(), "{name} failed ({status})");
                 let ended_early = hold.is_closed();
-                self.hold_containers(state_dir, ContainerAction::Start, &selectors).await?;
+                tokio::select! {
+                    started = self.hold_containers(state_dir, ContainerAction::Start, &selectors) => drop(started?),
+                    _ = terminate.recv() => bail!("terminated before the containers were ready"),
+                }
                 ensure!(!ended_early, "the hold ended while {name} was running, so requests may have failed");
                 Ok(())
             }
@@ -87,5 +97,19 @@ impl HoldArgs {
             tokio::time::sleep(self.linger).await;
         }
         Ok(hold)
+    }
+}
+
+/// Runs `command` and passes SIGTERM on to it. Exiting instead would end the hold while the command stops containers.
+async fn run_to_end(command: &mut Command, terminate: &mut unix::Signal) -> io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
+    loop {
+        tokio::select! {
+            status = child.wait() => return status,
+            _ = terminate.recv() => {}
+        }
+        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()) {
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
     }
 }

@@ -3,6 +3,7 @@
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, text, write};
 use axum::routing::get;
 use axum::{Json, Router};
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -88,7 +89,10 @@ impl Host {
         let dir = self.cluster.dir.path();
         // The loop also ends when the test's directory is removed.
         let wait = "touch waiting; while [ ! -e go ]; do [ -e started ]; sleep 0.05; done; rm go";
-        let hold = Process::start(&mut self.hold(flags, &format!("{wait}; {script}")), dir.join("hold.log"));
+        let hold = Process::start(
+            &mut self.hold(flags, &format!("trap 'touch signalled' TERM; {wait}; {script}")),
+            dir.join("hold.log"),
+        );
         eventually("the command runs", || std::fs::remove_file(dir.join("waiting")).ok());
         hold
     }
@@ -105,6 +109,10 @@ fn agent_hold_drains_containers_around_a_command() {
     for (script, expected_run) in [("echo t2 > new; mv new started", "c1@t2"), ("true", "c1@t2")] {
         let mut hold = host.start_hold("--compose-project shop", script);
         assert!(host.is_terminating(), "the pod must be drained before the command runs");
+        for second_script in ["", "true"] {
+            host.assert_hold_fails("--container web", second_script, "is running a command for shop-web-1");
+        }
+        assert!(host.is_terminating(), "a second deployment must not end the hold");
         write(host.cluster.dir.path(), "go", "");
         assert!(hold.wait(Duration::from_secs(30)).is_some_and(|status| status.success()), "{}", hold.output());
         assert_eq!(host.serving_run().as_deref(), Some(expected_run), "{script}\n{}", host.agent.output());
@@ -119,6 +127,13 @@ fn agent_hold_drains_containers_around_a_command() {
 
     host.assert_hold_fails("--container web", "exit 3", "sh failed (exit status: 3)");
     eventually("the container returns after a failed command", || host.serving_run());
+    let mut hold = host.start_hold("--container web", "exit 3");
+    hold.signal(Signal::SIGTERM);
+    eventually("the command gets SIGTERM", || host.cluster.dir.path().join("signalled").exists().then_some(()));
+    assert!(host.is_terminating(), "the hold must last until the command exits");
+    write(host.cluster.dir.path(), "go", "");
+    assert_eq!(hold.wait(Duration::from_secs(30)).and_then(|status| status.code()), Some(1), "{}", hold.output());
+    eventually("the container returns after the command has exited", || host.serving_run());
     host.start_hold("--container web", "true").kill_9();
     eventually("the container returns after `hold` is killed", || host.serving_run());
 

@@ -41,6 +41,8 @@ pub(crate) struct Hold {
     /// The number of the request that made it.
     pub request: u64,
     pub until: Instant,
+    /// Whether a command that replaces the container is running.
+    pub has_command: bool,
 }
 
 /// The workloads behind one socket.

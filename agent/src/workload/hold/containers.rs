@@ -6,9 +6,10 @@
 //! Invariants:
 //! - A request acts on a scan that began after it. An older one may show a container that has just been replaced.
 //! - Every hold ends, so a container that was not replaced returns to its Services.
+//! - No request takes over the hold of a running command. The hold would end with that request, before the command.
 
 use super::{AVAILABILITY_TIMEOUT, HoldContext, MAX_LINE_BYTES, MAX_TIMEOUT, SHUTTING_DOWN, Transition, exchange};
-use crate::workload::containers::link::{EngineLink, Hold, Inventories, Inventory, ListedContainer};
+use crate::workload::containers::link::{EngineLink, Hold, Inventories, Inventory, ListedContainer, Requests};
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::Pod;
 use serde::{Deserialize, Serialize};
@@ -80,16 +81,9 @@ impl ContainerRequest {
         let (timeout, mut obstacles) = (self.timeout.min(MAX_TIMEOUT), Vec::new());
         let work = async {
             let containers = self.scan(context, link, number, &mut obstacles).await?;
-            link.requests.send_modify(|requests| {
-                let now = Instant::now();
-                requests.holds.retain(|_, hold| hold.until > now);
-                for ListedContainer { run, .. } in &containers {
-                    match self.hold_limit() {
-                        Some(limit) => requests.holds.insert(run.clone(), Hold { request: number, until: now + limit }),
-                        None => requests.holds.remove(run),
-                    };
-                }
-            });
+            let mut updated = Ok(());
+            link.requests.send_modify(|requests| updated = self.update_holds(requests, number, &containers));
+            updated?;
             let (revision, pods) = self.wait_for_pods(context, link, &mut obstacles).await?;
             context.wait_programmed(revision, timeout).await.map(|()| pods)
         };
@@ -106,12 +100,22 @@ impl ContainerRequest {
         }
     }
 
-    fn hold_limit(&self) -> Option<Duration> {
-        match self.action {
-            ContainerAction::Stop => Some(DETACHED_LIMIT),
-            ContainerAction::StopWhileConnected => Some(ATTACHED_LIMIT),
-            ContainerAction::Start => None,
+    /// Holds or releases all of `containers` for request `number`, or none of them.
+    fn update_holds(&self, requests: &mut Requests, number: u64, containers: &[ListedContainer]) -> Result<(), String> {
+        let (holds, now) = (&mut requests.holds, Instant::now());
+        holds.retain(|_, hold| hold.until > now);
+        if self.action == ContainerAction::Start {
+            holds.retain(|run, _| containers.iter().all(|container| container.run != *run));
+            return Ok(());
         }
+        if let Some(busy) = containers.iter().find(|it| holds.get(&it.run).is_some_and(|hold| hold.has_command)) {
+            return Err(format!("another `fairlead agent hold` is running a command for {}", busy.name));
+        }
+        let has_command = self.action == ContainerAction::StopWhileConnected;
+        let until = now + if has_command { ATTACHED_LIMIT } else { DETACHED_LIMIT };
+        let hold = Hold { request: number, until, has_command };
+        holds.extend(containers.iter().map(|container| (container.run.clone(), hold)));
+        Ok(())
     }
 
     fn selected<'a>(&'a self, inventory: &'a Inventory) -> impl Iterator<Item = &'a ListedContainer> {

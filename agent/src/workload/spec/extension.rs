@@ -73,6 +73,13 @@ pub(super) fn extract(manifest: &mut Value) -> Result<Vec<ProbeExtension>, Inval
 
 fn take_exchange(probe: &mut Map<String, Value>, field: &str) -> Result<Option<Exchange>, Invalid> {
     let Some(socket) = probe.get_mut("tcpSocket").and_then(Value::as_object_mut) else { return Ok(None) };
+    // Decoding ignores keys without a value. `{port: 1, expect:OK}` would then pass as soon as it connects.
+    let is_exchange = socket.keys().any(|key| key.starts_with("send") || key.starts_with("expect"));
+    let is_stray = |key: &str| !matches!(key, "host" | "port" | "send" | "expect");
+    if is_exchange && socket.iter().any(|(key, value)| value.is_null() && is_stray(key)) {
+        let message = "a key has no value; put a space after each colon, and quote text that has a comma";
+        return Err(Invalid::forbidden(format!("{field}.tcpSocket"), message));
+    }
     let mut take = |key: &str| {
         let field = format!("{field}.tcpSocket.{key}");
         match socket.remove(key) {
@@ -86,7 +93,7 @@ fn take_exchange(probe: &mut Map<String, Value>, field: &str) -> Result<Option<E
         }
     };
     match (take("send")?, take("expect")?) {
-        (None, None) => Ok(None),
+        (None, None) if !is_exchange => Ok(None),
         (send, Some(expect)) if !expect.is_empty() => Ok(Some(Exchange { send: send.unwrap_or_default(), expect })),
         _ => Err(Invalid::required(format!("{field}.tcpSocket.expect"), "the text that the response must contain")),
     }
@@ -96,12 +103,15 @@ fn take_exchange(probe: &mut Map<String, Value>, field: &str) -> Result<Option<E
 fn take_period(probe: &mut Map<String, Value>, field: &str) -> Result<Option<u64>, Invalid> {
     let Some(value) = probe.remove(PERIOD_FIELD).filter(|value| !value.is_null()) else { return Ok(None) };
     let field = format!("{field}.{PERIOD_FIELD}");
-    if let Some(other) = ["periodSeconds", "exec"].into_iter().find(|key| probe.contains_key(*key)) {
+    if let Some(other) =
+        ["periodSeconds", "exec"].into_iter().find(|key| probe.get(*key).is_some_and(|it| !it.is_null()))
+    {
         return Err(Invalid::forbidden(field, &format!("may not be combined with {other}")));
     }
     probe.insert("periodSeconds".to_owned(), 1.into());
     match value.as_u64() {
         Some(period @ 100..=999) => Ok(Some(period)),
+        None if value.is_string() => Err(Invalid::forbidden(field, "must be an integer, without quotes or a unit")),
         _ => Err(Invalid::forbidden(field, "must be an integer from 100 to 999")),
     }
 }

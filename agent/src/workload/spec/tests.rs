@@ -235,6 +235,10 @@ fn invalid_probe_extensions_are_reported_without_the_password() {
         ("tcpSocket: {port: 1, send: [hunter2], expect: a}", "must be a string"),
         ("tcpSocket: {port: 1, sned: hunter2, expect: a}", "unknown field"),
         ("tcpSocket: {port: 1}, send: hunter2", "unknown field"),
+        ("tcpSocket: {port: 1, send:hunter2, expect:a}", "a key has no value"),
+        ("tcpSocket: {port: 1, send: a,hunter2, expect: a}", "a key has no value"),
+        ("tcpSocket: {port: 1, expect: null}", "expect: Required value"),
+        ("tcpSocket: {port: 1}, periodMilliseconds: '250'", "without quotes"),
         (long.as_str(), "more than 1024 bytes"),
         ("tcpSocket: {port: 1}, periodMilliseconds: 99", "from 100 to 999"),
         ("tcpSocket: {port: 1}, periodMilliseconds: 100, periodSeconds: 1", "combined with periodSeconds"),
@@ -243,6 +247,7 @@ fn invalid_probe_extensions_are_reported_without_the_password() {
         let error = pod(&format!("name: db\nreadinessProbe: {{{probe}}}\n")).unwrap_err();
         assert!(error.contains(expected) && !error.contains("hunter2"), "{probe}: {error}");
     }
+    pod("name: db\nreadinessProbe: {tcpSocket: {port: 1}, periodMilliseconds: 100, periodSeconds: null}\n").unwrap();
     let error = pod_from_pairs(&[("Name", "db"), ("Probe", "http:80/"), ("ProbeExpect", "a")]).unwrap_err();
     assert!(error.contains("need Probe=tcp"), "{error}");
 }
