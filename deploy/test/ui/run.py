@@ -31,7 +31,7 @@ def main():
         appearance.save_screenshots_in(own.screenshots)
     # A browser and a cluster keep a CPU busy. A later --jobs overrides this one.
     sys.argv[1:] = [f"--jobs={min(os.cpu_count(), 8)}", *others]
-    return scenario_runner.main(__doc__, SCENARIOS, lambda directory: (directory / "bin").mkdir())
+    return scenario_runner.main(__doc__, SCENARIOS, lambda directory, _: (directory / "bin").mkdir())
 
 
 if __name__ == "__main__":
