@@ -154,9 +154,10 @@ impl Hosts {
         let namespace = self.namespace(&Host::Agent(agent).name());
         self.add_pod_routes(Host::Agent(agent), agents)?;
         run_command(&format!("ip -n {namespace} route add default via {}", Host::Client.address()))?;
-        run_command(&format!(
-            "ip netns exec {namespace} sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0"
-        ))
+        // Connections to the node's own pod get random source ports, as with kube-proxy. At the workload's rate they collide
+        // with sockets in TIME_WAIT, and a few time out even without any fault.
+        let sysctls = "net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0 net.ipv4.tcp_max_tw_buckets=0";
+        run_command(&format!("ip netns exec {namespace} sysctl -qw {sysctls}"))
     }
 
     /// Deletes all namespaces and kills the processes in them. Idempotent.
