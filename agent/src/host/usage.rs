@@ -4,6 +4,7 @@ use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::ServiceItem;
 use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -33,6 +34,8 @@ pub struct Usage {
     pub(super) own_addresses: BTreeMap<NamespacedName, PersistentMap<IpAddr, u32>>,
     /// The endpoints of the large Services, kept so that a change visits only those that changed.
     large: BTreeMap<NamespacedName, Targets>,
+    /// The ranges of the cluster's pods.
+    internal_cidrs: Vec<IpNet>,
 }
 
 /// A Service's endpoints, counted by target.
@@ -74,6 +77,7 @@ impl Usage {
     ///
     /// If the node's addresses change, the caller must start again with an empty [`Usage`].
     pub fn record(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) -> bool {
+        self.internal_cidrs.clone_from(&facts.local_cidrs);
         let item = service.map(ServiceView::item).unwrap_or_default();
         let mut targets = self.large.remove(name).unwrap_or_default();
         targets.update(service.map(|service| service.endpoints.clone()).unwrap_or_default(), facts);
@@ -106,6 +110,10 @@ impl Usage {
             self.samples_are_partial = true;
         }
         changed
+    }
+
+    pub(super) fn is_internal(&self, ip: IpAddr) -> bool {
+        self.internal_cidrs.iter().any(|cidr| cidr.contains(&ip))
     }
 }
 

@@ -121,14 +121,7 @@ impl Keeper {
             .map_err(no_rules)?;
         let (cluster_cidrs, cidrs) = (plan.cluster_cidrs.clone(), plan.cidrs.clone());
         self.save(Some(EngineSettings { cluster_cidrs, cidrs, mtu: plan.container_mtu() }));
-        routed.map_err(|error| {
-            let fix = if sysctl::is_on("ipv6/conf/default/disable_ipv6") {
-                "turn IPv6 on: net.ipv6.conf.all.disable_ipv6=0"
-            } else {
-                ""
-            };
-            problem("NoRoute", format!("the kernel rejects the pod network's {error}"), fix)
-        })?;
+        routed.map_err(|error| problem("NoRoute", format!("the kernel rejects the pod network's {error}"), ""))?;
         check_host(plan, network, bridge.as_ref()).map_or(Ok(()), |condition| Err(Box::new(condition)))
     }
 
@@ -176,6 +169,8 @@ impl Keeper {
             public_key: self.key.as_ref().map(|key| wireguard::public_key(key).to_vec()).unwrap_or_default(),
             endpoint: self.options.wireguard_endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),
             keepalive_seconds: self.options.wireguard_keepalive_seconds.into(),
+            // A kernel that was started without IPv6 has no such setting.
+            ipv6_disabled: sysctl::read("ipv6/conf/default/disable_ipv6") != Some(0),
         }))
     }
 }

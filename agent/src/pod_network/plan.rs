@@ -3,7 +3,7 @@
 //! Invariant: two nodes choose the same transport towards each other, because both decide from the same two reports.
 
 use fairlead_proto::model::pod_network::{
-    VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE, WIREGUARD_PORT, of_item, parse_cidrs,
+    VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE, WIREGUARD_PORT, can_use, of_item, parse_cidrs,
 };
 use fairlead_proto::v1::{NodeItem, NodeNetwork, PodNetworkReport, PodTransport};
 use ipnet::IpNet;
@@ -137,7 +137,9 @@ impl Plan {
     }
 
     fn add_peer(&mut self, name: &str, peer: &NodeNetwork, own: &PodNetworkReport, may_route_directly: bool) {
-        let (cidrs, report) = (parse_cidrs(&peer.cidrs), peer.report.clone().unwrap_or_default());
+        let (mut cidrs, report) = (parse_cidrs(&peer.cidrs), peer.report.clone().unwrap_or_default());
+        let mac = mac_of(&cidrs);
+        cidrs.retain(|cidr| can_use(own, cidr));
         let (subnets, own_subnets) = (parse_cidrs(&report.subnets), parse_cidrs(&own.subnets));
         let shares_family = |subnet: &&IpNet| own_subnets.iter().any(|own| is_same_family(own.addr(), subnet.addr()));
         let address = subnets.iter().find(shares_family).map(IpNet::addr);
@@ -158,7 +160,6 @@ impl Plan {
         };
         // Each device has the family of its node's first address.
         let remote = subnets.first().map(IpNet::addr).filter(|remote| is_same_family(*remote, local));
-        let mac = mac_of(&cidrs);
         for cidr in cidrs {
             let mut adjacent = subnets.iter().filter(is_adjacent).map(IpNet::addr);
             if let Some(gateway) = adjacent.find(|ip| may_route_directly && is_same_family(*ip, cidr.addr())) {

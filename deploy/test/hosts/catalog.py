@@ -23,10 +23,14 @@ class Profile:
     vm_script: str = "run.sh"
     # The Debian release whose container engines replace the system's.
     engine_suite: str | None = None
+    # The packages in deploy/build/conda whose programs are added to PATH.
+    conda: str | None = None
 
     @property
     def download(self):
-        """What the profile needs of another Debian release, as (what, suite)."""
+        """What the profile needs of another Debian release or of conda-forge, as (what, suite)."""
+        if self.conda:
+            return (self.conda, "conda-forge")
         return ("engines", self.engine_suite) if self.engine_suite else self.nft_suite and ("nft", self.nft_suite)
 
 
@@ -52,6 +56,10 @@ def with_newer_engines(*names):
         excluded = known.excluded | {"ipvs": "the user-mode kernel runs only Debian 12's engines"}
         summary = f"{name} with Debian unstable's engine"
         PROFILES[new] = replace(known, name=new, summary=summary, short=(), excluded=excluded, engine_suite="unstable")
+
+
+def with_conda(name, packages):
+    PROFILES[name] = replace(PROFILES[name], conda=packages)
 
 
 def in_debian_kernel(*names):

@@ -44,6 +44,9 @@ class Engine:
     def run(self, name, *flags):
         """Starts a container and returns it as a host."""
         self.cli("run", "--detach", "--name", name, *self.run_flags, *flags, IMAGE, "/bin/busybox", "sleep", "3600")
+        return self.host_of(name)
+
+    def host_of(self, name):
         pid = self.cli("inspect", "--format={{.State.Pid}}", name).stdout.strip()
         return Host(f"container {name}", f"/proc/{pid}/ns/net")
 

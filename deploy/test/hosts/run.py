@@ -89,6 +89,8 @@ def select(arguments):
 
 
 def fetch(what, suite):
+    if suite == "conda-forge":
+        return Path(subprocess.check_output([DEPLOY / "build/conda.sh", what], text=True).strip())
     engines = [DEPLOY / "build/unpack-suite.sh", what, suite, *ENGINE_PACKAGES]
     command = [DEPLOY / "build/newer-nft.sh", suite] if what == "nft" else engines
     fetched = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)

@@ -16,6 +16,8 @@ pub const VXLAN_DEVICE: &str = "fairlead-vxlan";
 pub const WIREGUARD_DEVICE: &str = "fairlead-wg";
 /// The type of the node condition.
 pub const CONDITION: &str = "PodNetworkAvailable";
+/// The reason of the firewall\'s condition if a rule stops traffic between pods.
+pub const BLOCKED_REASON: &str = "PodsBlocked";
 /// The UDP port of VXLAN.
 pub const VXLAN_PORT: u16 = 7472;
 /// The UDP port of WireGuard.
@@ -47,7 +49,14 @@ pub fn normalize(report: &PodNetworkReport) -> PodNetworkReport {
         public_key: if report.public_key.len() == KEY_BYTES { report.public_key.clone() } else { Vec::new() },
         endpoint: endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),
         keepalive_seconds: report.keepalive_seconds.min(u16::MAX.into()),
+        ipv6_disabled: report.ipv6_disabled,
     }
+}
+
+/// Returns whether the host of this report can have addresses of this range's family.
+#[must_use]
+pub fn can_use(report: &PodNetworkReport, range: &IpNet) -> bool {
+    range.addr().is_ipv4() || !report.ipv6_disabled
 }
 
 /// Returns a node's place in the network, or `None` if the network is off or its agent does not support it.

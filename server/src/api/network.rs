@@ -94,8 +94,10 @@ fn health(node: &Node, is_live: bool) -> Result<String, String> {
     if !network.problem.is_empty() {
         return Err(network.problem);
     }
-    let condition = report.conditions.into_iter().find(|condition| condition.r#type == pod_network::CONDITION);
-    match condition.filter(|_| is_live).ok_or("its agent has not reported on the pod network")? {
+    // The network's probes end at the other node, so they pass a firewall that stops forwarding to pods.
+    let blocked = report.conditions.iter().find(|condition| condition.reason == pod_network::BLOCKED_REASON);
+    let own = report.conditions.iter().find(|condition| condition.r#type == pod_network::CONDITION);
+    match blocked.or(own).cloned().filter(|_| is_live).ok_or("its agent has not reported on the pod network")? {
         condition if condition.state() == HostConditionState::Ok => Ok(condition.message),
         condition if condition.fix.is_empty() => Err(condition.message),
         condition => Err(format!("{}; fix: {}", condition.message, condition.fix)),

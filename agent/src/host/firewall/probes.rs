@@ -6,11 +6,14 @@ use crate::host::usage::{Sample, Target, Usage};
 use crate::kernel::network::Network;
 use crate::plan::Family;
 use crate::plan::published::{PublishedPort, PublishedPorts};
+use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use fairlead_proto::view::NamespacedName;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+
+const BETWEEN_PODS: &str = "traffic between pods";
 
 /// The node's state that probes are built from.
 #[derive(Clone, Debug, Default)]
@@ -88,6 +91,16 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
     }
     for (service, sample) in &usage.samples {
         all.extend(context.sample_probes(service, sample));
+        let pods = sample.remote.iter().filter(|(_, address)| usage.is_internal(address.ip()));
+        for packet in pods.flat_map(|target| context.between_pods(*target)) {
+            all.extend([false, true].map(|established| Probe {
+                service: service.clone(),
+                description: BETWEEN_PODS,
+                hook: Hook::Forward,
+                packet: Packet { established, ..packet.clone() },
+                native_only: false,
+            }));
+        }
     }
     all
 }
@@ -123,6 +136,23 @@ impl Context {
             }
         }
         all
+    }
+
+    /// The packets that this host forwards when pods connect to the pod at `target` without a Service.
+    fn between_pods(&self, target: Target) -> Vec<Packet> {
+        let (network, bridge) = (&self.network, Some(pod_network::BRIDGE));
+        let mut addresses = network.addresses.iter().filter(|own| network.name(own.interface) == bridge);
+        if !addresses.any(|own| Family::from_ip(own.net.addr()) == Family::from_ip(target.1.ip())) {
+            return Vec::new();
+        }
+        let packet = Packet { translated: false, ..self.packet(target) };
+        let from_bridge = Packet { in_interface: bridge.map(str::to_owned), ..packet.clone() };
+        // Whether another node is reached through the tunnel is left unknown.
+        if packet.out_interface.as_deref() == bridge {
+            vec![packet, from_bridge]
+        } else {
+            vec![Packet { out_interface: None, ..from_bridge }]
+        }
     }
 
     /// The first packet of a translated connection, from an unknown source.
@@ -184,8 +214,10 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
     let Packet { protocol, destination, .. } = &first.packet;
     let message =
         format!("{rule} blocks {} (port {}/{protocol} of {})", first.description, destination.port(), first.service);
+    let blocks_pods = blocked.iter().any(|(probe, _)| probe.description == BETWEEN_PODS);
+    let reason = if blocks_pods { pod_network::BLOCKED_REASON } else { "Blocked" };
     let failing =
-        conditions::failing(FIREWALL, "Blocked", &message, &join_fixes(blocked.iter().map(|(_, blocker)| blocker)));
+        conditions::failing(FIREWALL, reason, &message, &join_fixes(blocked.iter().map(|(_, blocker)| blocker)));
     if is_partial && blocked.iter().any(|(probe, _)| !probe.packet.destination_is_local) {
         return failing;
     }

@@ -1,5 +1,6 @@
 //! What is known about a packet when it reaches a base chain, and whether a condition holds for it.
 
+use fairlead_proto::model::pod_network;
 use std::net::IpAddr;
 
 use super::Packet;
@@ -96,6 +97,13 @@ impl Facts<'_> {
         }
     }
 
+    /// The packet enters or leaves the pod network's bridge. Its connection has the mark, although it is not translated.
+    fn is_pod_traffic(&self) -> bool {
+        [&self.packet.in_interface, &self.packet.out_interface]
+            .iter()
+            .any(|name| name.as_deref() == Some(pod_network::BRIDGE))
+    }
+
     /// The packet may still have its original destination, which is unknown.
     fn awaits_dnat(&self) -> bool {
         self.packet.translated && self.base.may_precede_dnat()
@@ -129,7 +137,7 @@ impl Facts<'_> {
             Field::State => Bits::exactly(if packet.established { STATE_ESTABLISHED } else { STATE_NEW }),
             Field::Status | Field::ConnectionMark if self.awaits_dnat() => Bits::WORD,
             Field::Status => Bits::one_flag(STATUS_DNAT, packet.translated),
-            Field::ConnectionMark => Bits::one_flag(TRANSLATED_MARK, packet.translated),
+            Field::ConnectionMark => Bits::one_flag(TRANSLATED_MARK, packet.translated || self.is_pod_traffic()),
         }
     }
 

@@ -83,6 +83,21 @@ def published_port(case, engine_type, proxies):
     case.expect_traffic("Service traffic after the restart and a new container network", case.lasting_paths)
 
 
+@profile("podman-address", "a container that is a pod at its own address, in Podman", engine_type=Podman)
+@profile("docker-address", "a container that is a pod at its own address, in Docker", engine_type=Docker)
+def own_address(case, engine_type):
+    engine = start_engine(case, engine_type)
+    engine.create_network("second", SECOND_NETWORK, ipv6=False)
+    address = SECOND_NETWORK[9][4]
+    flags = ("--network=second", f"--ip={address}", f"--label=fairlead.io/address={address}")
+    web, neighbour = engine.run_server("web", *flags, *labels("web")), engine.run("neighbour", "--network=second")
+    start_cluster(case, engine, [])
+    (service,) = case.cluster.create_services("web", families=IPV4)
+    case.expect_traffic(
+        "to its Service", case.to_cluster_ip(case.n1, service) + from_containers(case, service, web, neighbour)
+    )
+
+
 def restart_keeps_connections(case, paths):
     connections, problems = {}, []
 

@@ -8,13 +8,13 @@ import socket
 import host_state
 import node_dns
 from case import INTERNET, LAN, SSH_PORT, only
-from catalog import MODES, NO_NFTABLES, in_debian_kernel, profile, with_newer_engines
+from catalog import MODES, NO_NFTABLES, in_debian_kernel, profile, with_conda, with_newer_engines
 from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest
-from engines import CONTAINER_PORT, Docker, Podman
-from pods import CONDITION, Pods, create_network
-from sandbox import WORK
-from system import stop
-from traffic import flows, send
+from engines import CONTAINER_PORT, IMAGE, Docker, Podman, labels
+from pods import CONDITION, Pods, address_of, create_network
+from sandbox import WORK, cgroup
+from system import run, stop
+from traffic import flows, send, serve
 
 from profiles.containers import SECOND_NETWORK
 from profiles.firewalls import enable_ufw, start_firewalld
@@ -145,6 +145,8 @@ def restarts(case):
     pods.engine.cli("network", "connect", "backend", "web")
     both = pods.direct(pods.hosts["web"], "far") + pods.direct(pods.hosts["far"], "web")
     case.expect_traffic("a container on two networks", only(4, both))
+    pods.hosts["web"].set_sysctls({"ipv4/conf/all/rp_filter": 1})
+    case.eventually("check finds its strict rp_filter", lambda: missing("default/web", case.report("check")))
     pods.replace_containers(lambda: pods.engine.cli("network", "rm", "backend"))
 
     case.cluster.cli("network", "disable")
@@ -180,7 +182,77 @@ def health(case):
     case.cluster.cli("network", "enable", "--mtu=9000")
     pods.expect_reason("with an MTU that the link lacks", "LinkMtu")
     case.cluster.cli("network", "enable", "--mtu=0")
-    pods.expect_reason("at last", "ProbesPass")
+    pods.expect_reason("with the right MTU", "ProbesPass")
+    refused = case.cluster.cli("network", "enable", "--node-prefix=30", check=False).output
+    case.expect("an error names its flag", [] if "--node-prefix" in refused else [refused])
+
+    for name, rule in (
+        ("a firewall that forwards only Services' traffic", "ct status ! dnat"),
+        ("a firewall that stops pods' own connections", 'iifname "fairlead0" ct state new ct status ! dnat'),
+    ):
+        case.n1.shell(
+            f"nft 'table inet admin {{ chain cross {{ type filter hook forward priority 0; {rule} drop; }}; }}'"
+        )
+        case.eventually(f"{name}: the status names it", lambda: missing("admin", case.report("network", "status")))
+        case.expect_exit(f"{name}: check exits 1", 1, "check")
+        case.n1.shell("nft delete table inet admin")
+        expect_healthy(case, f"without {name}")
+    pods.finish()
+
+
+def missing(text, result):
+    return [] if text in result.output else [result.output]
+
+
+def expect_healthy(case, name):
+    def problems():
+        status = case.report("network", "status")
+        return [status.output] if status.returncode else []
+
+    case.eventually(f"{name}: the network is healthy", problems)
+
+
+@profile("pods-no-ipv6", "a dual-stack pod network with a host that has IPv6 turned off", (), NO_NFTABLES)
+def without_ipv6(case):
+    pods = start(case, None, "--transport=vxlan")
+    pods.expect_working("at first")
+    case.agents[case.n2].stop()
+    case.n2.set_sysctls({"ipv6/conf/all/disable_ipv6": 1, "ipv6/conf/default/disable_ipv6": 1})
+    case.agents[case.n2].flags[1] = case.n2.ip[4]
+    case.agents[case.n2].start()
+    case.expect_traffic("IPv4", only(4, pods.between_pods()))
+    case.eventually(
+        "no route leads to its IPv6 range", lambda: case.n1.shell("ip -6 route show proto 175").stdout.split()
+    )
+    expect_healthy(case, "with IPv4 only")
+    case.n1.configure("link delete fairlead0")
+    case.lasting_paths = []
+
+
+@profile("pods-compose", "Compose with the pod network as an external network", (), NO_NFTABLES)
+def compose(case):
+    pods = start(case, Docker)
+    service = {
+        "image": IMAGE,
+        "command": "/bin/busybox sleep 3600",
+        "cgroup_parent": cgroup(),
+        "stop_signal": "KILL",
+        "labels": [label.removeprefix("--label=") for label in labels("shop")],
+    }
+    project = {"services": {"shop": service}, "networks": {"default": {"name": "fairlead", "external": True}}}
+    (WORK / "compose.yaml").write_text(json.dumps(project))
+    command = ("docker-compose", "--project-name=app", "--file", WORK / "compose.yaml")
+    run(*command, "up", "--detach", "--scale", "shop=2")
+    replicas = run(*command, "ps", "--quiet").stdout.split()
+    for replica in replicas:
+        serve(pods.engine.host_of(replica), CONTAINER_PORT, "shop")
+    (shop,) = case.cluster.create_services("shop")
+    wanted = {(ip, True) for replica in replicas for ip in address_of(pods.engine, replica).values()}
+    case.eventually(
+        "two replicas are endpoints", lambda: [str(item) for item in wanted ^ set(case.cluster.endpoints(shop))]
+    )
+    case.expect_traffic("to the replicas", case.paths(shop) + case.to_cluster_ip(pods.hosts["far"], shop))
+    run(*command, "down")
     pods.finish()
 
 
@@ -216,7 +288,7 @@ def ipvs(case):
 def wireguard(case):
     pods = start(case, None)
     pods.set_transport("wireguard", "fairlead-wg")
-    case.eventually("the network is healthy", lambda: case.report("network", "status").returncode * ["it is not"])
+    expect_healthy(case, "WireGuard")
     rules = "ip saddr 10.244.0.0/14 counter; ip daddr 10.244.0.0/14 counter; ip6 saddr fd00:244::/48 counter"
     chain = f"chain cross {{ type filter hook forward priority 0; {rules}; udp dport {VXLAN_PORT} counter; }};"
     case.lan.shell(f"nft 'table bridge tap {{ {chain} }}'")
@@ -236,6 +308,14 @@ def wireguard(case):
     case.n2.shell(f"nft 'table inet nat {{ {nat} {closed} }}'; conntrack --delete -p udp || true")
     case.agents[case.n2].restart("--wireguard-keepalive=1")
     case.expect_traffic("a node behind NAT", pods.between_pods())
+    # With a forwarded port, n1 sends first. Without its device, it has forgotten where n2's packets came from.
+    forward = "chain forward { type nat hook prerouting priority 0; udp dport 40000 redirect to :7473; };"
+    closed = closed.replace("ct state new", "ct status ! dnat ct state new")
+    case.n2.shell(f"nft 'delete table inet nat; table inet nat {{ {nat} {forward} {closed} }}'")
+    case.agents[case.n2].restart(f"--wireguard-endpoint={case.n2.ip[4]}:40000", "--wireguard-keepalive=0")
+    case.n2.shell("conntrack --delete -p udp || true")
+    case.n1.shell("ip link delete fairlead-wg")
+    case.expect_traffic("a node behind a forwarded port", pods.between_pods())
 
     for agent in case.agents.values():
         agent.stop()
@@ -253,5 +333,6 @@ def is_in(key, data):
     return key.encode() in data or base64.b64decode(key) in data
 
 
+with_conda("pods-compose", "docker-compose")
 with_newer_engines("pods-docker", "pods-podman")
 in_debian_kernel("pods-ipvs", "pods-wireguard")

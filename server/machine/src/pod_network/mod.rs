@@ -13,7 +13,7 @@ use crate::node_addresses::{Ownership, ownership, pod_cidrs};
 use crate::state::State;
 use fairlead_proto::internal::v1::{AccessRecord, PodRanges, access_record};
 use fairlead_proto::model::host;
-use fairlead_proto::model::pod_network::{of_node, parse_cidrs};
+use fairlead_proto::model::pod_network::{can_use, of_node, parse_cidrs};
 use fairlead_proto::v1::{Node, NodeNetwork, PodNetwork, PodNetworkReport};
 use free_ranges::{Used, overlap};
 use ipnet::IpNet;
@@ -68,7 +68,11 @@ pub(super) fn complete(state: &State, node: &mut Node, used: &mut Option<Used>) 
     // An agent that stops reporting, as after a downgrade, leaves its routes in place. So do the others.
     let report = host::stored_report(node).pod_network.or_else(|| stored.clone())?;
     let (cidrs, problem, change) = match assign(state, &settings, node, &report, used) {
-        Ok(ranges) => (ranges.cidrs.clone(), String::new(), change_ranges(state, &name, Some(ranges))),
+        Ok(ranges) => {
+            // A range that the host can no longer use stays reserved for it, but is not routed to.
+            let usable = parse_cidrs(&ranges.cidrs).into_iter().filter(|cidr| can_use(&report, cidr));
+            (usable.map(|cidr| cidr.to_string()).collect(), String::new(), change_ranges(state, &name, Some(ranges)))
+        }
         Err(problem) => (Vec::new(), problem, None),
     };
     let mut report = published_report(state, &name, report, stored.as_ref());
@@ -94,7 +98,10 @@ fn assign(
         check_declared(state, &name, &declared, &cluster)?;
         (held, ranges.allocated) = (declared.clone(), false);
     }
-    for range in cluster.iter().filter(|_| ranges.allocated) {
+    if !cluster.iter().any(|range| can_use(report, range)) {
+        return Err("the pod network has only IPv6, which is off on its host".to_owned());
+    }
+    for range in cluster.iter().filter(|range| ranges.allocated && can_use(report, range)) {
         if !held.iter().any(|own| range.contains(own)) {
             let ipv4_prefix = u8::try_from(settings.node_prefix_length).unwrap_or(u8::MAX);
             let prefix = if range.addr().is_ipv4() { ipv4_prefix } else { IPV6_NODE_PREFIX };

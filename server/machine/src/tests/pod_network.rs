@@ -94,6 +94,23 @@ fn nothing_is_allocated_until_the_network_is_enabled() {
 }
 
 #[test]
+fn a_host_without_ipv6_takes_part_with_ipv4() {
+    let mut cluster = Cluster::new("10.96.0.0/12,fd00:96::/112");
+    let without_ipv6 = Some(PodNetworkReport { ipv6_disabled: true, ..PodNetworkReport::default() });
+    cluster.join_with(1, "", without_ipv6.clone());
+    cluster.configure(true, "").unwrap();
+    assert_eq!(cluster.spec(1), "10.244.0.0/24");
+    cluster.join(1, "");
+    assert_eq!(cluster.ranges(1), "10.244.0.0/24 fd00:244::/64");
+    cluster.join_with(1, "", without_ipv6);
+    cluster.join(2, "");
+    assert_eq!([cluster.ranges(1), cluster.ranges(2)], ["10.244.0.0/24", "10.244.1.0/24 fd00:244:0:1::/64"]);
+    cluster.configure(false, "").unwrap();
+    cluster.configure(true, "fd00:244::/48").unwrap();
+    assert!(cluster.ranges(1).contains("only IPv6"), "{}", cluster.ranges(1));
+}
+
+#[test]
 fn ranges_avoid_the_networks_of_all_hosts() {
     let mut cluster = Cluster::new("10.96.0.0/12");
     cluster.join(1, "10.0.0.0/8");

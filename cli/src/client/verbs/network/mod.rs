@@ -128,7 +128,20 @@ pub async fn enable(servers: &ServerPool, args: &EnableArgs) -> Result<PodNetwor
         transport: transport.map(Into::into),
         mtu: args.mtu,
     };
-    configure(servers, request).await
+    configure(servers, request).await.map_err(name_flag)
+}
+
+/// Replaces the rejection of a setting with one that names its flag.
+fn name_flag(failure: Failure) -> Failure {
+    let Failure::Server(problem) = &failure else { return failure };
+    let Some(cause) = problem.causes.first() else { return failure };
+    let flag = match cause.field.as_str() {
+        "cidrs" => "--cidr",
+        "nodePrefixLength" => "--node-prefix",
+        "mtu" => "--mtu",
+        _ => return failure,
+    };
+    Failure::local(format!("the pod network's {flag}: {}", cause.message))
 }
 
 async fn configure(servers: &ServerPool, request: ConfigurePodNetworkRequest) -> Result<PodNetworkStatus, Failure> {
