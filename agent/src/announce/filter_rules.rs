@@ -91,7 +91,7 @@ impl Inputs {
     pub fn table(&self, family: TableFamily, is_ipv6_router: bool) -> Option<Table> {
         let mut elements = BTreeSet::new();
         let body = match family {
-            TableFamily::Inet => inet_body(!is_ipv6_router && self.addresses.keys().any(IpAddr::is_ipv6)),
+            TableFamily::Inet => inet_body(self.addresses.keys().any(IpAddr::is_ipv6), is_ipv6_router),
             TableFamily::Arp => arp_body(&self.primary_addresses),
             TableFamily::Single(single) => {
                 return Some(Table {
@@ -126,9 +126,16 @@ impl Inputs {
 ///
 /// With `br_netfilter`, a unicast solicitation passes prerouting before it reaches the packet socket. It is therefore
 /// dropped only once it has been routed. The copies for a former owner pass the output hook, untracked.
-fn inet_body(drops_redirects: bool) -> String {
+///
+/// Every packet of the host passes these chains, so those of established connections leave at the first rule.
+fn inet_body(has_ipv6: bool, is_ipv6_router: bool) -> String {
     // The kernel suppresses IPv4 redirects for translated connections, but not IPv6 redirects.
-    let redirects = if drops_redirects { "icmpv6 type nd-redirect drop" } else { "" };
+    let redirects = if has_ipv6 && !is_ipv6_router { "icmpv6 type nd-redirect drop" } else { "" };
+    let forward = "chain forward {
+  type filter hook forward priority -80; policy accept;
+  ip6 daddr @addresses6 icmpv6 type nd-neighbor-solicit ip6 hoplimit != 255 drop
+}";
+    let forward = if has_ipv6 { forward } else { "" };
     let dispatch = "ip daddr @addresses4 goto refuse; ip6 daddr @addresses6 goto refuse;";
     format!(
         "set addresses4 {{ type ipv4_addr; }}
@@ -139,7 +146,7 @@ set served4 {{ type ipv4_addr . inet_proto . inet_service; }}
 set served6 {{ type ipv6_addr . inet_proto . inet_service; }}
 chain refuse {{
   fib daddr type local accept
-  ct state established,related accept
+  ct state related accept
   icmpv6 type nd-neighbor-solicit accept
   ct state invalid,untracked drop
   ip daddr . meta l4proto . th dport @served4 accept
@@ -149,14 +156,13 @@ chain refuse {{
 }}
 chain prerouting {{
   type filter hook prerouting priority -80; policy accept;
+  ct state established accept
   {dispatch}
 }}
-chain forward {{
-  type filter hook forward priority -80; policy accept;
-  ip6 daddr @addresses6 icmpv6 type nd-neighbor-solicit ip6 hoplimit != 255 drop
-}}
+{forward}
 chain output {{
   type filter hook output priority -80; policy accept;
+  ct state established accept
   ct state untracked ip daddr @handoffs4 accept
   ct state untracked ip6 daddr @handoffs6 accept
   {dispatch}

@@ -267,9 +267,11 @@ fn replaces_incompatible_table_without_interrupting_traffic() {
     let mut plane = start(&net, &services);
     let before = plane.kernel.observe().unwrap();
     let node = net.name("node");
-    sh(&format!("ip netns exec {node} nft delete chain ip fairlead filter-forward"));
+    for verb in ["flush", "delete"] {
+        sh(&format!("ip netns exec {node} nft {verb} chain ip fairlead refuse-output"));
+    }
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "add chain ip fairlead filter-forward { type filter hook forward priority 17; }\n")
+    std::fs::write(file.path(), "add chain ip fairlead refuse-output { type filter hook forward priority 17; }\n")
         .unwrap();
     sh(&format!("ip netns exec {node} nft -f {}", file.path().display()));
     let traffic = Traffic::start(net.clone(), "10.96.0.10:80");

@@ -9,11 +9,14 @@
 //! 3. The class number maps to a chain, which chooses a slot.
 //! 4. (pool, slot) maps to the endpoint.
 //!
-//! The tag is carried in `meta priority`, the only scratch field that `nft` lists cleanly, and is cleared right after
-//! the translation. The packet mark is never written. A packet that reads the tag before an update and its slot after
+//! The tag is carried in `meta priority`, the only scratch field that `nft` lists cleanly, and is cleared before the
+//! packet leaves. The packet mark is never written. A packet that reads the tag before an update and its slot after
 //! it may find the slot gone, so the last rule of each class's chain falls back to slot 0.
+//!
+//! Invariant: a base chain is of type `nat`, which only the first packet of a connection passes, or exists only for a
+//! feature in use. The kernel skips a hook's remaining nat chains once one has translated the packet.
 
-use crate::host::SERVICE_FLOW_MARK;
+use crate::host::{SERVICE_FLOW_MARK, TransitGuard};
 use crate::nftables::class::Class;
 use crate::nftables::diff;
 use crate::nftables::op::Op;
@@ -36,6 +39,9 @@ pub const MAX_AFFINITY_CLIENTS: u32 = 262_144;
 /// The hook priorities of destination and source NAT.
 const DSTNAT: i32 = -100;
 const SRCNAT: i32 = 100;
+/// The priorities of nat chains before and after those of other programs. The kernel rejects any lower one.
+const FIRST_NAT: i32 = -199;
+const LAST_NAT: i32 = 1_000;
 
 /// The hash seed for Maglev. It is the same on every node, so a client reaches the same endpoint through any of them.
 const MAGLEV_SEED: &str = "0xf41e4d";
@@ -172,21 +178,25 @@ impl StructureBuilder<'_> {
             chains.insert(name.to_owned(), std::iter::once(line).chain(rules).collect());
         };
         let single_rule = |rule: &str| vec![rule.to_owned()];
+        let (has_affinity, has_ranges) = (!self.required.affinities.is_empty(), !self.required.ranges.is_empty());
         for hook in ["prerouting", "output"] {
-            add_base_chain(
-                &format!("check-{hook}"),
-                ("filter", hook, DSTNAT - 10),
-                single_rule("ct state new jump check"),
-            );
+            // A UDP flow without replies stays new, and must end when its source is no longer allowed.
+            if has_ranges {
+                let rule = single_rule("ct state new jump check");
+                add_base_chain(&format!("check-{hook}"), ("filter", hook, DSTNAT - 10), rule);
+            }
             add_base_chain(&format!("nat-{hook}"), ("nat", hook, DSTNAT), single_rule("jump services"));
-            add_base_chain(
-                &format!("settle-{hook}"),
-                ("filter", hook, DSTNAT + 1),
-                single_rule("ct state new jump settle"),
-            );
-            add_base_chain(&format!("filter-{hook}"), ("filter", hook, DSTNAT + 10), single_rule("jump refuse"));
+            add_base_chain(&format!("refuse-{hook}"), ("nat", hook, LAST_NAT), single_rule("ct state new jump refuse"));
+            // No nat chain follows a translation, and forwarding overwrites the tag before the next hook.
+            if has_affinity {
+                let rule = single_rule("ct state new jump settle");
+                add_base_chain(&format!("settle-{hook}"), ("filter", hook, DSTNAT + 1), rule);
+            }
         }
-        add_base_chain("filter-forward", ("filter", "forward", 0), self.transit_guard_rules());
+        if let Some(guard) = self.facts.host.transit_guard(self.family) {
+            add_base_chain("filter-forward", ("filter", "forward", 0), transit_guard_rules(guard));
+        }
+        add_base_chain("clear-tag", ("nat", "postrouting", FIRST_NAT), vec![clear_tag_rule()]);
         add_base_chain(
             "nat-postrouting",
             ("nat", "postrouting", SRCNAT),
@@ -196,7 +206,7 @@ impl StructureBuilder<'_> {
         chains.insert("guard".to_owned(), self.guard_rules());
         chains.insert("guard-node-ports".to_owned(), self.guard_node_port_rules());
         chains.insert("services".to_owned(), self.services_rules());
-        chains.insert("settle".to_owned(), self.settle_rules());
+        chains.extend(has_affinity.then(|| ("settle".to_owned(), self.settle_rules())));
         chains.insert("refuse".to_owned(), self.refuse_rules());
         // Prefer a TCP reset, which takes effect at once. ICMP errors are rate-limited, and over IPv6 Linux acts on one
         // only after a second SYN.
@@ -229,14 +239,19 @@ impl StructureBuilder<'_> {
         format!("{}fib saddr type != local", cidr.unwrap_or_default())
     }
 
+    /// Matches the NodePorts in `set`. The route lookup is the dearest test, so it comes last.
+    fn node_port_match(&self, set: &str) -> String {
+        format!(
+            "meta l4proto . th dport @{set} {} daddr != {} fib daddr type local",
+            self.family_keyword(),
+            self.loopback()
+        )
+    }
+
     fn check_rules(&self) -> Vec<String> {
         vec![
             format!("{} @guarded jump guard", self.frontend_key()),
-            format!(
-                "fib daddr type local {} daddr != {} meta l4proto . th dport @guarded-node-ports jump guard-node-ports",
-                self.family_keyword(),
-                self.loopback()
-            ),
+            format!("{} jump guard-node-ports", self.node_port_match("guarded-node-ports")),
         ]
     }
 
@@ -278,12 +293,12 @@ impl StructureBuilder<'_> {
         };
         let node_port = "meta l4proto . th dport";
         vec![
-            format!("{external} {frontend} @dropped drop"),
+            format!("{frontend} @dropped {external} drop"),
             format!("{external} {}", dispatch(&frontend, Set::Outside)),
             dispatch(&frontend, Set::Frontends),
             "fib daddr type != local return".to_owned(),
             format!("{} daddr {} return", self.family_keyword(), self.loopback()),
-            format!("{external} {node_port} @dropped-node-ports drop"),
+            format!("{node_port} @dropped-node-ports {external} drop"),
             format!("{external} {}", dispatch(node_port, Set::OutsideNodePorts)),
             dispatch(node_port, Set::NodePorts),
         ]
@@ -324,8 +339,7 @@ impl StructureBuilder<'_> {
         rules
     }
 
-    /// Returns the rules that run after DNAT to record session affinity and clear the pool tag. Connections of other
-    /// programs keep their `meta priority`.
+    /// Returns the rules that run after DNAT to record session affinity.
     fn settle_rules(&self) -> Vec<String> {
         let mut rules = vec![format!("ct mark & {SERVICE_FLOW_MARK:#010x} == 0x00000000 return")];
         for seconds in &self.required.affinities {
@@ -338,39 +352,22 @@ impl StructureBuilder<'_> {
             rules.push(format!("{sticky} update @{addresses} {{ {key} : {} daddr }}", self.family_keyword()));
             rules.push(format!("{sticky} update @{ports} {{ {key} : th dport }}"));
         }
-        rules.push("ct status dnat meta priority & fff0:0 != none meta priority set none".to_owned());
         rules
     }
 
     fn refuse_rules(&self) -> Vec<String> {
         let (ip, frontend) = (self.family_keyword(), self.frontend_key());
-        let node_port = format!("fib daddr type local {ip} daddr != {} meta l4proto . th dport", self.loopback());
         let mut rules = vec![
-            "ct status dnat accept".to_owned(),
-            "ct state != new accept".to_owned(),
             format!("{frontend} @dropped drop"),
             format!("{frontend} @rejected goto reject-it"),
             format!("{ip} daddr @cluster-ips goto reject-it"),
-            format!("{node_port} @dropped-node-ports drop"),
-            format!("{node_port} @rejected-node-ports goto reject-it"),
+            format!("{} drop", self.node_port_match("dropped-node-ports")),
+            format!("{} goto reject-it", self.node_port_match("rejected-node-ports")),
         ];
         // Drop traffic to unallocated ClusterIPs silently, as if no such host existed.
         rules.extend(
             self.facts.exclusive_ranges(self.family).map(|cidr| format!("{ip} daddr {} drop", render_net(cidr))),
         );
-        rules
-    }
-
-    fn transit_guard_rules(&self) -> Vec<String> {
-        let Some(guard) = self.facts.host.transit_guard(self.family) else {
-            return Vec::new();
-        };
-        let mut rules =
-            vec!["ct state established,related accept".to_owned(), format!("{} accept", service_flow_match())];
-        rules.extend(guard.bridges.iter().map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept")));
-        let drop =
-            |name: Option<&str>| name.map_or_else(|| "drop".to_owned(), |name| format!("iifname \"{name}\" drop"));
-        rules.extend(guard.dropped_interfaces().into_iter().map(drop));
         rules
     }
 
@@ -406,6 +403,19 @@ impl StructureBuilder<'_> {
         }
         rules
     }
+}
+
+/// Clears the pool tag. Connections of other programs keep their `meta priority`.
+fn clear_tag_rule() -> String {
+    format!("meta priority & fff0:0 != none ct status dnat {} meta priority set none", service_flow_match())
+}
+
+fn transit_guard_rules(guard: &TransitGuard) -> Vec<String> {
+    let mut rules = vec!["ct state established,related accept".to_owned(), format!("{} accept", service_flow_match())];
+    rules.extend(guard.bridges.iter().map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept")));
+    let drop = |name: Option<&str>| name.map_or_else(|| "drop".to_owned(), |name| format!("iifname \"{name}\" drop"));
+    rules.extend(guard.dropped_interfaces().into_iter().map(drop));
+    rules
 }
 
 /// Renders a network as `nft` lists it, without the prefix length for a single address.

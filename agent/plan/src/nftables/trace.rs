@@ -127,7 +127,13 @@ impl<'a> Tracer<'a> {
         for base_chain in table.base_chains.iter().filter(|base_chain| base_chain.hook == name) {
             let mut passed = Vec::new();
             for state in states {
-                self.run_base_chain(state, base_chain, &mut passed);
+                let is_translated =
+                    if ["prerouting", "output"].contains(&name) { state.translated } else { state.masqueraded };
+                if base_chain.kind == "nat" && is_translated {
+                    passed.push(state);
+                } else {
+                    self.run_base_chain(state, base_chain, &mut passed);
+                }
             }
             states = merge_equal_states(passed);
         }

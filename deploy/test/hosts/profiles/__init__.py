@@ -1,5 +1,15 @@
 """Importing this package registers every profile."""
 
-from profiles import containers, firewalls, links, networks, overlaps, packets, pod_network, tools
+from profiles import containers, firewalls, links, networks, one_way_flows, overlaps, packets, pod_network, tools
 
-__all__ = ["containers", "firewalls", "links", "networks", "overlaps", "packets", "pod_network", "tools"]
+__all__ = [
+    "containers",
+    "firewalls",
+    "links",
+    "networks",
+    "one_way_flows",
+    "overlaps",
+    "packets",
+    "pod_network",
+    "tools",
+]

@@ -100,10 +100,11 @@ fn render(family: Family, is_ipvs: bool) -> String {
         format!("meta l4proto tcp ct direction reply update @answered {{ {endpoint} }}"),
         "}".to_owned(),
     ];
+    // Every packet passes these rules, so the cheapest test comes first. A connection is assured after its handshake.
     lines.extend(hooks(is_ipvs).map(|(hook, priority)| {
         format!(
             "chain {hook} {{\ntype filter hook {hook} priority {priority}; policy accept;\n\
-             tcp flags & syn == syn ct mark & {SERVICE_FLOW_MARK:#x} == {SERVICE_FLOW_MARK:#x} jump {chain}\n}}"
+             ct status & assured != assured tcp flags & syn == syn ct mark & {SERVICE_FLOW_MARK:#x} == {SERVICE_FLOW_MARK:#x} jump {chain}\n}}"
         )
     }));
     lines.join("\n") + "\n}\n"
