@@ -5,6 +5,7 @@ use crate::inspect::{Report, Request, WORK_TIME};
 use futures::StreamExt as _;
 use hickory_proto::rr::Name;
 use rand::seq::SliceRandom as _;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -18,11 +19,11 @@ const CONCURRENT_LOOKUPS: usize = 32;
 /// Maximum number of hidden names in a report, and of addresses for each.
 const MAX_HIDDEN: usize = 32;
 const MAX_ADDRESSES: usize = 4;
-/// A request for hidden names gets the result of an equal one that began this recently.
+/// A request for hidden names gets the result of an equal one that ended this recently, unless the Services differ.
 const REUSE_TIME: Duration = Duration::from_millis(1_500);
 
-/// The last request for hidden names, when it ended, and its result.
-pub(super) type LastSearch = tokio::sync::Mutex<Option<(Request, Instant, Report)>>;
+/// The last request for hidden names with a hash of the Services' names, when it ended, and its result.
+pub(super) type LastSearch = tokio::sync::Mutex<Option<((Request, u64), Instant, Report)>>;
 
 impl Responder {
     pub(super) async fn inspect(&self, request: Request) -> Report {
@@ -39,13 +40,14 @@ impl Responder {
         let Ok(mut last) = tokio::time::timeout_at(deadline, self.last_search.lock()).await else {
             return Report { left_out: self.source.zone().read().service_names().count(), ..Report::default() };
         };
-        if let Some((.., report)) =
-            last.as_ref().filter(|(known, at, _)| *known == request && at.elapsed() < REUSE_TIME)
-        {
+        let mut hasher = DefaultHasher::new();
+        self.source.zone().read().service_names().for_each(|name| name.hash(&mut hasher));
+        let key = (request.clone(), hasher.finish());
+        if let Some((.., report)) = last.as_ref().filter(|(known, at, _)| *known == key && at.elapsed() < REUSE_TIME) {
             return report.clone();
         }
         let report = self.find_hidden_names(namespace, is_sample, deadline).await;
-        last.insert((request, Instant::now(), report)).2.clone()
+        last.insert((key, Instant::now(), report)).2.clone()
     }
 
     async fn find_hidden_names(&self, namespace: &str, is_sample: bool, deadline: Instant) -> Report {
