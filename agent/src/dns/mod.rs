@@ -16,9 +16,11 @@ use crate::host::{self, DnsAddress};
 use crate::kernel::linux::in_namespace;
 use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
+use fairlead_proto::simulation;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
 use follower::{FollowedZone, Follower};
 use members::Members;
+use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -74,7 +76,7 @@ impl NodeDns {
     ) -> Self {
         let namespace = config.netns.clone();
         let read = if options.listen == DnsListen::NodeLocal { host::guest_networks } else { host::local_networks };
-        let local_networks = move || in_namespace(namespace.as_deref(), read).map_err(std::io::Error::other)?;
+        let local_networks = move || in_namespace(namespace.as_deref(), read).map_err(io::Error::other)?;
         let mut server_options =
             Options { role, local_networks: Some(Arc::new(local_networks)), ..options.server.clone() };
         server_options.allow_recursion.extend(config.pod_cidrs.iter().chain(&config.cluster_cidrs));
@@ -90,6 +92,22 @@ impl NodeDns {
             server: Server::new(listeners, &stale, server_options, zone.clone()),
             follower: Follower::new(zone, members, store, options.ttl_seconds),
         }
+    }
+
+    /// Like [`Self::serve`], on a thread of its own. A query then wakes no other thread, and does not wait while the agent
+    /// applies a large change.
+    pub async fn serve_on_thread(self, cancel: CancellationToken) -> io::Result<()> {
+        if simulation::is_enabled() {
+            return self.serve(cancel).await.map_err(io::Error::other);
+        }
+        let serve = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let result = runtime.block_on(self.serve(cancel));
+            // A look-up of a server's name may hang.
+            runtime.shutdown_background();
+            result.map_err(io::Error::other)
+        };
+        tokio::task::spawn_blocking(serve).await?
     }
 
     /// Serves until cancelled. The zone is followed until the last query has been answered.

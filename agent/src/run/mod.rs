@@ -258,7 +258,7 @@ async fn start_dns(
     };
     let server = NodeDns::open(config, &options, certificate.clone()).await?;
     let listener = server.as_ref().map(|server| server.address);
-    server.into_iter().for_each(|server| tasks.spawn("dns", server.serve(cancel.clone())));
+    server.into_iter().for_each(|server| tasks.spawn("dns", server.serve_on_thread(cancel.clone())));
     Ok(StartedDns { listener, node_local: dns::prepare_address(options.listen, config.netns.clone(), mode).await })
 }
 

@@ -11,7 +11,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long queries wait for a round, at least.
 pub(crate) const READ_WAIT: Duration = Duration::from_millis(500);
@@ -21,53 +21,6 @@ const MAX_READ_WAIT: Duration = Duration::from_millis(1_500);
 const SLOW_READ_WAIT: Duration = Duration::from_secs(3);
 /// Delay between a failed round and the next.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// A round costs as much as dozens of answers. Under sustained load, rounds start this far apart, so that queries share
-/// them.
-const ROUND_INTERVAL: Duration = Duration::from_millis(3);
-/// Number of rounds that may start without that interval after a pause, which covers a lookup with a search list.
-const ROUND_BURST: u32 = 16;
-/// Number of waiting queries for which a round starts without that interval.
-const FULL_ROUND: usize = 32;
-
-/// Number of queries that one look-up sends at once: A and AAAA. A wait that gathers no more has delayed it for nothing.
-const ONE_LOOKUP: usize = 2;
-/// After this many such waits in a row, rounds start at once for [`UNPACED_TIME`].
-const MAX_FUTILE_WAITS: u32 = 4;
-const UNPACED_TIME: Duration = Duration::from_millis(250);
-
-/// Decides when the next round starts. Pure.
-struct Pace {
-    next_at: Instant,
-    futile_waits: u32,
-    unpaced_until: Instant,
-}
-
-impl Pace {
-    fn new(now: Instant) -> Self {
-        Self { next_at: now, futile_waits: 0, unpaced_until: now }
-    }
-
-    /// Returns until when a round that is wanted `now` waits for more queries.
-    fn wait_until(&self, now: Instant) -> Option<Instant> {
-        (self.next_at > now).then_some(self.next_at)
-    }
-
-    /// Records that a round which was wanted at `now` starts with this many queries.
-    fn record(&mut self, now: Instant, queries: usize) {
-        if queries > ONE_LOOKUP {
-            (self.futile_waits, self.unpaced_until) = (0, now);
-        } else if self.wait_until(now).is_some() {
-            self.futile_waits = self.futile_waits.saturating_add(1);
-            if self.futile_waits >= MAX_FUTILE_WAITS {
-                (self.next_at, self.unpaced_until) = (now, now + UNPACED_TIME);
-            }
-        }
-        if self.unpaced_until <= now {
-            let earliest = now.checked_sub(ROUND_INTERVAL * ROUND_BURST).unwrap_or(now);
-            self.next_at = self.next_at.max(earliest) + ROUND_INTERVAL;
-        }
-    }
-}
 
 /// The round that a query waits for.
 #[derive(Clone, Copy, Debug)]
@@ -105,8 +58,8 @@ impl Outcome {
 /// The round that has not started yet.
 struct NextRound {
     number: u64,
-    /// The number of queries that wait for it.
-    waiting: usize,
+    /// Whether a query waits for it.
+    is_wanted: bool,
 }
 
 pub(crate) struct Barrier {
@@ -119,20 +72,19 @@ pub(crate) struct Barrier {
 impl Barrier {
     pub fn new(consistency: Consistency) -> Self {
         let outcome = watch::Sender::new(Outcome { round: 0, failed: false, confirmed_at: Instant::now() });
-        Self { consistency, next: Mutex::new(NextRound { number: 1, waiting: 0 }), wake: Notify::new(), outcome }
+        Self { consistency, next: Mutex::new(NextRound { number: 1, is_wanted: false }), wake: Notify::new(), outcome }
     }
 
-    /// Requests a round for `queries` that have already arrived.
-    pub fn enter(&self, queries: usize) -> Ticket {
+    /// Requests a round for queries that have already arrived. It starts at once, unless a round is in flight.
+    pub fn enter(&self) -> Ticket {
         if self.consistency == Consistency::Local || mutant::is_on(Mutant::DnsFromMemory) {
             // Even a local answer is stale until the stored zone has been confirmed once.
             return Ticket(1);
         }
         let mut next = self.next();
-        let (ticket, before) = (Ticket(next.number), next.waiting);
-        next.waiting += queries;
+        let (ticket, was_wanted) = (Ticket(next.number), std::mem::replace(&mut next.is_wanted, true));
         drop(next);
-        if before == 0 || (before < FULL_ROUND && before + queries >= FULL_ROUND) {
+        if !was_wanted {
             self.wake.notify_one();
         }
         ticket
@@ -153,7 +105,7 @@ impl Barrier {
     /// knows the age of its zone.
     pub async fn run(&self, source: &dyn ZoneSource, check_interval: Duration) {
         let age = metrics::gauge!("fairlead_dns_snapshot_age_seconds");
-        let (mut pace, mut wait) = (Pace::new(Instant::now()), READ_WAIT);
+        let mut wait = READ_WAIT;
         loop {
             let succeeded = self.round(source, &mut wait).await;
             age.set(self.outcome.borrow().confirmed_at.elapsed().as_secs_f64());
@@ -162,16 +114,7 @@ impl Barrier {
                 let _ = timeout(check_interval, source.ready()).await;
                 continue;
             }
-            let _ = timeout(check_interval, self.until_waiting(1)).await;
-            let now = Instant::now();
-            if let Some(paced_until) = pace.wait_until(now) {
-                tokio::select! {
-                    biased;
-                    () = self.until_waiting(FULL_ROUND) => continue,
-                    () = sleep_until(paced_until) => {}
-                }
-            }
-            pace.record(now, self.next().waiting);
+            let _ = timeout(check_interval, self.until_wanted()).await;
         }
     }
 
@@ -179,8 +122,8 @@ impl Barrier {
         self.next.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn until_waiting(&self, queries: usize) {
-        while self.next().waiting < queries {
+    async fn until_wanted(&self) {
+        while !self.next().is_wanted {
             self.wake.notified().await;
         }
     }
@@ -189,7 +132,7 @@ impl Barrier {
     async fn round(&self, source: &dyn ZoneSource, wait: &mut Duration) -> bool {
         let round = {
             let mut next = self.next();
-            (next.number, next.waiting) = (next.number + 1, 0);
+            (next.number, next.is_wanted) = (next.number + 1, false);
             next.number - 1
         };
         let start = Instant::now();
@@ -229,7 +172,7 @@ mod tests {
 
     async fn timed_query(barrier: &Barrier) -> (Freshness, Duration) {
         let start = Instant::now();
-        (barrier.wait(barrier.enter(1)).await, start.elapsed())
+        (barrier.wait(barrier.enter()).await, start.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
@@ -281,33 +224,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rounds_are_paced_only_under_sustained_load() {
+    async fn query_waits_for_nothing_but_reads() {
         let source = FakeSource::new(crate::fixtures::state());
         let barrier = start(Consistency::Linearizable, &source);
-        sleep(Duration::from_secs(1)).await;
-        for _ in 0..ROUND_BURST {
-            assert_eq!(timed_query(&barrier).await.1, Duration::ZERO);
+        for _ in 0..500 {
+            assert_eq!(timed_query(&barrier).await, (Freshness::Fresh, Duration::ZERO));
         }
-        let start = Instant::now();
-        for _ in 0..100 {
-            barrier.wait(barrier.enter(ONE_LOOKUP + 1)).await;
-        }
-        assert!(start.elapsed() <= 100 * ROUND_INTERVAL, "{:?}", start.elapsed());
-        assert!(start.elapsed() >= 98 * ROUND_INTERVAL, "{:?}", start.elapsed());
-        let start = Instant::now();
-        barrier.wait(barrier.enter(FULL_ROUND)).await;
-        assert_eq!(start.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_client_does_not_wait_for_others() {
+    async fn queries_that_arrive_during_a_round_share_the_next() {
         let source = FakeSource::new(crate::fixtures::state());
+        source.set_delay(Duration::from_millis(100));
         let barrier = start(Consistency::Linearizable, &source);
-        let start = Instant::now();
-        for _ in 0..500 {
-            barrier.wait(barrier.enter(ONE_LOOKUP)).await;
+        let mut tickets = Vec::new();
+        for _ in 0..50 {
+            sleep(Duration::from_millis(1)).await;
+            tickets.push(barrier.enter());
         }
-        assert!(start.elapsed() <= MAX_FUTILE_WAITS * ROUND_INTERVAL, "{:?}", start.elapsed());
+        for ticket in tickets {
+            assert_eq!(barrier.wait(ticket).await, Freshness::Fresh);
+        }
+        assert_eq!(source.reads(), 2);
     }
 
     #[tokio::test(start_paused = true)]

@@ -138,7 +138,7 @@ impl Connection {
                     let start = |work| reply_to(&responder, work, origin, received);
                     let waiting = responder.admit(messages, |step, _| in_flight.push(start(Either::Left(step))));
                     // They share one round of the barrier.
-                    let ticket = (!waiting.is_empty()).then(|| responder.barrier.enter(waiting.len()));
+                    let ticket = (!waiting.is_empty()).then(|| responder.barrier.enter());
                     let waiting = waiting.into_iter().filter_map(|(question, _)| Some((question, ticket?)));
                     in_flight.extend(waiting.map(|work| start(Either::Right(work))));
                 }

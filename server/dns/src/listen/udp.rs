@@ -90,7 +90,7 @@ impl Queue {
             self.steps.extend(rejected);
         } else if !waiting.is_empty() {
             self.waiting += waiting.len();
-            self.batches.push_back((self.responder.barrier.enter(waiting.len()), now, waiting));
+            self.batches.push_back((self.responder.barrier.enter(), now, waiting));
         }
     }
 

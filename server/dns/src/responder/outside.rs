@@ -137,7 +137,7 @@ impl Responder {
 
     /// Resolves the cluster name that an outside CNAME points to. Returns `None` if the zone cannot tell.
     async fn resolve_in_zone(&self, query: Query) -> Option<Answer> {
-        let freshness = self.barrier.wait(self.barrier.enter(1)).await;
+        let freshness = self.barrier.wait(self.barrier.enter()).await;
         let data = self.source.zone().read();
         let mut answer = data.is_initialized().then(|| message::answer(&data, &query))?;
         if let Freshness::Stale(age) = freshness {

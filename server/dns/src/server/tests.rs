@@ -59,7 +59,7 @@ impl TestServer {
             crate::message::Origin { client, protocol: hickory_server::net::xfer::Protocol::Udp, server: None };
         let mut steps = Vec::new();
         let waiting = self.responder.admit(vec![(message.to_vec().unwrap(), origin)], |step, _| steps.push(step));
-        let freshness = self.responder.barrier.wait(self.responder.barrier.enter(1)).await;
+        let freshness = self.responder.barrier.wait(self.responder.barrier.enter()).await;
         self.responder.answer(waiting, freshness, std::time::Instant::now(), |step, _| steps.push(step));
         let reply = match steps.pop().unwrap() {
             Step::Reply(reply) => reply,
