@@ -79,6 +79,25 @@ async fn retries_write_on_next_server_with_same_request_id() {
 }
 
 #[tokio::test]
+async fn long_list_is_written_concurrently_and_reported_in_order() {
+    let names: Vec<String> = (0..80).map(|number| format!("app-{number}")).collect();
+    let manifest =
+        |name| json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": {}}).to_string();
+    let manifests = names.iter().map(manifest).collect::<Vec<_>>().join("\n---\n");
+    let mock = Mock::start().await;
+    let output = fairlead(&[&mock], &["apply", "-f", "-"], &manifests).await;
+    let expected: Vec<String> = names.iter().map(|name| format!("service/{name} configured")).collect();
+    assert_eq!(output.stdout.lines().collect::<Vec<_>>(), expected, "{}", output.stderr);
+
+    // One by one, these would take 80 s.
+    mock.queue_write_reactions(&vec![Reaction::Hang; 1_000]);
+    let started = Instant::now();
+    let output = fairlead(&[&mock], &["apply", "-f", "-", "--request-timeout", "1s"], &manifests).await;
+    assert!(output.code == 3 && started.elapsed() < Duration::from_secs(40), "{output:?}");
+    assert!(output.stderr.contains("Service \"app-31\": "), "{}", output.stderr);
+}
+
+#[tokio::test]
 async fn unknown_outcome_exits_with_code_3() {
     for reaction in [unknown_outcome(), Reaction::Disconnect, Reaction::Hang] {
         let mock = Mock::start().await;

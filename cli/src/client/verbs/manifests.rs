@@ -1,6 +1,6 @@
 //! Flags and write logic shared by the commands that send manifests: `apply`, `create`, `replace` and `expose`.
 
-use super::{DryRun, Subresource, Validate, print_result, print_warnings};
+use super::{DryRun, Subresource, Validate, print_result, print_warnings, write_order};
 use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::files::Document;
@@ -15,7 +15,13 @@ use fairlead_proto::v1::{
     input,
 };
 use fairlead_proto::{convert, manifest};
+use futures::{StreamExt as _, stream};
 use serde_json::Value;
+use std::future::ready;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// An eighth of what a server allows one identity, so that several commands can run at once.
+const MAX_WRITES_IN_FLIGHT: usize = 32;
 
 /// Flags of the commands that write manifests.
 #[derive(Args, Clone, Debug, Default)]
@@ -68,6 +74,15 @@ pub struct WriteReport {
     output_failure: Option<Failure>,
 }
 
+/// The outcome of writing one manifest.
+struct Written {
+    object: DisplayObject,
+    action: &'static str,
+    warnings: Vec<String>,
+    /// The revision and the key that the server returned.
+    stored: Option<(u64, Key)>,
+}
+
 impl WriteReport {
     /// Records the outcome of printing a result.
     pub fn record_output(&mut self, result: Result<(), Failure>) {
@@ -93,19 +108,28 @@ impl ManifestWriter<'_> {
         let format = Format::parse(self.args.output.as_deref())?;
         let progress = Progress::start(self.verb());
         let mut report = WriteReport::default();
-        for (index, document) in documents.iter().enumerate() {
-            progress.set(format!("{} object {} of {}", self.verb(), index + 1, documents.len()));
-            match self.write_document(document, &mut report).await {
-                Ok((object, action)) => {
-                    let action = format!("{action}{}", self.args.dry_run.suffix());
-                    report.record_output(print_result(object, &action, &format));
+        // After a connection has failed, the remaining documents would fail in the same way.
+        let is_connected = AtomicBool::new(true);
+        for group in write_order::groups(&documents.iter().map(|document| &document.value).collect::<Vec<_>>()) {
+            let mut results = stream::iter(group)
+                .take_while(|_| ready(is_connected.load(Ordering::Relaxed)))
+                .map(|index| {
+                    progress.set(format!("{} object {} of {}", self.verb(), index + 1, documents.len()));
+                    self.write_document(&documents[index])
+                })
+                .buffered(MAX_WRITES_IN_FLIGHT);
+            while let Some(result) = results.next().await {
+                match result {
+                    Ok(written) => {
+                        print_warnings(&written.warnings);
+                        report.revision = report.revision.max(written.stored.as_ref().map(|(revision, _)| *revision));
+                        report.keys.extend(written.stored.map(|(_, key)| key));
+                        let action = format!("{}{}", written.action, self.args.dry_run.suffix());
+                        report.record_output(print_result(written.object, &action, &format));
+                    }
+                    Err(Failure::Connection(_)) if !is_connected.swap(false, Ordering::Relaxed) => {}
+                    Err(failure) => report.failures.push(failure),
                 }
-                Err(failure @ Failure::Connection(_)) => {
-                    // The remaining documents would fail in the same way.
-                    report.failures.push(failure);
-                    break;
-                }
-                Err(failure) => report.failures.push(failure),
             }
         }
         Ok(report)
@@ -119,19 +143,21 @@ impl ManifestWriter<'_> {
         }
     }
 
-    /// Writes one document, and returns the object and the action to print.
-    async fn write_document(
-        &self,
-        document: &Document,
-        report: &mut WriteReport,
-    ) -> Result<(DisplayObject, &'static str), Failure> {
+    async fn write_document(&self, document: &Document) -> Result<Written, Failure> {
         let (resource, key) = document.identify(self.session)?;
         if self.args.dry_run == DryRun::Client {
-            return self.client_dry_run(document, resource, &key).await;
+            let (object, action) = self.client_dry_run(document, resource, &key).await?;
+            return Ok(Written { object, action, warnings: Vec::new(), stored: None });
         }
-        let response =
-            self.send(&document.value).await.map_err(|failure| failure.with_source(self.verb(), &document.source))?;
-        print_warnings(&response.warnings);
+        let describe = |failure| match failure {
+            // Several writes can be in flight, so the object does not follow from the output.
+            Failure::UnknownOutcome(message) => {
+                Failure::UnknownOutcome(format!("{} {:?}: {message}", key.kind.title(), key.name))
+            }
+            other => other,
+        };
+        let response = self.send(&document.value).await;
+        let response = response.map_err(|failure| describe(failure).with_source(self.verb(), &document.source))?;
         let action = match (self.mode, response.effect()) {
             (WriteMode::Create, _) | (WriteMode::Apply, WriteEffect::Created) => "created",
             (WriteMode::Replace, _) => "replaced",
@@ -139,9 +165,9 @@ impl ManifestWriter<'_> {
             (WriteMode::Apply, _) => "configured",
         };
         let object = response.object.unwrap_or_default();
-        report.revision = report.revision.max(Some(response.revision));
-        report.keys.push(object.key());
-        Ok((DisplayObject { resource, value: manifest::render(&object) }, action))
+        let stored = Some((response.revision, object.key()));
+        let object = DisplayObject { resource, value: manifest::render(&object) };
+        Ok(Written { object, action, warnings: response.warnings, stored })
     }
 
     /// Sends one manifest to the servers, without printing anything.

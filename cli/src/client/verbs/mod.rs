@@ -35,6 +35,7 @@ pub mod trace;
 pub mod wait;
 pub mod watch;
 pub mod why;
+mod write_order;
 
 use crate::client::failure::Failure;
 use crate::client::output::{DisplayObject, Format, print};
