@@ -23,6 +23,12 @@ use tokio::runtime::{Builder, Runtime};
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
+/// jemalloc's settings, which the variable `_RJEM_MALLOC_CONF` overrides. By default it has four arenas per core, and each arena
+/// and thread keeps free memory of its own.
+#[allow(unsafe_code, reason = "jemalloc finds its settings by this symbol's name")]
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_max:1024\0";
+
 /// Kubernetes Services for plain hosts.
 #[derive(Parser)]
 #[command(

@@ -117,17 +117,10 @@ fn spawn_agent(fairlead: &str, server: &str, state_dir: &std::path::Path) -> Chi
         .args(["agent", "--insecure", "--server", server, "--node-name", "n", "--mode", "nftables"])
         .args(["--node-ip", "10.244.0.1", "--cluster-cidr", "10.244.0.0/16", "--state-dir"])
         .arg(state_dir)
-        .env("_RJEM_MALLOC_CONF", allocator_settings())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
         .expect("the agent")
-}
-
-/// Returns the allocator settings from the agent's systemd unit.
-fn allocator_settings() -> &'static str {
-    let unit = include_str!("../../../deploy/systemd/fairlead-agent.service");
-    unit.lines().find_map(|line| line.strip_prefix("Environment=_RJEM_MALLOC_CONF=")).expect("settings in the unit")
 }
 
 /// The agent process, which is killed on drop.

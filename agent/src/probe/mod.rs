@@ -50,7 +50,8 @@ pub struct ProbeController {
     locals: Arc<LocalWorkloads>,
     link: Option<ProbeLink>,
     declarations: Arc<Declarations>,
-    probers: BTreeMap<NamespacedName, PodProber>,
+    /// Boxed, because a map reserves room for up to twice as many values as it holds.
+    probers: BTreeMap<NamespacedName, Box<PodProber>>,
 }
 
 impl ProbeController {
@@ -188,8 +189,9 @@ impl ProbeController {
                 prober.update_not_ready_reason(local);
             }
             None => {
-                let prober = PodProber::spawn(pod, config, self.probers.remove(name), delay, local, &self.context);
-                self.probers.insert(name.clone(), prober);
+                let previous = self.probers.remove(name).map(|previous| *previous);
+                let prober = PodProber::spawn(pod, config, previous, delay, local, &self.context);
+                self.probers.insert(name.clone(), Box::new(prober));
             }
         }
     }

@@ -118,6 +118,9 @@ impl SharedView {
                 }
             }
         }
+        if parts.first().is_some_and(|part| part.from.is_none()) {
+            fairlead_proto::view::shrink_map(&mut inner.view.pods);
+        }
         Ok(())
     }
 
