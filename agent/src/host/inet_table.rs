@@ -143,9 +143,13 @@ fn exists(family: u8, name: &str) -> bool {
     NetlinkSocket::open(NETLINK_NETFILTER).and_then(|mut socket| socket.request(&request)).is_ok()
 }
 
-/// Returns whether an `inet` table exists and is not empty.
-pub fn has_rules(name: &str) -> bool {
-    count_rules(NFPROTO_INET, name).is_some_and(|count| count > 0)
+/// Returns whether a chain of an `inet` table exists and is not empty.
+pub fn has_rules(table: &str, chain: &str) -> bool {
+    const CHAIN: u16 = 2;
+    let mut body = selector(NFPROTO_INET, table);
+    put_string(&mut body, CHAIN, chain);
+    let listed = NetlinkSocket::open(NETLINK_NETFILTER).and_then(|mut socket| socket.dump(GET_RULE, &body));
+    listed.is_ok_and(|rules| !rules.is_empty())
 }
 
 /// Returns the kernel's number of elements in a set of an `inet` table, in which a range counts up to twice.

@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 const SETTINGS_FILE: &str = "pod-network.json";
@@ -43,7 +43,10 @@ const SETTINGS_FILE: &str = "pod-network.json";
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the agent looks whether a flush has removed the rules, which guard the pods.
 const GUARD_INTERVAL: Duration = Duration::from_millis(500);
+/// A sync is followed by a pause this many times as long as it took, so that nodes which join together share the next.
+const PAUSE_FACTOR: u32 = 5;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between probes until one has passed, and after one has failed.
 const RETEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -145,8 +148,9 @@ impl PodNetwork {
                     () = rules_vanish(namespace), if is_guarded => false,
                     else => return,
                 };
+                let started = Instant::now();
                 self.sync(has_new_nodes).await;
-                sleep(MIN_PAUSE).await;
+                sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             }
         };
         cancel.run_until_cancelled(async { tokio::join!(keep, measure) }).await;
@@ -190,7 +194,9 @@ async fn rules_vanish(namespace: Option<PathBuf>) {
     loop {
         sleep(GUARD_INTERVAL).await;
         let namespace = namespace.clone();
-        let has_rules = move || in_namespace(namespace.as_deref(), || crate::host::inet_table::has_rules(rules::TABLE));
+        let has_rules = move || {
+            in_namespace(namespace.as_deref(), || crate::host::inet_table::has_rules(rules::TABLE, rules::GUARD_CHAIN))
+        };
         if let Ok(Ok(false)) = spawn_blocking(has_rules).await {
             return;
         }

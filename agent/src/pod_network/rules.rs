@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 pub(super) const TABLE: &str = "fairlead-pods";
+/// The chain that keeps other machines away from the pods.
+pub(super) const GUARD_CHAIN: &str = "prerouting";
 pub(super) const SETS: [&str; 5] = ["ip-pods", "ip6-pods", "ip-nodes", "ip6-nodes", "other-bridges"];
 const SET_DECLARATIONS: &str = "set ip-pods { type ipv4_addr; flags interval; }
 set ip6-pods { type ipv6_addr; flags interval; }
@@ -45,7 +47,7 @@ pub(super) fn table(plan: &Plan, masquerade_all: bool, other_bridges: &[u32]) ->
     let ranges = ranges.map(|range| (format!("{}-pods", keyword(range.addr())), range.to_string()));
     let nodes = plan.node_addresses.iter().map(|ip| (format!("{}-nodes", keyword(*ip)), ip.to_string()));
     let mut chains = vec![
-        Chain::base("prerouting", "filter hook prerouting", EARLY, prerouting(plan)),
+        Chain::base(GUARD_CHAIN, "filter hook prerouting", EARLY, prerouting(plan)),
         Chain::base("input", "filter hook input", EARLY, input(plan)),
         Chain::base("forward", "filter hook forward", EARLY, forward(plan)),
         Chain::base("source-nat", "nat hook postrouting", BEFORE_SOURCE_NAT, source_nat(plan, masquerade_all)),
