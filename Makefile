@@ -12,7 +12,8 @@ SOURCE_ROCKSDB := deploy/build/rocksdb.sh source
 STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
-CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples
+WITH_BASELINE := $(if $(BASELINE),--baseline $(BASELINE))
+CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
 # Tests and benchmarks reuse ports, so they must not remember each other's servers.
 export FAIRLEAD_MEMBER_CACHE := off
 
@@ -99,11 +100,13 @@ test-package: ## test package install, upgrade, removal and purge in a Debian co
 	$(SOURCE_ROCKSDB) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
 
-bench: bench-programs ## run bench-control-plane and bench-store (needs root)
-	@$(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS)
-	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
+bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (needs root; BASELINE=BINARY flags what is 10% worse)
+	@$(PREPARE) bench-dns
+	@status=0; $(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS) || status=1; \
+		deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(WITH_BASELINE) --rows linearizable,cpu-linearizable || status=1; \
+		deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples && exit $$status
 
-bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, growth, fan-out and hand-over (needs root; ARGS='--rows grpc')
+bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, growth, the data path and real nodes (needs root; ARGS='--rows grpc')
 	@$(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS)
 
 bench-kubernetes: bench-programs ## benchmark writes, readiness to connection and memory against Kubernetes (needs root; CHART=1 redraws the README's chart)
@@ -119,7 +122,7 @@ bench-store: bench-programs ## benchmark reads, watches, leader failure and rest
 bench-programs:
 	@$(PREPARE) build run bench
 	@$(BUILD) release
-	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load fan kube size)
+	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load path_cost fan kube size)
 
 bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
 	@$(PREPARE) build run vm
@@ -131,7 +134,7 @@ bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,0
 bench-dns: ## benchmark DNS against CoreDNS and Knot (needs root; ARGS='--rows local --rounds 1' shortens it)
 	@$(PREPARE) build run bench-dns
 	@$(BUILD) release
-	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(ARGS)
+	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(WITH_BASELINE) $(ARGS)
 
 bench-failover: ## benchmark failover and database switchovers against HAProxy and keepalived (needs root; ARGS='--rows link --rounds 1' shortens it)
 	@$(PREPARE) build run bench-failover databases

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""Measures the control plane next to Kubernetes and etcd, and as it grows, in private network namespaces. Needs root.
+"""Measures the control plane and the data path next to their peers, and as they grow, in namespaces. Needs root.
 
-Exits with 1 if a write fails or changes nothing. A missed target is only reported. See docs/benchmarks.md.
+Exits with 1 if a write fails or changes nothing, a healthy node is declared dead, or a figure is more than 10% worse
+than that of --baseline. A missed target is only reported. See docs/benchmarks.md.
 """
 
 import argparse
@@ -11,36 +12,43 @@ import resource
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 sys.dont_write_bytecode = True
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 
+import data_path_row  # noqa: E402
 import growth_rows  # noqa: E402
 import grpc_rows  # noqa: E402
 import kubernetes_row  # noqa: E402
+import real_node_rows  # noqa: E402
 import soak_row  # noqa: E402
-from figures import Figures  # noqa: E402
+from figures import Figure, Figures, fail_if_regressed  # noqa: E402
 from lab import Lab, run  # noqa: E402
 from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
 from stack import Bench  # noqa: E402
 
-TOOLS = ("etcd", "nft", "openssl")
+TOOLS = ("curl", "etcd", "haproxy", "nft", "openssl", "taskset")
 GROWTH = ["large-service", "services", *growth_rows.DIMENSIONS]
-ROWS = ["kubernetes", *GROWTH, "grpc", "fan-out", "handover", "soak"]
+ROWS = ["kubernetes", *GROWTH, "grpc", "fan-out", "handover", "data-path", "burst", "real-nodes", "soak"]
+# The other rows compare Fairlead with itself, or use features that a baseline may lack.
+BASELINE_ROWS = ["kubernetes", "grpc", "fan-out", "handover", "data-path", "burst"]
+MODES = ["nftables", "iptables"]
 
 
 def row_names(text: str) -> list[str]:
     return [row for name in list_of([*ROWS, "growth"], text) for row in (GROWTH if name == "growth" else [name])]
 
 
-def pod_counts(text: str) -> list[int]:
-    return [between(100, 60_000, count) for count in text.split(",")]
+def counts(lowest: int, highest: int, text: str) -> list[int]:
+    return [between(lowest, highest, count) for count in text.split(",")]
 
 
 def examples_directory(text: str) -> Path:
     executable(f"{text}/load")
+    executable(f"{text}/path_cost")
     return executable(f"{text}/control_plane").parent
 
 
@@ -48,40 +56,67 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("binary", type=executable, help="the fairlead binary, built in release mode")
-    add("examples", type=examples_directory, help="the directory with the examples control_plane and load")
+    add("examples", type=examples_directory, help="the directory with the examples control_plane, load and path_cost")
     add("--rows", type=row_names, default=ROWS, help=f"default: {','.join(ROWS)}; growth means {','.join(GROWTH)}")
     add("--rounds", type=partial(between, 1, 100), default=3, help="runs of each measurement (default: 3)")
     add("--seconds", type=partial(between, 1, 600), default=2, help="length of a run of writes (default: 2)")
     add("--clients", type=partial(between, 1, 256), default=64, help="REST writes in flight (default: 64)")
     add("--services", type=partial(between, 100, 20_000), default=5000, help="default: 5000")
-    add("--pods", type=pod_counts, default=[5000, 20_000], help="for the row large-service (default: 5000,20000)")
+    add(
+        "--pods",
+        type=partial(counts, 100, 60_000),
+        default=[5000, 20_000],
+        help="for the row large-service (default: 5000,20000)",
+    )
     add("--agents", type=partial(between, 1, 5000), default=500, help="for the row fan-out (default: 500)")
     add("--changes", type=partial(between, 1, 10_000), default=500, help="for the row fan-out (default: 500)")
     add("--samples", type=partial(between, 1, 1000), default=9, help="of hand-overs and of readiness (default: 9)")
     add("--soak-seconds", type=partial(between, 10, 86_400), default=1200, help="for the row soak (default: 1200)")
+    add("--modes", type=partial(list_of, MODES), default=MODES, help="for the row data-path (default: both)")
+    add("--sizes", type=partial(counts, 8, 20_000), default=[1000, 10_000], help="its Services (default: 1000,10000)")
+    add("--burst-nodes", type=partial(between, 3, 700), default=100, help="for the row burst (default: 100)")
+    add("--nodes", type=partial(counts, 3, 700), default=[25, 100, 250], help="for real-nodes (default: 25,100,250)")
+    add("--baseline", type=executable, metavar="BINARY", help=f"a release to compare {','.join(BASELINE_ROWS)} with")
     add("--alone", action="store_true", help="run only Fairlead in the row kubernetes")
     add("--results", type=Path, metavar="FILE", help="also write the medians as JSON, for chart.py")
     add("--profile", type=Path, metavar="DIRECTORY", help="record each measured step with perf; this distorts results")
     arguments = parser.parse_args()
-    arguments.kubernetes = "kubernetes" in arguments.rows and not arguments.alone
+    arguments.kubernetes = "data-path" in arguments.rows or ("kubernetes" in arguments.rows and not arguments.alone)
     if arguments.results and not arguments.results.parent.is_dir():
         parser.error(f"{arguments.results.parent} is not a directory")
     check_machine(parser, [*TOOLS, *(["perf"] if arguments.profile else [])], "bench")
     return arguments
 
 
-def rows(arguments: argparse.Namespace) -> dict[str, Callable[[Bench, Figures], None]]:
+def rows(arguments: argparse.Namespace, alone: bool) -> dict[str, Callable[[Bench, Figures], None]]:
     services, samples = arguments.services, arguments.samples
     return {
-        "kubernetes": partial(kubernetes_row.compare, services=services, changes=samples, alone=arguments.alone),
+        "kubernetes": partial(kubernetes_row.compare, services=services, changes=samples, alone=alone),
         "large-service": partial(growth_rows.large_service, pod_counts=arguments.pods),
         "services": partial(growth_rows.services_and_pods, services=services),
         **{row: partial(growth_rows.dimension, row=row, services=services) for row in growth_rows.DIMENSIONS},
         "grpc": grpc_rows.writes,
         "fan-out": partial(grpc_rows.fan_out, agents=arguments.agents, changes=arguments.changes),
         "handover": partial(grpc_rows.handover, count=samples),
+        "data-path": partial(data_path_row.compare, modes=arguments.modes, sizes=arguments.sizes),
+        "burst": partial(real_node_rows.burst, count=arguments.burst_nodes),
+        "real-nodes": partial(real_node_rows.scale, counts=arguments.nodes),
         "soak": partial(soak_row.soak, seconds=arguments.soak_seconds),
     }
+
+
+def compare(bench: Bench, baseline: Path, row: Callable[[Bench, Figures], None], figures: Figures) -> list[Figure]:
+    """Returns the figures that have regressed. If there are any, both programs run again, in case it was noise."""
+    earlier, theirs = replace(bench, binary=baseline), Figures()
+    bench.announce("the same with the baseline")
+    row(earlier, theirs)
+    if figures.compare_with(theirs)[1]:
+        bench.announce("a figure is worse than the baseline's, so both run again")
+        row(earlier, theirs)
+        row(bench, figures)
+    table, regressed = figures.compare_with(theirs)
+    print(f"\n{table}", flush=True)
+    return regressed
 
 
 def benchmark(arguments: argparse.Namespace, work: Path) -> None:
@@ -95,14 +130,18 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     print("Fairlead has three servers (one in the soak) with TLS and default settings; etcd has no TLS.")
     print("CPU is summed over the servers. A ratio is Fairlead's figure divided by the other.", flush=True)
     results: dict[str, object] = {}
+    regressed: list[Figure] = []
     for name in arguments.rows:
         figures = Figures()
-        rows(arguments)[name](bench, figures)
+        rows(arguments, arguments.alone)[name](bench, figures)
         print(f"\n{figures.table()}", flush=True)
         results |= figures.medians()
         if arguments.results:
             arguments.results.write_text(json.dumps(results, indent=2, ensure_ascii=False) + "\n")
+        if arguments.baseline and name in BASELINE_ROWS:
+            regressed += compare(bench, arguments.baseline, rows(arguments, alone=True)[name], figures)
     print(f"\nEvery counted write succeeded and changed an object. Took {time.monotonic() - bench.started:.0f} s.")
+    fail_if_regressed(regressed)
 
 
 if __name__ == "__main__":

@@ -73,11 +73,11 @@ def write_once(bench: Bench, store: Store, clients: int, profile: str) -> dict[F
         raise BenchError(f"{result['count']} writes made only {changes:.0f} revisions")
     event = f"gRPC writes, {clients} at a time"
     return {
-        Figure(event, "writes per second", 0, ratio_at_least=1): result["count"] / result["seconds"],
+        Figure(event, "writes per second", 0, ratio_at_least=1, better="higher"): result["count"] / result["seconds"],
         Figure(event, "p50 (ms)"): result["p50_ms"],
         Figure(event, "p99 (ms)"): result["p99_ms"],
         Figure(event, "CPU per write (µs)", 0): 1e6 * server_cpu / result["count"],
-        Figure(event, "client's CPU (% of a core)", 0): 100 * client_cpu / result["seconds"],
+        Figure(event, "client's CPU (% of a core)", 0, better=None): 100 * client_cpu / result["seconds"],
     }
 
 
@@ -115,7 +115,9 @@ def handover(bench: Bench, figures: Figures, count: int) -> None:
     event = f"The leader gets SIGTERM, {count} times"
     medians = {name: statistics.median(values) for name, values in gaps.items()}
     figures.add(Figure(event, "longest gap between writes, median (ms)", 1, at_most=20), medians)
-    figures.add(Figure(event, "the same, worst (ms)", 1), {name: max(values) for name, values in gaps.items()})
+    figures.add(
+        Figure(event, "the same, worst (ms)", 1, better=None), {name: max(values) for name, values in gaps.items()}
+    )
     bench.lab.clear()
 
 
@@ -132,9 +134,9 @@ def fan_out(bench: Bench, figures: Figures, agents: int, changes: int) -> None:
     for figure, value in (
         (Figure(event, "write to the last agent, p50 (ms)", 1), statistics.median(latencies)),
         (Figure(event, "write to the last agent, p99 (ms)", 1, at_most=25), latencies[math.ceil(0.99 * changes) - 1]),
-        (Figure(event, "write to the last agent, worst (ms)", 1), latencies[-1]),
+        (Figure(event, "write to the last agent, worst (ms)", 1, better=None), latencies[-1]),
         (Figure(event, "delta per change and agent (bytes)", 0), result["bytes"] / deliveries),
-        (Figure(event, "client's CPU per change (ms)", 1), 1e3 * result["cpu_seconds"] / changes),
+        (Figure(event, "client's CPU per change (ms)", 1, better=None), 1e3 * result["cpu_seconds"] / changes),
     ):
         figures.add(figure, {FAIRLEAD: value})
     bench.lab.clear()

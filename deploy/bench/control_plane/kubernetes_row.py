@@ -1,7 +1,9 @@
 """Fairlead next to Kubernetes: write throughput, memory, and the time from a pod's readiness to a connection."""
 
 import statistics
+import time
 from collections.abc import Callable
+from typing import Any
 
 import usage
 from figures import FAIRLEAD, Figure, Figures
@@ -13,6 +15,8 @@ KUBERNETES = "Kubernetes"
 STACKS: dict[str, Callable[[Bench], Stack]] = {FAIRLEAD: FairleadStack, KUBERNETES: KubernetesStack}
 CREATE, UPDATE, FLIP = "create pods and Services", "update a Service", "change a pod's readiness"
 LATENCY, MEMORY = "readiness to connection, median (ms)", "control plane RSS (MiB)"
+# Allocators and garbage collectors take a while to return what a burst of work has freed.
+REST_SECONDS = 15
 
 # The values of one stack, one per round.
 Values = dict[Figure, list[float]]
@@ -29,19 +33,21 @@ def title(services: int) -> str:
 def measure(stack: Stack, services: int, changes: int) -> Values:
     values: Values = {}
 
-    def add(name: str, value: float, decimals: int = 0, **target: float) -> None:
+    def add(name: str, value: float, decimals: int = 0, **target: Any) -> None:
         values.setdefault(Figure(title(services), name, decimals, **target), []).append(value)
 
     def add_writes(kind: str, writes: Writes) -> None:
         stack.bench.announce(f"{stack.name}: {kind}: {writes.rate:,.0f} per second")
-        add(writes_per_second(kind), writes.rate, ratio_at_least=10)
+        add(writes_per_second(kind), writes.rate, ratio_at_least=10, better="higher")
         add(f"{kind}: p99 (ms)", writes.p99_ms, 1)
         add(f"{kind}: CPU per write (µs)", writes.server_micros)
-        add(f"{kind}: client's CPU (% of a core)", 100 * writes.cpu_seconds / writes.seconds)
+        add(f"{kind}: client's CPU (% of a core)", 100 * writes.cpu_seconds / writes.seconds, better=None)
 
     def add_memory(suffix: str) -> None:
-        add(MEMORY + suffix, usage.rss_mib(stack.control_plane), ratio_at_most=0.2)
+        time.sleep(REST_SECONDS)
+        add(MEMORY + suffix, usage.rss_mib(stack.control_plane), ratio_at_most=1 / 6)
         add(MEMORY.replace("RSS", "PSS") + suffix, usage.pss_mib(stack.control_plane))
+        add(MEMORY.replace("RSS", "anonymous memory") + suffix, usage.anonymous_mib(stack.control_plane))
 
     pods = one_pod_each(0, services)
     stack.write([[create("Node", NODE, status={"addresses": [{"type": "InternalIP", "address": stack.node.address}]})]])
@@ -62,9 +68,13 @@ def measure(stack: Stack, services: int, changes: int) -> Values:
     stack.settle()
     latencies = stack.readiness_to_connection(pods[0], changes, profile=f"{stack.name}-readiness")
     add(LATENCY, statistics.median(latencies), 1, ratio_at_most=0.01)
-    add("readiness to connection, best (ms)", min(latencies), 1)
-    add("readiness to connection, worst (ms)", max(latencies), 1)
-    add("agent or kube-proxy RSS (MiB)", usage.rss_mib([stack.proxy] if stack.proxy else []))
+    add("readiness to connection, best (ms)", min(latencies), 1, better=None)
+    add("readiness to connection, worst (ms)", max(latencies), 1, better=None)
+    time.sleep(REST_SECONDS)
+    proxy = [stack.proxy] if stack.proxy else []
+    add("agent or kube-proxy RSS (MiB)", usage.rss_mib(proxy), ratio_at_most=1 / 3)
+    add("the same, anonymous memory only", usage.anonymous_mib(proxy))
+    add("the same, peak RSS", usage.peak_rss_mib(proxy))
     return values
 
 

@@ -20,6 +20,11 @@ def rss_mib(processes: list[Process]) -> float:
     return _sum_field(processes, "status", "VmRSS") / 1024
 
 
+def anonymous_mib(processes: list[Process]) -> float:
+    """Leaves out the program's own pages, which the kernel shares and can reclaim."""
+    return _sum_field(processes, "status", "RssAnon") / 1024
+
+
 def peak_rss_mib(processes: list[Process]) -> float:
     return _sum_field(processes, "status", "VmHWM") / 1024
 

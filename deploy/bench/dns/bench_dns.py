@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Measures Fairlead's DNS with dnsperf, next to CoreDNS and Knot, in private network namespaces. Needs root.
 
-Exits with 1 if an answer is wrong, stale or lost. A missed target is only reported. See docs/benchmarks.md.
+Exits with 1 if an answer is wrong, stale or lost, or a figure is more than 10% worse than that of --baseline.
+A missed target is only reported. See docs/benchmarks.md.
 """
 
 import argparse
@@ -19,6 +20,7 @@ import peers  # noqa: E402
 import rows  # noqa: E402
 import short_name  # noqa: E402
 from dns_cluster import DnsCluster  # noqa: E402
+from figures import fail_if_regressed  # noqa: E402
 from lab import BenchError, Lab, Process, idle_cpu, run  # noqa: E402
 from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
 from measure import Load, Resolver, check_answers, measure  # noqa: E402
@@ -26,6 +28,8 @@ from pinned_lab import PinnedLab  # noqa: E402
 
 TOOLS = ("dig", "dnsperf", "knotd", "nft", "taskset")
 WARM_UP_SECONDS = 0.3
+# Of CPU time per second.
+IDLE_MICROS_PER_PROCESS = 40_000
 UPSTREAM = ("upstream", "Knot")
 # The DNS servers by place and program.
 Resolvers = dict[tuple[str, str], Resolver]
@@ -35,7 +39,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("binary", type=executable, help="the fairlead binary, built in release mode")
-    add("--baseline", type=executable, metavar="BINARY", help="an earlier release to compare the srv rows with")
+    add("--baseline", type=executable, metavar="BINARY", help="an earlier release to compare the rows with")
     add("--rows", type=partial(list_of, rows.GROUPS), default=rows.GROUPS, help=f"default: {','.join(rows.GROUPS)}")
     add("--on", type=partial(list_of, rows.PLACES), default=rows.PLACES, help=f"default: {','.join(rows.PLACES)}")
     add("--rounds", type=partial(between, 1, 100), default=3, help="runs of each measurement (default: 3)")
@@ -44,31 +48,38 @@ def parse_arguments() -> argparse.Namespace:
     add("--outstanding", type=partial(between, 1, 10_000), default=100, help="queries in flight (default: 100)")
     arguments = parser.parse_args()
     arguments.short_name = rows.SHORT_NAME in arguments.rows and "agent" in arguments.on
-    selected = [row for row in rows.ROWS if row.group in arguments.rows and row.place in arguments.on]
-    arguments.rows = [row for row in selected if row.peer != "baseline" or arguments.baseline]
+    arguments.rows = [row for row in rows.ROWS if row.group in arguments.rows and row.place in arguments.on]
     if not arguments.rows and not arguments.short_name:
         parser.error("--rows and --on select no measurement")
     check_machine(parser, TOOLS, "bench-dns")
     return arguments
 
 
+def start_cluster(
+    lab: Lab, binary: Path, prefix: str, arguments: argparse.Namespace, needed: set[tuple[str, str]]
+) -> tuple[DnsCluster, Resolvers]:
+    """Starts a cluster, and the agents that do not forward. Their programs' names start with `prefix`."""
+    name = "old" if prefix else "new"
+    cluster = DnsCluster(lab, name, binary, local_server=("server", f"{prefix}local") in needed)
+    cluster.create(dataset.manifests(arguments.services))
+    resolvers = {
+        ("server", f"{prefix}linearizable"): cluster.follower(),
+        ("server", f"{prefix}local"): cluster.local_server(),
+    }
+    for consistency in ("linearizable", "local"):
+        if (key := ("agent", prefix + consistency)) in needed:
+            resolvers[key] = cluster.add_agent(f"{name}-{consistency[:5]}", local=consistency == "local")
+    return cluster, resolvers
+
+
 def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[str, str]]) -> Resolvers:
     """Starts the cluster, and those agents and peers that the selected rows need."""
-    manifests = dataset.manifests(arguments.services)
-    cluster = DnsCluster(lab, "server", arguments.binary, local_server=("server", "local") in needed)
-    cluster.create(manifests)
-    resolvers: Resolvers = {}
-    if ("server", "baseline") in needed:
-        baseline = DnsCluster(lab, "baseline", arguments.baseline, local_server=False)
-        baseline.create(manifests)
-        resolvers["server", "baseline"] = baseline.follower()
-    resolvers["server", "linearizable"] = cluster.follower()
-    resolvers["server", "local"] = cluster.local_server()
-    hosts = {"server": resolvers["server", "linearizable"].host}
-    for consistency in ("linearizable", "local"):
-        if ("agent", consistency) in needed:
-            resolvers["agent", consistency] = cluster.add_agent(f"a-{consistency}", local=consistency == "local")
-            hosts["agent"] = resolvers["agent", consistency].host
+    cluster, resolvers = start_cluster(lab, arguments.binary, "", arguments, needed)
+    hosts = {place: resolver.host for (place, _), resolver in reversed(resolvers.items())}
+    clusters = {"": cluster}
+    if arguments.baseline:
+        clusters[rows.BASELINE], earlier = start_cluster(lab, arguments.baseline, rows.BASELINE, arguments, needed)
+        resolvers |= earlier
     for place, host in hosts.items():
         on_node = place == "agent"
         if (place, "CoreDNS") in needed:
@@ -80,9 +91,12 @@ def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[s
     if ("agent", "forwarding") in needed:
         host = lab.add_host("upstream")
         upstream = peers.start_knot(lab, host, False, dataset.outside_zone_file(), dataset.OUTSIDE_ZONE, 53)
-        agent = cluster.add_agent("a-forwarding", local=False, upstream=upstream.address)
+        for number, (prefix, each) in enumerate(clusters.items()):
+            agent = each.add_agent(f"forwarding-{number}", local=False, upstream=upstream.address)
+            resolvers["agent", f"{prefix}forwarding"] = agent
+        agent = resolvers["agent", "forwarding"]
         coredns = peers.start_forwarding_coredns(lab, agent.host, conda_program("coredns"), upstream.address)
-        resolvers |= {("agent", "forwarding"): agent, ("agent", "CoreDNS forward"): coredns, UPSTREAM: upstream}
+        resolvers |= {("agent", "CoreDNS forward"): coredns, UPSTREAM: upstream}
     return {key: resolver for key, resolver in resolvers.items() if key in needed}
 
 
@@ -90,7 +104,7 @@ def wait_until_quiet(lab: Lab) -> None:
     """Waits until the work that follows loading, such as flushes and rule programming, has ended."""
 
     def check() -> None:
-        if (used := idle_cpu({"all": lab.processes}, 1)["all"]) > 200_000:
+        if (used := idle_cpu({"all": lab.processes}, 1)["all"]) > IDLE_MICROS_PER_PROCESS * len(lab.processes):
             raise BenchError(f"the idle processes use {used / 1e6:.0%} of a core")
 
     lab.wait_until(check)
@@ -107,7 +121,7 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
         "srv-tcp": Load(dataset.srv_queries(tcp=True)),
         "srv-udp": Load(dataset.srv_queries(tcp=False)),
     }
-    cases = rows.cases(arguments.rows)
+    cases = rows.cases(arguments.rows, bool(arguments.baseline))
     lab = PinnedLab(work)
     print(f"loading {arguments.services:,} Services", file=sys.stderr)
     needed = {(case.place, case.program) for case in cases}
@@ -145,13 +159,18 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     ]
     print(f"== DNS: {'; '.join(version.splitlines()[0] for version in versions)}; {os.cpu_count()} cores")
     print(f"{arguments.services:,} Services, median of {arguments.rounds} runs of {arguments.seconds} s")
-    print(rows.table(arguments.rows, results), *short_names, sep="\n")
+    print(rows.table(arguments.rows, results), rows.latencies(arguments.rows, results).table(), *short_names, sep="\n")
     print(f"Fairlead's CPU time is that of all its {len(groups['Fairlead'])} processes, and includes their idle cost.")
     print(f"Idle cost in µs per query at {rows.RATE:,}/s:", end=" ")
     print(", ".join(f"{name} {used / rows.RATE:.1f}" for name, used in idle.items()))
     if any(case.place == "agent" for case in cases):
         print("In the agent rows, queries to Fairlead and to the peer pass connection tracking and DNAT.")
     print(f"No query was lost, failed or answered stale. Took {time.monotonic() - started:.0f} s.")
+    if arguments.baseline:
+        ours = rows.own_figures(arguments.rows, results, lambda row: row.cases[0])
+        table, regressed = ours.compare_with(rows.own_figures(arguments.rows, results, lambda row: row.baseline))
+        print(table)
+        fail_if_regressed(regressed)
 
 
 if __name__ == "__main__":

@@ -4,9 +4,14 @@ import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from figures import FAIRLEAD, Figures, align
+from figures import Figure as NamedFigure
 from measure import Sample
 
 RATE = 2000
+# The target for the mean latency of linearizable queries at that rate, as a multiple of CoreDNS's.
+LATENCY_TARGET = 3
+BASELINE = "baseline "
 
 
 @dataclass(frozen=True)
@@ -33,6 +38,10 @@ class Row:
     def cases(self) -> tuple[Case, Case]:
         return Case(self.load, self.place, self.consistency), Case(self.load, self.place, self.peer)
 
+    @property
+    def baseline(self) -> Case:
+        return Case(self.load, self.place, BASELINE + self.consistency)
+
 
 ROWS = [
     Row("linearizable", "throughput", "server", "linearizable", "CoreDNS", 4),
@@ -41,16 +50,14 @@ ROWS = [
     Row("linearizable", "throughput", "agent", "linearizable", "Knot"),
     Row("local", "throughput", "server", "local", "Knot", 0.8),
     Row("local", "throughput", "agent", "local", "Knot", 0.8),
-    Row("cpu-linearizable", "paced", "server", "linearizable", "CoreDNS", 2),
-    Row("cpu-linearizable", "paced", "agent", "linearizable", "CoreDNS", 2),
+    Row("cpu-linearizable", "paced", "server", "linearizable", "CoreDNS", 1.5),
+    Row("cpu-linearizable", "paced", "agent", "linearizable", "CoreDNS", 1.5),
     Row("cpu-local", "paced", "server", "local", "CoreDNS", 0.5),
     Row("cpu-local", "paced", "agent", "local", "CoreDNS", 0.5),
     Row("forward", "cached", "agent", "forwarding", "CoreDNS forward", 2),
     Row("forward", "uncached", "agent", "forwarding", "CoreDNS forward", 2),
     Row("srv", "srv-tcp", "server", "linearizable", "CoreDNS"),
-    Row("srv", "srv-tcp", "server", "linearizable", "baseline", 0.1),
     Row("srv", "srv-udp", "server", "linearizable", "CoreDNS"),
-    Row("srv", "srv-udp", "server", "linearizable", "baseline", 0.1),
 ]
 SHORT_NAME = "short-name"
 GROUPS = [*dict.fromkeys(row.group for row in ROWS), SHORT_NAME]
@@ -102,9 +109,9 @@ SECTIONS = {
 }
 
 
-def cases(rows: list[Row]) -> list[Case]:
+def cases(rows: list[Row], with_baseline: bool) -> list[Case]:
     """Returns each case once, with those that are compared with each other next to each other."""
-    unique = dict.fromkeys(case for row in rows for case in row.cases)
+    unique = dict.fromkeys(case for row in rows for case in (*row.cases, *[row.baseline] * with_baseline))
     return sorted(unique, key=lambda case: (list(SECTIONS).index(case.load), PLACES.index(case.place)))
 
 
@@ -137,5 +144,26 @@ def table(rows: list[Row], results: Results) -> str:
     for load, section in SECTIONS.items():
         if body := [cells(row, results) for row in rows if row.load == load]:
             lines += [[section.title, "Fairlead", "peer", "ratio (range)", "target", section.detail_title], *body]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+    return align(lines)
+
+
+def latencies(rows: list[Row], results: Results) -> Figures:
+    figures = Figures()
+    for row in (row for row in rows if row.group == "cpu-linearizable"):
+        figure = NamedFigure(f"Mean latency at {RATE:,}/s (µs)", row.place, 0, ratio_at_most=LATENCY_TARGET)
+        for ours, theirs in zip(*(results[case] for case in row.cases), strict=True):
+            figures.add(figure, {FAIRLEAD: ours.latency, row.peer: theirs.latency})
+    return figures
+
+
+def own_figures(rows: list[Row], results: Results, case_of: Callable[[Row], Case]) -> Figures:
+    """Returns the figures of one Fairlead binary, to compare with those of another."""
+    figures = Figures()
+    for row in {case_of(row): row for row in rows}.values():
+        section, event = SECTIONS[row.load], f"{row.place}, {row.consistency}"
+        main = NamedFigure(event, section.title, 0, better="higher" if section.figure is rate else "lower")
+        for sample in results[case_of(row)]:
+            figures.add(main, {FAIRLEAD: section.figure(sample)})
+            if row.load == "paced":
+                figures.add(NamedFigure(event, section.detail_title, 0), {FAIRLEAD: sample.latency})
+    return figures

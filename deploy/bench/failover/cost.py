@@ -1,7 +1,6 @@
 """What failover costs while nothing fails: probe traffic, connection set-up and idle CPU time."""
 
 import contextlib
-import ctypes
 import itertools
 import json
 import os
@@ -16,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, Process, idle_cpu, run
+from lab import BenchError, Host, Process, entered, idle_cpu, run
 from testbed import Testbed, service
 
 SAMPLE_SECONDS = 5
@@ -29,7 +28,6 @@ SPREAD_SERVICES = 1_000
 # This many of the Services have a NodePort, which other nodes probe.
 NODE_PORT_SERVICES = 100
 BURSTS, BURST_CONNECTIONS = 60, 250
-_CLONE_NEWNET = 0x40000000
 # The egress hook also sees the packets of raw and packet sockets, which no counter of the IP stack does.
 COUNT_PROBES = """
 table netdev bench {
@@ -101,20 +99,6 @@ def probe_traffic(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -
         figures.add(figure, {FAIRLEAD: busiest_prober(testbed), "3 nodes": rate})
     for host in added:
         remove_node(testbed, host)
-
-
-@contextlib.contextmanager
-def entered(host: Host) -> Iterator[None]:
-    def enter(descriptor: int) -> None:
-        if ctypes.CDLL(None, use_errno=True).setns(descriptor, _CLONE_NEWNET):
-            raise BenchError(f"cannot enter {host.name}: {os.strerror(ctypes.get_errno())}")
-
-    with open("/proc/thread-self/ns/net") as previous, open(f"/run/netns/{host.name}") as target:
-        enter(target.fileno())
-        try:
-            yield
-        finally:
-            enter(previous.fileno())
 
 
 def connect_microseconds(client: Host, destinations: Iterator[Destination]) -> float:

@@ -8,10 +8,10 @@ import signal
 import socket
 import time
 
-from cost import add_nodes, entered, remove_node
+from cost import add_nodes, remove_node
 from faults import random_moment
 from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, run
+from lab import BenchError, Host, entered, run
 from testbed import BACKEND_PORT, WORKLOAD, Testbed, service
 
 API_PORT = 7443

@@ -103,13 +103,16 @@ class Cluster:
         """Reads the metrics of a server or, without TLS, of an agent."""
         return read_metrics(f"{host.address}:{METRICS_PORT}", self.tls if host in self.hosts else None)
 
-    def start_agent(self, host: Host, name: str, *flags: str) -> Process:
-        """Starts an agent in nftables mode that discovers no workloads."""
-        token = self.directory / f"{name}.token"
-        token.write_text(self.cli("token", "create"))
+    def start_agent(
+        self, host: Host, name: str, *flags: str, mode: str = "nftables", workloads: Path | None = None
+    ) -> Process:
+        """Starts an agent that discovers only the workload files in `workloads`."""
+        token = self.directory / "agent.token"
+        if not token.exists():
+            token.write_text(self.cli("token", "create"))
         return self.start(
             host,
-            *("agent", "--server", self.addresses, "--token-file", token, "--node-name", name, "--mode", "nftables"),
-            *("--state-dir", self.directory / name, "--workloads-dir", self.directory / "no-workloads"),
+            *("agent", "--server", self.addresses, "--token-file", token, "--node-name", name, "--mode", mode),
+            *("--state-dir", self.directory / name, "--workloads-dir", workloads or self.directory / "no-workloads"),
             *("--systemd", "off", "--container-socket", "off", *flags),
         )

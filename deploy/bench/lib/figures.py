@@ -2,8 +2,13 @@
 
 import statistics
 from dataclasses import dataclass
+from typing import Literal
+
+from lab import BenchError
 
 FAIRLEAD = "Fairlead"
+# A figure has regressed if it is worse than the baseline's by more than this share.
+TOLERANCE = 0.1
 
 
 @dataclass(frozen=True)
@@ -18,6 +23,13 @@ class Figure:
     # The target for the median ratio to the first program that Fairlead is compared with.
     ratio_at_most: float | None = None
     ratio_at_least: float | None = None
+    # None for a figure that says nothing about Fairlead, or that is a single extreme and too noisy to compare.
+    better: Literal["lower", "higher"] | None = "lower"
+
+    def has_regressed(self, value: float, baseline: float) -> bool:
+        if self.better == "higher":
+            return value < baseline * (1 - TOLERANCE)
+        return self.better == "lower" and value > baseline * (1 + TOLERANCE)
 
 
 class Figures:
@@ -36,13 +48,35 @@ class Figures:
             medians.setdefault(figure.event, {})[figure.name] = by_program
         return medians
 
+    def compare_with(self, baseline: "Figures") -> tuple[str, list[Figure]]:
+        """Returns a table of Fairlead's medians next to the baseline's, and the figures that have regressed."""
+        lines, regressed = [["compared with the baseline", "now", "baseline", "ratio", ""]], []
+        for figure in filter(lambda figure: figure.better and figure in baseline._rounds, self._rounds):
+            now, before = (statistics.median(run[FAIRLEAD] for run in of._rounds[figure]) for of in (self, baseline))
+            if figure.has_regressed(now, before):
+                regressed.append(figure)
+            values = [f"{value:,.{figure.decimals}f}" for value in (now, before)]
+            verdict = [f"{now / before:.2f}" if before else "", "WORSE" if figure in regressed else ""]
+            lines.append([f"  {figure.event}: {figure.name}", *values, *verdict])
+        return align(lines), regressed
+
     def table(self) -> str:
         lines = []
         for event in dict.fromkeys(figure.event for figure in self._rounds):
             lines.append([event, f"{FAIRLEAD} (range)", "target", "compared with (ratio)"])
             lines += [_cells(figure, rounds) for figure, rounds in self._rounds.items() if figure.event == event]
-        widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-        return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+        return align(lines)
+
+
+def align(lines: list[list[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    return "\n".join("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines)
+
+
+def fail_if_regressed(regressed: list[Figure]) -> None:
+    if regressed:
+        names = "".join(f"\n  {figure.event}: {figure.name}" for figure in regressed)
+        raise BenchError(f"these figures are more than {TOLERANCE:.0%} worse than the baseline's:{names}")
 
 
 def _cells(figure: Figure, rounds: list[dict[str, float]]) -> list[str]:

@@ -3,19 +3,22 @@
 Nothing here cleans up. It runs inside the namespaces that launcher.py creates, and they end with the benchmark.
 """
 
+import contextlib
 import ctypes
 import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from ipaddress import IPv4Address
 from pathlib import Path
 
-BRIDGE_ADDRESS = "10.0.0.1"
+BRIDGE_ADDRESS, PREFIX_LENGTH = "10.0.0.1", 22
 STARTUP_SECONDS = 120
 COMMAND_SECONDS = 900
 NO_INPUT = Path(os.devnull)
+_CLONE_NEWNET = 0x40000000
 
 
 class BenchError(Exception):
@@ -41,6 +44,20 @@ class Host:
 
     def command(self, *command: str | Path) -> list[str | Path]:
         return ["ip", "netns", "exec", self.name, *command]
+
+
+@contextlib.contextmanager
+def entered(host: Host) -> Iterator[None]:
+    def enter(descriptor: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).setns(descriptor, _CLONE_NEWNET):
+            raise BenchError(f"cannot enter {host.name}: {os.strerror(ctypes.get_errno())}")
+
+    with open("/proc/thread-self/ns/net") as previous, open(f"/run/netns/{host.name}") as target:
+        enter(target.fileno())
+        try:
+            yield
+        finally:
+            enter(previous.fileno())
 
 
 @dataclass(frozen=True)
@@ -80,17 +97,17 @@ class Lab:
         # Without an address of its own, the bridge would change it whenever a port comes or goes.
         commands = (
             "link set lo up\nlink add br0 up address 02:00:00:00:00:01 type bridge\n"
-            f"address add {BRIDGE_ADDRESS}/24 dev br0\n"
+            f"address add {BRIDGE_ADDRESS}/{PREFIX_LENGTH} dev br0\n"
         )
         run("ip", "-batch", "-", stdin=commands)
 
     def add_host(self, name: str) -> Host:
-        host = Host(name, f"10.0.0.{11 + len(self.hosts)}")
+        host = Host(name, str(IPv4Address(BRIDGE_ADDRESS) + 10 + len(self.hosts)))
         self.hosts.append(host)
         run("ip", "netns", "add", name)
         run("ip", "link", "add", name, "up", "master", "br0", "type", "veth", "peer", "name", "eth0", "netns", name)
         commands = (
-            f"link set lo up\nlink set eth0 up\naddress add {host.address}/24 dev eth0\n"
+            f"link set lo up\nlink set eth0 up\naddress add {host.address}/{PREFIX_LENGTH} dev eth0\n"
             f"route add default via {BRIDGE_ADDRESS}\n"
         )
         run("ip", "-netns", name, "-batch", "-", stdin=commands)
@@ -117,10 +134,13 @@ class Lab:
     def clear(self) -> None:
         """Kills every process and removes every host and file."""
         self.stop(*self.processes, kill=True)
-        while self.hosts:
-            host = self.hosts.pop()
-            run("ip", "link", "delete", host.name)
-            run("ip", "netns", "delete", host.name)
+        # The kernel deletes a group of links much faster than each alone.
+        commands = "".join(f"link set {host.name} group 1\n" for host in self.hosts) + "link delete group 1\n"
+        if self.hosts:
+            run("ip", "-batch", "-", stdin=commands)
+        self.hosts.clear()
+        # The private /run has only this lab's namespaces.
+        run("ip", "-all", "netns", "delete")
         run("ip", "neighbour", "flush", "dev", "br0")
         shutil.rmtree(self.work)
         self.work.mkdir(mode=0o700)
@@ -131,9 +151,9 @@ class Lab:
                 log = process.log.read_text(errors="replace")[-2000:]
                 raise BenchError(f"{process.name} exited with status {status}:\n{log}")
 
-    def wait_until(self, attempt: Callable[[], object]) -> None:
+    def wait_until(self, attempt: Callable[[], object], seconds: float = STARTUP_SECONDS) -> None:
         """Repeats `attempt` until it raises no BenchError."""
-        deadline = time.monotonic() + STARTUP_SECONDS
+        deadline = time.monotonic() + seconds
         while True:
             self.check_running()
             try:
@@ -141,5 +161,5 @@ class Lab:
                 return
             except BenchError as error:
                 if time.monotonic() > deadline:
-                    raise BenchError(f"not ready after {STARTUP_SECONDS} s: {error}") from error
+                    raise BenchError(f"not ready after {seconds} s: {error}") from error
             time.sleep(0.25)
