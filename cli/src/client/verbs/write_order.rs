@@ -40,6 +40,10 @@ fn is_independent(manifest: &Value) -> bool {
                 && ["", "None"].contains(&str_at(manifest, "/spec/clusterIP"))
                 && is_unset("clusterIPs")
                 && is_unset("externalIPs")
+                // A manifest without a type can update a Service of any type.
+                && is_unset("loadBalancerIP")
+                && is_unset("healthCheckNodePort")
+                && manifest["spec"]["ports"].as_array().into_iter().flatten().all(|port| port["nodePort"].is_null())
         }
         _ => false,
     }
@@ -73,6 +77,9 @@ mod tests {
             json!({"clusterIP": "10.96.0.9"}),
             json!({"clusterIPs": ["10.96.0.9"]}),
             json!({"externalIPs": ["192.0.2.1"]}),
+            json!({"loadBalancerIP": "192.0.2.1"}),
+            json!({"healthCheckNodePort": 30_081}),
+            json!({"ports": [{"port": 80}, {"port": 81, "nodePort": 30_080}]}),
         ];
         let other_kinds = ["Namespace", "Pod"].map(|kind| vec![json!({"kind": kind, "metadata": {"name": "a"}})]);
         for between in claims.iter().map(|spec| services(99..100, spec)).chain(other_kinds) {
