@@ -239,7 +239,7 @@ impl StructureBuilder<'_> {
         format!("{}fib saddr type != local", cidr.unwrap_or_default())
     }
 
-    /// Matches the NodePorts in `set`. The route lookup is the dearest test, so it comes last.
+    /// Matches the NodePorts in `set`. The route lookup is the slowest test, so it comes last.
     fn node_port_match(&self, set: &str) -> String {
         format!(
             "meta l4proto . th dport @{set} {} daddr != {} fib daddr type local",
