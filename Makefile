@@ -6,8 +6,8 @@ FAIRLEAD := $(TARGET)/release/fairlead
 PREPARE := deploy/build/packages.sh
 BUILD := deploy/build/build.sh
 STAGE := deploy/build/stage.sh
-# Runs a cargo command that links RocksDB built from source.
-SOURCE_ROCKSDB := deploy/build/rocksdb.sh source
+# Runs a cargo command with the compiler and the RocksDB of releases.
+PORTABLE := deploy/build/portable.sh
 # Crates that must also build alone, without the features that the rest of the workspace enables.
 STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
@@ -97,7 +97,7 @@ tarball: build ## build the release tarball in target/dist
 test-package: ## test package install, upgrade, removal and purge in a Debian container (needs root; PROFILE=dev builds faster)
 	@$(PREPARE) build run units deb package
 	@deploy/test/units.sh
-	$(SOURCE_ROCKSDB) cargo build --profile $(PROFILE) --locked --package fairlead
+	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
 
 bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (needs root; BASELINE=BINARY flags what is 10% worse)
@@ -122,12 +122,12 @@ bench-store: bench-programs ## benchmark reads, watches, leader failure and rest
 bench-programs:
 	@$(PREPARE) build run bench
 	@$(BUILD) release
-	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load path_cost fan kube size)
+	$(PORTABLE) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load path_cost fan kube size)
 
 bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
 	@$(PREPARE) build run vm
 	@$(BUILD) release
-	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
+	$(PORTABLE) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
 	@deploy/bench/dataplane.sh $(TARGET)/release/examples/dataplane $(FAIRLEAD)
 	@deploy/bench/ipvs.sh $(TARGET)/release/examples/ipvs
 

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 profile=${1:?usage: build.sh dev|release [CARGO-ARGUMENT…]}
 shift
 if [ "$profile" != dev ]; then
-  exec deploy/build/rocksdb.sh source cargo build --profile "$profile" --locked --package fairlead --bin fairlead "$@"
+  exec deploy/build/portable.sh cargo build --profile "$profile" --locked --package fairlead --bin fairlead "$@"
 fi
 deploy/build/rocksdb.sh
 # Cargo enables the features of dev-dependencies only when a test is selected. Selecting the smallest one gives every

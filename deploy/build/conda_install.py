@@ -64,7 +64,8 @@ async def install_pins(pins: list[Pin], channel: str, prefix: Path) -> None:
     # A new cache each time, so that every package is verified and nothing is left behind.
     with tempfile.TemporaryDirectory(dir=prefix.parent) as cache:
         gateway = Gateway(cache_dir=Path(cache, "repodata"))
-        found = await gateway.query([channel], [Subdir.current()], [pin.name for pin in pins], recursive=False)
+        subdirs = [Subdir.current(), Subdir("noarch")]
+        found = await gateway.query([channel], subdirs, [pin.name for pin in pins], recursive=False)
         records = [record for source in found for record in source]
         selected = [select_record(pin, records) for pin in pins]
         await install(selected, prefix, Path(cache, "packages"), execute_link_scripts=False, show_progress=False)

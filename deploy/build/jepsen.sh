@@ -33,7 +33,7 @@ if [ "$form" = full ]; then
   # Optimised, twice as many: about an hour on two cores. Only with debug assertions can a program simulate.
   checked=()
   for crate in proto server server-machine server-dns; do checked+=(--config "profile.bench.package.fairlead-$crate.debug-assertions=true"); done
-  SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} deploy/build/rocksdb.sh source cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
+  SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} deploy/build/portable.sh cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
   crash 300
   upgrade_from_release 300
   # Without names, this runs every scenario except "crash" and "all".

@@ -12,10 +12,10 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 cache=${FAIRLEAD_CACHE:-$HOME/.cache/fairlead}
 version=$(awk '/^name = "librocksdb-sys"/ {getline; gsub(/"/, "", $3); print $3}' "$top/Cargo.lock")
 [ -n "$version" ] || { echo "rocksdb.sh: librocksdb-sys is not in Cargo.lock" >&2; exit 1; }
-# The flags are part of the name: another flag set is another archive. x86-64-v2 gives the CRC32 instruction.
+# The flags and the compiler of portable.sh are part of the name: each makes another archive. x86-64-v2 gives the CRC32 instruction.
 flags=""
 [ "$(uname -m)" = x86_64 ] && flags="-Ctarget-cpu=x86-64-v2"
-dir="$cache/rocksdb-$version-O2${flags:+-v2}"
+dir="$cache/rocksdb-$version-O2${flags:+-v2}${FAIRLEAD_COMPILER:+-$FAIRLEAD_COMPILER}"
 if [ "${1:-}" = print-dir ]; then echo "$dir"; exit 0; fi
 
 # Cargo prints nothing while a build script runs, so count the object files every 30 seconds.

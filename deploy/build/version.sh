@@ -42,7 +42,7 @@ awk '/^\[/ { is = /^\[profile/ } is' Cargo.toml > "$copy/profiles.toml"
 awk '/^\[/ { is = /^\[profile/ } !is' "$copy/Cargo.toml" > "$copy/Cargo.toml.new"
 mv "$copy/Cargo.toml.new" "$copy/Cargo.toml"
 link=()
-[ "$profile" = dev ] || link=(deploy/build/rocksdb.sh source)
+[ "$profile" = dev ] || link=(deploy/build/portable.sh)
 CARGO_TARGET_DIR=$target "${link[@]}" cargo build --config "$copy/profiles.toml" --profile "$profile" --locked --package fairlead --manifest-path "$copy/Cargo.toml"
 mkdir -p "$(dirname "$file")"
 cp "$folder/fairlead" "$file"

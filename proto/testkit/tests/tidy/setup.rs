@@ -48,6 +48,7 @@ impl Checkout {
         let record = json!({"name": "rocksdb", "version": "9.9.9", "build": "0", "build_number": 0, "sha256": sha256});
         let index = json!({"info": {"subdir": PLATFORM}, "packages": {PACKAGE: record}});
         checkout.write(&format!("channel/{PLATFORM}/repodata.json"), &index.to_string());
+        checkout.write("channel/noarch/repodata.json", r#"{"info": {"subdir": "noarch"}, "packages": {}}"#);
         checkout.pin(&sha256);
         let deadline = Instant::now() + Duration::from_secs(60);
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
