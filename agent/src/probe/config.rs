@@ -11,6 +11,7 @@ use crate::workload::spec::extension::{EXCHANGE_MARK, ProbeExtension, ProbeKind,
 use fairlead_proto::convert::probe::startup_probes;
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::{Container, ContainerPort, Pod, PodSpec, Probe};
+use prost::Message as _;
 use std::collections::BTreeMap;
 
 const UNDECLARED: &str = "the probe's send and expect are unknown: no valid workload on the node matches this pod";
@@ -20,8 +21,8 @@ const UNDECLARED: &str = "the probe's send and expect are unknown: no valid work
 pub struct ProbeConfig {
     /// The pod's UID.
     pub uid: String,
-    /// The pod's spec.
-    pub spec: PodSpec,
+    /// The pod's spec, which takes a twentieth of the memory when encoded.
+    spec: Box<[u8]>,
     /// Startup probes by container name.
     pub startup_probes: BTreeMap<String, Probe>,
     /// Where the pod is reached, or why it has no address.
@@ -29,7 +30,7 @@ pub struct ProbeConfig {
     /// The run ID in the pod's annotations; `None` if the pod does not belong to a workload.
     run: Option<String>,
     /// The local workload, if it declares `exec` probes. It has their commands and user.
-    local: Option<LocalWorkload>,
+    local: Option<Box<LocalWorkload>>,
     /// The probe fields that stay on this host; `None` if the pod needs some that are unknown.
     extensions: Option<Vec<ProbeExtension>>,
 }
@@ -52,20 +53,25 @@ impl ProbeConfig {
             startup_probes(pod).into_iter().map(|startup| (startup.container.name.clone(), startup.probe)).collect();
         // Leave out the not-ready reason: it changes often and must not restart the prober.
         let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
-        let local = local.map(|local| LocalWorkload { held: None, ..local.clone() });
+        let local = local.map(|local| Box::new(LocalWorkload { held: None, ..local.clone() }));
         let declared = declared.filter(|declared| mark.is_some() && has_same_destinations(pod, &declared.pod, &target));
         let extensions = declared.map(|declared| declared.extensions.clone()).unwrap_or_default();
         // Merely connecting would take a replica for a primary.
         let is_incomplete = mark.is_some_and(|mark| mark.hash.ends_with(EXCHANGE_MARK)) && !has_exchange(&extensions);
         Self {
             uid: pod.metadata.as_ref().map(|metadata| metadata.uid.clone()).unwrap_or_default(),
-            spec: pod.spec.clone().unwrap_or_default(),
+            spec: pod.spec.as_ref().map(PodSpec::encode_to_vec).unwrap_or_default().into(),
             startup_probes,
             target,
             run: mark.map(|mark| mark.run.to_owned()),
             local,
             extensions: (!is_incomplete).then_some(extensions),
         }
+    }
+
+    /// Decodes the pod's spec.
+    pub fn spec(&self) -> PodSpec {
+        PodSpec::decode(&*self.spec).unwrap_or_default()
     }
 
     /// Returns the reason, if any, why the local workload keeps the pod not ready regardless of its probes.
@@ -80,7 +86,7 @@ impl ProbeConfig {
         let mut extensions = self.extensions.iter().flatten();
         let extension = extensions.find(|extension| extension.container == container.name && extension.kind == kind);
         let exchange = extension.and_then(|extension| extension.exchange.clone());
-        let check = match (Check::plan(container, probe, &self.target, self.local.as_ref()), exchange) {
+        let check = match (Check::plan(container, probe, &self.target, self.local.as_deref()), exchange) {
             (Check::Tcp { host, port }, Some(exchange)) => Check::Exchange { host, port, exchange },
             (Check::Tcp { .. }, None) if self.extensions.is_none() => Check::Never(UNDECLARED.to_owned()),
             (check, _) => check,
@@ -96,7 +102,7 @@ impl ProbeConfig {
     /// Returns whether the pod has both lost and gained a port since `old`, so that earlier results say little.
     pub fn has_moved_from(&self, old: &Self) -> bool {
         let numbers = |config: &Self| -> Vec<(i32, i32)> {
-            let ports = config.spec.containers.iter().flat_map(|container| &container.ports);
+            let ports = config.spec().containers.into_iter().flat_map(|container| container.ports);
             ports.map(|port| (port.container_port, port.host_port)).collect()
         };
         let (old, new) = (numbers(old), numbers(self));

@@ -24,7 +24,7 @@ use address::NodeAddresses;
 use config::ProbeConfig;
 use exec::ExecRunner;
 use fairlead_proto::v1::Pod;
-use fairlead_proto::view::{NamespacedName, NodeView};
+use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use pod::{PodProber, ProbeContext};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -141,21 +141,7 @@ impl ProbeController {
             let declarations = self.link.as_ref().map(|link| link.declarations.borrow().clone()).unwrap_or_default();
             let mut outdated = replace_entries(&mut self.locals, locals);
             outdated.extend(replace_entries(&mut self.declarations, declarations));
-            if let Some((changes, is_full_sync)) = self.shared.take_for_probes() {
-                if is_full_sync {
-                    let removed: Vec<_> =
-                        self.probers.keys().filter(|name| !changes.contains_key(*name)).cloned().collect();
-                    removed.iter().for_each(|name| self.remove_pod(name));
-                }
-                let batch_size = changes.len();
-                for (index, (name, pod)) in changes.into_iter().enumerate() {
-                    self.sync_pod(
-                        &name,
-                        pod.as_ref(),
-                        STAGGER_INTERVAL.saturating_mul(u32::try_from(index % batch_size.max(1)).unwrap_or(0)),
-                    );
-                }
-            }
+            self.shared.clone().take_for_readiness(|view, changes| self.sync_changed_pods(view, &changes));
             if address_changed {
                 outdated.extend(self.probers.keys().cloned());
             }
@@ -171,6 +157,17 @@ impl ProbeController {
                 Ok(()) = self.locals_receiver.changed() => {}
                 Ok(()) = self.node_ip.changed() => {}
             }
+        }
+    }
+
+    fn sync_changed_pods(&mut self, view: &NodeView, changes: &ViewChanges) {
+        if changes.all {
+            let removed: Vec<_> = self.probers.keys().filter(|name| !view.pods.contains_key(*name)).cloned().collect();
+            removed.iter().for_each(|name| self.remove_pod(name));
+        }
+        let names: Vec<_> = if changes.all { view.pods.keys().collect() } else { changes.pods.iter().collect() };
+        for (index, name) in (0..).zip(names) {
+            self.sync_pod(name, view.pods.get(name), STAGGER_INTERVAL.saturating_mul(index));
         }
     }
 

@@ -18,7 +18,8 @@ pub struct PendingReports {
 
 #[derive(Default)]
 struct Inner {
-    reports: BTreeMap<NamespacedName, PodReadiness>,
+    /// Boxed, because a map reserves room for up to twice as many values as it holds.
+    reports: BTreeMap<NamespacedName, Box<PodReadiness>>,
     unsent: BTreeSet<NamespacedName>,
 }
 
@@ -27,10 +28,10 @@ impl PendingReports {
     pub fn record(&self, report: PodReadiness) {
         let name = NamespacedName::new(&report.namespace, &report.name);
         let mut inner = self.lock();
-        if inner.reports.get(&name) == Some(&report) {
+        if inner.reports.get(&name).is_some_and(|known| **known == report) {
             return;
         }
-        inner.reports.insert(name.clone(), report);
+        inner.reports.insert(name.clone(), Box::new(report));
         inner.unsent.insert(name);
         drop(inner);
         self.changed.notify_one();
@@ -56,7 +57,8 @@ impl PendingReports {
     pub fn take_unsent(&self, limit: usize) -> Vec<PodReadiness> {
         let mut inner = self.lock();
         let names: Vec<_> = inner.unsent.iter().take(limit).cloned().collect();
-        let reports = names.iter().filter_map(|name| inner.reports.get(name).cloned()).collect();
+        let reports =
+            names.iter().filter_map(|name| inner.reports.get(name).map(|report| (**report).clone())).collect();
         for name in &names {
             inner.unsent.remove(name);
         }

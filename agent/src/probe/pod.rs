@@ -71,7 +71,8 @@ impl PodProber {
         };
         // A ready pod has started, so its startup probes do not run again.
         let startup = |container: &Container| config.startup_probes.get(&container.name).filter(|_| !initially_ready);
-        let containers: Vec<&Container> = readiness_containers(&config.spec)
+        let spec = config.spec();
+        let containers: Vec<&Container> = readiness_containers(&spec)
             .filter(|candidate| candidate.readiness_probe.is_some() || startup(candidate).is_some())
             .collect();
         let states = containers.iter().map(|candidate| ContainerState::new(&candidate.name, initially_ready)).collect();
@@ -118,7 +119,7 @@ impl PodProber {
         if metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
             return;
         }
-        let spec_seconds = self.config.spec.termination_grace_period_seconds;
+        let spec_seconds = self.config.spec().termination_grace_period_seconds;
         let seconds = metadata
             .and_then(|metadata| metadata.deletion_grace_period_seconds)
             .or(spec_seconds)

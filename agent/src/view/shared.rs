@@ -247,21 +247,14 @@ impl SharedView {
         read(&inner.view, touched)
     }
 
-    /// Returns the pods that changed since the last call, and whether that is the complete set of pods. Returns `None`
-    /// if there is no view.
-    pub fn take_for_probes(&self) -> Option<(PodChanges, bool)> {
+    /// Like [`SharedView::take_for_announcer`], but for the readiness probes.
+    pub(crate) fn take_for_readiness<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
         let mut inner = self.lock();
         if inner.view.revision == 0 {
             return None;
         }
         let touched = std::mem::take(&mut inner.for_probes);
-        let pod = |name: &NamespacedName| (name.clone(), inner.view.pods.get(name).cloned());
-        let changes = if touched.all {
-            inner.view.pods.keys().map(pod).collect()
-        } else {
-            touched.pods.iter().map(pod).collect()
-        };
-        Some((changes, touched.all))
+        Some(read(&inner.view, touched))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
