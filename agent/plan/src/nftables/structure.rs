@@ -10,7 +10,7 @@
 //! 4. (pool, slot) maps to the endpoint.
 //!
 //! The tag is carried in `meta priority`, the only scratch field that `nft` lists cleanly, and is cleared before the
-//! packet leaves. The packet mark is never written. A packet that reads the tag before an update and its slot after
+//! packet leaves or is delivered. The packet mark is never written. A packet that reads the tag before an update and its slot after
 //! it may find the slot gone, so the last rule of each class's chain falls back to slot 0.
 //!
 //! Invariant: a base chain is of type `nat`, which only the first packet of a connection passes, or exists only for a
@@ -197,6 +197,7 @@ impl StructureBuilder<'_> {
             add_base_chain("filter-forward", ("filter", "forward", 0), transit_guard_rules(guard));
         }
         add_base_chain("clear-tag", ("nat", "postrouting", FIRST_NAT), vec![clear_tag_rule()]);
+        add_base_chain("clear-tag-input", ("nat", "input", FIRST_NAT), vec![clear_tag_rule()]);
         add_base_chain(
             "nat-postrouting",
             ("nat", "postrouting", SRCNAT),

@@ -56,6 +56,15 @@ def one_way(case):
     balance(case, "sink", "sink")
     case.eventually("older flows to another port are refused", lambda: [str(s) for s in older if not send_twice(s)])
 
+    count_tags = f"type filter hook input priority 200; udp dport {SINK_PORT} meta priority != none counter;"
+    case.n2.shell(f"nft 'add table ip tags {{ chain input {{ {count_tags} }}; }}'")
+    node_port = json.loads(case.cluster.cli("get", "service", "sink", "-o", "json").stdout)["spec"]["ports"][0]
+    local = case.lan.socket(4, socket.SOCK_DGRAM)
+    local.connect((case.n2.ip[4], node_port["nodePort"]))
+    case.eventually("a flow arrives at the endpoint's own node", lambda: [] if arrives(local) else ["it does not"])
+    counted = case.n2.shell("nft list table ip tags; nft delete table ip tags").stdout
+    case.expect("its pool tag is cleared", [] if "packets 0 " in counted else [counted])
+
     client = connected(case.lan, SERVICE_PORT)
     case.eventually("the flow arrives", lambda: [] if arrives(client) else ["it does not"])
     ranges = json.dumps({"spec": {"loadBalancerSourceRanges": ["198.51.100.0/24"]}})
