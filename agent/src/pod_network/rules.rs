@@ -105,6 +105,9 @@ fn input(plan: &Plan) -> Vec<String> {
     let restricted = FAMILIES.iter().filter(|_| !(plan.tunnel == Tunnel::WireGuard && plan.has_nat));
     let mut rules: Vec<_> = restricted.map(|ip| format!("udp dport {port} {ip} saddr != @{ip}-nodes drop")).collect();
     rules.push(format!("udp dport {port} {}", admit()));
+    // A node that has no route to its own pods yet redirects to its gateway, which this host would obey for five minutes.
+    // IPv6 ignores such a redirect, because it does not come from the route's gateway address.
+    rules.push("icmp type redirect ct original ip daddr @ip-pods drop".to_owned());
     rules.extend(plan.cidrs.iter().map(|own| {
         let icmp = if own.addr().is_ipv4() { "icmp" } else { "icmpv6" };
         format!("{} daddr {} {icmp} type echo-request {}", keyword(own.addr()), own.network(), admit())

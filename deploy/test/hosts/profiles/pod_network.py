@@ -1,9 +1,12 @@
 """The pod network, with each engine, firewall and transport."""
 
 import base64
+import ipaddress
 import json
 import os
+import re
 import socket
+import time
 
 import host_state
 import node_dns
@@ -101,6 +104,27 @@ def expect_closed_tunnel(pods):
     case.expect("only nodes reach the tunnel", [] if node >= 200 > max(others) * 2 else [f"{node}, others: {others}"])
 
 
+def expect_ignored_redirect(pods):
+    """n2 routes an address of its range back to the LAN, as it does before it has a bridge."""
+    case, address = pods.case, str(ipaddress.ip_address(pods.hosts["far"].ip[4]) + 100)
+    settings = [(case.n1, "ipv4/conf/all/accept_redirects"), (case.n2, "ipv4/conf/all/send_redirects")]
+    before = [host.run("cat", f"/proc/sys/net/{name}").stdout.strip() for host, name in settings]
+    for host, name in settings:
+        host.set_sysctls({name: 1})
+    case.n2.shell(f"ip route add {address} via {case.lan.ip[4]}")
+    with case.n1.socket(4, socket.SOCK_DGRAM) as client:
+        for _ in range(5):
+            client.sendto(b"x", (address, SERVICE_PORT))
+            time.sleep(0.1)
+    sent = case.n2.run("nstat", "-asz", "IcmpOutRedirects").stdout
+    case.expect("n2 sends a redirect", [] if re.search(r"Redirects +[1-9]", sent) else [sent])
+    route = case.n1.run("ip", "route", "get", address).stdout
+    case.expect("n1 keeps its route", [] if f"via {case.n2.ip[4]} " in route else [route])
+    case.n2.shell(f"ip route delete {address}")
+    for (host, name), value in zip(settings, before, strict=True):
+        host.set_sysctls({name: value})
+
+
 @profile("pods-firewalld", "the pod network under firewalld", (), NO_NFTABLES, engine=Docker, firewall=start_firewalld)
 @profile("pods-ufw", "the pod network under ufw", (), NO_NFTABLES, engine=Docker, firewall=enable_ufw)
 @profile("pods-podman", "the pod network with Podman", ("iptables",), NO_NFTABLES, engine=Podman)
@@ -110,6 +134,7 @@ def every_path(case, engine, firewall=None):
     balanced = balanced_paths(pods)
     pods.expect_working("direct routes", balanced)
     expect_names(pods)
+    expect_ignored_redirect(pods)
     again = create_network(case.n1, pods.engine.command[0]).output
     case.expect("creating the network again changes nothing", [] if again.count("\n") == 0 else [again])
     case.n1.set_sysctls(dict.fromkeys(NETFILTER_SYSCTLS, 0))
