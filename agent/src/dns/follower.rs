@@ -1,12 +1,13 @@
 //! The zone stream to a server. It keeps the agent's zone current and carries its read barriers.
 //!
-//! It has its own connection, and leaves a server as soon as that fails to confirm a barrier.
+//! It has its own connection, and leaves a server as soon as that fails to confirm a barrier, or another is faster.
 //!
 //! Invariant: barrier n counts as passed only when a server has echoed a number of at least n, which was sent after n was
 //! requested.
 
 use super::members::Members;
 use super::receiver::Receiver;
+use super::server_choice::{COMPARISON_INTERVAL, find_faster};
 use super::store::ZoneStore;
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::root_cause;
@@ -17,7 +18,6 @@ use fairlead_proto::v1::node_dns_client::NodeDnsClient;
 use fairlead_server_dns::{ReadFailed, SharedZone, ZoneData, ZoneSource};
 use futures::future::BoxFuture;
 use rand::Rng as _;
-use std::convert::Infallible;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,6 +59,25 @@ impl FollowedZone {
         let progress = watch::Sender::new(Progress { passed: 0, is_reachable: true });
         Self { zone: SharedZone::new(data), cluster_id, requested: watch::Sender::new(1), progress }
     }
+
+    /// Waits until `count` more barriers have been requested.
+    pub async fn until_requested(&self, count: u64) {
+        let goal = *self.requested.borrow() + count;
+        drop(self.requested.subscribe().wait_for(|requested| *requested >= goal).await);
+    }
+
+    /// Returns the request that opens a stream at the zone's position.
+    pub fn first_request(&self, barrier: u64) -> ZoneRequest {
+        let data = self.zone.read();
+        let known = Some(&self.cluster_id).filter(|id| !id.is_empty());
+        ZoneRequest {
+            cluster_id: known.unwrap_or(&data.settings().cluster_id).clone(),
+            history_id: data.settings().history_id.clone(),
+            // The saved zone is not resumed: the servers' data may have been replaced with an older copy meanwhile.
+            revision: if self.progress.borrow().passed > 0 { data.revision() } else { 0 },
+            barrier,
+        }
+    }
 }
 
 impl ZoneSource for FollowedZone {
@@ -86,7 +105,7 @@ impl ZoneSource for FollowedZone {
 }
 
 /// Connects to a server with the certificate that the node has now.
-async fn connect(
+pub(super) async fn connect(
     certificate: &NodeCertificate,
     server: &str,
 ) -> Result<NodeDnsClient<Channel>, Box<dyn Error + Send + Sync>> {
@@ -104,6 +123,7 @@ pub(super) struct Follower {
     store: Option<ZoneStore>,
     /// Replaces the servers' TTL.
     ttl_seconds: Option<u32>,
+    next_comparison: Instant,
 }
 
 impl Follower {
@@ -113,7 +133,7 @@ impl Follower {
         store: Option<ZoneStore>,
         ttl_seconds: Option<u32>,
     ) -> Self {
-        Self { followed, members, store, ttl_seconds }
+        Self { followed, members, store, ttl_seconds, next_comparison: Instant::now() }
     }
 
     /// Maintains a stream to one of the servers and saves the members, forever.
@@ -132,7 +152,15 @@ impl Follower {
             let (servers, started) = (self.members.certificate.servers(), Instant::now());
             let Some(server) = servers.get(index % servers.len().max(1)) else { return };
             let passed = self.followed.progress.borrow().passed;
-            let Err(error) = self.follow(server).await;
+            let mut server = server.clone();
+            let error = loop {
+                match self.follow(&server).await {
+                    Ok(faster) => server = faster,
+                    Err(error) => break error,
+                }
+                tracing::debug!(server, "moving the DNS zone stream to a faster server");
+                self.next_comparison = Instant::now() + COMPARISON_INTERVAL;
+            };
             let reason = root_cause(&*error);
             tracing::debug!(server, reason, "the DNS zone stream ended");
             if self.followed.progress.borrow().passed > passed && started.elapsed() > STABLE_AFTER {
@@ -153,13 +181,19 @@ impl Follower {
         }
     }
 
-    /// Runs one stream and returns why it ended.
-    async fn follow(&mut self, server: &str) -> Result<Infallible, Box<dyn Error + Send + Sync>> {
+    /// Runs one stream until it fails, or returns a faster server.
+    async fn follow(&mut self, server: &str) -> Result<String, Box<dyn Error + Send + Sync>> {
         let mut client = connect(&self.members.certificate, server).await?;
         let mut messages = timeout(OPEN_TIMEOUT, client.follow(self.requests())).await??.into_inner();
         let (mut requested, mut receiver) = (self.followed.requested.subscribe(), Receiver::default());
         // The time from which a pending barrier's timeout counts.
         let mut pending_since = Some(Instant::now());
+        let (certificate, followed) = (self.members.certificate.clone(), self.followed.clone());
+        let pause = sleep_until(self.next_comparison);
+        let mut faster = Box::pin(async {
+            pause.await;
+            find_faster(&certificate, &followed, server).await
+        });
         loop {
             tokio::select! {
                 biased;
@@ -178,6 +212,7 @@ impl Follower {
                 () = sleep_until(pending_since.unwrap_or_else(Instant::now) + BARRIER_TIMEOUT), if pending_since.is_some() => {
                     return Err("the server did not confirm a read in time".into());
                 }
+                faster = &mut faster => return Ok(faster),
             }
         }
     }
@@ -185,15 +220,8 @@ impl Follower {
     /// Returns the requests of a new stream: the zone's position, and then each new barrier.
     fn requests(&self) -> impl tokio_stream::Stream<Item = ZoneRequest> + use<> {
         let mut requested = self.followed.requested.subscribe();
-        let data = self.followed.zone.read();
-        let known = Some(&self.followed.cluster_id).filter(|id| !id.is_empty());
-        let first = ZoneRequest {
-            cluster_id: known.unwrap_or(&data.settings().cluster_id).clone(),
-            history_id: data.settings().history_id.clone(),
-            // The saved zone is not resumed: the servers' data may have been replaced with an older copy meanwhile.
-            revision: if self.followed.progress.borrow().passed > 0 { data.revision() } else { 0 },
-            barrier: *requested.borrow_and_update(),
-        };
+        let barrier = *requested.borrow_and_update();
+        let first = self.followed.first_request(barrier);
         let later =
             WatchStream::from_changes(requested).map(|barrier| ZoneRequest { barrier, ..ZoneRequest::default() });
         tokio_stream::once(first).chain(later)

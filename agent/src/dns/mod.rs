@@ -2,11 +2,12 @@
 //!
 //! `follower` keeps the copy current and passes read barriers to a server, `receiver` applies what it sends, and `store`
 //! saves it, so that names resolve after a restart without any server. `members` keeps the servers that the stream
-//! names.
+//! names, and `server_choice` finds the fastest of them.
 
 mod follower;
 mod members;
 mod receiver;
+mod server_choice;
 pub(crate) mod standby;
 mod store;
 

@@ -1,0 +1,72 @@
+//! Finds a server that confirms reads sooner than the one that the zone stream uses.
+//!
+//! A follower of three members takes half as long as their leader, and a server in another site adds its round trip. The
+//! comparison uses streams of its own, so a slow or dead server delays no query.
+
+use super::follower::{FollowedZone, connect};
+use crate::sync::certificate::NodeCertificate;
+use fairlead_proto::v1::ZoneRequest;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+/// Servers are compared only by an agent that makes this many reads within [`BUSY_WINDOW`].
+const BUSY_READS: u64 = 100;
+const BUSY_WINDOW: Duration = Duration::from_secs(10);
+/// The minimum time between two comparisons.
+pub(super) const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest of this many reads counts.
+const SAMPLES: u64 = 16;
+const SAMPLING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns a server that is clearly faster than `current`, once there is one.
+pub(super) async fn find_faster(certificate: &NodeCertificate, zone: &FollowedZone, current: &str) -> String {
+    loop {
+        while timeout(BUSY_WINDOW, zone.until_requested(BUSY_READS)).await.is_err() {}
+        let mut times = Vec::new();
+        for server in certificate.servers() {
+            let time = timeout(SAMPLING_TIMEOUT, read_time(certificate, zone, &server)).await;
+            times.extend(time.ok().flatten().map(|time| (time, server)));
+        }
+        if let Some(server) = clearly_faster(&times, current) {
+            return server.to_owned();
+        }
+        sleep(COMPARISON_INTERVAL).await;
+    }
+}
+
+/// Returns the fastest server if it saves a quarter of the time. Less may be noise.
+fn clearly_faster<'a>(times: &'a [(Duration, String)], current: &str) -> Option<&'a str> {
+    let (own, _) = times.iter().find(|(_, server)| server == current)?;
+    times.iter().min().filter(|(time, _)| *time < *own * 3 / 4).map(|(_, server)| server.as_str())
+}
+
+async fn read_time(certificate: &NodeCertificate, zone: &FollowedZone, server: &str) -> Option<Duration> {
+    let mut client = connect(certificate, server).await.ok()?;
+    let (requests, queue) = mpsc::channel(1);
+    requests.send(zone.first_request(0)).await.ok()?;
+    let mut messages = client.follow(ReceiverStream::new(queue)).await.ok()?.into_inner();
+    let mut shortest = Duration::MAX;
+    for barrier in 1..=SAMPLES {
+        let started = Instant::now();
+        requests.send(ZoneRequest { barrier, ..ZoneRequest::default() }).await.ok()?;
+        while messages.message().await.ok()??.barrier < barrier {}
+        shortest = shortest.min(started.elapsed());
+    }
+    Some(shortest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moves_only_for_a_clear_gain() {
+        let times = [("a", 600), ("b", 300), ("c", 380)].map(|(name, us)| (Duration::from_micros(us), name.to_owned()));
+        assert_eq!(clearly_faster(&times, "a"), Some("b"));
+        assert_eq!(clearly_faster(&times, "b"), None);
+        assert_eq!(clearly_faster(&times, "c"), None);
+        assert_eq!(clearly_faster(&times, "not measured"), None);
+    }
+}
