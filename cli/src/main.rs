@@ -4,9 +4,11 @@
 #[macro_use]
 mod console;
 
+mod allocator;
 mod client;
 mod daemon;
 pub mod dev_discovery;
+mod error_text;
 mod help;
 mod host_dns;
 mod man;
@@ -17,17 +19,7 @@ mod telemetry;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use std::process::ExitCode;
-use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
-
-#[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
-
-/// jemalloc's settings, which the variable `_RJEM_MALLOC_CONF` overrides. By default it has four arenas per core, and each arena
-/// and thread keeps free memory of its own.
-#[allow(unsafe_code, reason = "jemalloc finds its settings by this symbol's name")]
-#[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_max:1024\0";
 
 /// Kubernetes Services for plain hosts.
 #[derive(Parser)]
@@ -64,6 +56,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    allocator::tune_c_library();
     let matches = command_tree().try_get_matches();
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
     let cli = match matches.and_then(|matches| parse(&matches)) {
@@ -129,7 +122,7 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::finish_log(Some(&format!("error: {error:#}")));
+            telemetry::finish_log(Some(&format!("error: {}", error_text::with_causes(&error))));
             ExitCode::FAILURE
         }
     }

@@ -78,7 +78,7 @@ pub fn request_error(failure: Failure) -> anyhow::Error {
 
 /// Converts an error and its causes to the failure of a command.
 pub fn command_failure(error: anyhow::Error) -> Failure {
-    Failure::local(format!("{error:#}"))
+    Failure::local(crate::error_text::with_causes(&error))
 }
 
 /// Reads the administrator's configuration if this host is a server.

@@ -226,7 +226,7 @@ fn to_json(Summary { contents, is_encrypted }: &Summary) -> serde_json::Value {
 }
 
 async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let to_failure = |error: anyhow::Error| Failure::local(format!("{error:#}"));
+    let to_failure = |error: anyhow::Error| Failure::local(crate::error_text::with_causes(&error));
     let name = args.name.clone().map_or_else(host_name, Ok).map_err(to_failure)?;
     let initial_members = match &args.initial_cluster {
         Some(text) => settings::parse_initial_cluster(text).map_err(to_failure)?,

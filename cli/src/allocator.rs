@@ -1,0 +1,23 @@
+//! The settings of the two allocators: jemalloc for Rust, and the C library's for RocksDB.
+
+use tikv_jemallocator::Jemalloc;
+
+#[global_allocator]
+static ALLOCATOR: Jemalloc = Jemalloc;
+
+/// jemalloc's settings, which the variable `_RJEM_MALLOC_CONF` overrides. By default it has four arenas per core, and each arena
+/// and thread keeps free memory of its own.
+#[allow(unsafe_code, reason = "jemalloc finds its settings by this symbol's name")]
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_max:1024\0";
+
+/// Makes glibc return the blocks of RocksDB's write buffers when they are freed. By default it raises this threshold
+/// after the first one, and keeps the later ones in an arena per thread. Call this before starting any thread.
+#[allow(unsafe_code, reason = "no safe wrapper exists")]
+pub(crate) fn tune_c_library() {
+    #[cfg(target_env = "gnu")]
+    for (setting, value) in [(nix::libc::M_ARENA_MAX, 1), (nix::libc::M_MMAP_THRESHOLD, 128 * 1024)] {
+        // SAFETY: `mallopt` takes no pointers, and no other thread uses `malloc` yet.
+        unsafe { nix::libc::mallopt(setting, value) };
+    }
+}
