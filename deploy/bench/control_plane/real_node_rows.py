@@ -26,6 +26,8 @@ IDLE_SECONDS = 20
 LIMIT_SECONDS = 180
 # Longer than a node's grace period, so that a node that a fault has cut off would be declared dead.
 AFTERMATH_SECONDS = 45
+# Real servers have cores of their own. At the same priority as hundreds of busy agents, they would lose their quorum.
+AGENT_NICENESS = 19
 
 
 class Fleet:
@@ -241,6 +243,7 @@ def scale(bench: Bench, figures: Figures, counts: list[int]) -> None:
     for count in counts:
         bench.announce(f"{count} real agents with the pod network")
         fleet = Fleet(bench, count)
+        fleet.cluster.agent_niceness = AGENT_NICENESS
         values = costs(fleet)
         bench.announce(f"faults, after {json.dumps({name: round(value, 2) for name, value in values.items()})}")
         values |= faults(fleet)

@@ -59,6 +59,7 @@ class Cluster:
         self.lab, self.binary = lab, binary
         self.directory = lab.work / name
         self.processes: list[Process] = []
+        self.agent_niceness = 0
         self.hosts = [lab.add_host(f"{name}-{number}") for number in range(1, servers + 1)]
         self.addresses = ",".join(f"{host.address}:7400" for host in self.hosts)
         run(binary, "--server", self.addresses, "cert", "init", self.directory)
@@ -72,9 +73,10 @@ class Cluster:
         self.kubeconfig = self.directory / "kubeconfig.yaml"
         self.kubeconfig.write_text(self.cli("kubeconfig"))
 
-    def start(self, host: Host, *arguments: str | Path) -> Process:
+    def start(self, host: Host, *arguments: str | Path, niceness: int = 0) -> Process:
         # A variable instead of the flag, because a baseline may be older than forwarding.
-        process = self.lab.start(host.name, host, "env", "FAIRLEAD_DNS_UPSTREAM=none", self.binary, *arguments)
+        prefix = ("nice", "-n", str(niceness), "env", "FAIRLEAD_DNS_UPSTREAM=none")
+        process = self.lab.start(host.name, host, *prefix, self.binary, *arguments)
         self.processes.append(process)
         return process
 
@@ -115,4 +117,5 @@ class Cluster:
             *("agent", "--server", self.addresses, "--token-file", token, "--node-name", name, "--mode", mode),
             *("--state-dir", self.directory / name, "--workloads-dir", workloads or self.directory / "no-workloads"),
             *("--systemd", "off", "--container-socket", "off", *flags),
+            niceness=self.agent_niceness,
         )

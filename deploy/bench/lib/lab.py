@@ -100,6 +100,9 @@ class Lab:
             f"address add {BRIDGE_ADDRESS}/{PREFIX_LENGTH} dev br0\n"
         )
         run("ip", "-batch", "-", stdin=commands)
+        # The bridge stands for a switch, which has no firewall.
+        for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-*"):
+            setting.write_text("0")
 
     def add_host(self, name: str) -> Host:
         host = Host(name, str(IPv4Address(BRIDGE_ADDRESS) + 10 + len(self.hosts)))
