@@ -1,11 +1,12 @@
 //! Finds a server that confirms reads sooner than the one that the zone stream uses.
 //!
-//! A follower of three members takes half as long as their leader, and a server in another site adds its round trip. The
+//! A follower of three members takes a third as long as their leader, and a server in another site adds its round trip. The
 //! comparison uses streams of its own, so a slow or dead server delays no query.
 
 use super::follower::{FollowedZone, connect};
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::v1::ZoneRequest;
+use fairlead_server_dns::COSTLY_READS_HEADER;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,6 +19,8 @@ const BUSY_WINDOW: Duration = Duration::from_secs(10);
 pub(super) const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest of this many reads counts.
 const SAMPLES: u64 = 16;
+/// The leader's time counts this many times. Consecutive reads hide its cost, which is that of waking more processes.
+const COSTLY_WEIGHT: u32 = 3;
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a server that is clearly faster than `current`, once there is one.
@@ -46,15 +49,16 @@ async fn read_time(certificate: &NodeCertificate, zone: &FollowedZone, server: &
     let mut client = connect(certificate, server).await.ok()?;
     let (requests, queue) = mpsc::channel(1);
     requests.send(zone.first_request(0)).await.ok()?;
-    let mut messages = client.follow(ReceiverStream::new(queue)).await.ok()?.into_inner();
-    let mut shortest = Duration::MAX;
+    let response = client.follow(ReceiverStream::new(queue)).await.ok()?;
+    let weight = if response.metadata().contains_key(COSTLY_READS_HEADER) { COSTLY_WEIGHT } else { 1 };
+    let (mut messages, mut shortest) = (response.into_inner(), SAMPLING_TIMEOUT);
     for barrier in 1..=SAMPLES {
         let started = Instant::now();
         requests.send(ZoneRequest { barrier, ..ZoneRequest::default() }).await.ok()?;
         while messages.message().await.ok()??.barrier < barrier {}
         shortest = shortest.min(started.elapsed());
     }
-    Some(shortest)
+    Some(shortest * weight)
 }
 
 #[cfg(test)]

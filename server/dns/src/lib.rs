@@ -43,7 +43,7 @@ pub mod zone;
 pub use config::{Config, Consistency, DnsError, LocalNetworksFn, Options, Role, StalePolicy};
 pub use data::ZoneData;
 pub use listen::Listeners;
-pub use node_local::{NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
+pub use node_local::{COSTLY_READS_HEADER, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
 pub use server::Server;
 pub use service::encode_address;
 pub use source::{ReadFailed, SharedZone, ZoneSource};

@@ -11,6 +11,7 @@ use crate::transport::grpc::framed::{self, Framed, SendFuture};
 use crate::transport::grpc::stream::MessageSender;
 use bytes::Bytes;
 use fairlead_proto::v1::{ZoneMessage, ZoneRequest, ZoneSettings, node_dns_server};
+use fairlead_server_dns::COSTLY_READS_HEADER;
 use futures::future::BoxFuture;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -89,7 +90,14 @@ impl tower::Service<http::Request<Body>> for NodeDnsService {
             if request.uri().path() != FOLLOW_PATH {
                 return Ok(Status::unimplemented("").into_http());
             }
-            Ok(framed::streaming_response(|sender| service.open(Call::new(request, MAX_REQUEST_BYTES), sender)).await)
+            // Of three members, a follower and the leader are a quorum.
+            let is_costly = service.consensus.is_leader() && service.consensus.members().len() == 3;
+            let open = |sender| service.open(Call::new(request, MAX_REQUEST_BYTES), sender);
+            let mut response = framed::streaming_response(open).await;
+            if is_costly {
+                response.headers_mut().insert(COSTLY_READS_HEADER, http::HeaderValue::from_static("true"));
+            }
+            Ok(response)
         })
     }
 }
