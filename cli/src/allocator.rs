@@ -15,6 +15,9 @@ static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_ma
 /// after the first one, and keeps the later ones in an arena per thread. Call this before starting any thread.
 #[allow(unsafe_code, reason = "no safe wrapper exists")]
 pub(crate) fn tune_c_library() {
+    if ["GLIBC_TUNABLES", "MALLOC_ARENA_MAX"].into_iter().any(|name| std::env::var_os(name).is_some()) {
+        return;
+    }
     #[cfg(target_env = "gnu")]
     for (setting, value) in [(nix::libc::M_ARENA_MAX, 1), (nix::libc::M_MMAP_THRESHOLD, 128 * 1024)] {
         // SAFETY: `mallopt` takes no pointers, and no other thread uses `malloc` yet.

@@ -7,7 +7,7 @@
 
 use super::members::Members;
 use super::receiver::Receiver;
-use super::server_choice::{COMPARISON_INTERVAL, find_faster};
+use super::server_choice::{BUSY_READS, COMPARISON_INTERVAL, find_faster};
 use super::store::ZoneStore;
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::root_cause;
@@ -147,20 +147,26 @@ impl Follower {
 
     async fn reconnect(&mut self) {
         let (mut failures, mut backoff) = (0, BACKOFF.0);
-        let first = usize::from(rand::rng().random::<u16>());
-        for index in first.. {
+        let mut index = usize::from(rand::rng().random::<u16>());
+        loop {
             let (servers, started) = (self.members.certificate.servers(), Instant::now());
             let Some(server) = servers.get(index % servers.len().max(1)) else { return };
             let passed = self.followed.progress.borrow().passed;
             let mut server = server.clone();
             let error = loop {
-                match self.follow(&server).await {
+                let ended = self.follow(&server).await;
+                // Only a busy stream can have compared the servers.
+                if ended.is_ok() || self.followed.progress.borrow().passed >= passed + BUSY_READS {
+                    self.next_comparison = Instant::now() + COMPARISON_INTERVAL;
+                }
+                match ended {
                     Ok(faster) => server = faster,
                     Err(error) => break error,
                 }
                 tracing::debug!(server, "moving the DNS zone stream to a faster server");
-                self.next_comparison = Instant::now() + COMPARISON_INTERVAL;
             };
+            // The server that has just failed is tried last.
+            index = servers.iter().position(|known| *known == server).unwrap_or(index) + 1;
             let reason = root_cause(&*error);
             tracing::debug!(server, reason, "the DNS zone stream ended");
             if self.followed.progress.borrow().passed > passed && started.elapsed() > STABLE_AFTER {

@@ -13,14 +13,14 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Servers are compared only by an agent that makes this many reads within [`BUSY_WINDOW`].
-const BUSY_READS: u64 = 100;
+pub(super) const BUSY_READS: u64 = 100;
 const BUSY_WINDOW: Duration = Duration::from_secs(10);
 /// The minimum time between two comparisons.
 pub(super) const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest of this many reads counts.
 const SAMPLES: u64 = 16;
-/// The leader's time counts this many times. Consecutive reads hide its cost, which is that of waking more processes.
-const COSTLY_WEIGHT: u32 = 3;
+/// Added to the leader's time. Consecutive reads hide its cost, which is that of waking more processes.
+const COSTLY_PENALTY: Duration = Duration::from_millis(1);
 const SAMPLING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns a server that is clearly faster than `current`, once there is one.
@@ -50,7 +50,7 @@ async fn read_time(certificate: &NodeCertificate, zone: &FollowedZone, server: &
     let (requests, queue) = mpsc::channel(1);
     requests.send(zone.first_request(0)).await.ok()?;
     let response = client.follow(ReceiverStream::new(queue)).await.ok()?;
-    let weight = if response.metadata().contains_key(COSTLY_READS_HEADER) { COSTLY_WEIGHT } else { 1 };
+    let penalty = if response.metadata().contains_key(COSTLY_READS_HEADER) { COSTLY_PENALTY } else { Duration::ZERO };
     let (mut messages, mut shortest) = (response.into_inner(), SAMPLING_TIMEOUT);
     for barrier in 1..=SAMPLES {
         let started = Instant::now();
@@ -58,7 +58,7 @@ async fn read_time(certificate: &NodeCertificate, zone: &FollowedZone, server: &
         while messages.message().await.ok()??.barrier < barrier {}
         shortest = shortest.min(started.elapsed());
     }
-    Some(shortest * weight)
+    Some(shortest + penalty)
 }
 
 #[cfg(test)]
