@@ -1,4 +1,4 @@
-//! Where an agent's resolver listens.
+//! The constants of node-local DNS that several crates share.
 
 use std::net::Ipv4Addr;
 
