@@ -26,7 +26,7 @@ shellcheck --external-sources --source-path=SCRIPTDIR "${shell[@]}"
 "$tools/ruff" format --quiet --no-cache --config .config/ruff.toml --diff "${python[@]}"
 # The conda client's environment has the type annotations of py-rattler.
 client=$(deploy/build/venv.sh conda-client)
-"$tools/mypy" --strict --no-error-summary --cache-dir=/dev/null --python-executable "$client/python3" "${typed[@]}"
+"$tools/mypy" --strict --explicit-package-bases --no-error-summary --cache-dir=/dev/null --python-executable "$client/python3" "${typed[@]}"
 biome=$(command -v biome) || biome=$(deploy/build/conda.sh biome)/bin/biome
 "$biome" check --error-on-warnings --config-path .config/biome.json "${web[@]}"
 echo "checked ${#shell[@]} shell, ${#python[@]} Python and ${#web[@]} JavaScript and CSS files"

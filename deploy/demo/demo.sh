@@ -379,7 +379,7 @@ for n in 1 2 3; do [ "node$n" = "$dead" ] || lives=$n; done
 servers=10.0.0.1$lives:7400
 case $dead in node1) left=(pod3) ;; node2) left=(pod1 pod3 pod4) ;; node3) left=(pod1 pod4) ;; esac
 # New connections by the clock, whatever becomes of earlier ones.
-ns outside python3 ../test/failover/client.py "$public" 80 --rate $((100 / slow / slow + 1)) --timeout $((10 * slow)) \
+ns outside python3 ../harness/programs/client.py "$public" 80 --rate $((100 / slow / slow + 1)) --timeout $((10 * slow)) \
   --seconds $((5 * slow)) > "$work/connections" &
 load=$!
 pids+=("$load")

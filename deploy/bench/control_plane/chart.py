@@ -1,17 +1,12 @@
-#!/usr/bin/env python3
-"""Draws the README's chart from the --results file of bench_control_plane.py, as SVG."""
+"""Draws the README's chart from the --results file of the control plane benchmark, as SVG."""
 
-import argparse
 import json
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-
-from figures import FAIRLEAD  # noqa: E402
-from kubernetes_row import CREATE, KUBERNETES, LATENCY, MEMORY, writes_per_second  # noqa: E402
+from deploy.bench.control_plane.kubernetes_row import CREATE, KUBERNETES, LATENCY, MEMORY, writes_per_second
+from deploy.bench.lib.figures import FAIRLEAD
+from deploy.harness.arguments import new_parser
 
 WIDTH, MARGIN, BAR_START, BAR_LENGTH, PANEL_HEIGHT, HEADER_HEIGHT = 640, 20, 110, 420, 82, 42
 # The chart has its own background, so it is readable even if the page's theme differs from the browser's.
@@ -70,7 +65,7 @@ def draw(title: str, figures: dict[str, dict[str, float]]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = new_parser(__doc__)
     parser.add_argument("results", type=Path)
     parser.add_argument("chart", type=Path, help="the SVG file to write")
     arguments = parser.parse_args()

@@ -7,12 +7,15 @@ from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address
 
-from figures import FAIRLEAD, Figure, Figures
-from kubernetes_stack import kubeconfig
-from lab import Host, Lab, run
-from launcher import conda_program
-from objects import Pod, Service, create
-from stack import Bench, FairleadStack
+from deploy.bench.control_plane.kubernetes_stack import kubeconfig
+from deploy.bench.control_plane.objects import Pod, Service, create
+from deploy.bench.control_plane.stack import Bench, FairleadStack
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.bench.lib.lab import Lab, output_of
+from deploy.harness.downloads import conda_program
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import wait_until
 
 KUBE_PROXY, HAPROXY, DIRECT = "kube-proxy", "HAProxy", "no rules"
 OPERATIONS = ("a connection", "a round trip", "64 KiB")
@@ -40,28 +43,21 @@ class Site:
     node: Host
     backend: Host
     outside: Host
-    container: str
-
-
-def configure(namespace: str, *commands: str) -> None:
-    run("ip", "-netns", namespace, "-batch", "-", stdin="\n".join(commands) + "\n")
+    container: Host
 
 
 def add_site(lab: Lab, name: str) -> Site:
     node, backend, outside = (lab.add_host(f"{name}-{role}") for role in ("a", "b", "out"))
-    container = f"{name}-container"
-    run("ip", "netns", "add", container)
-    configure(
-        node.name,
+    container = Host.create(f"{name}-container", sysctls={})
+    node.configure(
         "link add docker0 up type bridge",
         f"address add {CONTAINER_GATEWAY}/16 dev docker0",
-        f"link add veth0 up master docker0 type veth peer name eth0 netns {container}",
+        f"link add veth0 up master docker0 type veth peer name eth0 netns {container.name}",
     )
     addressed = ("link set eth0 up", f"address add {CONTAINER_ADDRESS}/16 dev eth0")
-    configure(container, *addressed, f"route add default via {CONTAINER_GATEWAY}")
-    configure(backend.name, f"route add {CONTAINER_ADDRESS} via {node.address}")
-    sysctls = ("ip_forward=1", "conf.all.send_redirects=0", "conf.eth0.send_redirects=0")
-    run(*node.command("sysctl", *(f"net.ipv4.{setting}" for setting in sysctls)))
+    container.configure(*addressed, f"route add default via {CONTAINER_GATEWAY}")
+    backend.configure(f"route add {CONTAINER_ADDRESS} via {node.address}")
+    node.set_sysctls({"ipv4/ip_forward": 1, "ipv4/conf/all/send_redirects": 0, "ipv4/conf/eth0/send_redirects": 0})
     return Site(node, backend, outside, container)
 
 
@@ -77,19 +73,21 @@ def add_services(stack: FairleadStack, site: Site, others: int) -> dict[str, lis
     created = [stack.get(f"/api/v1/{service.path}") for service in services]
     cluster_ips = [service["spec"]["clusterIP"] for service in created]
     public = [service["status"]["loadBalancer"]["ingress"][0]["ip"] for service in created]
-    configure(site.outside.name, *(f"route add {address} via {site.node.address}" for address in public))
+    site.outside.configure(*(f"route add {address} via {site.node.address}" for address in public))
     return {NODE: cluster_ips, CONTAINER: cluster_ips, OUTSIDE: public, UNRELATED: [ip]}
 
 
 def start_kube_proxy(stack: FairleadStack, site: Site, mode: str) -> None:
     """It reads its Services from Fairlead's API."""
-    config = stack.lab.work / "kube-proxy.json"
+    config = WORK / "kube-proxy.json"
     config.write_text(kubeconfig(stack.servers[0], stack.cluster.ca, stack.cluster.identity))
     for host in (site.node, site.backend):
         addresses = [{"type": "InternalIP", "address": host.address}]
         stack.write([[create("Node", host.name, status={"addresses": addresses})]])
         flags = (f"--kubeconfig={config}", f"--proxy-mode={mode}", f"--hostname-override={host.name}")
-        stack.lab.start(f"kube-proxy-{host.name}", host, conda_program("kube-proxy"), *flags, *KUBE_PROXY_FLAGS)
+        stack.lab.start(
+            f"kube-proxy-{host.name}", host, conda_program("kubernetes", "kube-proxy"), *flags, *KUBE_PROXY_FLAGS
+        )
 
 
 def start_haproxy(lab: Lab, site: Site, core: str) -> dict[str, list[str]]:
@@ -97,13 +95,13 @@ def start_haproxy(lab: Lab, site: Site, core: str) -> dict[str, list[str]]:
     lines = ["defaults", "mode tcp", *(f"timeout {phase} 10s" for phase in ("connect", "client", "server"))]
     for port in (PORTS[traffic] for traffic in addresses):
         lines += [f"listen p{port}", f"bind :{port}", f"server backend {site.backend.address}:{port}"]
-    (lab.work / "haproxy.cfg").write_text("\n".join(lines) + "\n")
-    lab.start("haproxy", site.node, "taskset", "--cpu-list", core, "haproxy", "-f", lab.work / "haproxy.cfg")
+    (WORK / "haproxy.cfg").write_text("\n".join(lines) + "\n")
+    lab.start("haproxy", site.node, "taskset", "--cpu-list", core, "haproxy", "-f", WORK / "haproxy.cfg")
     return {traffic: [address] for traffic, address in addresses.items()}
 
 
 def path(site: Site, traffic: str, addresses: list[str]) -> dict[str, object]:
-    client = {CONTAINER: site.container, OUTSIDE: site.outside.name}.get(traffic, site.node.name)
+    client = {CONTAINER: site.container, OUTSIDE: site.outside}.get(traffic, site.node).name
     destinations = [f"{address}:{PORTS[traffic]}" for address in addresses]
     return {"client": client, "backend": site.backend.name, "port": PORTS[traffic], "destinations": destinations}
 
@@ -122,16 +120,16 @@ def start(bench: Bench, mode: str, services: int, core: str) -> dict[tuple[str, 
     plain = sites[DIRECT]
     addresses[DIRECT] = {traffic: [plain.backend.address] for traffic in PORTS}
     # Without rules, the node is a router.
-    configure(plain.outside.name, f"route add {plain.backend.address} via {plain.node.address}")
-    configure(plain.backend.name, f"route add {plain.outside.address} via {plain.node.address}")
+    plain.outside.configure(f"route add {plain.backend.address} via {plain.node.address}")
+    plain.backend.configure(f"route add {plain.outside.address} via {plain.node.address}")
     start_kube_proxy(stack, sites[KUBE_PROXY], mode)
     for host in (sites[FAIRLEAD].node, sites[FAIRLEAD].backend):
-        stack.cluster.start_agent(host, host.name, mode=mode)
-        lab.wait_until(partial(stack.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
+        stack.cluster.start_agent(host, mode=mode)
+        wait_until(partial(stack.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
     stack.cluster.cli("wait", "service/app-0", "--for=programmed", "--timeout=10m")
     for host in (sites[KUBE_PROXY].node, sites[KUBE_PROXY].backend):
         # Its health check passes before the first sync, and this counter is written after it.
-        lab.wait_until(partial(check_synced, host), seconds=900)
+        wait_until(partial(check_synced, host), seconds=900)
     return {
         (traffic, name): path(sites[name], traffic, by_traffic[traffic])
         for traffic in PORTS
@@ -142,7 +140,7 @@ def start(bench: Bench, mode: str, services: int, core: str) -> dict[tuple[str, 
 
 def check_synced(host: Host) -> None:
     synced = '^kubeproxy_sync_proxy_rules_duration_seconds_count{ip_family="IPv4"} [1-9]'
-    run(*host.command("sh", "-c", f"curl --silent http://127.0.0.1:10249/metrics | grep '{synced}'"))
+    host.shell(f"curl --silent http://127.0.0.1:10249/metrics | grep '{synced}'")
 
 
 def measure(bench: Bench, figures: Figures, mode: str, services: int) -> None:
@@ -152,8 +150,10 @@ def measure(bench: Bench, figures: Figures, mode: str, services: int) -> None:
     client = ("taskset", "--cpu-list", core, bench.examples / "path_cost", "--turns")
     text = json.dumps(list(paths.values()))
     # Agents may have ejected the endpoints while nothing listened.
-    bench.lab.wait_until(partial(run, *client, "3", stdin=text))
-    turns = dict(zip(paths, json.loads(run(*client, str(TURNS_PER_ROUND * bench.rounds), stdin=text)), strict=True))
+    wait_until(partial(output_of, *client, "3", stdin=text))
+    turns = dict(
+        zip(paths, json.loads(output_of(*client, str(TURNS_PER_ROUND * bench.rounds), stdin=text)), strict=True)
+    )
     for traffic in PORTS:
         for index, operation in enumerate(OPERATIONS):
             micros = {name: [turn[index] for turn in turns[kind, name]] for kind, name in paths if kind == traffic}

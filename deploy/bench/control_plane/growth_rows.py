@@ -3,11 +3,11 @@
 import statistics
 from dataclasses import dataclass, replace
 
-import usage
-from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError
-from objects import NODE, Line, Pod, Service, create, one_pod_each
-from stack import Bench, FairleadStack
+from deploy.bench.control_plane.objects import NODE, Line, Pod, Service, create, one_pod_each
+from deploy.bench.control_plane.stack import Bench, FairleadStack
+from deploy.bench.lib import usage
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.system import Failure
 
 PODS_PER_SERVICE, PODS_PER_NODE = 10, 100
 SINGLE_CHANGES, READINESS_CHANGES = 200, 15
@@ -36,7 +36,7 @@ def create_other_nodes(stack: FairleadStack, pods: list[Pod]) -> None:
 def cost_of(stack: FairleadStack, step: str, batches: list[list[Line]], clients: int | None = None) -> Values:
     """Sends the batches one after another, and returns what the servers and the agent used for each write."""
     if not (agent := stack.proxy):
-        raise BenchError("the agent is not running")
+        raise Failure("the agent is not running")
 
     def counters() -> Values:
         return {
@@ -69,7 +69,7 @@ def behind_services(bench: Bench, pod_count: int, service_count: int) -> Values:
     values["servers' RSS (MiB)"] = usage.rss_mib(stack.control_plane)
     values["servers' peak RSS (MiB)"] = usage.peak_rss_mib(stack.control_plane)
     values["agent's RSS (MiB)"] = usage.rss_mib([stack.proxy] if stack.proxy else [])
-    metrics = stack.cluster.metrics(stack.cluster.hosts[0])
+    metrics = stack.cluster.servers[0].metrics()
     values["watch window (revisions)"] = (
         metrics["fairlead_state_revision"] - metrics["fairlead_state_compacted_revision"]
     )

@@ -2,19 +2,21 @@
 
 import json
 import math
-import resource
 import statistics
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from cluster import http_get, read_metrics
-from figures import FAIRLEAD, Figure, Figures
-from kubernetes_stack import Etcd
-from lab import BenchError, Process, cpu_seconds, run
-from objects import create, one_pod_each
-from stack import Bench, FairleadStack, encode
+from deploy.bench.control_plane.kubernetes_stack import Etcd
+from deploy.bench.control_plane.objects import create, one_pod_each
+from deploy.bench.control_plane.stack import Bench, FairleadStack, encode
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.bench.lib.lab import output_of
+from deploy.bench.lib.usage import client_cpu_seconds, cpu_seconds
+from deploy.harness.process import Process, wait_until
+from deploy.harness.rest import read_metrics, request
+from deploy.harness.system import Failure
 
 ETCD = "etcd"
 WRITE_CLIENTS = (1, 128, 512)
@@ -29,48 +31,36 @@ class Store:
     flags: list[str]
     processes: list[Process]
     revision: Callable[[], float]
-    # Starts the member with this index again, and waits until it serves.
-    restart: Callable[[int], Process]
+    # Waits until the member with this index serves.
+    wait_for_member: Callable[[int], None]
 
 
 def start_stores(bench: Bench) -> dict[str, Store]:
     """Both run at once. The idle one uses about 1% of a core."""
     stack, etcd = FairleadStack(bench), Etcd(bench.lab)
 
-    def restart_server(index: int) -> Process:
-        process = stack.cluster.start_server(stack.cluster.hosts[index])
-        bench.lab.wait_until(partial(http_get, stack.servers[index], "/readyz", stack.tls))
-        return process
-
-    def restart_etcd(index: int) -> Process:
-        process = etcd.start(etcd.hosts[index])
-        etcd.wait_until_healthy()
-        return process
+    def wait_for_server(index: int) -> None:
+        wait_until(partial(request, stack.servers[index], "/readyz", stack.tls))
 
     def etcd_revision() -> float:
         return max(read_metrics(address)["etcd_debugging_mvcc_current_revision"] for address in etcd.addresses)
 
-    ours = ["--on", "fairlead", "--servers", stack.cluster.addresses, *stack.tls_flags]
+    ours = ["--on", "fairlead", "--servers", ",".join(stack.cluster.grpc), *stack.tls_flags]
     theirs = ["--on", "etcd", "--servers", ",".join(etcd.addresses)]
     return {
-        FAIRLEAD: Store(ours, stack.control_plane, stack.resource_version, restart_server),
-        ETCD: Store(theirs, etcd.processes, etcd_revision, restart_etcd),
+        FAIRLEAD: Store(ours, stack.control_plane, stack.resource_version, wait_for_server),
+        ETCD: Store(theirs, etcd.processes, etcd_revision, lambda _: etcd.wait_until_healthy()),
     }
-
-
-def client_cpu_seconds() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
 
 
 def write_once(bench: Bench, store: Store, clients: int, profile: str) -> dict[Figure, float]:
     flags = ("--op", "write", "--clients", str(clients), "--seconds", str(bench.seconds), "--json")
     with bench.profile(profile, store.processes):
         revision, server_cpu, client_cpu = store.revision(), cpu_seconds(store.processes), client_cpu_seconds()
-        result = json.loads(run(bench.examples / "load", "load", *store.flags, *flags))
+        result = json.loads(output_of(bench.examples / "load", "load", *store.flags, *flags))
         server_cpu, client_cpu = cpu_seconds(store.processes) - server_cpu, client_cpu_seconds() - client_cpu
     if (changes := store.revision() - revision) < result["count"]:
-        raise BenchError(f"{result['count']} writes made only {changes:.0f} revisions")
+        raise Failure(f"{result['count']} writes made only {changes:.0f} revisions")
     event = f"gRPC writes, {clients} at a time"
     return {
         Figure(event, "writes per second", 0, ratio_at_least=1, better="higher"): result["count"] / result["seconds"],
@@ -95,12 +85,14 @@ def writes(bench: Bench, figures: Figures) -> None:
 
 def stop_leader(bench: Bench, store: Store) -> float:
     """Returns the longest time between two writes through a follower after the leader gets SIGTERM."""
-    pids = [str(process.child.pid) for process in store.processes]
-    gap, pid = run(bench.examples / "load", "failover", *store.flags, "--pids", ",".join(pids), "--planned").split()
+    pids = [str(process.pid) for process in store.processes]
+    gap, pid = output_of(
+        bench.examples / "load", "failover", *store.flags, "--pids", ",".join(pids), "--planned"
+    ).split()
     index = pids.index(pid)
-    store.processes[index].child.wait()
-    bench.lab.processes.remove(store.processes[index])
-    store.processes[index] = store.restart(index)
+    store.processes[index].wait()
+    store.processes[index].start()
+    store.wait_for_member(index)
     return float(gap)
 
 
@@ -127,7 +119,9 @@ def fan_out(bench: Bench, figures: Figures, agents: int, changes: int) -> None:
     stack.write([[create("Node", pod.node), pod.service.create(), pod.create_running()]])
     stack.check_endpoints([pod])
     with bench.profile("fan-out", stack.processes):
-        output = run(*stack.client(*stack.simulated_agents(agents), "--changes", changes), stdin=encode([pod.flip()]))
+        output = output_of(
+            *stack.client(*stack.simulated_agents(agents), "--changes", changes), stdin=encode([pod.flip()])
+        )
     result = json.loads(output)
     latencies, deliveries = sorted(result["latencies_ms"]), agents * changes
     event = f"{changes:,} changes to {agents:,} agents"

@@ -5,11 +5,11 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-import usage
-from figures import FAIRLEAD, Figure, Figures
-from kubernetes_stack import KubernetesStack
-from objects import NODE, create, one_pod_each
-from stack import Bench, FairleadStack, Stack, Writes
+from deploy.bench.control_plane.kubernetes_stack import KubernetesStack
+from deploy.bench.control_plane.objects import NODE, create, one_pod_each
+from deploy.bench.control_plane.stack import Bench, FairleadStack, Stack, Writes
+from deploy.bench.lib import usage
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
 
 KUBERNETES = "Kubernetes"
 STACKS: dict[str, Callable[[Bench], Stack]] = {FAIRLEAD: FairleadStack, KUBERNETES: KubernetesStack}

@@ -4,11 +4,15 @@ import json
 from functools import partial
 from pathlib import Path
 
-from cluster import http_get
-from lab import Host, Lab, Process, run
-from launcher import conda_program
-from objects import NODE
-from stack import Bench, Stack
+from deploy.bench.control_plane.objects import NODE
+from deploy.bench.control_plane.stack import Bench, Stack
+from deploy.bench.lib.lab import Lab
+from deploy.harness.downloads import conda_program
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process, wait_until
+from deploy.harness.rest import request
+from deploy.harness.system import run
 
 # At the default of 20 requests per second, the controllers alone would need minutes for 5,000 Services.
 CONTROLLER_RATE = ("--kube-api-qps=2000", "--kube-api-burst=2000")
@@ -32,14 +36,14 @@ class Etcd:
         return self.lab.start(
             host.name,
             host,
-            *("etcd", "--name", host.name, "--data-dir", self.lab.work / host.name, "--initial-cluster", members),
+            *("etcd", "--name", host.name, "--data-dir", WORK / host.name, "--initial-cluster", members),
             *("--listen-client-urls", client, "--advertise-client-urls", client),
             *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
         )
 
     def wait_until_healthy(self) -> None:
         for address in self.addresses:
-            self.lab.wait_until(partial(http_get, address, "/health"))
+            wait_until(partial(request, address, "/health"))
 
 
 def issue_certificate(directory: Path, name: str, subject: str, *extensions: str) -> Path:
@@ -73,7 +77,7 @@ class KubernetesStack(Stack):
     quiet_seconds, pause_ms = 1, 1500
 
     def __init__(self, bench: Bench) -> None:
-        lab, directory = bench.lab, bench.lab.work / "kubernetes"
+        lab, directory = bench.lab, WORK / "kubernetes"
         directory.mkdir()
         etcd = Etcd(lab)
         host = lab.add_host("kube-apiserver")
@@ -95,15 +99,15 @@ class KubernetesStack(Stack):
             *("--service-account-issuer=https://kubernetes.default.svc", "--service-cluster-ip-range=10.96.0.0/12"),
             "--authorization-mode=Node,RBAC",
         )
-        lab.wait_until(partial(http_get, server, "/readyz", self.tls))
+        wait_until(partial(request, server, "/readyz", self.tls))
         flags = (self.kubeconfig_flag, "--leader-elect=false", CONTROLLERS, *CONTROLLER_RATE)
         controllers = self.start("kube-controller-manager", lab.add_host("controllers"), *flags)
         self._control_plane = [*etcd.processes, apiserver, controllers]
         # Pods are rejected until the controller has created this.
-        lab.wait_until(partial(self.get, "/api/v1/namespaces/default/serviceaccounts/default"))
+        wait_until(partial(self.get, "/api/v1/namespaces/default/serviceaccounts/default"))
 
     def start(self, program: str, host: Host, *flags: str) -> Process:
-        return self.lab.start(program, host, conda_program(program), *flags)
+        return self.lab.start(program, host, conda_program("kubernetes", program), *flags)
 
     @property
     def control_plane(self) -> list[Process]:

@@ -13,12 +13,15 @@ import threading
 import time
 from collections.abc import Callable
 
-import usage
-from cluster import IS_LEADER
-from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, Process, entered, run
-from objects import TARGET_PORT
-from stack import Bench, FairleadStack
+from deploy.bench.control_plane.objects import TARGET_PORT
+from deploy.bench.control_plane.stack import Bench, FairleadStack
+from deploy.bench.lib import usage
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.cluster import IS_LEADER
+from deploy.harness.network import Host
+from deploy.harness.objects import save_workload, workloads_directory
+from deploy.harness.process import Process, require_all_running, started_processes
+from deploy.harness.system import Failure
 
 SERVICES = 200
 NODES_PER_SERVICE = 10
@@ -33,16 +36,15 @@ AGENT_NICENESS = 19
 class Fleet:
     """Three servers and agents with default settings, whose endpoints have a readiness probe."""
 
-    def __init__(self, bench: Bench, count: int) -> None:
+    def __init__(self, bench: Bench, count: int, agent_niceness: int = 0) -> None:
         self.bench, self.lab, self.stack = bench, bench.lab, FairleadStack(bench)
-        self.cluster = self.stack.cluster
-        self.servers = dict(zip(self.cluster.hosts, self.stack.control_plane, strict=True))
+        self.cluster, self.servers, self.agent_niceness = self.stack.cluster, self.stack.cluster.servers, agent_niceness
         self.hosts = [self.lab.add_host(f"n{number:04}") for number in range(count)]
         self.groups = max(1, count // NODES_PER_SERVICE)
         self.agents: dict[Host, Process] = {}
         self.listeners = selectors.DefaultSelector()
         for host in self.hosts:
-            with entered(host):
+            with host.entered():
                 self.listeners.register(socket.create_server(("", TARGET_PORT)), selectors.EVENT_READ)
         self.is_closed = threading.Event()
         self.acceptor = threading.Thread(target=self.accept, daemon=True)
@@ -67,8 +69,8 @@ class Fleet:
     def seconds_until(self, what: str, holds: Callable[[], bool], started: float | None = None) -> float:
         started = started or time.monotonic()
         while time.monotonic() < started + LIMIT_SECONDS:
-            self.lab.check_running()
-            with contextlib.suppress(BenchError):
+            require_all_running()
+            with contextlib.suppress(Failure):
                 if holds():
                     return time.monotonic() - started
             # Asking takes CPU time from the cluster.
@@ -77,19 +79,16 @@ class Fleet:
         unready = [agent for host, agent in self.agents.items() if host.name not in ready]
         logs = "".join(f"\n--- {agent.name}\n{agent.log.read_text()[-1000:]}" for agent in unready[:3])
         load = f"{len(unready)} nodes are not ready, and the load average is {os.getloadavg()[0]:.0f}"
-        raise BenchError(f"after {LIMIT_SECONDS} s, it is not true that {what}; {load}{logs}")
+        raise Failure(f"after {LIMIT_SECONDS} s, it is not true that {what}; {load}{logs}")
 
     def join(self) -> float:
         """Starts all agents at once, and returns the seconds until every node is ready."""
         started = time.monotonic()
         for number, host in enumerate(self.hosts):
-            workloads = self.lab.work / f"{host.name}-workloads"
-            workloads.mkdir()
-            labels = {"app": "web", "group": f"g{number % self.groups}"}
-            workload = {"apiVersion": "fairlead.io/v1", "kind": "Workload", "name": "web", "labels": labels}
-            probe = {"ports": [TARGET_PORT], "readinessProbe": {"tcpSocket": {"port": TARGET_PORT}}}
-            (workloads / "web.json").write_text(json.dumps(workload | probe))
-            self.agents[host] = self.cluster.start_agent(host, host.name, workloads=workloads)
+            workloads, labels = workloads_directory(host), {"app": "web", "group": f"g{number % self.groups}"}
+            probe = {"tcpSocket": {"port": TARGET_PORT}}
+            save_workload(workloads, "web", labels=labels, ports=[TARGET_PORT], readinessProbe=probe)
+            self.agents[host] = self.cluster.start_agent(host, workloads=workloads, niceness=self.agent_niceness)
         return self.seconds_until("all nodes are ready", lambda: len(self.ready_since()) == len(self.hosts), started)
 
     def ready_since(self) -> dict[str, str]:
@@ -118,10 +117,10 @@ class Fleet:
             }
             for name, by in selectors_by_name.items()
         ]
-        started, text = time.monotonic(), "\n---\n".join(map(json.dumps, documents))
-        output = self.cluster.cli("apply", "--wait=programmed", f"--timeout={LIMIT_SECONDS}s", "-f", "-", stdin=text)
+        started = time.monotonic()
+        output = self.cluster.apply(documents, "--wait=programmed", f"--timeout={LIMIT_SECONDS}s").stdout
         if f"programmed on {len(self.hosts)} nodes" not in output:
-            raise BenchError(f"not every node was waited for: {output[-200:]}")
+            raise Failure(f"not every node was waited for: {output[-200:]}")
         return time.monotonic() - started
 
     def burst(self) -> float:
@@ -129,7 +128,7 @@ class Fleet:
         self.seconds_until("all pods are ready", self.has_all_pods)
         time.sleep(5)
         groups = {f"app-{number}": {"group": f"g{number % self.groups}"} for number in range(1, SERVICES)}
-        with self.bench.profile(f"burst-{len(self.hosts)}", self.lab.processes):
+        with self.bench.profile(f"burst-{len(self.hosts)}", started_processes()):
             return self.apply({"all": {"app": "web"}} | groups)
 
     def has_all_pods(self) -> bool:
@@ -140,23 +139,17 @@ class Fleet:
     def cpu_seconds(self) -> tuple[float, float]:
         """Returns what the mean agent and all servers together have used."""
         agents = statistics.mean(map(usage.cpu_seconds_with_children, self.agents.values()))
-        return agents, sum(server.cpu_seconds() for server in self.servers.values())
+        return agents, usage.cpu_seconds(self.servers)
 
     def is_connected(self) -> bool:
-        return sum(self.cluster.metrics(host)["fairlead_sync_nodes"] for host in self.servers) == len(self.hosts)
-
-    def kill_servers(self, hosts: list[Host]) -> None:
-        self.lab.stop(*(self.servers.pop(host) for host in hosts), kill=True)
-
-    def start_servers(self, hosts: list[Host]) -> None:
-        self.servers |= {host: self.cluster.start_server(host) for host in hosts}
+        running = [server for server in self.servers if server.is_started]
+        return sum(server.metrics()["fairlead_sync_nodes"] for server in running) == len(self.hosts)
 
     def set_alive(self, hosts: list[Host], is_alive: bool) -> None:
         """A dead host's agent is stopped too, because it would use the CPUs of the others."""
-        state = "up" if is_alive else "down"
-        run("ip", "-batch", "-", stdin="".join(f"link set {host.name} {state}\n" for host in hosts))
+        self.lab.switch.set_links(hosts, up=is_alive)
         for host in hosts:
-            self.agents[host].child.send_signal(signal.SIGCONT if is_alive else signal.SIGSTOP)
+            self.agents[host].send_signal(signal.SIGCONT if is_alive else signal.SIGSTOP)
 
 
 def burst(bench: Bench, figures: Figures, count: int) -> None:
@@ -172,7 +165,7 @@ def costs(fleet: Fleet) -> dict[str, float]:
     """Joins the nodes with the pod network on, and measures the cluster at work and at rest."""
     fleet.cluster.cli("network", "enable")
     values = {"all nodes ready after (s)": fleet.join()}
-    fleet.seconds_until("the pod network is healthy", lambda: bool(fleet.cluster.cli("network", "status")))
+    fleet.seconds_until("the pod network is healthy", lambda: bool(fleet.cluster.cli("network", "status").stdout))
     values[f"{SERVICES} new Services programmed after (s)"] = fleet.burst()
     fleet.seconds_until("all endpoints are ready", lambda: fleet.has_endpoints(fleet.hosts))
     time.sleep(IDLE_SECONDS / 2)
@@ -181,11 +174,11 @@ def costs(fleet: Fleet) -> dict[str, float]:
         singles.append(fleet.apply({f"single-{number}": {"group": "g0"}}))
         time.sleep(1)
     values["one new Service programmed after (s)"] = statistics.median(singles)
-    with fleet.bench.profile(f"idle-{len(fleet.hosts)}", fleet.lab.processes):
+    with fleet.bench.profile(f"idle-{len(fleet.hosts)}", started_processes()):
         before = fleet.cpu_seconds()
         time.sleep(IDLE_SECONDS)
         used = [100 * (new - old) / IDLE_SECONDS for new, old in zip(fleet.cpu_seconds(), before, strict=True)]
-    agents, servers = list(fleet.agents.values()), list(fleet.servers.values())
+    agents, servers = list(fleet.agents.values()), fleet.servers
     return values | {
         "idle agent (% of a core)": used[0],
         "idle servers together (% of a core)": used[1],
@@ -202,21 +195,22 @@ def faults(fleet: Fleet) -> dict[str, float]:
         now = fleet.ready_since()
         survivors = [host.name for host in fleet.hosts if host not in dead]
         if wrong := [name for name in survivors if now.get(name) != ready_since.get(name, "")]:
-            raise BenchError(f"{len(wrong)} healthy nodes were declared dead {event}: {', '.join(wrong[:10])}")
+            raise Failure(f"{len(wrong)} healthy nodes were declared dead {event}: {', '.join(wrong[:10])}")
 
     check_survivors("before any fault", [])
-    leader = [host for host in fleet.servers if fleet.cluster.metrics(host)[IS_LEADER]]
-    fleet.kill_servers(leader)
+    leaders = [server for server in fleet.servers if server.metrics()[IS_LEADER]]
+    fleet.lab.stop(*leaders, kill=True)
     values["the leader is killed: all agents connected after (s)"] = fleet.seconds_until(
         "all connect", fleet.is_connected
     )
-    fleet.start_servers(leader)
+    for server in leaders:
+        server.start()
     time.sleep(AFTERMATH_SECONDS)
     check_survivors("after the leader was killed", [])
 
-    fleet.kill_servers(fleet.cluster.hosts)
+    fleet.lab.stop(*fleet.servers, kill=True)
     time.sleep(2)
-    fleet.start_servers(fleet.cluster.hosts)
+    fleet.cluster.start(wait=False)
     values["all servers restart: all agents connected after (s)"] = fleet.seconds_until(
         "all connect", fleet.is_connected
     )
@@ -242,8 +236,7 @@ def scale(bench: Bench, figures: Figures, counts: list[int]) -> None:
     first: dict[str, float] = {}
     for count in counts:
         bench.announce(f"{count} real agents with the pod network")
-        fleet = Fleet(bench, count)
-        fleet.cluster.agent_niceness = AGENT_NICENESS
+        fleet = Fleet(bench, count, AGENT_NICENESS)
         values = costs(fleet)
         bench.announce(f"faults, after {json.dumps({name: round(value, 2) for name, value in values.items()})}")
         values |= faults(fleet)

@@ -7,15 +7,20 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, client_tls, http_get
-from lab import BenchError, Lab, Process, cpu_seconds, idle_cpu, run
-from objects import NODE, TARGET_PORT, Line, Pod
+from deploy.bench.control_plane.objects import NODE, TARGET_PORT, Line, Pod
+from deploy.bench.lib.lab import Lab, output_of
+from deploy.bench.lib.lab_cluster import LabCluster
+from deploy.bench.lib.usage import cpu_seconds, idle_cpu
+from deploy.harness.namespaces import WORK
+from deploy.harness.process import Process, require_all_running, wait_until
+from deploy.harness.rest import client_tls, request
+from deploy.harness.system import Failure
 
 # Processes that use less than this share of a core have finished their work.
 QUIET = 0.15
@@ -39,13 +44,13 @@ class Bench:
         print(f"{time.monotonic() - self.started:4.0f} s  {step}", file=sys.stderr)
 
     @contextlib.contextmanager
-    def profile(self, name: str | None, processes: list[Process]) -> Iterator[None]:
+    def profile(self, name: str | None, processes: Sequence[Process]) -> Iterator[None]:
         """Records the processes with perf during the body, if --profile is given and the step has a name."""
         if not self.profiles or not name:
             yield
             return
         self.profiles.mkdir(parents=True, exist_ok=True)
-        pids = ",".join(str(process.child.pid) for process in processes)
+        pids = ",".join(str(process.pid) for process in processes)
         command = ["perf", "record", "--quiet", "--no-buildid", "--pid", pids, "-o", f"{self.profiles}/{name}.data"]
         with subprocess.Popen(command) as perf:
             try:
@@ -105,7 +110,7 @@ class Stack(abc.ABC):
         return self.control_plane + ([self.proxy] if self.proxy else [])
 
     def get(self, path: str) -> Any:
-        return json.loads(http_get(self.servers[0], path, self.tls))
+        return json.loads(request(self.servers[0], path, self.tls))
 
     def resource_version(self) -> int:
         return int(self.get("/api/v1/namespaces?limit=1")["metadata"]["resourceVersion"])
@@ -118,9 +123,9 @@ class Stack(abc.ABC):
         """Waits until the work that follows writes, such as that of controllers, has ended."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while (used := idle_cpu({"all": self.processes}, self.quiet_seconds)["all"] / 1e6) > QUIET:
-            self.lab.check_running()
+            require_all_running()
             if time.monotonic() > deadline:
-                raise BenchError(f"{self.name} still uses {used:.0%} of a core after {SETTLE_SECONDS} s")
+                raise Failure(f"{self.name} still uses {used:.0%} of a core after {SETTLE_SECONDS} s")
 
     def write(
         self, lines: list[Line], repeat: bool = False, clients: int | None = None, profile: str | None = None
@@ -133,7 +138,7 @@ class Stack(abc.ABC):
         )
         with self.bench.profile(profile, self.processes):
             before = cpu_seconds(self.control_plane)
-            result = json.loads(run(*command, stdin=text, seconds=3600))
+            result = json.loads(output_of(*command, stdin=text, seconds=3600))
             self.settle()
             return Writes(**result, server_cpu_seconds=cpu_seconds(self.control_plane) - before)
 
@@ -145,32 +150,32 @@ class Stack(abc.ABC):
             endpoints = [endpoint for item in slices for endpoint in item.get("endpoints") or []]
             ready = {endpoint["addresses"][0] for endpoint in endpoints if endpoint["conditions"].get("ready")}
             if missing := sum(pod.address not in ready for pod in pods):
-                raise BenchError(f"{missing} of {len(pods)} pods are not ready endpoints in {self.name}")
+                raise Failure(f"{missing} of {len(pods)} pods are not ready endpoints in {self.name}")
 
-        self.lab.wait_until(check)
+        wait_until(check)
 
     def readiness_to_connection(self, pod: Pod, changes: int, profile: str | None = None) -> list[float]:
         """Returns milliseconds from the start of the write. The client and the pod are both on the node."""
-        run(*self.node.command("ip", "address", "replace", f"{pod.address}/32", "dev", "lo"))
+        self.node.configure(f"address replace {pod.address}/32 dev lo")
         cluster_ip = self.get(f"/api/v1/{pod.service.path}")["spec"]["clusterIP"]
         addresses = ("--service", f"{cluster_ip}:80", "--pod", f"{pod.address}:{TARGET_PORT}")
         command = self.client("readiness", *addresses, "--changes", changes, "--pause-ms", self.pause_ms)
         with self.bench.profile(profile, self.processes):
-            output = run(*self.node.command(*command), stdin=encode([pod.flip()]))
+            output = output_of(*self.node.command(*command), stdin=encode([pod.flip()]))
         return [float(latency) for latency in json.loads(output)["latencies_ms"]]
 
     def start_background_client(self, role: str, lines: list[Line], *arguments: object) -> None:
         """Starts a client that stays connected, and waits until it is ready."""
         name = f"{self.name}-{role}"
-        requests = self.lab.work / f"{name}.json"
+        requests = WORK / f"{name}.json"
         requests.write_text(encode(lines))
         client = self.lab.start(name, self.lab.add_host(name), *self.client(*arguments), stdin=requests)
 
         def check() -> None:
             if "ready" not in client.log.read_text():
-                raise BenchError(f"{name} has not connected")
+                raise Failure(f"{name} has not connected")
 
-        self.lab.wait_until(check)
+        wait_until(check)
 
 
 class FairleadStack(Stack):
@@ -179,22 +184,28 @@ class FairleadStack(Stack):
     quiet_seconds, pause_ms = 0.2, 20
 
     def __init__(self, bench: Bench, name: str = "fairlead", servers: int = 3) -> None:
-        self.cluster = Cluster(bench.lab, name, bench.binary, servers=servers)
+        self.cluster = LabCluster(bench.lab, name, bench.binary, servers).start()
         addresses = [f"{host.address}:7443" for host in self.cluster.hosts]
         super().__init__(bench, name, addresses, self.cluster.ca, self.cluster.identity)
         for address in addresses:
-            self.lab.wait_until(partial(http_get, address, "/readyz", self.tls))
+            wait_until(partial(request, address, "/readyz", self.tls))
 
     @property
     def control_plane(self) -> list[Process]:
-        return [process for process in self.cluster.processes if process is not self.proxy]
+        return [*self.cluster.servers]
 
     def start_proxy(self) -> None:
-        self.proxy = self.cluster.start_agent(self.node, NODE)
-        self.lab.wait_until(partial(self.cluster.cli, "wait", f"node/{NODE}", "--for=condition=Ready"))
+        self.proxy = self.cluster.start_agent(self.node, node=NODE)
+        wait_until(partial(self.cluster.cli, "wait", f"node/{NODE}", "--for=condition=Ready"))
 
     def simulated_agents(self, count: int) -> list[object]:
         """Returns the client's arguments for agents that are named simulated-0, simulated-1 and so on."""
-        token = self.cluster.directory / "simulated.token"
-        token.write_text(self.cluster.cli("token", "create"))
-        return ["agents", "--grpc", self.cluster.addresses, "--token-file", token, "--count", count]
+        return [
+            "agents",
+            "--grpc",
+            ",".join(self.cluster.grpc),
+            "--token-file",
+            self.cluster.token_file,
+            "--count",
+            count,
+        ]

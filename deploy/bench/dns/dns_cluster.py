@@ -3,48 +3,49 @@
 import os
 from pathlib import Path
 
-from cluster import IS_LEADER, METRICS_PORT, Cluster
-from lab import BenchError, Host, Lab
-from measure import Resolver
-from pinned_lab import pin
+from deploy.bench.dns.measure import Resolver
+from deploy.bench.dns.pinned_lab import pin
+from deploy.bench.lib.lab import Lab
+from deploy.bench.lib.lab_cluster import LabCluster
+from deploy.harness.cluster import IS_LEADER, Agent, Server
+from deploy.harness.system import Failure
 
 NODE_LOCAL_ADDRESS = "169.254.74.53"
 LOCAL = ["--dns-consistency", "local"]
 STALE_READS = "fairlead_dns_stale_reads_total"
 
 
-class DnsCluster(Cluster):
+class DnsCluster(LabCluster):
     def __init__(self, lab: Lab, name: str, binary: Path, local_server: bool) -> None:
         """Starts the servers. With `local_server`, the third one answers DNS without the read barrier."""
-        super().__init__(lab, name, binary, LOCAL if local_server else [])
+        super().__init__(lab, name, binary)
+        self.servers[-1].flags += LOCAL if local_server else []
+        self.start()
 
     def create(self, manifests: list[str]) -> None:
         for process in self.processes:
             pin(process, os.sched_getaffinity(0))
         super().create(manifests)
 
-    def resolver(self, host: Host, address: str, follower: bool = False) -> Resolver:
+    def resolver(self, process: Server | Agent, address: str, follower: bool = False) -> Resolver:
         def invariants() -> dict[str, float]:
-            metrics = self.metrics(host)
+            metrics = process.metrics()
             if STALE_READS not in metrics:
-                raise BenchError(f"{STALE_READS} is not exported, so stale answers would go unnoticed")
+                raise Failure(f"{STALE_READS} is not exported, so stale answers would go unnoticed")
             if follower and metrics[IS_LEADER]:
-                raise BenchError("this follower has become the leader")
+                raise Failure("this follower has become the leader")
             return {STALE_READS: metrics[STALE_READS]}
 
-        process = next(process for process in self.processes if process.name == host.name)
-        return Resolver(host, address, 53, process, self.processes, invariants)
+        return Resolver(process.host, address, 53, process, self.processes, invariants)
 
     def follower(self) -> Resolver:
         """Returns a follower with default flags."""
-        host = self.hosts[1] if self.metrics(self.hosts[0])[IS_LEADER] else self.hosts[0]
-        return self.resolver(host, host.address, follower=True)
+        server = self.servers[1] if self.servers[0].metrics()[IS_LEADER] else self.servers[0]
+        return self.resolver(server, server.address, follower=True)
 
     def local_server(self) -> Resolver:
-        return self.resolver(self.hosts[2], self.hosts[2].address)
+        return self.resolver(self.servers[2], self.servers[2].address)
 
     def add_agent(self, name: str, local: bool, upstream: str = "none") -> Resolver:
-        host = self.lab.add_host(name)
-        flags = ["--listen-metrics", f"{host.address}:{METRICS_PORT}", "--dns-upstream", upstream]
-        self.start_agent(host, name, *flags, *(LOCAL if local else []))
-        return self.resolver(host, NODE_LOCAL_ADDRESS)
+        flags = ["--dns-upstream", upstream, *(LOCAL if local else [])]
+        return self.resolver(self.start_agent(self.lab.add_host(name), *flags, with_metrics=True), NODE_LOCAL_ADDRESS)

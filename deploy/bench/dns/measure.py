@@ -3,16 +3,20 @@
 import itertools
 import json
 import re
-import resource
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import serial_client
-from dataset import Queries
-from lab import BenchError, Host, Process, cpu_seconds, run
-from pinned_lab import PinnedLab
+from deploy.bench.dns import serial_client
+from deploy.bench.dns.dataset import Queries
+from deploy.bench.dns.pinned_lab import PinnedLab
+from deploy.bench.lib.lab import output_of
+from deploy.bench.lib.usage import client_cpu_seconds, cpu_seconds
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process, require_all_running
+from deploy.harness.system import Failure
 
 CHECKED_NAMES = 200
 
@@ -61,21 +65,21 @@ class Sample:
 
 
 def compare_answers(queries: Queries, names: list[str], output: str) -> None:
-    """Raises BenchError unless dig's output has the expected, current records for all `names`."""
+    """Raises Failure unless dig's output has the expected, current records for all `names`."""
     found: dict[str, set[str]] = {name: set() for name in names}
     if stale := re.search(r"^; EDE: .*", output, re.MULTILINE):
-        raise BenchError(f"an answer has an extended error: {stale[0]}")
+        raise Failure(f"an answer has an extended error: {stale[0]}")
     for name, ttl, data in re.findall(rf"^([^;\s]+)\s+(\d+)\s+IN\s+{queries.record_type}\s+(.*)", output, re.MULTILINE):
         if ttl == "0":
-            raise BenchError(f"the answer for {name} is stale: its TTL is 0")
+            raise Failure(f"the answer for {name} is stale: its TTL is 0")
         found.setdefault(name, set()).add(data)
     truncated = re.search(r"^;; flags:[^;]* tc\b", output, re.MULTILINE) is not None
     if truncated != queries.truncated:
-        raise BenchError(f"the TC flag is {'set' if truncated else 'not set'}")
+        raise Failure(f"the TC flag is {'set' if truncated else 'not set'}")
     for name, records in found.items():
         expected = queries.answers.get(name, set())
         if not records or not records <= expected or (records != expected and not truncated):
-            raise BenchError(
+            raise Failure(
                 f"wrong answer for {name}: {len(records & expected)} of {len(expected)} records, "
                 f"unexpected: {sorted(records - expected)[:3]}"
             )
@@ -98,26 +102,26 @@ def check_answers(resolver: Resolver, queries: Queries) -> None:
     try:
         # A server that is not up yet would make every question wait, so the first one goes alone.
         for count in sorted({1, len(names)}):
-            output = run(*resolver.host.command("dig", "-r", *options, *questions[: 2 * count]))
+            output = output_of(*resolver.host.command("dig", "-r", *options, *questions[: 2 * count]))
             compare_answers(queries, names[:count], output)
-    except BenchError as error:
-        raise BenchError(f"{resolver.process.name}: {error}") from error
+    except Failure as error:
+        raise Failure(f"{resolver.process.name}: {error}") from error
 
 
 def statistic(output: str, pattern: str) -> float:
     """Returns the number that follows `pattern` in dnsperf's statistics."""
     if found := re.search(rf"^\s*{pattern}\s+([\d.]+)", output, re.MULTILINE):
         return float(found[1])
-    raise BenchError(f"dnsperf did not print '{pattern}':\n{output[-2000:]}")
+    raise Failure(f"dnsperf did not print '{pattern}':\n{output[-2000:]}")
 
 
 def parse_dnsperf(output: str) -> Totals:
-    """Raises BenchError unless each query was answered with NOERROR."""
+    """Raises Failure unless each query was answered with NOERROR."""
     sent = statistic(output, "Queries sent:")
     if lost := statistic(output, "Queries lost:"):
-        raise BenchError(f"{lost:.0f} of {sent:.0f} queries were lost")
+        raise Failure(f"{lost:.0f} of {sent:.0f} queries were lost")
     if failed := sent - statistic(output, r"Response codes:\s+NOERROR"):
-        raise BenchError(f"{failed:.0f} of {sent:.0f} responses were not NOERROR:\n{output[-600:]}")
+        raise Failure(f"{failed:.0f} of {sent:.0f} responses were not NOERROR:\n{output[-600:]}")
     return Totals(
         completed=sent,
         seconds=statistic(output, r"Run time \(s\):"),
@@ -126,18 +130,13 @@ def parse_dnsperf(output: str) -> Totals:
     )
 
 
-def client_cpu_seconds() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
-
-
 def on_client_core(lab: PinnedLab, resolver: Resolver, seconds: float, *command: str | Path) -> str:
     pinned = resolver.host.command("taskset", "--cpu-list", str(lab.client_core), *command)
-    return run(*pinned, seconds=seconds + 120)
+    return output_of(*pinned, seconds=seconds + 120)
 
 
 def run_dnsperf(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> Totals:
-    datafile = lab.work / "queries.txt"
+    datafile = WORK / "queries.txt"
     datafile.write_text("".join(f"{name} {load.queries.record_type}\n" for name in load.queries.answers))
     options = ["-s", resolver.address, "-p", str(resolver.port), "-e", "-b", "1024"]
     options += ["-d", str(datafile), "-l", str(seconds), "-q", str(load.outstanding)]
@@ -155,7 +154,7 @@ def run_serial_client(lab: PinnedLab, resolver: Resolver, load: Load, seconds: f
 
 def measure(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> Sample:
     def clocks() -> tuple[float, float, float]:
-        return cpu_seconds(resolver.charged), resolver.process.cpu_seconds(), client_cpu_seconds()
+        return cpu_seconds(resolver.charged), cpu_seconds([resolver.process]), client_cpu_seconds()
 
     run_client = run_serial_client if load.queries.record_type == "SRV" else run_dnsperf
     lab.give_core_to(resolver.process)
@@ -165,10 +164,10 @@ def measure(lab: PinnedLab, resolver: Resolver, load: Load, seconds: float) -> S
         totals = run_client(lab, resolver, load, seconds)
         charged, server, client = (end - start for start, end in zip(before, clocks(), strict=True))
         if (after := resolver.invariants()) != invariants:
-            raise BenchError(f"counters changed during the run, from {invariants} to {after}")
-    except BenchError as error:
-        lab.check_running()
-        raise BenchError(f"{resolver.process.name}: {error}") from error
+            raise Failure(f"counters changed during the run, from {invariants} to {after}")
+    except Failure as error:
+        require_all_running()
+        raise Failure(f"{resolver.process.name}: {error}") from error
     return Sample(
         rate=totals.completed / totals.seconds,
         cpu_per_query=1e6 * charged / totals.completed,

@@ -2,9 +2,11 @@
 
 from pathlib import Path
 
-from dataset import ZONE
-from lab import Host, Lab, run
-from measure import Resolver
+from deploy.bench.dns.dataset import ZONE
+from deploy.bench.dns.measure import Resolver
+from deploy.bench.lib.lab import Lab
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
 
 
 def listen_address(host: Host, port: int, node_address: str | None) -> tuple[str, str, int]:
@@ -14,17 +16,17 @@ def listen_address(host: Host, port: int, node_address: str | None) -> tuple[str
     """
     if node_address is None:
         return host.address, host.address, port
-    run(*host.command("ip", "address", "add", f"{node_address}/32", "dev", "lo"))
+    host.configure(f"address add {node_address}/32 dev lo")
     rule = f"ip daddr {node_address} meta l4proto {{ tcp, udp }} th dport 53 dnat to {node_address}:{port}"
     table = f"table ip peers {{\nchain output {{\ntype nat hook output priority -100\n{rule}\n}}\n}}\n"
-    run(*host.command("nft", "-f", "-"), stdin=table)
+    host.run("nft", "-f", "-", stdin=table)
     return node_address, node_address, 53
 
 
 def start_coredns(lab: Lab, host: Host, on_node: bool, binary: Path, kubeconfig: Path) -> Resolver:
     name, port = f"coredns-{host.name}", 5301
     bind, address, query_port = listen_address(host, port, "169.254.74.54" if on_node else None)
-    config = lab.work / f"{name}.conf"
+    config = WORK / f"{name}.conf"
     config.write_text(
         f"{ZONE}:{port} {{\nbind {bind}\nkubernetes {ZONE} {{\nkubeconfig {kubeconfig} fairlead\n}}\n}}\n"
     )
@@ -35,7 +37,7 @@ def start_coredns(lab: Lab, host: Host, on_node: bool, binary: Path, kubeconfig:
 def start_forwarding_coredns(lab: Lab, host: Host, binary: Path, upstream: str) -> Resolver:
     name, port = f"coredns-{host.name}", 5301
     bind, address, query_port = listen_address(host, port, "169.254.74.54")
-    config = lab.work / f"{name}.conf"
+    config = WORK / f"{name}.conf"
     config.write_text(f".:{port} {{\nbind {bind}\ncache\nforward . {upstream}\n}}\n")
     process = lab.start(name, host, binary, "-conf", config)
     return Resolver(host, address, query_port, process, [process])
@@ -44,7 +46,7 @@ def start_forwarding_coredns(lab: Lab, host: Host, binary: Path, upstream: str) 
 def start_knot(lab: Lab, host: Host, on_node: bool, zone: str, origin: str = ZONE, port: int = 5302) -> Resolver:
     name = f"knot-{host.name}"
     bind, address, query_port = listen_address(host, port, "169.254.74.55" if on_node else None)
-    directory = lab.work / name
+    directory = WORK / name
     directory.mkdir()
     (directory / "zone").write_text(zone)
     (directory / "knot.conf").write_text(f"""\

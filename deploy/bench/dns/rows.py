@@ -4,9 +4,9 @@ import statistics
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from figures import FAIRLEAD, Figures, align
-from figures import Figure as NamedFigure
-from measure import Sample
+from deploy.bench.dns.measure import Sample
+from deploy.bench.lib.figures import FAIRLEAD, Figures, align
+from deploy.bench.lib.figures import Figure as NamedFigure
 
 RATE = 2000
 # The target for the mean latency of linearizable queries at that rate, as a multiple of CoreDNS's.

@@ -4,10 +4,12 @@ import os
 import statistics
 import sys
 
-from dataset import OUTSIDE_ADDRESS, OUTSIDE_ZONE, ZONE
-from lab import Lab, run
-from measure import Resolver
-from pinned_lab import pin
+from deploy.bench.dns.dataset import OUTSIDE_ADDRESS, OUTSIDE_ZONE, ZONE
+from deploy.bench.dns.measure import Resolver
+from deploy.bench.dns.pinned_lab import pin
+from deploy.bench.lib.lab import output_of
+from deploy.harness.namespaces import WORK
+from deploy.harness.process import started_processes
 
 TARGET_MICROSECONDS = 1000
 LOOKUPS = 100
@@ -26,23 +28,23 @@ print(1e6 * statistics.median(durations))
 """
 
 
-def microseconds(lab: Lab, client: Resolver, resolv_conf: str, pause: float) -> float:
-    path = lab.work / "resolv.conf"
+def microseconds(client: Resolver, resolv_conf: str, pause: float) -> float:
+    path = WORK / "resolv.conf"
     path.write_text(resolv_conf)
     private = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0" /etc/resolv.conf; exec "$@"', str(path)]
     program = [sys.executable, "-c", CLIENT, str(LOOKUPS), str(pause), OUTSIDE_ADDRESS]
-    return float(run(*client.host.command(*private, *program)))
+    return float(output_of(*client.host.command(*private, *program)))
 
 
-def compare(lab: Lab, agent: Resolver, upstream: Resolver, rounds: int) -> list[str]:
+def compare(agent: Resolver, upstream: Resolver, rounds: int) -> list[str]:
     """Returns the lines of the result."""
-    for process in lab.processes:
+    for process in started_processes():
         pin(process, os.sched_getaffinity(0))
     before = f"nameserver {upstream.address}\nsearch {OUTSIDE_ZONE}\n"
     after = f"nameserver {agent.address}\nsearch default.svc.{ZONE} svc.{ZONE} {ZONE} {OUTSIDE_ZONE}\n"
     lines = []
     for title, pause in PAUSES.items():
-        pairs = [[microseconds(lab, agent, text, pause) for text in (before, after)] for _ in range(rounds)]
+        pairs = [[microseconds(agent, text, pause) for text in (before, after)] for _ in range(rounds)]
         plain, installed = (statistics.median(column) for column in zip(*pairs, strict=True))
         added = statistics.median(second - first for first, second in pairs)
         verdict = "met" if added <= TARGET_MICROSECONDS else "MISSED"

@@ -4,8 +4,11 @@ import contextlib
 from collections.abc import Iterator
 from functools import partial
 
-from lab import BenchError, Host, Process, run
-from testbed import PEER_PORT, Target, Testbed
+from deploy.bench.failover.testbed import PEER_PORT, Target, Testbed
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process, wait_until
+from deploy.harness.system import Failure
 
 # HAProxy has no default for `timeout connect`; 5 s is the value in Debian's configuration.
 HAPROXY = {
@@ -24,7 +27,7 @@ def haproxy(testbed: Testbed, host: Host) -> Iterator[dict[str, Target]]:
     servers = "".join(f"server {backend.name} {backend.address}:{PEER_PORT}\n" for backend in testbed.hosts)
     targets, processes = {}, []
     for port, (name, settings) in enumerate(HAPROXY.items(), 9000):
-        file = testbed.lab.work / f"haproxy-{port}.cfg"
+        file = WORK / f"haproxy-{port}.cfg"
         file.write_text(
             f"global\nmaxconn 1000\nlisten web\nbind 127.0.0.1:{port}\nbalance roundrobin\n"
             f"timeout client 50s\ntimeout server 50s\n{settings}\n{servers}"
@@ -32,7 +35,7 @@ def haproxy(testbed: Testbed, host: Host) -> Iterator[dict[str, Target]]:
         processes.append(testbed.lab.start(file.stem, host, "haproxy", "-db", "-f", file))
         targets[name] = Target(host, "127.0.0.1", port)
     for target in targets.values():
-        testbed.lab.wait_until(partial(target.check, backends=3))
+        wait_until(partial(target.check, backends=3))
     yield targets
     testbed.lab.stop(*processes)
 
@@ -50,20 +53,20 @@ class Keepalived:
 
         def check_master() -> None:
             for host in testbed.hosts:
-                addresses = run("ip", "-netns", host.name, "address")
+                addresses = host.run("ip", "address").stdout
                 if any((target.address in addresses) != (host == master) for target in self.targets.values()):
-                    raise BenchError(f"{master.name} is not keepalived's only master")
+                    raise Failure(f"{master.name} is not keepalived's only master")
 
-        self._lab.wait_until(check_master)
+        wait_until(check_master)
         # It may still have the previous trial's master.
-        run("ip", "-netns", testbed.client.name, "neighbour", "flush", "to", "10.0.0.220/31")
+        testbed.client.run("ip", "neighbour", "flush", "to", "10.0.0.220/31")
 
     def stop(self, *hosts: Host) -> None:
         """Stops it in order, on `hosts` or wherever it still runs."""
         self._lab.stop(*(self._processes.pop(host) for host in hosts or list(self._processes)))
 
     def _start(self, host: Host, priority: int) -> Process:
-        file = self._lab.work / f"keepalived-{host.name}.conf"
+        file = WORK / f"keepalived-{host.name}.conf"
         file.write_text(
             "".join(
                 f"vrrp_instance v{number} {{\ninterface eth0\nvirtual_router_id {number}\npriority {priority}\n"

@@ -14,9 +14,12 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, Process, entered, idle_cpu, run
-from testbed import Testbed, service
+from deploy.bench.failover.testbed import Testbed, service
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.bench.lib.usage import cpu_seconds_with_children, idle_cpu
+from deploy.harness.network import Host
+from deploy.harness.process import started_processes, wait_until
+from deploy.harness.system import Failure
 
 SAMPLE_SECONDS = 5
 # Long enough to include the agent's periodic checks of its rules.
@@ -54,7 +57,7 @@ Destination = tuple[str, list[socket.socket]]
 
 def probes_sent(host: Host) -> int:
     """Returns the number of echo requests, neighbour requests and SYNs that the host has sent."""
-    listing = json.loads(run(*host.command("nft", "--json", "list counter netdev bench probes")))
+    listing = json.loads(host.run("nft", "--json", "list counter netdev bench probes").stdout)
     return int(listing["nftables"][-1]["counter"]["packets"])
 
 
@@ -62,12 +65,12 @@ def busiest_prober(testbed: Testbed) -> float:
     """Returns the highest rate of probes of any node."""
     started = {}
     for host in testbed.agents:
-        run(*host.command("nft", "-f", "-"), stdin=COUNT_PROBES)
+        host.run("nft", "-f", "-", stdin=COUNT_PROBES)
         started[host] = time.monotonic()
     time.sleep(SAMPLE_SECONDS)
     rate = max(probes_sent(host) / (time.monotonic() - since) for host, since in started.items())
     for host in testbed.agents:
-        run(*host.command("nft", "delete table netdev bench"))
+        host.run("nft", "delete table netdev bench")
     return rate
 
 
@@ -78,7 +81,7 @@ def add_nodes(
     for host in hosts:
         testbed.start_agent(host, workloads, niceness)
     for host in hosts:
-        testbed.lab.wait_until(partial(testbed.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
+        wait_until(partial(testbed.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
     return hosts
 
 
@@ -104,14 +107,14 @@ def probe_traffic(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -
 def connect_microseconds(client: Host, destinations: Iterator[Destination]) -> float:
     """Returns the median duration of connect(), which includes the kernel's work on both hosts."""
     durations = []
-    with entered(client):
+    with client.entered():
         for address, listeners in itertools.islice(destinations, BURST_CONNECTIONS):
             with socket.socket() as connection:
                 # Closing with a reset leaves nothing in TIME_WAIT.
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 started = time.perf_counter()
                 if error := connection.connect_ex((address, 80)):
-                    raise BenchError(f"cannot connect from {client.name}: {os.strerror(error)}")
+                    raise Failure(f"cannot connect from {client.name}: {os.strerror(error)}")
                 durations.append(time.perf_counter() - started)
                 for listener in listeners:
                     with contextlib.suppress(BlockingIOError):
@@ -122,21 +125,15 @@ def connect_microseconds(client: Host, destinations: Iterator[Destination]) -> f
 def listen_for(testbed: Testbed, count: int) -> list[Destination]:
     """Opens the endpoints of the first Services."""
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    services = json.loads(testbed.cluster.cli("get", "services", "-o", "json"))["items"]
+    services = json.loads(testbed.cluster.cli("get", "services", "-o", "json").stdout)["items"]
     addresses = {item["metadata"]["name"]: item["spec"]["clusterIP"] for item in services}
     destinations: list[Destination] = [(addresses[f"app-{index}"], []) for index in range(count)]
     for host in testbed.hosts:
-        with entered(host):
+        with host.entered():
             for index, (_, listeners) in enumerate(destinations):
                 listeners.append(socket.create_server(("", FIRST_TARGET_PORT + index), backlog=4096))
                 listeners[-1].setblocking(False)
     return destinations
-
-
-def cpu_seconds_with_children(process: Process) -> float:
-    """Includes the programs that the process has run, such as nft."""
-    fields = Path(f"/proc/{process.child.pid}/stat").read_text().rpartition(")")[2].split()
-    return process.cpu_seconds() + (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
 
 
 def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> None:
@@ -147,7 +144,7 @@ def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> 
     testbed.create(service("last"))
     testbed.cluster.cli("wait", "service/last", "--for=programmed", "--timeout=10m")
     remove_node(testbed, without)
-    run(*without.command("nft", "delete table ip fairlead-outlier"))
+    without.run("nft", "delete table ip fairlead-outlier")
     destinations = listen_for(testbed, min(services, SPREAD_SERVICES))
     # The agents probe the other Services too, and would not be idle if their endpoints refused.
     ports = (str(FIRST_TARGET_PORT + len(destinations)), str(FIRST_TARGET_PORT + services))
@@ -155,10 +152,10 @@ def at_scale(testbed: Testbed, figures: Figures, services: int, rounds: int) -> 
         testbed.lab.start(f"listeners-{host.name}", host, sys.executable, "-c", LISTEN, *ports)
 
     def check_quiet() -> None:
-        if (used := idle_cpu({"all": testbed.lab.processes}, 1)["all"]) > 500_000:
-            raise BenchError(f"the idle processes use {used / 1e6:.0%} of a core")
+        if (used := idle_cpu({"all": started_processes()}, 1)["all"]) > 500_000:
+            raise Failure(f"the idle processes use {used / 1e6:.0%} of a core")
 
-    testbed.lab.wait_until(check_quiet)
+    wait_until(check_quiet)
     event = f"cost at {services:,} Services"
     for _ in range(rounds):
         before = {host: cpu_seconds_with_children(agent) for host, agent in testbed.agents.items()}

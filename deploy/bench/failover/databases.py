@@ -7,10 +7,14 @@ from abc import ABC, abstractmethod
 from pathlib import Path
 from typing import ClassVar
 
-from lab import BenchError, Host, Process, run
-from testbed import Testbed
+from deploy.bench.failover.testbed import Testbed
+from deploy.bench.lib.lab import output_of
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process, wait_until
+from deploy.harness.system import DEPLOY, Failure, run
 
-RECIPES = Path(__file__).resolve().parents[3] / "docs/recipes"
+RECIPES = DEPLOY.parent / "docs/recipes"
 PASSWORD = "example7"
 
 
@@ -30,7 +34,7 @@ class Database(ABC):
         # The lab's /run is private and in memory. Unlike the work directory, the user postgres can enter it.
         self.directory = Path("/run", self.recipe)
         self.directory.mkdir()
-        self._workload = self.lab.work / f"workloads/{self.recipe}.yaml"
+        self._workload = testbed.workloads / f"{self.recipe}.yaml"
 
     def start(self) -> None:
         annotations = {"fairlead.io/close-on-unready": "true"}
@@ -39,11 +43,11 @@ class Database(ABC):
         self.testbed.create(json.dumps({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
         page = (RECIPES / f"{self.recipe}.md").read_text()
         (workload,) = re.findall(r"^```yaml\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
-        (self.lab.work / "workload.new").write_text(workload)
-        (self.lab.work / "workload.new").rename(self._workload)
+        (WORK / "workload.new").write_text(workload)
+        (WORK / "workload.new").rename(self._workload)
         for host in self.testbed.hosts:
             self._start_on(host)
-        self.lab.wait_until(self.primary)
+        wait_until(self.primary)
 
     def stop(self) -> None:
         self._workload.unlink()
@@ -62,7 +66,7 @@ class Database(ABC):
 
     @abstractmethod
     def primary(self) -> Host:
-        """Raises BenchError unless there is one that has two replicas and is ready to hand over."""
+        """Raises Failure unless there is one that has two replicas and is ready to hand over."""
 
     @abstractmethod
     def switch_over(self, primary: Host) -> None: ...
@@ -115,7 +119,7 @@ class PostgreSQL(Database):
         self._launch("patroni", host, *namespaces, *self._command("patroni", self._config(host)))
 
     def _patronictl(self, *arguments: str) -> str:
-        return run(*self._command("patronictl", "-c", self._config(self.testbed.hosts[0]), *arguments))
+        return output_of(*self._command("patronictl", "-c", self._config(self.testbed.hosts[0]), *arguments))
 
     def url(self, address: str, port: int) -> str:
         return f"postgresql://postgres:{PASSWORD}@{address}:{port}/postgres"
@@ -124,13 +128,13 @@ class PostgreSQL(Database):
         members = json.loads(self._patronictl("list", "--format=json"))
         addresses = {member["Role"]: member["Host"] for member in members if member.get("State") == "running"}
         if len(addresses) != 3 or len({member.get("TL") for member in members}) != 1:
-            raise BenchError(f"Patroni has no leader with a synchronous and an asynchronous replica: {members}")
+            raise Failure(f"Patroni has no leader with a synchronous and an asynchronous replica: {members}")
         return next(host for host in self.testbed.hosts if host.address == addresses["Leader"])
 
     def switch_over(self, primary: Host) -> None:
         # It exits with 0 even if Patroni refuses.
         if "Successfully" not in (output := self._patronictl("switchover", "--force")):
-            raise BenchError(f"Patroni did not switch over: {output}")
+            raise Failure(f"Patroni did not switch over: {output}")
 
 
 class Redis(Database):
@@ -157,7 +161,7 @@ class Redis(Database):
         self._launch("sentinel", host, "redis-sentinel", directory / "sentinel.conf")
 
     def _ask(self, host: Host, port: int, *command: str) -> str:
-        return run("redis-cli", "-e", "-u", self.url(host.address, port), *command)
+        return output_of("redis-cli", "-e", "-u", self.url(host.address, port), *command)
 
     def url(self, address: str, port: int) -> str:
         return f"redis://default:{PASSWORD}@{address}:{port}"
@@ -166,12 +170,12 @@ class Redis(Database):
         hosts = self.testbed.hosts
         found = [host for host in hosts if self._ask(host, self.port, "info", "replication").count("=online") == 2]
         if not found:
-            raise BenchError("no Redis has two replicas")
+            raise Failure("no Redis has two replicas")
         for host in hosts:
             summary = self._ask(host, self._SENTINEL_PORT, "info", "sentinel")
             links = self._ask(host, self._SENTINEL_PORT, "sentinel", "replicas", "main").count("link-status\nok")
             if links != 2 or f"status=ok,address={found[0].address}:{self.port},slaves=2,sentinels=3" not in summary:
-                raise BenchError(f"the Sentinel of {host.name} is not ready: {summary}")
+                raise Failure(f"the Sentinel of {host.name} is not ready: {summary}")
         return found[0]
 
     def switch_over(self, primary: Host) -> None:

@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from competitors import Keepalived, haproxy
-from figures import FAIRLEAD, Figure, Figures
-from testbed import CLUSTER_IP, PUBLIC_IP, Attempt, Target, Testbed
+from deploy.bench.failover.competitors import Keepalived, haproxy
+from deploy.bench.failover.testbed import CLUSTER_IP, PUBLIC_IP, Target, Testbed
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.load import Attempt
 
 # A healthy connection takes a millisecond, and the quickest retry of any program comes after 300 ms.
 RETRY_SECONDS = 0.2
@@ -93,7 +94,7 @@ def process_killed(testbed: Testbed, figures: Figures) -> None:
         killed = random_moment()
         testbed.lab.stop(testbed.backends[victim], kill=True)
         sleep_until(killed + KILL_SECONDS)
-    testbed.start_backend(victim)
+    testbed.backends[victim].start()
     event = "backend process is killed"
     figures.add(Figure(event, "last failure after (s)", at_most=1), last_opened(results, killed, failures))
     figures.add(Figure(event, "failed connections", 0), failed(results))

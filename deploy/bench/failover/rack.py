@@ -8,13 +8,17 @@ import signal
 import socket
 import time
 
-from cost import add_nodes, remove_node
-from faults import random_moment
-from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, entered, run
-from testbed import BACKEND_PORT, WORKLOAD, Testbed, service
+from deploy.bench.failover.cost import add_nodes, remove_node
+from deploy.bench.failover.faults import random_moment
+from deploy.bench.failover.testbed import BACKEND_PORT, Testbed, service
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.cluster import PORTS
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.objects import save_workload
+from deploy.harness.process import wait_until
+from deploy.harness.system import Failure
 
-API_PORT = 7443
 # Longer than the grace period, after which a host that nobody has noticed leaves anyway.
 LIMIT_SECONDS = 70
 # In this time, a new agent has pinged every host that it may have to watch.
@@ -29,49 +33,47 @@ def ready_addresses(server: http.client.HTTPSConnection) -> set[str]:
     return {entry["ip"] for subset in endpoints.get("subsets") or [] for entry in subset.get("addresses") or []}
 
 
-def set_links(hosts: list[Host], state: str) -> None:
-    run("ip", "-batch", "-", stdin="".join(f"link set {host.name} {state}\n" for host in hosts))
-
-
 def signal_agents(testbed: Testbed, hosts: list[Host], number: signal.Signals) -> None:
     for host in hosts:
-        testbed.agents[host].child.send_signal(number)
+        testbed.agents[host].send_signal(number)
 
 
 def seconds_until_correct(testbed: Testbed, hosts: list[Host], victims: list[Host]) -> float:
     # One connection, because twenty handshakes a second would take CPU time from the agents.
-    server = http.client.HTTPSConnection(testbed.hosts[0].address, API_PORT, timeout=120, context=testbed.cluster.tls)
+    server = http.client.HTTPSConnection(
+        testbed.hosts[0].address, PORTS["https"], timeout=120, context=testbed.cluster.tls
+    )
 
     def check_complete() -> None:
         if missing := {host.address for host in hosts} - ready_addresses(server):
-            raise BenchError(f"these endpoints are not ready: {sorted(missing)}")
+            raise Failure(f"these endpoints are not ready: {sorted(missing)}")
 
-    testbed.lab.wait_until(check_complete)
+    wait_until(check_complete)
     time.sleep(SETTLE_SECONDS)
     correct, took = {host.address for host in hosts if host not in victims}, math.inf
     cut = random_moment()
     # A dead host uses no CPU time. Its agent would eject every endpoint, on the cores that the others need.
     signal_agents(testbed, victims, signal.SIGSTOP)
-    set_links(victims, "down")
+    testbed.lab.switch.set_links(victims, up=False)
     while time.monotonic() < cut + LIMIT_SECONDS:
         if ready_addresses(server) == correct:
             took = time.monotonic() - cut
             break
         time.sleep(0.05)
-    set_links(victims, "up")
+    testbed.lab.switch.set_links(victims, up=True)
     signal_agents(testbed, victims, signal.SIGCONT)
     server.close()
     return took
 
 
 def hosts_die(testbed: Testbed, figures: Figures, nodes: int, rounds: int) -> None:
-    workloads = testbed.lab.work / "rack-workloads"
+    workloads = WORK / "rack-workloads"
     workloads.mkdir()
-    (workloads / "rack.json").write_text(json.dumps(WORKLOAD | {"name": "rack"}))
+    save_workload(workloads, "rack", ports=[BACKEND_PORT])
     hosts = add_nodes(testbed, "rack", nodes - len(testbed.hosts), workloads, AGENT_NICENESS)
     listeners = []
     for host in hosts:
-        with entered(host):
+        with host.entered():
             listeners.append(socket.create_server(("", BACKEND_PORT), backlog=4096))
     testbed.create(service("rack", selector={"app": "rack"}))
     size = nodes // 10

@@ -6,17 +6,19 @@ import math
 import time
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 
-from cost import remove_node
-from databases import Database, PostgreSQL, Redis
-from faults import random_moment, sleep_until
-from figures import FAIRLEAD, Figure, Figures
-from lab import BenchError, Host, Process
-from testbed import Testbed
+from deploy.bench.failover.cost import remove_node
+from deploy.bench.failover.databases import Database, PostgreSQL, Redis
+from deploy.bench.failover.faults import random_moment, sleep_until
+from deploy.bench.failover.testbed import Testbed
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process, wait_until
+from deploy.harness.system import DEPLOY, Failure
 
 DATABASES: dict[str, type[Database]] = {"postgresql": PostgreSQL, "redis": Redis}
-WRITER = Path(__file__).resolve().parents[2] / "test/tools/guest/pooled_writer.py"
+WRITER = DEPLOY / "test/tools/guest/pooled_writer.py"
 THREADS, PAUSE_SECONDS = 4, 0.02
 # Long enough for the slowest program to recover.
 OBSERVE_SECONDS = 15
@@ -42,7 +44,7 @@ def read_writes(writer: Process) -> list[Write]:
 def check_writing(writer: Process) -> None:
     latest = {write.thread: write.error for write in read_writes(writer)}
     if len(latest) < THREADS or any(latest.values()):
-        raise BenchError(f"{writer.name} does not write: {latest}")
+        raise Failure(f"{writer.name} does not write: {latest}")
 
 
 def recovered(writes: list[Write], changed: float) -> float:
@@ -66,7 +68,7 @@ def start_haproxy(database: Database, client: Host, port: int, timing: str) -> P
         f"server {host.name} {host.address}:{database.port} check on-marked-down shutdown-sessions {timing}\n"
         for host in database.testbed.hosts
     )
-    file = database.lab.work / f"haproxy-{port}.cfg"
+    file = WORK / f"haproxy-{port}.cfg"
     file.write_text(
         f"global\nmaxconn 1000\nlisten database\nbind 127.0.0.1:{port}\ntimeout connect 5s\ntimeout check 1s\n"
         f"timeout client 50s\ntimeout server 50s\n{database.haproxy_check}\n{servers}"
@@ -80,13 +82,13 @@ def one_round(database: Database, client: Host, urls: dict[str, str], figures: F
     def start_writer(name: str, url: str, threads: int) -> Process:
         return lab.start(f"writer-{name}", client, WRITER, url, f"--threads={threads}", f"--pause={PAUSE_SECONDS}")
 
-    lab.wait_until(database.primary)
+    wait_until(database.primary)
     former = database.primary()
     pooled = {name: start_writer(name, url, THREADS) for name, url in urls.items()}
     # Their first acknowledged write is the role change.
     direct = [start_writer(h.name, database.url(h.address, database.port), 1) for h in database.testbed.others(former)]
     for writer in pooled.values():
-        lab.wait_until(partial(check_writing, writer))
+        wait_until(partial(check_writing, writer))
     # HAProxy starts with every server up, and takes a check to find the replicas.
     time.sleep(3)
 
@@ -98,7 +100,7 @@ def one_round(database: Database, client: Host, urls: dict[str, str], figures: F
 
     accepted = [write.ended for writer in direct for write in read_writes(writer) if not write.error]
     if not accepted:
-        raise BenchError(f"no replica of {database.title} became the primary in {OBSERVE_SECONDS} s")
+        raise Failure(f"no replica of {database.title} became the primary in {OBSERVE_SECONDS} s")
     changed = min(accepted)
     writes = {name: read_writes(writer) for name, writer in pooled.items()}
     event = f"{database.title} switches over"

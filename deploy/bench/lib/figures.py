@@ -4,7 +4,7 @@ import statistics
 from dataclasses import dataclass
 from typing import Literal
 
-from lab import BenchError
+from deploy.harness.system import Failure
 
 FAIRLEAD = "Fairlead"
 # A figure has regressed if it is worse than the baseline's by more than this share.
@@ -76,7 +76,7 @@ def align(lines: list[list[str]]) -> str:
 def fail_if_regressed(regressed: list[Figure]) -> None:
     if regressed:
         names = "".join(f"\n  {figure.event}: {figure.name}" for figure in regressed)
-        raise BenchError(f"these figures are more than {TOLERANCE:.0%} worse than the baseline's:{names}")
+        raise Failure(f"these figures are more than {TOLERANCE:.0%} worse than the baseline's:{names}")
 
 
 def _cells(figure: Figure, rounds: list[dict[str, float]]) -> list[str]:

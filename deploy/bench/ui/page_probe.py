@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from lab import BenchError
-
+from deploy.harness.system import Failure
 from deploy.test.ui.browser import Browser, BrowserError
 
 SCRIPT = Path(__file__).with_name("probe.js")
@@ -45,7 +44,7 @@ class Probe:
     def expect_change(self, expectations: Sequence[Expectation]) -> None:
         self._set(expectations)
         if not self._unmet():
-            raise BenchError(f"the page shows a change before it is made: {self._expected}")
+            raise Failure(f"the page shows a change before it is made: {self._expected}")
         self.browser.run("benchProbe.expect(arguments[0])", self._expected)
 
     def shown_at(self) -> float:
@@ -54,12 +53,12 @@ class Probe:
             return float(self.browser.run("return benchProbe.shown")) / 1000
         except BrowserError as error:
             text = self.browser.run("return document.body.innerText")
-            raise BenchError(f"{error}\nThe page does not meet {self._unmet()}. It shows:\n{text[:1500]}") from error
+            raise Failure(f"{error}\nThe page does not meet {self._unmet()}. It shows:\n{text[:1500]}") from error
 
     def check(self, expectations: Sequence[Expectation]) -> None:
         self._set(expectations)
         if unmet := self._unmet():
-            raise BenchError(f"the page does not meet {unmet}")
+            raise Failure(f"the page does not meet {unmet}")
 
     def _set(self, expectations: Sequence[Expectation]) -> None:
         self._expected = [asdict(expectation) for expectation in (LIVE, *expectations)]

@@ -5,8 +5,8 @@ import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from lab import BenchError
-from objects import Line, Request
+from deploy.bench.control_plane.objects import Line, Request
+from deploy.harness.system import Failure
 
 CONTENT_TYPES = {"POST": "application/json", "PATCH": "application/merge-patch+json"}
 
@@ -36,7 +36,7 @@ def _open(connection: http.client.HTTPSConnection) -> None:
     probe = {"method": "GET", "path": "/version", "body": ""}
     try:
         _send(connection, probe)
-    except BenchError:
+    except Failure:
         connection.close()
         _send(connection, probe)
 
@@ -50,7 +50,7 @@ def _send(connection: http.client.HTTPSConnection, request: Request) -> float:
         response = connection.getresponse()
         text = response.read().decode()
     except (OSError, http.client.HTTPException) as error:
-        raise BenchError(f"{method} {path}: {error}") from error
+        raise Failure(f"{method} {path}: {error}") from error
     if response.status not in (http.HTTPStatus.OK, http.HTTPStatus.CREATED):
-        raise BenchError(f"{method} {path}: status {response.status}: {text[-500:]}")
+        raise Failure(f"{method} {path}: status {response.status}: {text[-500:]}")
     return started

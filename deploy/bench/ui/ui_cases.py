@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass
 
-from objects import Pod, Service, one_pod_each
-from page_probe import Expectation
+from deploy.bench.control_plane.objects import Pod, Service, one_pod_each
+from deploy.bench.ui.page_probe import Expectation
 
 ROWS_PER_PAGE = 100
 

@@ -5,16 +5,17 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-import usage
-from figures import FAIRLEAD, Figure, Figures
-from kubectl_peer import KUBECTL, PodWatch, list_seconds
-from lab import idle_cpu
-from objects import Pod, readiness
-from page_probe import Expectation, Probe
-from rest_writer import Writer
-from stack import FairleadStack
-from ui_cases import Case, Page
-from ui_process import Ui
+from deploy.bench.control_plane.objects import Pod, readiness
+from deploy.bench.control_plane.stack import FairleadStack
+from deploy.bench.lib import usage
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.bench.lib.usage import idle_cpu
+from deploy.bench.ui.kubectl_peer import KUBECTL, PodWatch, list_seconds
+from deploy.bench.ui.page_probe import Expectation, Probe
+from deploy.bench.ui.rest_writer import Writer
+from deploy.bench.ui.ui_cases import Case, Page
+from deploy.bench.ui.ui_process import Ui
+from deploy.harness.process import require_all_running
 
 VIEW_MS, CHANGE_MS = 1000, 500
 WRITE_CLIENTS = 32
@@ -109,7 +110,7 @@ class CaseRun:
         )
 
     def pause(self) -> None:
-        self.stack.lab.check_running()
+        require_all_running()
         time.sleep(random.uniform(*PAUSE_SECONDS))
 
     def add_timing(self, page: Page, name: str, ours: float, peer: float, at_most: float | None) -> None:

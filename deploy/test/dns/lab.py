@@ -13,42 +13,33 @@ import resource
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from case import INTERNET, LAN
-from catalog import PROFILES, profile
-from cluster import DEFAULT_NAMESPACE
-from daemons import Servers
-from network import Host
-from outside import WEB_PORT, Upstream, start_web_server
-from queries import dig
-from sandbox import BINARY, WORK
-from scripted import ScriptedUpstream
-from system import wait_for
+from deploy.harness.cluster import Agent, Cluster
+from deploy.harness.objects import DEFAULT_NAMESPACE, workloads_directory
+from deploy.harness.sandbox import BINARY
+from deploy.harness.suite import Suite
+from deploy.harness.system import wait_for
+from deploy.test.dns.outside import WEB_PORT, Upstream, start_web_server
+from deploy.test.dns.queries import dig
+from deploy.test.dns.scripted import ScriptedUpstream
+from deploy.test.hosts.case import INTERNET, LAN, HostCase
 
 NODE_LOCAL = "169.254.74.53"
 RESOLV_CONF = Path("/etc/resolv.conf")
-TOOLS_ROOT = WORK / "tools-root"
 LIBRARIES = ("glibc", "musl")
 OUTSIDE_ADDRESS = INTERNET[4]
 # The host's own search domain has one name.
 OWN_DOMAIN, PRINTER_ADDRESS = "lan.example.org", "10.0.0.9"
 OUTSIDE_DOMAINS = {"example.com": OUTSIDE_ADDRESS, f"printer.{OWN_DOMAIN}": PRINTER_ADDRESS}
 
-# {name: (profile, data planes)}
-SCENARIOS = {}
+SUITE = Suite(HostCase)
 _numbers = itertools.count()
 
 
 def scenario(name, summary, modes=("nftables",), **arguments):
-    """Registers a function that takes a Lab and `arguments`. A function may be registered several times."""
-
-    def register(function):
-        # The host profiles are in the same catalog.
-        key = f"dns/{name}"
-        profile(key, summary)(lambda case: function(Lab(case), **arguments))
-        SCENARIOS[name] = (PROFILES[key], modes)
-        return function
-
-    return register
+    """Registers a function that takes a Lab and `arguments`."""
+    return SUITE.register(
+        name, summary, lambda function, case: function(Lab(case), **arguments), modes=modes, short=modes
+    )
 
 
 def full_name(service):
@@ -70,6 +61,7 @@ class Lab:
         resource.setrlimit(resource.RLIMIT_NOFILE, (min(most, 65536), most))
         case.build()
         self.lan, self.n1, self.stranger = case.lan, case.n1, case.n2
+        self.add_host = case.switch.add_host
         self._addresses = itertools.count(100)
         # Other modules would ask the machine's daemons, and its hosts file may have any name.
         Path("/etc/nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns\n")
@@ -92,11 +84,11 @@ class Lab:
     def start(self, *flags, servers=1, server_on_node=False):
         """Starts the cluster with the Service nginx-service. `flags` are for the servers and the agent."""
         hosts = [self.n1] if server_on_node else [self.add_host(f"s{n}", 20 + n) for n in range(1, servers + 1)]
-        self.cluster = Servers(self.lan, hosts, flags)
-        self.servers = self.cluster.members
-        self.cluster.wait_until_ready()
-        self.agent, self.standby = self.cluster.agent(self.n1, self.mode, flags)
-        self.agent.start()
+        self.cluster = Cluster(self.lan, hosts, flags, own_resolvers=True).start()
+        self.servers = self.cluster.servers
+        workloads = workloads_directory(self.n1)
+        self.agent = Agent(self.cluster, self.n1, self.mode, *flags, workloads=workloads, default_paths=True).start()
+        self.standby = self.agent.standby()
         self.cluster_ip = self.create_service("nginx-service")
         self.create_endpoints("nginx-service", [self.lan.ip[4]])
         wait_for("the node", lambda: self.agent.require_running() or self.cluster.api("/api/v1/nodes")["items"])
@@ -191,13 +183,6 @@ class Lab:
 
     def expect_curl(self, name):
         self.expect_output(name, self.lan.ip[4], "curl", "-fsS", "--max-time", 30, "http://nginx-service")
-
-    def add_host(self, name, number):
-        host = Host.create(name)
-        self.lan.connect(name, host, "eth0", bridge="br0")
-        host.add_address("eth0", LAN, number)
-        host.route("add", None, self.lan.ip)
-        return host
 
 
 def name_servers():

@@ -1,11 +1,10 @@
 """The world outside the cluster: name servers (dnsmasq) and web servers (nginx)."""
 
-import signal
 import socket
 
-from queries import dig
-from sandbox import WORK
-from system import freeze, spawn, wait_for
+from deploy.harness.namespaces import WORK
+from deploy.harness.system import wait_for
+from deploy.test.dns.queries import dig
 
 WEB_PORT = 8000
 
@@ -28,10 +27,7 @@ class Upstream:
         flags += [f"--local=/{domain}/" for domain in domains]
         flags += ["--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local-ttl=300", "--bind-interfaces"]
         flags += [f"--listen-address={address}", "--log-queries", f"--log-facility={self._log}"]
-        with host.entered():
-            self.process = spawn(
-                "dnsmasq", "--keep-in-foreground", "--user=root", "--pid-file=", *flags, log=WORK / "dnsmasq.log"
-            )
+        self.process = host.start("dnsmasq", "dnsmasq", "--keep-in-foreground", "--user=root", "--pid-file=", *flags)
         wait_for("dnsmasq", lambda: dig(host, address, "version.bind", "CH", "TXT", seconds=1).data)
 
     def asked(self):
@@ -40,10 +36,10 @@ class Upstream:
         return [line.split("query[")[1].split()[1] for line in lines if "query[" in line]
 
     def pause(self):
-        freeze(self.process)
+        self.process.freeze()
 
     def resume(self):
-        self.process.send_signal(signal.SIGCONT)
+        self.process.resume()
 
 
 def start_nginx(host, port, locations):
@@ -53,8 +49,7 @@ def start_nginx(host, port, locations):
         f"daemon off; master_process off; user root; pid {config}.pid; events {{}}\n"
         f"http {{ access_log off; {paths} server {{ listen {port}; {locations} }} }}\n"
     )
-    with host.entered():
-        spawn("nginx", "-e", "stderr", "-c", config, log=WORK / "nginx.log")
+    host.start("nginx", "nginx", "-e", "stderr", "-c", config)
     wait_for_port(host, "127.0.0.1", port)
 
 

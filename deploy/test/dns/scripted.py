@@ -11,9 +11,9 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from queries import NOERROR, NXDOMAIN
-from sandbox import WORK
-from system import run
+from deploy.harness.namespaces import WORK
+from deploy.harness.system import run
+from deploy.test.dns.queries import NOERROR, NXDOMAIN
 
 SERVFAIL, REFUSED = 2, 5
 TLS_NAME = "dns.example.net"

@@ -7,13 +7,12 @@ import shutil
 import subprocess
 from pathlib import Path
 
-import sandbox
-from cluster import workloads_directory
-from daemons import TOKEN, Daemon
-from sandbox import BINARY, WORK
-from system import run, wait_for
+from deploy.harness.namespaces import WORK, cgroup
+from deploy.harness.objects import workloads_directory
+from deploy.harness.process import Process
+from deploy.harness.sandbox import BINARY
+from deploy.harness.system import DEPLOY, mount, run, wait_for
 
-DEPLOY = Path(__file__).resolve().parents[2]
 UNIT = "fairlead-agent.service"
 _PACKAGED = {
     UNIT: f"usr/lib/systemd/system/{UNIT}",
@@ -35,19 +34,17 @@ class Container:
         upper, work = self.root.with_name("upper"), self.root.with_name("work")
         for directory in (self.root, upper, work):
             directory.mkdir(parents=True)
-        sandbox.mount(
-            "overlay", self.root, "overlay", options=f"lowerdir={debian_root()},upperdir={upper},workdir={work}"
-        )
+        mount("overlay", self.root, "overlay", options=f"lowerdir={debian_root()},upperdir={upper},workdir={work}")
         self._install(lab, node)
         # Without control groups of its own, the container's systemd would share them with the machine's.
         hierarchies = [path for name in ("systemd", "unified") if (path := Path("/sys/fs/cgroup", name)).is_dir()]
-        groups = [f"{path}{sandbox.cgroup()}" for path in hierarchies or ["/sys/fs/cgroup"]]
+        groups = [f"{path}{cgroup()}" for path in hierarchies or ["/sys/fs/cgroup"]]
         script = "".join(f"mkdir -p {group}; echo $$ > {group}/cgroup.procs; " for group in groups) + 'exec "$@"'
         command = ["env", "SYSTEMD_NSPAWN_API_VFS_WRITABLE=network", "systemd-nspawn", "--boot", "--quiet"]
         command += ["--directory", self.root, "--machine", node.name, "--network-namespace-path", node.host.namespace]
         command += ["--keep-unit", "--register=no", "--capability=all", "--console=passive", "--resolv-conf=off"]
         command += ["--link-journal=no", f"--bind-ro={BINARY}:/usr/bin/fairlead"]
-        self.nspawn = Daemon("container", "sh", "-ec", script, "sh", *command)
+        self.nspawn = Process("container", "sh", "-ec", script, "sh", *command)
 
     def boot(self):
         self.nspawn.start()
@@ -59,7 +56,7 @@ class Container:
         wait_for("the unit", active)
 
     def systemctl(self, *arguments, **options):
-        children = run("pgrep", "--parent", self.nspawn.process.pid, "--exact", "systemd", check=False)
+        children = run("pgrep", "--parent", self.nspawn.pid, "--exact", "systemd", check=False)
         if children.returncode:
             return children
         enter = ["nsenter", "--target", children.stdout.split()[0], "--mount", "--pid", "--net", "--root", "--wd"]
@@ -70,7 +67,7 @@ class Container:
             shutil.copy(DEPLOY / "systemd" / source, self.root / target)
         etc = self.root / "etc"
         shutil.copytree(workloads_directory(node.host), etc / "fairlead/workloads.d")
-        shutil.copy(TOKEN, etc / "fairlead/agent.token")
+        shutil.copy(lab.cluster.token_file, etc / "fairlead/agent.token")
         (etc / "fairlead/agent.toml").write_text(
             f'server = {lab.cluster.grpc}\ntoken-file = "/etc/fairlead/agent.token"\nnode-name = "{node.name}"\n'
             f'node-ip = "{node.ip[4]},{node.ip[6]}"\nmode = "{lab.case.mode}"\ndns-upstream = ["none"]\n'

@@ -1,12 +1,10 @@
 """Injects the faults that `model` plans into a Lab, and takes them back."""
 
 import contextlib
-import signal
 import threading
 
-from cluster import SERVICE_PORT
-from model import LAN, TRANSIENT_SECONDS
-from system import freeze
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.model import LAN, TRANSIENT_SECONDS
 
 
 class Injector:
@@ -43,10 +41,8 @@ class Injector:
 
     def _interrupt(self, daemon, fault):
         if fault.variant in ("stopped", "stalled"):
-            freeze(daemon.process)
-
-            def resume():
-                daemon.process.send_signal(signal.SIGCONT)
+            daemon.freeze()
+            resume = daemon.resume
         else:
             daemon.kill()
             resume = daemon.start

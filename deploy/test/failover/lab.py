@@ -9,29 +9,27 @@ A scenario can ask for another number of nodes, of which the first three have a 
 Every host has IPv6 too. Servers and agents use mutual TLS and the default timing, unless a scenario passes flags.
 """
 
-import http.client
 import re
 import shutil
-import sys
 import time
 from dataclasses import dataclass
-from pathlib import Path
 
-from case import LAN
-from catalog import profile
-from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, SERVICE_RANGE, Service, workloads_directory, write_workload
-from daemons import BOOTSTRAP, TOKEN, Daemon, Servers
-from load import Connection, Load, describe_failures
-from neighbours import mac_address, responders
-from network import FAMILIES, Host, Subnet, family_of
-from queries import dig
-from sandbox import BINARY, WORK
-from system import Failure, poll, run
+from deploy.harness.case import catching, differs
+from deploy.harness.cluster import BOOTSTRAP, IS_LEADER, Agent, Cluster, Server
+from deploy.harness.load import Connection, Load, backend_process, describe_failures
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import FAMILIES, Host, Subnet, Switch, family_of, remove_all_hosts
+from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, Service, workloads_directory, write_workload
+from deploy.harness.process import Process, kill_all
+from deploy.harness.suite import Suite
+from deploy.harness.system import Failure, poll
+from deploy.test.dns.queries import dig
+from deploy.test.failover.neighbours import mac_address, responders
+from deploy.test.hosts.case import LAN, SERVICE_RANGE, HostCase
 
-BACKEND = Path(__file__).resolve().with_name("backend.py")
+SUITE = Suite(HostCase, has_table=True)
 BACKEND_PORT = 8080
 PUBLIC = Subnet("192.0.2.0/24", "2001:db8:e::/64")
-AGENT_METRICS_PORT, SERVER_METRICS_PORT = 7491, 7490
 HEADLESS_NAME = "headless.default.svc.cluster.local"
 # With the default flags, a lease lasts at least 40 s beyond a failure.
 WELL_WITHIN_GRACE_SECONDS = 30
@@ -39,17 +37,9 @@ NOT_IN_IPVS = {"ipvs": "does not depend on the data plane, and the user-mode ker
 
 
 def scenario(name, summary, short=(), excluded=None, nodes=3, **arguments):
-    """Registers a function that takes a Lab and `arguments`. A function may be registered several times."""
-
-    def register(function):
-        profile(name, summary, short, excluded)(lambda case: function(Lab(case, nodes), **arguments))
-        return function
-
-    return register
-
-
-def differs(got, expected):
-    return [] if got == expected else [f"expected {expected}", f"got {got}"]
+    """Registers a function that takes a Lab and `arguments`."""
+    fields = {"short": short, "excluded": excluded or {}}
+    return SUITE.register(name, summary, lambda function, case: function(Lab(case, nodes), **arguments), **fields)
 
 
 def names(nodes):
@@ -59,9 +49,9 @@ def names(nodes):
 @dataclass(eq=False)
 class Node:
     host: Host
-    backend: Daemon
-    server: Daemon = None
-    agent: Daemon = None
+    backend: Process
+    server: Server = None
+    agent: Agent = None
 
     @property
     def name(self):
@@ -77,43 +67,27 @@ class Lab:
         self.case, self.expect = case, case.expect
         case.set_resolvers("127.0.0.1")
         self.lan = Host.create("lan", current=True)
-        self.lan.configure("link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0")
-        self.lan.add_address("br0", LAN, 1)
-        self.hosts, self._links = [], ["br0"]
+        switch = Switch(self.lan, LAN)
+        self.hosts, self.add_host = switch.hosts, switch.add_host
         self.client = self.add_host("client", 100)
         self.nodes = [self._add_node(f"node{number}", 10 + number, backend_ports) for number in range(1, nodes + 1)]
 
     # Set-up
 
-    def add_host(self, name, number):
-        host = Host.create(name)
-        self.hosts.append(host)
-        self._links.append(name)
-        self.lan.connect(name, host, "eth0", bridge="br0")
-        host.add_address("eth0", LAN, number)
-        host.route("add", None, self.lan.ip)
-        return host
-
     def add_public_network(self):
         """Connects every host's eth1 to the switch br1, at the port HOST-public."""
-        self.lan.configure("link add br1 address 02:00:00:00:00:02 type bridge mcast_snooping 0")
-        self.lan.add_address("br1", PUBLIC, 1)
+        switch = Switch(self.lan, PUBLIC, index=1, suffix="-public")
         for number, host in enumerate(self.hosts, 10):
-            self.lan.connect(f"{host.name}-public", host, "eth1", bridge="br1")
-            host.add_address("eth1", PUBLIC, number)
-        self._links += ["br1", *(f"{host.name}-public" for host in self.hosts)]
+            switch.connect(host, number)
 
     def start(self, server_flags=(), agent_flags=(), without_agent=None, server_hosts=None):
         """Starts the cluster, with the Services `web` and `headless` in front of all backends."""
         service_cidr = ",".join(map(str, SERVICE_RANGE.cidr.values()))
         flags = ["--service-cidr", service_cidr, "--dns-upstream=none", *server_flags]
-        self.cluster = Servers(self.lan, server_hosts or [node.host for node in self.nodes[:3]], flags)
-        self.cluster.families = FAMILIES
+        hosts = server_hosts or [node.host for node in self.nodes[:3]]
+        self.cluster = Cluster(self.lan, hosts, flags, families=FAMILIES, own_resolvers=True).start()
         self.case.cluster = self.cluster
-        self._administrator = self.cluster.command
-        self.cluster.wait_until_ready()
-        TOKEN.write_text(self.cluster.cli("token", "create").stdout)
-        servers = {member.host: member for member in self.cluster.members}
+        servers = {server.host: server for server in self.cluster.servers}
         for node in self.nodes:
             node.server, node.agent = servers.get(node.host), self.agent(node, agent_flags)
             node.backend.start()
@@ -126,25 +100,16 @@ class Lab:
 
     def remove(self):
         """Removes the processes, hosts and files, so that the sandbox can have another Lab."""
-        for node in self.nodes:
-            for daemon in (node.agent, node.server, node.backend):
-                if daemon and daemon.process:
-                    daemon.process.kill()
-                    daemon.process.wait()
+        kill_all()
         self.lan.run("nft", "flush ruleset")
-        self.lan.configure(*(f"link delete {link}" for link in self._links))
-        for host in (*self.hosts, self.lan):
-            run("ip", "netns", "delete", host.name)
+        remove_all_hosts()
         for path in [BOOTSTRAP, *WORK.glob("node*"), *WORK.glob("*.log")]:
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
 
     def agent(self, node, flags):
         """Returns the node's agent, not yet started."""
-        command = ["ip", "netns", "exec", node.name, BINARY, "--server", ",".join(self.cluster.grpc), "agent"]
-        command += ["--node-name", node.name, "--node-ip", ",".join(node.ip.values()), "--mode", self.case.mode]
-        command += ["--state-dir", WORK / f"{node.name}-state", "--workloads-dir", workloads_directory(node.host)]
-        command += ["--token-file", TOKEN, "--listen-metrics", f"{node.ip[4]}:{AGENT_METRICS_PORT}"]
-        return Daemon(f"agent-{node.name}", *command, "--dns-upstream=none", *flags)
+        flags = ["--node-ip", ",".join(node.ip.values()), "--dns-upstream=none", *flags]
+        return Agent(self.cluster, node.host, self.case.mode, *flags, with_metrics=True)
 
     def create_service(self, name, annotations=None, **spec):
         """Creates a TCP Service, by default dual-stack and for all backends. Returns the stored object."""
@@ -219,9 +184,7 @@ class Lab:
         return [other for other in self.nodes if other is not node]
 
     def use_server_of(self, node):
-        """Makes the administrator use one server only."""
-        self.cluster.address = node.ip[4]
-        self.cluster.command = [*self._administrator, "--server", f"{node.ip[4]}:7400"]
+        self.cluster.use_server(node.ip[4])
 
     def cut(self, node, carrier=False):
         """Disconnects a node, and returns the time by which it was. With `carrier`, its own link stays up."""
@@ -277,28 +240,15 @@ class Lab:
 
     def leader(self):
         for node in self.nodes:
-            running = node.server and node.server.process.poll() is None
-            if running and self.metric(node, "fairlead_raft_is_leader", server=True):
+            if node.server and node.server.is_running and node.server.metrics()[IS_LEADER]:
                 return node
         raise Failure("no server leads")
 
-    def metric(self, node, name, server=False):
-        """Returns the sum of a metric's series."""
-        if server:
-            connection = http.client.HTTPSConnection(
-                node.ip[4], SERVER_METRICS_PORT, timeout=30, context=self.cluster._tls
-            )
-        else:
-            connection = http.client.HTTPConnection(node.ip[4], AGENT_METRICS_PORT, timeout=30)
-        try:
-            with node.host.entered():
-                connection.request("GET", "/metrics")
-            text = connection.getresponse().read().decode()
-        finally:
-            connection.close()
-        if name not in text:
+    def metric(self, node, name):
+        """Returns the sum of a metric's series in the node's agent."""
+        if name not in (metrics := node.agent.metrics()):
             raise Failure(f"{node.name} does not export {name}")
-        return sum(float(value) for value in re.findall(rf"^{name}(?:{{.*}})? (\S+)$", text, re.MULTILINE))
+        return metrics[name]
 
     def versions(self, *services):
         """Returns values that change if a Service's endpoints or owners do, even if they change back."""
@@ -396,13 +346,4 @@ class Lab:
         host.shell("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
         # It has no readiness probe, so that only failover can take it out of service.
         write_workload(host, "web", BACKEND_PORT)
-        command = ["ip", "netns", "exec", name, sys.executable, BACKEND, name, *backend_ports]
-        return Node(host, Daemon(f"backend-{name}", *command))
-
-
-def catching(problems):
-    """Returns the result of `problems`, or the error that it raised."""
-    try:
-        return problems()
-    except (Failure, OSError, http.client.HTTPException) as error:
-        return str(error).splitlines() or [repr(error)]
+        return Node(host, backend_process(host, *backend_ports))

@@ -6,7 +6,7 @@ import json
 import socket
 import time
 
-from network import family_of
+from deploy.harness.network import family_of
 
 _ALL, _ARP, _IPV6 = 0x0003, 0x0806, 0x86DD
 _ARP_REPLY, _ICMPV6, _NEIGHBOUR_ADVERTISEMENT = 2, 58, 136

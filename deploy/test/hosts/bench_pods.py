@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measures the pod network next to hand-made routes and Swarm's overlay, with two Docker hosts. Needs root.
 
-It runs in a sandbox of the host profiles. A missed target is only reported. See docs/benchmarks.md.
+It uses the hosts of the host profiles. A missed target is only reported. See docs/benchmarks.md.
 """
 
 import json
@@ -9,23 +8,19 @@ import socket
 import sys
 import time
 from datetime import datetime
-from pathlib import Path
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[2] / "bench/lib"))
+from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
+from deploy.harness.cluster import Agent
+from deploy.harness.objects import SERVICE_PORT
+from deploy.harness.process import Process, stop
+from deploy.harness.runner import Runner
+from deploy.harness.suite import NO_NFTABLES, Scenario, Suite
+from deploy.harness.system import Failure, wait_for
+from deploy.test.hosts.case import HostCase
+from deploy.test.hosts.engines import IMAGE, Docker, labels
+from deploy.test.hosts.pods import address_of, create_network, range_of
 
-import run  # noqa: E402
-from case import LAN  # noqa: E402
-from catalog import NO_NFTABLES, PROFILES, profile  # noqa: E402
-from cluster import SERVICE_PORT, Agent  # noqa: E402
-from engines import IMAGE, Docker, labels  # noqa: E402
-from figures import FAIRLEAD, Figure, Figures  # noqa: E402
-from network import Host  # noqa: E402
-from pods import address_of, create_network, range_of  # noqa: E402
-from sandbox import WORK  # noqa: E402
-from system import Failure, spawn, stop, wait_for  # noqa: E402
-
-PROFILES.clear()
+SUITE = Suite(HostCase, has_table=True)
 # The machine's speed changes from second to second, so transfers are short and many.
 BYTES, TRANSFERS = "256M", 100
 CONTAINERS, NODES = 9, 20
@@ -43,7 +38,7 @@ def pair(engines, name, network):
     )
     address = address_of(engines[1], f"{name}-b", network)[4]
     with server.entered():
-        spawn("iperf3", "--server", log=WORK / "iperf3.log")
+        Process("iperf3", "iperf3", "--server").start()
     command = ("iperf3", "--client", address, "--json", "--connect-timeout=1000")
     wait_for(f"iperf3 in {name}", lambda: client.run(*command, "--bytes=1M", check=False).returncode == 0)
 
@@ -55,17 +50,9 @@ def pair(engines, name, network):
     return measure
 
 
-def add_host(case, name, number):
-    host = Host.create(name)
-    case.lan.connect(name, host, "eth0", bridge="br0")
-    host.add_address("eth0", LAN, number)
-    host.route("add", None, case.lan.ip)
-    return host
-
-
 def peers(case):
     """Two more Docker hosts without Fairlead. Returns the measurements by hand-made routes and by Swarm's overlay."""
-    hosts = [add_host(case, f"h{number}", 20 + number) for number in (1, 2)]
+    hosts = [case.switch.add_host(f"h{number}", 20 + number) for number in (1, 2)]
     engines = [Docker(host=host) for host in hosts]
     for number, host, other, engine in zip((1, 2), hosts, reversed(hosts), engines, strict=True):
         routed = ("--opt=com.docker.network.bridge.enable_ip_masquerade=false", MTU)
@@ -84,17 +71,9 @@ def first_connection(case, engine, name):
     (service,) = case.cluster.create_services(name, families=(4,))
     case.cluster.cli("wait", f"service/{name}", "--for=programmed")
     server = (IMAGE, "/bin/busybox", "httpd", "-f")
-    spawn(
-        *engine.command,
-        "run",
-        "--detach",
-        "--name",
-        name,
-        "--network=fairlead",
-        *labels(name),
-        *server,
-        log=WORK / "run.log",
-    )
+    Process(
+        "run", *engine.command, "run", "--detach", "--name", name, "--network=fairlead", *labels(name), *server
+    ).start()
     deadline = time.time() + 30
     while time.time() < deadline:
         with case.n2.socket(4, socket.SOCK_STREAM) as client:
@@ -109,19 +88,18 @@ def first_connection(case, engine, name):
 
 def join(case, number):
     """Adds a node, and returns how many routes, neighbours and set elements of the pod network changed on n1."""
-    host, log = add_host(case, f"n{number}", 30 + number), WORK / f"join-{number}.txt"
-    monitors = [spawn(*command, log=log) for command in (("ip", "monitor"), ("stdbuf", "-oL", "nft", "monitor"))]
+    host = case.switch.add_host(f"n{number}", 30 + number)
+    commands = (("ip", "monitor"), ("stdbuf", "-oL", "nft", "monitor"))
+    monitors = [case.n1.start(f"join-{number}", *command) for command in commands]
     flags = ["--node-ip", ",".join(host.ip.values()), "--container-socket=off", "--systemd=off"]
-    Agent(case.cluster, host, flags).start()
+    Agent(case.cluster, host, case.mode, *flags).start()
     route = ("ip", "route", "show", range_of(case, host).cidr[4])
     wait_for(f"a route to {host.name}", lambda: case.n1.run(*route).stdout)
     time.sleep(1)
-    for monitor in monitors:
-        stop(monitor)
-    return sum("fairlead-vxlan" in line or "fairlead-pods" in line for line in log.read_text().splitlines())
+    stop(*monitors)
+    return sum("fairlead-vxlan" in line or "fairlead-pods" in line for line in monitors[0].read_log().splitlines())
 
 
-@profile("pods", "the pod network's figures", short=("nftables",), excluded=NO_NFTABLES)
 def benchmark(case):
     case.build()
     engines, figures = (Docker(), Docker(host=case.n2)), Figures()
@@ -146,4 +124,9 @@ def benchmark(case):
 
 
 if __name__ == "__main__":
-    sys.exit(run.main(__doc__))
+    SUITE.scenarios["pods"] = Scenario(
+        "the pod network's figures", benchmark, short=("nftables",), excluded=NO_NFTABLES
+    )
+    runner = Runner(SUITE, __doc__)
+    runner.parse_arguments()
+    sys.exit(runner.run())

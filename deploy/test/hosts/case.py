@@ -11,32 +11,26 @@
 
 from pathlib import Path
 
-import diagnosis
-import host_state
-import node_dns
-from cluster import SERVICE_PORT, Agent, Cluster, write_workload
-from network import FAMILIES, Host, Subnet, family_of
-from sandbox import WORK
-from system import Failure, poll, stop
-from traffic import ANSWER_SECONDS, flows, send, serve
+from deploy.harness.case import Case
+from deploy.harness.cluster import Agent, Cluster
+from deploy.harness.network import FAMILIES, Host, Subnet, Switch, family_of
+from deploy.harness.objects import SERVICE_PORT, write_workload
+from deploy.harness.system import Failure, poll
+from deploy.test.hosts import diagnosis, host_state, node_dns
+from deploy.test.hosts.traffic import ANSWER_SECONDS, flows, send, serve
 
 LAN = Subnet("10.0.0.0/24", "fd00:10::/64")
 INNER = Subnet("192.168.50.0/24", "fd00:50::/64")
 INTERNET = Subnet("203.0.113.192/26", "2001:db8:ff::/64")[8]
+SERVICE_RANGE = Subnet("10.96.0.0/12", "fd00:96::/112")
+EXTERNAL_RANGE = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 SSH_PORT, PRIVATE_PORT, CLOSED_PORT, DATABASE_PORT = 22, 2323, 9, 5432
 LOCAL_PORT, REMOTE_PORT = 8080, 8081
 
 
-class Case:
+class HostCase(Case):
     def __init__(self, mode, short, in_vm, timeout):
-        self.mode = mode
-        self.short = short
-        self.in_vm = in_vm
-        self.timeout = timeout
-        self.checks = 0
-        self.requests = 0
-        self.failed_requests = 0
-        self.failures = []
+        super().__init__(mode, short, in_vm, timeout)
         self.cluster = None
         self.agents = {}
         # Flows that are not Service traffic, with their outcome before the agent started.
@@ -53,14 +47,10 @@ class Case:
         self.lan, self.n2, self.inner = (Host.create(name) for name in ("lan", "n2", "inner"))
         for host, enabled in ((self.lan, True), (self.n1, forwarding), (self.n2, True)):
             host.set_forwarding(enabled)
-        # Without a fixed address, a bridge changes its own when ports are added.
-        self.lan.configure("link add br0 address 02:00:00:00:00:01 type bridge mcast_snooping 0")
-        self.lan.add_address("br0", lan, 1)
+        self.switch = Switch(self.lan, lan)
         self.lan.add_loopback_address(INTERNET)
-        for number, node in ((11, self.n1), (12, self.n2)):
-            self.lan.connect(node.name, node, "eth0", bridge="br0")
-            node.add_address("eth0", lan, number)
-            node.route("add", None, self.lan.ip)
+        self.switch.connect(self.n1, 11)
+        self.switch.connect(self.n2, 12)
         self.n1.connect("eth1", self.inner, "eth0")
         gateway = self.n1.add_address("eth1", INNER, 1)
         self.inner.add_address("eth0", INNER, 2)
@@ -101,15 +91,19 @@ class Case:
 
     def start(self, unrelated, *flags, families=FAMILIES, node_ip=True):
         """Records the host without Fairlead, then starts the cluster. `flags` are for n1's agent."""
-        self.cluster = Cluster(self.lan, self.mode, families)
+        ranges = {"--service-cidr": SERVICE_RANGE, "--external-ip-cidrs": EXTERNAL_RANGE}
+        server_flags = [f"{flag}={','.join(str(s.cidr[f]) for f in families)}" for flag, s in ranges.items()]
+        self.cluster = Cluster(self.lan, [self.lan], server_flags, families=families, insecure=True).start(wait=False)
+        (self.server,) = self.cluster.servers
         self.record_unrelated(unrelated)
         self.sysctls_before = host_state.sysctls(self.n1)
         self.routes_before = host_state.routes(self.n1)
         self.cluster.wait_until_ready()
         for node, own in ((self.n1, flags), (self.n2, ["--container-socket=off", "--systemd=off"])):
             address = ["--node-ip", ",".join(node.ip[family] for family in families)] if node_ip else []
-            self.agents[node] = Agent(self.cluster, node, [*address, *own])
-            self.agents[node].start()
+            # Profiles change only n1, so only n1 needs IPVS.
+            mode = "iptables" if self.mode == "ipvs" and node is not self.n1 else self.mode
+            self.agents[node] = Agent(self.cluster, node, mode, *address, *own).start()
 
     def add_backend(self, node, name, port, app=None):
         serve(node, port, name)
@@ -140,21 +134,6 @@ class Case:
             *self.to_node_port(self.lan, self.n2, service, *servers),
             *self.to_node_port(self.n1, self.n1, service, *servers),
         ]
-
-    @property
-    def patience(self):
-        """Seconds to wait for the product. A case that has already failed need not wait as long."""
-        return (min(5, self.timeout) if self.failures else self.timeout) * (2 if self.in_vm else 1)
-
-    def expect(self, name, problems):
-        """Records one check. `problems` is a list of lines, and empty if the check passed."""
-        self.checks += 1
-        if problems:
-            self.failures.append({"check": name, "details": list(problems)})
-        return not problems
-
-    def eventually(self, name, problems):
-        return self.expect(name, poll(problems, self.patience))
 
     def expect_traffic(self, name, paths, settle=True):
         """Requires 0 failed requests. With `settle`, the agents first get time to apply the last change."""
@@ -228,10 +207,9 @@ class Case:
             return
         self.expect_unrelated("with the agent")
         still_working = [] if self.failures else self.lasting_paths
-        for agent in self.agents.values():
-            if agent.process:
-                agent.stop()
-        stop(self.cluster.server)
+        for process in (*self.agents.values(), self.server):
+            if process.is_started:
+                process.stop()
         if still_working:
             self.expect_traffic("Services after the agents stopped", still_working, settle=False)
         self.expect_unrelated("after the agent stopped")
@@ -243,16 +221,6 @@ class Case:
         self.expect("cleanup leaves no routes", sorted(host_state.routes(self.n1) ^ self.routes_before))
         changed = host_state.changed_sysctls(self.sysctls_before, host_state.sysctls(self.n1))
         self.expect("cleanup restores sysctls", changed)
-
-    def result(self):
-        logs = {log.stem: log.read_text(errors="replace").splitlines()[-12:] for log in sorted(WORK.glob("*.log"))}
-        return {
-            "checks": self.checks,
-            "requests": self.requests,
-            "failed_requests": self.failed_requests,
-            "failures": self.failures,
-            "logs": logs if self.failures else {},
-        }
 
     def _named_objects(self):
         return [line for line in host_state.named_objects(self.n1, self.in_vm) if line not in self.admin_rules]

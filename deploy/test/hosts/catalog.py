@@ -1,65 +1,39 @@
 """The list of host profiles. Each module in profiles/ adds to it with the `profile` decorator."""
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 
-MODES = ("nftables", "iptables", "ipvs")
-NO_NFTABLES = {"ipvs": "the user-mode kernel that provides IPVS has no nftables address families"}
+from deploy.harness.downloads import conda_prefix, debian_engines, debian_nft
+from deploy.harness.suite import MODES, Download, Suite
+from deploy.test.hosts.case import HostCase
 
-
-@dataclass(frozen=True)
-class Profile:
-    name: str
-    summary: str
-    run: Callable
-    # The modes that --short runs.
-    short: tuple
-    # {mode: reason} for the modes in which the profile cannot run.
-    excluded: dict
-    # The Debian release whose nft comes first in PATH.
-    nft_suite: str | None
-    # The modes that run in another kernel, and the script in deploy/vm that starts it.
-    vm_modes: tuple = ("ipvs",)
-    vm_script: str = "run.sh"
-    # The Debian release whose container engines replace the system's.
-    engine_suite: str | None = None
-    # The packages in deploy/build/conda whose programs are added to PATH.
-    conda: str | None = None
-
-    @property
-    def download(self):
-        """What the profile needs of another Debian release or of conda-forge, as (what, suite)."""
-        if self.conda:
-            return (self.conda, "conda-forge")
-        return ("engines", self.engine_suite) if self.engine_suite else self.nft_suite and ("nft", self.nft_suite)
-
-
-PROFILES = {}
+SUITE = Suite(HostCase, has_table=True)
+PROFILES = SUITE.scenarios
 
 
 def profile(name, summary, short=(), excluded=None, nft_suite=None, vm_modes=("ipvs",), **arguments):
-    """Registers a function that takes a Case and `arguments`. A function may be registered several times."""
+    """Registers a function that takes a HostCase and `arguments`.
 
-    def register(function):
-        PROFILES[name] = Profile(
-            name, summary, lambda case: function(case, **arguments), short, excluded or {}, nft_suite, vm_modes
-        )
-        return function
-
-    return register
+    `nft_suite` is the Debian release whose nft comes first in PATH.
+    """
+    download = nft_suite and Download(f"the nft of Debian {nft_suite}", partial(debian_nft, nft_suite))
+    fields = {"short": short, "excluded": excluded or {}, "vm_modes": vm_modes, "download": download}
+    return SUITE.register(name, summary, lambda function, case: function(case, **arguments), **fields)
 
 
 def with_newer_engines(*names):
     """Registers these profiles again, with the engines of Debian unstable."""
+    download = Download("the engines of Debian unstable", partial(debian_engines, "unstable"))
     for name in names:
-        known, new = PROFILES[name], f"{name}-unstable"
-        excluded = known.excluded | {"ipvs": "the user-mode kernel runs only Debian 12's engines"}
+        known = PROFILES[name]
+        excluded = {**known.excluded, "ipvs": "the user-mode kernel runs only Debian 12's engines"}
         summary = f"{name} with Debian unstable's engine"
-        PROFILES[new] = replace(known, name=new, summary=summary, short=(), excluded=excluded, engine_suite="unstable")
+        PROFILES[f"{name}-unstable"] = replace(known, summary=summary, short=(), excluded=excluded, download=download)
 
 
-def with_conda(name, packages):
-    PROFILES[name] = replace(PROFILES[name], conda=packages)
+def with_conda(name, pins):
+    """Adds the programs of deploy/build/conda/PINS.txt to a profile's PATH."""
+    PROFILES[name] = replace(PROFILES[name], download=Download(pins, partial(conda_prefix, pins)))
 
 
 def in_debian_kernel(*names):

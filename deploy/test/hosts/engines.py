@@ -12,10 +12,11 @@ import stat
 import tarfile
 from pathlib import Path
 
-import sandbox
-from network import Host
-from system import run, spawn, stop, wait_for
-from traffic import serve
+from deploy.harness.namespaces import WORK, cgroup
+from deploy.harness.network import Host
+from deploy.harness.process import Process
+from deploy.harness.system import mount, run, wait_for
+from deploy.test.hosts.traffic import serve
 
 IMAGE = "localhost/sleep"
 CONTAINER_PORT = 80
@@ -63,7 +64,7 @@ class Engine:
         """Runs a container's health check once, if the engine does not do that by itself."""
 
     def _import_image(self):
-        archive = sandbox.WORK / "image.tar"
+        archive = WORK / "image.tar"
         with tarfile.open(archive, "w") as tar:
             program = Path("/bin/busybox").read_bytes()
             entry = tarfile.TarInfo("bin/busybox")
@@ -97,24 +98,25 @@ class Docker(Engine):
             "--storage-driver=vfs",
             "--exec-opt=native.cgroupdriver=cgroupfs",
             "--cgroup-parent",
-            sandbox.cgroup(),
+            cgroup(),
         ]
-        self._daemon = ["dockerd", *isolation, "--log-level=warn", *flags]
+        daemon = ["dockerd", *isolation, "--log-level=warn", *flags]
         if host:
             files = Path(f"/run/docker-{host.name}")
             self.api = files.with_suffix(".sock")
             self.command = ("docker", f"--host=unix://{self.api}")
             own = [f"--data-root=/var/lib/{files.name}", f"--exec-root={files}", f"--pidfile={files}.pid"]
-            self._daemon = ["nsenter", f"--net={host.namespace}", *self._daemon, self.command[1], *own]
+            daemon = ["nsenter", f"--net={host.namespace}", *daemon, self.command[1], *own]
+        self._daemon = Process("dockerd", *daemon)
         self._start()
         self._import_image()
 
     def restart(self):
-        stop(self._process)
+        self._daemon.stop()
         self._start()
 
     def _start(self):
-        self._process = spawn(*self._daemon, log=sandbox.WORK / "dockerd.log")
+        self._daemon.start()
         _wait_for_api(self.api)
 
 
@@ -133,7 +135,7 @@ class Podman(Engine):
         os.environ["STORAGE_DRIVER"] = "vfs"
         self._prepare()
         self._import_image()
-        spawn(*self.command, "system", "service", "--time=0", f"unix://{self.api}", log=sandbox.WORK / "podman.log")
+        Process("podman", *self.command, "system", "service", "--time=0", f"unix://{self.api}").start()
         _wait_for_api(self.api)
 
     def run(self, name, *flags):
@@ -145,7 +147,7 @@ class Podman(Engine):
 
     def _prepare(self):
         self.api.parent.mkdir()
-        self.run_flags = ("--cgroup-parent", sandbox.cgroup())
+        self.run_flags = ("--cgroup-parent", cgroup())
 
     def run_health_check(self, name):
         # Podman leaves the schedule to systemd timers.
@@ -178,6 +180,6 @@ class RootlessPodman(Podman):
         # Podman mounts over this directory, or else over its parent, which holds the user's home.
         Path("/var/lib/cni").mkdir()
         device = os.stat("/dev/net/tun").st_rdev
-        sandbox.mount("tmpfs", "/dev/net", "tmpfs", options="mode=755")
+        mount("tmpfs", "/dev/net", "tmpfs", options="mode=755")
         os.mknod("/dev/net/tun", stat.S_IFCHR, device)
         os.chmod("/dev/net/tun", 0o666)

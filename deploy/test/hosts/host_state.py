@@ -4,7 +4,7 @@ import os
 import re
 from pathlib import Path
 
-from network import ROUTE_PROTOCOL
+from deploy.harness.network import ROUTE_PROTOCOL
 
 _SYSCTL_DIRECTORIES = ("ipv4/conf", "ipv6/conf", "ipv4/vs", "netfilter", "bridge")
 # A counter, a write-only secret, and settings that all network namespaces share.

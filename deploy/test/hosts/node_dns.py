@@ -3,7 +3,7 @@
 import socket
 import threading
 
-from network import Host
+from deploy.harness.network import Host
 
 ADDRESS = "169.254.74.53"
 # `health.fairlead. CH TXT`, which the resolver refuses without asking a server or an upstream.

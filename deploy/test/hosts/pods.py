@@ -3,19 +3,20 @@
 import ipaddress
 import json
 
-from case import DATABASE_PORT, INTERNET
-from cluster import workloads_directory
-from engines import CONTAINER_PORT, labels
-from network import FAMILIES, Host, Subnet
-from sandbox import BINARY, WORK
-from system import stop, wait_for
-from traffic import PROTOCOLS, flows, send, serve
+from deploy.harness.cluster import state_directory
+from deploy.harness.network import FAMILIES, Host, Subnet
+from deploy.harness.objects import workloads_directory
+from deploy.harness.sandbox import BINARY
+from deploy.harness.system import wait_for
+from deploy.test.hosts.case import DATABASE_PORT, INTERNET
+from deploy.test.hosts.engines import CONTAINER_PORT, labels
+from deploy.test.hosts.traffic import PROTOCOLS, flows, send, serve
 
 CONDITION = "PodNetworkAvailable"
 
 
 def create_network(node, *arguments, environment=()):
-    command = ("network", "create", "--state-dir", WORK / f"{node.name}-state", *arguments)
+    command = ("network", "create", "--state-dir", state_directory(node), *arguments)
     return node.run("env", *environment, BINARY, *command)
 
 
@@ -144,7 +145,8 @@ class Pods:
         case = self.case
         for agent in case.agents.values():
             agent.stop()
-        stop(case.cluster.server)
+        if case.server.is_started:
+            case.server.stop()
         case.expect_traffic("without agents and server", self.paths(), settle=False)
         case.lasting_paths = []
         if self.engine:

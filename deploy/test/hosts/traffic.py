@@ -13,7 +13,7 @@ import socket
 import threading
 from dataclasses import dataclass
 
-from network import Host, family_of, with_port
+from deploy.harness.network import Host, family_of, with_port
 
 PROTOCOLS = {"TCP": socket.SOCK_STREAM, "UDP": socket.SOCK_DGRAM}
 ANSWER_SECONDS = 15

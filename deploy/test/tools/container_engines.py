@@ -2,9 +2,9 @@
 
 import tarfile
 
-import sandbox
-from machine import Machine
-from system import wait_for
+from deploy.harness.namespaces import WORK, cgroup
+from deploy.harness.system import wait_for
+from deploy.test.tools.machine import Machine
 
 IMAGE = "registry.example.com/shop/web"
 # It listens only after a while, and exits as soon as it gets the stop signal: the two ways to lose a request.
@@ -17,7 +17,7 @@ wait
 
 
 def start_docker(machine: Machine) -> None:
-    isolation = ("--storage-driver=vfs", "--exec-opt=native.cgroupdriver=cgroupfs", "--cgroup-parent", sandbox.cgroup())
+    isolation = ("--storage-driver=vfs", "--exec-opt=native.cgroupdriver=cgroupfs", "--cgroup-parent", cgroup())
     _serve(machine, "dockerd", *isolation, "--log-level=warn")
 
 
@@ -44,7 +44,7 @@ def _serve(machine: Machine, *command: str) -> None:
 
 def import_image(machine: Machine, version: int) -> None:
     """Stands in for a pull. The application answers `/` with MACHINE-VERSION, and has `/metrics`."""
-    root = sandbox.WORK / f"{machine.name}-image-{version}"
+    root = WORK / f"{machine.name}-image-{version}"
     (root / "www").mkdir(parents=True)
     (root / "run.sh").write_text(_APPLICATION)
     (root / "www/index.html").write_text(f"{machine.name}-{version}")

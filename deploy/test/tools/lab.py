@@ -9,60 +9,44 @@ A scenario that asks for machines has its servers on those instead:
 m1…   10.0.0.21…  nodes with an agent and `fairlead dns install`; the first three also have a server
 """
 
-import json
 import os
 import re
 
-from case import LAN
-from catalog import PROFILES, profile
-from cluster import workloads_directory
-from daemons import BOOTSTRAP, Daemon, Servers
-from machine import Machine
-from outside import start_nginx
-from sandbox import WORK
-from system import wait_for
+from deploy.harness.case import differs
+from deploy.harness.cluster import BOOTSTRAP, Agent, Cluster, Server
+from deploy.harness.objects import save_workload, workloads_directory
+from deploy.harness.sandbox import HOME
+from deploy.harness.suite import Suite
+from deploy.harness.system import wait_for
+from deploy.test.dns.outside import start_nginx
+from deploy.test.hosts.case import HostCase
+from deploy.test.tools.machine import Machine
 
-TOOLS_ROOT = WORK / "tools-root"
-# Where commands run, and so where they keep their files.
-HOME = WORK / "home"
 # An error or a failed request in the log formats of client-go, CoreDNS and Traefik.
 ERROR_LINE = re.compile(r"^[EF]\d{4} |\[(ERROR|FATAL)\]|\b(ERR|FTL)\b|(?i:failed to (list|watch))")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
-# {name: (profile, data planes)}
-SCENARIOS = {}
-SLOW = []
+SUITE = Suite(HostCase)
 # {name: function that adds to the directory that becomes TOOLS_ROOT}
 PREPARATIONS = {}
 
 
 def scenario(name, summary, *, machines=0, containers=False, slow=False, prepare=None, **arguments):
-    """Registers a function that takes a Lab and `arguments`. A function may be registered several times.
+    """Registers a function that takes a Lab and `arguments`.
 
     With `containers`, the agent of each machine uses the Docker daemon that the scenario starts on that machine.
     `prepare` runs outside the sandbox, where it can download programs. --short leaves out a `slow` scenario.
     """
-
-    def register(function):
-        # The host profiles are in the same catalog.
-        key = f"tools/{name}"
-        profile(key, summary)(lambda case: function(Lab(case, machines, containers), **arguments))
-        SCENARIOS[name] = (PROFILES[key], ("nftables",))
-        if slow:
-            SLOW.append(name)
-        if prepare:
-            PREPARATIONS[name] = prepare
-        return function
-
-    return register
-
-
-def differs(actual, expected):
-    return [] if actual == expected else [f"expected {expected!r}", f"got {actual!r}"]
+    if prepare:
+        PREPARATIONS[name] = prepare
+    fields = {"modes": ("nftables",), "short": () if slow else ("nftables",), "slow": slow}
+    return SUITE.register(
+        name, summary, lambda function, case: function(Lab(case, machines, containers), **arguments), **fields
+    )
 
 
 def log_lines(daemon):
-    return _COLOUR.sub("", (WORK / f"{daemon.name}.log").read_text(errors="replace")).splitlines()
+    return _COLOUR.sub("", daemon.read_log()).splitlines()
 
 
 class Lab:
@@ -70,12 +54,12 @@ class Lab:
         self._containers = containers
         self.expect, self.eventually, self.mode = case.expect, case.eventually, case.mode
         case.build()
-        self.lan, self.n1, self.n2 = case.lan, case.n1, case.n2
+        self.lan, self.n1, self.n2, self._switch = case.lan, case.n1, case.n2, case.switch
+        # Commands keep their files there.
         os.chdir(HOME)
         os.environ["FAIRLEAD_DNS_UPSTREAM"] = "none"
         self.machines = [self._add_machine(number) for number in range(1, machines + 1)]
-        self.cluster = Servers(self.lan, self.machines[:3] or [self.lan], [])
-        self.cluster.wait_until_ready()
+        self.cluster = Cluster(self.lan, self.machines[:3] or [self.lan], own_resolvers=True).start()
         self.cluster.cli("kubeconfig", "-o", HOME / "admin.kubeconfig")
         os.environ["KUBECONFIG"] = str(HOME / "admin.kubeconfig")
         # A new cluster stores record kinds only once it has raised its machine version.
@@ -89,18 +73,14 @@ class Lab:
 
     def _add_machine(self, number: int) -> Machine:
         machine = Machine.create(f"m{number}")
-        self.lan.connect(machine.name, machine, "eth0", bridge="br0")
-        machine.add_address("eth0", LAN, 20 + number)
-        machine.route("add", None, self.lan.ip)
+        self._switch.connect(machine, 20 + number)
         machine.boot()
         return machine
 
     def _start_node(self, machine: Machine) -> None:
-        machine.write("/etc/fairlead/token", self.cluster.cli("token", "create").stdout)
-        flags = ["--token-file=/etc/fairlead/token", f"--mode={self.mode}", "--systemd=off"]
         # The machine's own /run, so only an engine that the scenario starts there.
-        flags.append("--container-socket=/run/docker.sock" if self._containers else "--container-socket=off")
-        machine.start("agent", "fairlead", "--server", ",".join(self.cluster.grpc), "agent", *flags)
+        socket = "--container-socket=/run/docker.sock" if self._containers else "--container-socket=off"
+        Agent(self.cluster, machine, self.mode, "--systemd=off", socket, default_paths=True).start()
 
     def power_off(self, machine: Machine) -> None:
         """Cuts the link first, so that no other host hears of it, and then kills every process."""
@@ -117,28 +97,20 @@ class Lab:
             server.start()
         self._start_node(machine)
 
-    def _servers_on(self, machine: Machine) -> list[Daemon]:
-        return [server for server in self.cluster.members if server.host is machine]
+    def _servers_on(self, machine: Machine) -> list[Server]:
+        return [server for server in self.cluster.servers if server.host is machine]
 
     def start_agent(self):
-        agent, _ = self.cluster.agent(self.n1, self.mode, [])
-        agent.start()
+        agent = Agent(
+            self.cluster, self.n1, self.mode, workloads=workloads_directory(self.n1), default_paths=True
+        ).start()
         wait_for("the node", lambda: agent.require_running() or self.cluster.api("/api/v1/nodes")["items"])
 
     def add_backend(self, name, port, namespace="default", app="web"):
         """Starts a web server on n1 that answers with `name`, and registers it as a pod."""
         start_nginx(self.n1, port, f"location / {{ return 200 {name}; }}")
-        workload = {
-            "apiVersion": "fairlead.io/v1",
-            "kind": "Workload",
-            "name": name,
-            "namespace": namespace,
-            "labels": {"app": app},
-            "ports": [{"name": "http", "port": port}],
-        }
-        temporary = WORK / "workload.new"
-        temporary.write_text(json.dumps(workload))
-        temporary.rename(workloads_directory(self.n1) / f"{name}.json")
+        ports = [{"name": "http", "port": port}]
+        save_workload(workloads_directory(self.n1), name, namespace=namespace, labels={"app": app}, ports=ports)
 
     def remove_backend(self, name):
         """Removes the pod. Its web server keeps running, so only a client that follows the API stops using it."""
@@ -166,10 +138,7 @@ class Lab:
 
     def start(self, name, *command, host=None):
         """Starts a program, by default on n2."""
-        daemon = Daemon(name, *command)
-        with (host or self.n2).entered():
-            daemon.start()
-        return daemon
+        return (host or self.n2).start(name, *command)
 
     def expect_response(self, name, client, text, *curl_arguments):
         """Waits until ten requests in a row, each on a new connection, are answered with `text`."""

@@ -1,13 +1,13 @@
 """A host with its own name, files and processes, so that a recipe's commands run with their real paths."""
 
-import subprocess
 from pathlib import Path
 from typing import Any
 
-from daemons import Daemon
-from network import Host
-from sandbox import PATH, WORK
-from system import run, wait_for
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host
+from deploy.harness.process import Process
+from deploy.harness.sandbox import PATH, TOOLS_ROOT
+from deploy.harness.system import Result, run, wait_for
 
 NODE_DNS = "169.254.74.53"
 # {flag of nsenter: file in /proc/PID/ns}
@@ -26,7 +26,7 @@ mount --rbind "$2/run" /run
 mount -t tmpfs tmpfs /dev/shm
 cat /proc/sys/kernel/random/uuid > /run/boot_id
 mount --bind /run/boot_id /proc/sys/kernel/random/boot_id
-ln -s {WORK}/tools-root/guest/systemctl /run/bin/
+ln -s {TOOLS_ROOT}/guest/systemctl /run/bin/
 mount --make-rshared /
 touch "$2/booted"
 # As the first process, the shell reaps orphans while it waits.
@@ -50,7 +50,7 @@ class Machine(Host):
     def boot(self) -> None:
         (self.disk / "booted").unlink(missing_ok=True)
         namespaces = ["unshare", "--mount-proc", "--uts", "--pid", "--kill-child"]
-        self._init = Daemon(f"{self.name}-boot", *namespaces, "bash", "-ec", _BOOT, "boot", self.name, self.disk)
+        self._init = Process(f"{self.name}-boot", *namespaces, "bash", "-ec", _BOOT, "boot", self.name, self.disk)
         with self.entered():
             self._init.start()
         wait_for(f"{self.name} to boot", lambda: self._init.require_running() or (self.disk / "booted").exists())
@@ -69,25 +69,19 @@ class Machine(Host):
         (self.disk / "new").write_text(text)
         (self.disk / "new").rename(self.path(absolute))
 
-    def run(self, *command: object, **options: Any) -> subprocess.CompletedProcess[str]:
-        return run(*self._enter(), *command, **options)
+    def command(self, *command: object) -> list[object]:
+        own = Path(f"/proc/{self._init.pid}/ns")
+        namespaces = [f"--{flag}={own / file}" for flag, file in _NAMESPACES.items()]
+        return ["nsenter", *namespaces, f"--wdns={Path.cwd()}", "env", f"PATH=/run/bin:{PATH}", *command]
 
-    def configure(self, *commands: str) -> None:
-        """Works before `boot` too."""
-        Host(self.name, self.namespace).configure(*commands)
+    def run(self, *command: object, **options: Any) -> Result:
+        return run(*self.command(*command), **options)
 
-    def start(self, name: str, *command: object) -> Daemon:
+    def start(self, name: str, *command: object) -> Process:
         """Starts a program. Its log is named MACHINE-NAME."""
-        daemon = Daemon(f"{self.name}-{name}", *self._enter(), *command)
-        daemon.start()
-        return daemon
+        return super().start(f"{self.name}-{name}", *command)
 
     def answers_dns(self) -> bool:
         query = ("+short", "+time=1", "+tries=1", f"@{NODE_DNS}", "kubernetes.default.svc.cluster.local")
         answer = self.run("dig", *query, check=False)
         return answer.returncode == 0 and bool(answer.stdout)
-
-    def _enter(self) -> list[str]:
-        own = Path(f"/proc/{self._init.process.pid}/ns")
-        namespaces = [f"--{flag}={own / file}" for flag, file in _NAMESPACES.items()]
-        return ["nsenter", *namespaces, f"--wdns={Path.cwd()}", "env", f"PATH=/run/bin:{PATH}"]

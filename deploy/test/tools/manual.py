@@ -5,8 +5,8 @@ A block in any language but `sh` is a file if its first line is a comment with o
 
 import re
 
-from lab import HOME, TOOLS_ROOT
-from machine import Machine
+from deploy.harness.sandbox import HOME, TOOLS_ROOT
+from deploy.test.tools.machine import Machine
 
 
 def load_examples(heading: str) -> list[str]:

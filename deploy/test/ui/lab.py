@@ -10,43 +10,35 @@ import re
 import sys
 from pathlib import Path
 
-import diagnosis
-from browser import Browser
-from catalog import PROFILES, profile
-from cluster import workloads_directory
-from daemons import BOOTSTRAP, TOKEN, Daemon, Servers
-from failover.lab import Lab as FailoverLab
-from failover.lab import Node, differs
-from page import Page
-from sandbox import BINARY, WORK
-from ui_process import UiProcess
+from deploy.harness.case import differs
+from deploy.harness.cluster import BOOTSTRAP, Cluster
+from deploy.harness.objects import save_workload, workloads_directory
+from deploy.harness.sandbox import BINARY, HOME
+from deploy.harness.suite import Suite
+from deploy.test.failover.lab import Lab as FailoverLab
+from deploy.test.failover.lab import Node
+from deploy.test.hosts import diagnosis
+from deploy.test.hosts.case import HostCase
+from deploy.test.ui.browser import Browser
+from deploy.test.ui.page import Page
+from deploy.test.ui.ui_process import UiProcess
 
 ADMINISTRATOR = BOOTSTRAP / "admin.yaml"
-HOME = WORK / "home"
-
-# {name: (profile, data planes)}
-SCENARIOS = {}
+SUITE = Suite(HostCase)
 
 
 def scenario(name, summary):
     """Registers a function that takes a Lab with a running, empty cluster."""
 
-    def register(function):
-        def run(case):
-            lab = Lab(case)
-            lab.start()
-            with Browser(record_requests=True) as browser:
-                lab.page = Page(lab, browser)
-                function(lab, lab.page)
-                lab.page.expect_clean("at the end")
+    def call(function, case):
+        lab = Lab(case)
+        lab.start()
+        with Browser(record_requests=True) as browser:
+            lab.page = Page(lab, browser)
+            function(lab, lab.page)
+            lab.page.expect_clean("at the end")
 
-        # The host profiles are in the same catalog.
-        key = f"ui/{name}"
-        profile(key, summary)(run)
-        SCENARIOS[name] = (PROFILES[key], ("nftables",))
-        return function
-
-    return register
+    return SUITE.register(name, summary, call, modes=("nftables",), short=("nftables",))
 
 
 class Lab(FailoverLab):
@@ -56,11 +48,9 @@ class Lab(FailoverLab):
         self.use_cluster_dns()
         # {pod name: its web server}
         self.backends = {}
-        self.cluster = Servers(self.lan, [node.host for node in self.nodes], [])
-        self.cli, self._administrator = self.cluster.cli, self.cluster.command
-        self.cluster.wait_until_ready()
-        TOKEN.write_text(self.cli("token", "create").stdout)
-        for node, server in zip(self.nodes, self.cluster.members, strict=True):
+        self.cluster = Cluster(self.lan, [node.host for node in self.nodes], own_resolvers=True).start()
+        self.cli = self.cluster.cli
+        for node, server in zip(self.nodes, self.cluster.servers, strict=True):
             node.server, node.agent = server, self.agent(node, [])
             node.agent.start()
         ready = ["True"] * len(self.nodes)
@@ -79,24 +69,16 @@ class Lab(FailoverLab):
 
     def add_workload(self, node, namespace, name, port, **fields):
         """Registers a pod with a readiness probe, and returns its name. `fields` are those of a workload file."""
-        workload = {
-            "apiVersion": "fairlead.io/v1",
-            "kind": "Workload",
-            "name": name,
+        defaults = {
             "namespace": namespace,
             "ports": [{"name": "http", "port": port}],
             "readinessProbe": {"httpGet": {"path": "/", "port": "http"}, "periodSeconds": 1, "timeoutSeconds": 10},
         }
-        temporary = WORK / "workload.new"
-        temporary.write_text(json.dumps({k: v for k, v in (workload | fields).items() if v is not None}))
-        temporary.rename(workloads_directory(node.host) / f"{name}.json")
+        save_workload(workloads_directory(node.host), name, **defaults | fields)
         return f"{name}-{node.name}"
 
     def start_web_server(self, node, port):
-        server = [sys.executable, "-m", "http.server", port]
-        backend = Daemon("backends", "ip", "netns", "exec", node.name, *server)
-        backend.start()
-        return backend
+        return node.host.start("backends", sys.executable, "-m", "http.server", port)
 
     def add_backend(self, node, namespace, name, port, **fields):
         """Starts a web server and registers it as a pod."""

@@ -2,7 +2,7 @@
 
 import re
 
-from failover.lab import differs
+from deploy.harness.case import differs
 
 # Runs before the page's own script, and turns what must not happen even briefly into console errors.
 _MONITOR = """

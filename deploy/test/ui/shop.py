@@ -1,6 +1,6 @@
 """A small, plausible set of Services in the namespaces `shop` and `monitoring`."""
 
-from failover.lab import differs
+from deploy.harness.case import differs
 
 PUBLIC_ADDRESS = "10.0.0.200"
 STOREFRONT_PORT, CHECKOUT_PORT, CACHE_PORT = 8080, 8081, 6379

@@ -2,12 +2,12 @@
 
 import http.client
 import itertools
-import os
 import re
-import subprocess
 
-from sandbox import BINARY, WORK
-from system import COMMAND_SECONDS, Failure, wait_for
+from deploy.harness.namespaces import WORK
+from deploy.harness.process import Process
+from deploy.harness.sandbox import BINARY
+from deploy.harness.system import COMMAND_SECONDS, Failure, wait_for
 
 URL = re.compile(r"(?P<origin>http://127\.0\.0\.1:(?P<port>\d+))/\?token=(?P<token>[\w-]+)\n")
 _numbers = itertools.count(1)
@@ -17,16 +17,11 @@ class UiProcess:
     def __init__(self, *arguments, **environment):
         """Runs `fairlead` with `arguments`, and returns once it has printed its URL."""
         name = f"ui-{next(_numbers)}"
-        self.stdout, self.stderr = WORK / f"{name}.out", WORK / f"{name}.log"
-        with self.stdout.open("w") as stdout, self.stderr.open("w") as stderr:
-            self.process = subprocess.Popen(
-                [BINARY, *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=stdout,
-                stderr=stderr,
-                env=os.environ | environment,
-            )
-        wait_for("the URL", lambda: "\n" in self.stdout.read_text() or self.process.poll() is not None)
+        self.stdout = WORK / f"{name}.out"
+        variables = (f"{variable}={value}" for variable, value in environment.items())
+        self.process = Process(name, "env", *variables, BINARY, *arguments, stdout=self.stdout).start()
+        self.stderr = self.process.log
+        wait_for("the URL", lambda: "\n" in self.stdout.read_text() or not self.process.is_running)
         if not (printed := URL.fullmatch(self.stdout.read_text())):
             raise Failure(f"fairlead ui printed {self.stdout.read_text()!r} and {self.stderr.read_text()!r}")
         self.url, self.origin, self.token = printed[0].strip(), printed["origin"], printed["token"]

@@ -1,3 +1,13 @@
 """Importing this package registers every scenario."""
 
-from . import bootstrap, clients, containers, differential, forwarding, outages, resolved, semantics, set_up  # noqa: F401
+from deploy.test.dns.scenarios import (  # noqa: F401
+    bootstrap,
+    clients,
+    containers,
+    differential,
+    forwarding,
+    outages,
+    resolved,
+    semantics,
+    set_up,
+)

@@ -7,8 +7,11 @@ import select
 import socket
 import time
 
-from cluster import DEFAULT_NAMESPACE
-from lab import (
+from deploy.harness.namespaces import WORK
+from deploy.harness.objects import DEFAULT_NAMESPACE
+from deploy.harness.process import Process
+from deploy.harness.system import Failure
+from deploy.test.dns.lab import (
     NODE_LOCAL,
     OUTSIDE_ADDRESS,
     RESOLV_CONF,
@@ -20,10 +23,8 @@ from lab import (
     scenario,
     uncached,
 )
-from outside import WEB_PORT, start_nginx, wait_for_port
-from queries import NOERROR, NXDOMAIN, STALE_ANSWER, STALE_NXDOMAIN, address_query, dig, summarize
-from sandbox import WORK
-from system import Failure, spawn
+from deploy.test.dns.outside import WEB_PORT, start_nginx, wait_for_port
+from deploy.test.dns.queries import NOERROR, NXDOMAIN, STALE_ANSWER, STALE_NXDOMAIN, address_query, dig, summarize
 
 TCP_LIMIT = 1024
 
@@ -152,7 +153,7 @@ def haproxy(lab):
     lab.create_service("many", clusterIP="None")
     lab.create_endpoints("many", addresses)
     (WORK / "haproxy.cfg").write_text(HAPROXY_CONFIG)
-    spawn("haproxy", "-db", "-f", WORK / "haproxy.cfg", log=WORK / "haproxy.log")
+    Process("haproxy", "haproxy", "-db", "-f", WORK / "haproxy.cfg").start()
     wait_for_port(lab.n1, "127.0.0.1", 8002)
 
     def problems(requests, pause):

@@ -1,9 +1,9 @@
 """Docker and Podman containers that take their name servers from the host."""
 
-from engines import Docker, Podman, RootlessPodman
-from lab import TOOLS_ROOT, scenario
-
-from scenarios.outages import start_and_wait
+from deploy.harness.sandbox import TOOLS_ROOT
+from deploy.test.dns.lab import scenario
+from deploy.test.dns.scenarios.outages import start_and_wait
+from deploy.test.hosts.engines import Docker, Podman, RootlessPodman
 
 # Containers reach the node-local address through the data plane's firewall rules.
 MODES = ("nftables", "iptables")

@@ -7,13 +7,12 @@ import os
 import random
 from dataclasses import dataclass, field
 
-from daemons import etc_of
-from lab import RESOLV_CONF, changed_files, name_servers, resolver_files, scenario
-from sandbox import WORK
-from scripted import REFUSED, SERVFAIL, Reply, zone
-from system import run, spawn, stop, wait_for
-
-from .resolved import start_resolved, use_resolved
+from deploy.harness.process import Process
+from deploy.harness.resolver_files import etc_of
+from deploy.harness.system import run, wait_for
+from deploy.test.dns.lab import RESOLV_CONF, changed_files, name_servers, resolver_files, scenario
+from deploy.test.dns.scenarios.resolved import start_resolved, use_resolved
+from deploy.test.dns.scripted import REFUSED, SERVFAIL, Reply, zone
 
 # The first seed, and the number of set-ups in each of the scenarios. The sandbox does not inherit the environment.
 FIRST_SEED, SEEDS = (int(os.environ.get(name, default)) for name, default in (("SEED", 1), ("SEEDS", 6)))
@@ -96,7 +95,7 @@ def start_cache(lab, set_up, addresses):
     flags += [f"--address=/{CACHE_ZONE}/192.0.2.99", f"--local=/{CACHE_ZONE}/", "--user=root", "--pid-file="]
     if set_up.resolver != "cache-reads-file":
         flags += ["--no-resolv", *(f"--server={address}" for address in addresses)]
-    cache = spawn("dnsmasq", "--keep-in-foreground", *flags, log=WORK / "cache.log")
+    cache = Process("cache", "dnsmasq", "--keep-in-foreground", *flags).start()
     wait_for("the cache", lambda: f"pid={cache.pid}," in lab.n1.run("ss", "-Hlunp", "sport = :53").stdout)
     return cache
 
@@ -157,14 +156,14 @@ def try_set_up(lab, set_up):
         lab.uninstall()
         lab.expect(f"{title} has its files back", changed_files(files))
     lab.expect(f"{title} without Fairlead again", differences(set_up, before, lab.look_up(NAMES)))
-    if lab.servers[0].process.poll() is not None:
+    if not lab.servers[0].is_running:
         # dig rejects some files that the C libraries accept.
         RESOLV_CONF.unlink()
         RESOLV_CONF.write_text(f"nameserver {lab.upstream.address}\n")
         lab.servers[0].start()
         lab.wait_for_agent()
     if cache:
-        stop(cache)
+        cache.stop()
 
 
 def differential(lab, shard):

@@ -1,8 +1,17 @@
 """Outside names: who may ask for them, and which upstream is asked."""
 
-from lab import NODE_LOCAL, OUTSIDE_ADDRESS, OUTSIDE_DOMAINS, RESOLV_CONF, SERVICE, full_name, scenario, uncached
-from outside import Upstream
-from queries import dig
+from deploy.test.dns.lab import (
+    NODE_LOCAL,
+    OUTSIDE_ADDRESS,
+    OUTSIDE_DOMAINS,
+    RESOLV_CONF,
+    SERVICE,
+    full_name,
+    scenario,
+    uncached,
+)
+from deploy.test.dns.outside import Upstream
+from deploy.test.dns.queries import dig
 
 
 def resolvers(lab):

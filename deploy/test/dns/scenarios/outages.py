@@ -3,10 +3,18 @@
 import statistics
 import time
 
-from lab import LIBRARIES, NODE_LOCAL, OUTSIDE_ADDRESS, SERVICE, full_name, scenario, uncached, wrong_lookups
-from queries import STALE_ANSWER, STALE_NXDOMAIN, dig
-from sandbox import WORK
-from system import Failure, spawn, wait_for
+from deploy.harness.system import Failure, wait_for
+from deploy.test.dns.lab import (
+    LIBRARIES,
+    NODE_LOCAL,
+    OUTSIDE_ADDRESS,
+    SERVICE,
+    full_name,
+    scenario,
+    uncached,
+    wrong_lookups,
+)
+from deploy.test.dns.queries import STALE_ANSWER, STALE_NXDOMAIN, dig
 
 # How long a query waits for a quorum before the loss is known.
 QUORUM_WAIT_MILLISECONDS = 500
@@ -128,15 +136,11 @@ class ContinuousLookups:
     def __init__(self, lab):
         self.lab = lab
         self.names = lab.usual_names()
-        self.files = {}
-        for library in LIBRARIES:
-            path = WORK / f"{library}.lookups"
-            spawn(f"lookup-{library}", 0, *self.names, log=path)
-            self.files[library] = path
+        self.clients = {library: lab.n1.start(library, f"lookup-{library}", 0, *self.names) for library in LIBRARIES}
         self.checked = dict.fromkeys(LIBRARIES, 0)
 
     def _lines(self, library):
-        return self.files[library].read_text().split("\n")[:-1]
+        return self.clients[library].read_log().split("\n")[:-1]
 
     def expect_no_failure(self, when):
         """Lets ten more rounds pass, then checks every look-up since the last call."""
@@ -149,7 +153,7 @@ class ContinuousLookups:
 
 
 def listens(lab, daemon):
-    return f"pid={daemon.process.pid}," in lab.n1.run("ss", "-Hlunp", "sport = :7454").stdout
+    return f"pid={daemon.pid}," in lab.n1.run("ss", "-Hlunp", "sport = :7454").stdout
 
 
 def start_and_wait(lab, daemon):

@@ -4,13 +4,13 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from engines import Docker
-from lab import OWN_DOMAIN, RESOLV_CONF, TOOLS_ROOT, changed_files, resolver_files, scenario
-from sandbox import TOOLS, WORK
-from scripted import ScriptedUpstream, zone
-from system import run, spawn, wait_for
-
-from .containers import expect_container_resolves, start_container
+from deploy.harness.process import Process
+from deploy.harness.sandbox import TOOLS, TOOLS_ROOT
+from deploy.harness.system import run, wait_for
+from deploy.test.dns.lab import OWN_DOMAIN, RESOLV_CONF, changed_files, resolver_files, scenario
+from deploy.test.dns.scenarios.containers import expect_container_resolves, start_container
+from deploy.test.dns.scripted import ScriptedUpstream, zone
+from deploy.test.hosts.engines import Docker
 
 PACKAGE = TOOLS_ROOT / "resolved"
 USER_ID = 64124
@@ -33,7 +33,7 @@ def start_resolved(lab, global_dns):
     for directory in ("/etc/dbus-1/system.d", "/run/dbus", "/run/systemd/system"):
         Path(directory).mkdir(parents=True, exist_ok=True)
     shutil.copy(PACKAGE / "usr/share/dbus-1/system.d/org.freedesktop.resolve1.conf", "/etc/dbus-1/system.d")
-    spawn("dbus-daemon", "--system", "--nofork", "--nopidfile", log=WORK / "dbus.log")
+    Process("dbus", "dbus-daemon", "--system", "--nofork", "--nopidfile").start()
     wait_for("D-Bus", Path("/run/dbus/system_bus_socket").exists)
 
     shutil.rmtree("/etc/systemd/resolved.conf.d", ignore_errors=True)

@@ -8,13 +8,21 @@ import socket
 import time
 from pathlib import Path
 
-from daemons import etc_of
-from lab import NODE_LOCAL, OWN_DOMAIN, RESOLV_CONF, SERVICE, full_name, name_servers, scenario, uncached
-from queries import NOERROR, address_query, dig, summarize
-from scripted import TLS_NAME, Reply, trust_certificate, zone
-from system import run
-
-from .resolved import start_resolved, use_resolved
+from deploy.harness.resolver_files import etc_of
+from deploy.harness.system import run
+from deploy.test.dns.lab import (
+    NODE_LOCAL,
+    OWN_DOMAIN,
+    RESOLV_CONF,
+    SERVICE,
+    full_name,
+    name_servers,
+    scenario,
+    uncached,
+)
+from deploy.test.dns.queries import NOERROR, address_query, dig, summarize
+from deploy.test.dns.scenarios.resolved import start_resolved, use_resolved
+from deploy.test.dns.scripted import TLS_NAME, Reply, trust_certificate, zone
 
 ADDRESS = "192.0.2.1"
 ANY = zone({"example.com": ADDRESS})

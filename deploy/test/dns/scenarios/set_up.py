@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from daemons import etc_of
-from lab import OUTSIDE_DOMAINS, OWN_DOMAIN, PRINTER_ADDRESS, RESOLV_CONF, name_servers, scenario
-from sandbox import BINARY
-from scripted import zone
+from deploy.harness.resolver_files import etc_of
+from deploy.harness.sandbox import BINARY
+from deploy.test.dns.lab import OUTSIDE_DOMAINS, OWN_DOMAIN, PRINTER_ADDRESS, RESOLV_CONF, name_servers, scenario
+from deploy.test.dns.scripted import zone
 
 LEASES = Path("/var/lib/dhcp/dhclient.eth0.leases")
 

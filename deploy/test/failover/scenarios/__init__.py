@@ -1,3 +1,13 @@
 """Importing this package registers every scenario."""
 
-from . import addresses, conflicts, endpoints, false_alarms, health, random_faults, routed, systemd, takeover  # noqa: F401
+from deploy.test.failover.scenarios import (  # noqa: F401
+    addresses,
+    conflicts,
+    endpoints,
+    false_alarms,
+    health,
+    random_faults,
+    routed,
+    systemd,
+    takeover,
+)

@@ -4,11 +4,12 @@ import re
 import socket
 import time
 
-from cluster import SERVICE_PORT, service_manifest, workloads_directory, write_workload
-from lab import BACKEND_PORT, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, differs, names, scenario
-from load import Connection
-from network import FAMILIES, family_of
-from traffic import flows, serve
+from deploy.harness.case import differs
+from deploy.harness.load import Connection
+from deploy.harness.network import FAMILIES, family_of
+from deploy.harness.objects import SERVICE_PORT, service_manifest, workloads_directory, write_workload
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, names, scenario
+from deploy.test.hosts.traffic import flows, serve
 
 ECHO_PORT, SSH_PORT = 8081, 22
 

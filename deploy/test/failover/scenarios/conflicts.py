@@ -1,16 +1,15 @@
 """Pool addresses that another machine already uses."""
 
-import sys
-
-from daemons import Daemon
-from lab import BACKEND, BACKEND_PORT, LAN, NOT_IN_IPVS, differs, scenario
-from neighbours import mac_address, responders
+from deploy.harness.case import differs
+from deploy.harness.load import backend_process
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
+from deploy.test.failover.neighbours import mac_address, responders
+from deploy.test.hosts.case import LAN
 
 
 def start_machine(lab, host):
     """Returns loads from the client to a server on `host`, which is not a node."""
-    with host.entered():
-        Daemon(f"backend-{host.name}", sys.executable, BACKEND, host.name, BACKEND_PORT).start()
+    backend_process(host, BACKEND_PORT).start()
     return [lab.start_load(lab.client, address, BACKEND_PORT) for address in host.ip.values()]
 
 

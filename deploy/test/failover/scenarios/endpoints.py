@@ -3,9 +3,10 @@
 import signal
 import time
 
-from cluster import SERVICE_PORT
-from lab import BACKEND_PORT, NOT_IN_IPVS, WELL_WITHIN_GRACE_SECONDS, differs, names, scenario
-from load import Connection
+from deploy.harness.case import differs
+from deploy.harness.load import Connection
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, WELL_WITHIN_GRACE_SECONDS, names, scenario
 
 EJECTED = "fairlead_agent_ejected_endpoints"
 SHORT_GRACE_SECONDS = 8
@@ -239,8 +240,8 @@ def shutdown(lab):
     held = Connection(node.host, lab.web.cluster_ip[4], SERVICE_PORT, victim.name)
     loads = [lab.start_load(node.host, lab.web.cluster_ip[4]), lab.start_load(lab.client, address)]
 
-    victim.agent.process.send_signal(signal.SIGUSR1)
-    lab.expect("the agent exits", differs(victim.agent.process.wait(60), 0))
+    victim.agent.send_signal(signal.SIGUSR1)
+    lab.expect("the agent exits", differs(victim.agent.wait(60), 0))
     # The host still responds and the backend still accepts, so nothing but the agent's notice explains these.
     lab.expect_endpoints("its endpoint is drained", lab.others(victim), WELL_WITHIN_GRACE_SECONDS)
     lab.expect_moved("its address has moved", address, victim)

@@ -5,10 +5,11 @@ import os
 import signal
 import time
 
-from daemons import Daemon
-from lab import BACKEND_PORT, NOT_IN_IPVS, differs, scenario
-from sandbox import WORK
-from system import Failure, wait_for
+from deploy.harness.case import differs
+from deploy.harness.namespaces import WORK
+from deploy.harness.process import Process
+from deploy.harness.system import Failure, wait_for
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
 
 SECONDS = 40
 
@@ -31,7 +32,7 @@ def expect_no_alarm(lab):
 @scenario("busy-cpus", "eight busy processes for each CPU", excluded=NOT_IN_IPVS)
 def busy_cpus(lab):
     with expect_no_alarm(lab):
-        spinners = [Daemon("spinner", "sh", "-c", "while :; do :; done") for _ in range(8 * os.cpu_count())]
+        spinners = [Process("spinner", "sh", "-c", "while :; do :; done") for _ in range(8 * os.cpu_count())]
         for spinner in spinners:
             spinner.start()
         time.sleep(SECONDS)
@@ -44,8 +45,8 @@ def stalled_daemons(lab):
     with expect_no_alarm(lab):
         for node in lab.nodes:
             for number in (signal.SIGSTOP, signal.SIGCONT):
-                node.agent.process.send_signal(number)
-                node.server.process.send_signal(number)
+                node.agent.send_signal(number)
+                node.server.send_signal(number)
                 time.sleep(4)
 
 
@@ -71,9 +72,9 @@ def add_delay_line(lab, node, milliseconds):
     )
     hub = WORK / bridge
     # Both programs exit at the end of their standard input.
-    Daemon(f"hub-{node.name}", "sh", "-c", f"sleep infinity | vde_switch --hub --tap {near} --sock {hub}").start()
+    Process(f"hub-{node.name}", "sh", "-c", f"sleep infinity | vde_switch --hub --tap {near} --sock {hub}").start()
     wait_for("the hub", (hub / "ctl").exists)
-    Daemon(
+    Process(
         f"wire-{node.name}", "sh", "-c", f"sleep infinity | wirefilter -v {hub}:tap://{far} -d {milliseconds}"
     ).start()
     wait_for("the wire", lambda: "LOWER_UP" in lab.lan.run("ip", "link", "show", far).stdout)
@@ -100,11 +101,11 @@ def long_round_trip(lab):
 @scenario("slow-backend", "a backend takes seconds to accept and answer")
 def slow_backend(lab):
     with expect_no_alarm(lab):
-        backend = lab.nodes[2].backend.process
+        backend = lab.nodes[2].backend
         for _ in range(4):
             backend.send_signal(signal.SIGSTOP)
             time.sleep(4)
-            backend.send_signal(signal.SIGCONT)
+            backend.resume()
             time.sleep(1)
 
 

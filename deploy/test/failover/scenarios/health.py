@@ -2,10 +2,11 @@
 
 import contextlib
 
-from cluster import SERVICE_PORT
-from diagnosis import describe, findings
-from lab import NOT_IN_IPVS, catching, differs, scenario
-from network import FAMILIES
+from deploy.harness.case import catching, differs
+from deploy.harness.network import FAMILIES
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.lab import NOT_IN_IPVS, scenario
+from deploy.test.hosts.diagnosis import describe, findings
 
 CONDITION = "ServicePathAvailable"
 

@@ -29,16 +29,18 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-import model
-from catalog import NO_NFTABLES, profile
-from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, workloads_directory, write_workload
-from diagnosis import describe
-from faults import Injector
-from lab import BACKEND_PORT, LAN, PUBLIC, Lab, catching, differs
-from load import Sampler
-from neighbours import mac_address, neighbour_cache
-from sandbox import WORK
-from system import Failure, poll
+from deploy.harness.case import catching, differs
+from deploy.harness.load import Sampler
+from deploy.harness.namespaces import WORK
+from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, workloads_directory, write_workload
+from deploy.harness.suite import NO_NFTABLES, Scenario
+from deploy.harness.system import Failure, poll
+from deploy.test.failover import model
+from deploy.test.failover.faults import Injector
+from deploy.test.failover.lab import BACKEND_PORT, PUBLIC, SUITE, Lab
+from deploy.test.failover.neighbours import mac_address, neighbour_cache
+from deploy.test.hosts.case import LAN
+from deploy.test.hosts.diagnosis import describe
 
 NAME = "random-faults"
 DEFAULT_SEEDS, SHORT_SEEDS = range(1, 17), (1, 3, 4, 10)
@@ -155,7 +157,7 @@ class Trial:
         problems = self._recovery_problems(self.samplers, healed, bound)
         self._expect(f"all clients recover within {bound} s of healing", problems)
         steps = {
-            "all servers answer": lambda: [s.name for s in lab.cluster.members if not self._answers(s)],
+            "all servers answer": lambda: [s.name for s in lab.cluster.servers if not self._answers(s)],
             "all nodes are ready": lambda: [n.name for n in lab.nodes if lab.cluster.condition(n, "Ready") != "True"],
             "all endpoints are ready": lambda: differs(lab.ready_endpoints(self.name), set(self.plan.backends)),
             "only the owner in the status answers": self._responder_problems,
@@ -326,9 +328,14 @@ def register_batches(seeds):
         excluded = NO_NFTABLES | {mode: "no seed has this data plane" for mode in batch if not batch[mode]}
         name = f"{NAME}-{first // BATCH + 1}"
         chosen = [seed for own in batch.values() for seed in own]
-        profile(name, "a batch of seeds", model.MODES, excluded, seeds=chosen)(run_seeds)
+        run = functools.partial(run_seeds, seeds=chosen)
+        SUITE.scenarios[name] = Scenario("a batch of seeds", run, short=model.MODES, excluded=excluded)
 
 
-@profile(NAME, "seeded combinations of faults, judged by a model", model.MODES, NO_NFTABLES)
 def random_faults(case):
     run_seeds(case, SHORT_SEEDS if case.short else DEFAULT_SEEDS)
+
+
+SUITE.scenarios[NAME] = Scenario(
+    "seeded combinations of faults, judged by a model", random_faults, short=model.MODES, excluded=NO_NFTABLES
+)

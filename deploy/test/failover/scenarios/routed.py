@@ -1,14 +1,14 @@
 """A Routed pool, with BIRD and the shipped configuration on the nodes, and BIRD on the router."""
 
 import re
-from pathlib import Path
 
-from daemons import Daemon
-from lab import differs, names, scenario
-from network import FAMILIES, Host, Subnet
-from sandbox import WORK
+from deploy.harness.case import differs
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import FAMILIES, Host, Subnet
+from deploy.harness.system import DEPLOY
+from deploy.test.failover.lab import names, scenario
 
-EXAMPLE = Path(__file__).resolve().parents[3] / "examples/bird.conf"
+EXAMPLE = DEPLOY / "examples/bird.conf"
 POOL = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 REMOTE = Subnet("198.51.100.0/24", "2001:db8:c::/64")
 ROUTER = """
@@ -24,8 +24,7 @@ template bgp node { local as 65000; bfd on; hold time 9; connect delay time 1; e
 def start_bird(host, configuration):
     file = WORK / f"bird-{host.name}.conf"
     file.write_text(configuration)
-    with host.entered():
-        Daemon(file.stem, "bird", "-d", "-c", file, "-s", file.with_suffix(".ctl")).start()
+    host.start(file.stem, "bird", "-d", "-c", file, "-s", file.with_suffix(".ctl"))
 
 
 def start_routing(lab):

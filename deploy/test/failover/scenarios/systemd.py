@@ -2,10 +2,11 @@
 
 import time
 
-from cluster import SERVICE_PORT
-from container import UNIT, Container
-from lab import WELL_WITHIN_GRACE_SECONDS, differs, names, scenario
-from load import Connection
+from deploy.harness.case import differs
+from deploy.harness.load import Connection
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.container import UNIT, Container
+from deploy.test.failover.lab import WELL_WITHIN_GRACE_SECONDS, names, scenario
 
 NO_CONTAINERS = {"ipvs": "systemd is not booted in the user-mode kernel that provides IPVS"}
 
@@ -50,7 +51,7 @@ def systemd(lab):
     container.systemctl("start", UNIT)
     make_owner(lab, node, addresses)
     container.systemctl("poweroff", check=False)
-    container.nspawn.process.wait(120)
+    container.nspawn.wait(120)
     # The node's network and its backend are still there, so nothing but the agent's notice explains this.
     lab.expect_endpoints("poweroff drains the endpoints", lab.others(node), WELL_WITHIN_GRACE_SECONDS)
     for address in addresses.values():

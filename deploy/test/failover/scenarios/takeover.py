@@ -1,16 +1,15 @@
 """An address belongs on a node that can serve it, with or without servers."""
 
-import signal
 import time
 
-from cluster import SERVICE_PORT
-from lab import LAN, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, differs, scenario
-from load import Connection
-from neighbours import claims, mac_address, neighbour_cache, responders
-from network import FAMILIES
-from system import freeze
-
-from .health import dropping
+from deploy.harness.case import differs
+from deploy.harness.load import Connection
+from deploy.harness.network import FAMILIES
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.lab import NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, scenario
+from deploy.test.failover.neighbours import claims, mac_address, neighbour_cache, responders
+from deploy.test.failover.scenarios.health import dropping
+from deploy.test.hosts.case import LAN
 
 # The design allows 3 s. This is still less than the time after which a client's connection attempt fails.
 MOVE_SECONDS = 15
@@ -211,7 +210,7 @@ def stalled_owner(lab):
     lab.start()
     owner = lab.nodes[2]
     addresses = lab.create_load_balancer_on(owner)
-    freeze(owner.agent.process)
+    owner.agent.freeze()
     loads = []
     for address in addresses.values():
         lab.expect_moved(f"{address} moves", address, owner, WELL_WITHIN_GRACE_SECONDS)
@@ -219,7 +218,7 @@ def stalled_owner(lab):
         # The request waits in the stalled agent's socket.
         responders(lab.lan, "br0", address)
     owners = lab.announcers()
-    claimed = claims(lab.lan, owner.name, lambda: owner.agent.process.send_signal(signal.SIGCONT), seconds=6)
+    claimed = claims(lab.lan, owner.name, lambda: owner.agent.resume(), seconds=6)
     lab.expect("it neither answers nor announces", sorted(claimed & set(addresses.values())))
     lab.expect_one_responder("afterwards", addresses)
     lab.expect("no address moves back", differs(lab.announcers(), owners))

@@ -1,15 +1,13 @@
 """Importing this package registers every profile."""
 
-from profiles import containers, firewalls, links, networks, one_way_flows, overlaps, packets, pod_network, tools
-
-__all__ = [
-    "containers",
-    "firewalls",
-    "links",
-    "networks",
-    "one_way_flows",
-    "overlaps",
-    "packets",
-    "pod_network",
-    "tools",
-]
+from deploy.test.hosts.profiles import (  # noqa: F401
+    containers,
+    firewalls,
+    links,
+    networks,
+    one_way_flows,
+    overlaps,
+    packets,
+    pod_network,
+    tools,
+)

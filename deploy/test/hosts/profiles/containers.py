@@ -1,12 +1,12 @@
 """Containers behind published ports, with real Docker and Podman."""
 
-from case import DATABASE_PORT, LAN, REMOTE_PORT, only
-from catalog import profile, with_newer_engines
-from cluster import write_workload
-from engines import Docker, Podman, RootlessPodman, labels, publish
-from network import FAMILIES, Subnet, family_of
-from system import Failure
-from traffic import connect, flows, send, serve
+from deploy.harness.network import FAMILIES, Subnet, family_of
+from deploy.harness.objects import write_workload
+from deploy.harness.system import Failure
+from deploy.test.hosts.case import DATABASE_PORT, LAN, REMOTE_PORT, only
+from deploy.test.hosts.catalog import profile, with_newer_engines
+from deploy.test.hosts.engines import Docker, Podman, RootlessPodman, labels, publish
+from deploy.test.hosts.traffic import connect, flows, send, serve
 
 SECOND_NETWORK = Subnet("172.30.0.0/24", "fd00:30::/64")
 IPV4 = (4,)

@@ -2,14 +2,14 @@
 
 from pathlib import Path
 
-import diagnosis
-import host_state
-from case import DATABASE_PORT, LOCAL_PORT, SSH_PORT
-from catalog import NO_NFTABLES, profile
-from network import with_port
-from sandbox import WORK
-from system import Failure, spawn, wait_for
-from traffic import flows
+from deploy.harness.network import with_port
+from deploy.harness.process import Process
+from deploy.harness.suite import NO_NFTABLES
+from deploy.harness.system import Failure, wait_for
+from deploy.test.hosts import diagnosis, host_state
+from deploy.test.hosts.case import DATABASE_PORT, LOCAL_PORT, SSH_PORT
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import flows
 
 DNAT_PORT = 2222
 IPTABLES = {4: "iptables", 6: "ip6tables"}
@@ -106,9 +106,9 @@ def start_firewalld(case, *ports):
     rules = "".join(f'<port port="{port}" protocol="{protocol}"/>' for port in ports for protocol in ("tcp", "udp"))
     Path("/etc/firewalld/zones/public.xml").write_text(f"<zone>{rules}</zone>\n")
     Path("/run/dbus").mkdir()
-    spawn("dbus-daemon", "--system", "--nofork", "--nopidfile", log=WORK / "dbus.log")
+    Process("dbus", "dbus-daemon", "--system", "--nofork", "--nopidfile").start()
     wait_for("D-Bus", Path("/run/dbus/system_bus_socket").exists)
-    spawn("firewalld", "--nofork", "--nopid", log=WORK / "firewalld.log")
+    Process("firewalld", "firewalld", "--nofork", "--nopid").start()
     wait_for("firewalld", lambda: case.n1.run("firewall-cmd", "--state", check=False).returncode == 0)
 
 

@@ -1,11 +1,11 @@
 """Bridges, VLANs and second interfaces, with NodePorts and a pool address whose backend is on another host."""
 
-from case import CLOSED_PORT, DATABASE_PORT, INNER, INTERNET, LAN, SSH_PORT
-from catalog import profile
-from cluster import SERVICE_PORT, SERVICE_RANGE, write_workload
-from network import FAMILIES, ROUTE_PROTOCOL, Host, Subnet
-from system import wait_for
-from traffic import ANSWER_SECONDS, connect, flows, listen, send, serve
+from deploy.harness.network import FAMILIES, ROUTE_PROTOCOL, Host, Subnet
+from deploy.harness.objects import SERVICE_PORT, write_workload
+from deploy.harness.system import wait_for
+from deploy.test.hosts.case import CLOSED_PORT, DATABASE_PORT, INNER, INTERNET, LAN, SERVICE_RANGE, SSH_PORT
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import ANSWER_SECONDS, connect, flows, listen, send, serve
 
 OFFICE = Subnet("192.168.70.0/24", "fd00:70::/64")
 BULK_PORT, BULK_BYTES = 8082, 50_000

@@ -4,13 +4,13 @@ import re
 import socket
 import struct
 
-import host_state
-from case import DATABASE_PORT, INNER, LAN, only
-from catalog import profile
-from cluster import EXTERNAL_RANGE, SERVICE_PORT
-from network import FORWARDING, Host, Subnet
-from system import wait_for
-from traffic import flows, serve
+from deploy.harness.network import FORWARDING, Host, Subnet
+from deploy.harness.objects import SERVICE_PORT
+from deploy.harness.system import wait_for
+from deploy.test.hosts import host_state
+from deploy.test.hosts.case import DATABASE_PORT, EXTERNAL_RANGE, INNER, LAN, only
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import flows, serve
 
 PUBLIC = (Subnet("198.51.100.0/24", "2001:db8:1::/64"), Subnet("203.0.113.0/25", "2001:db8:2::/64"))
 

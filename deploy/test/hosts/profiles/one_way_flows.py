@@ -4,12 +4,11 @@ import json
 import socket
 import time
 
-from case import LAN
-from catalog import profile
-from cluster import SERVICE_PORT, write_workload
-from traffic import listen
-
-from profiles.links import balance, create_pool
+from deploy.harness.objects import SERVICE_PORT, write_workload
+from deploy.test.hosts.case import LAN
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.profiles.links import balance, create_pool
+from deploy.test.hosts.traffic import listen
 
 SINK_PORT = 8125
 NOT_CHECKED_AGAIN = dict.fromkeys(("iptables", "ipvs"), "only nftables mode checks the source of a flow again")

@@ -1,11 +1,11 @@
 """Networks and addresses of the host that lie inside the Service range."""
 
-import diagnosis
-from case import DATABASE_PORT, SSH_PORT
-from catalog import profile
-from cluster import SERVICE_PORT, service_manifest
-from network import FAMILIES, Host, Subnet
-from traffic import flows, serve
+from deploy.harness.network import FAMILIES, Host, Subnet
+from deploy.harness.objects import SERVICE_PORT, service_manifest
+from deploy.test.hosts import diagnosis
+from deploy.test.hosts.case import DATABASE_PORT, SSH_PORT
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import flows, serve
 
 OVERLAPPING_LAN = Subnet("10.100.0.0/24", "fd00:96::100/120")
 ROUTED = Subnet("10.104.0.0/13", "fd00:96::8000/113")

@@ -3,11 +3,11 @@
 import socket
 import struct
 
-from case import DATABASE_PORT, INNER, LAN, PRIVATE_PORT
-from catalog import profile
-from cluster import write_workload
-from network import Subnet, family_of
-from traffic import ANSWER_SECONDS, connect, flows, listen
+from deploy.harness.network import Subnet, family_of
+from deploy.harness.objects import write_workload
+from deploy.test.hosts.case import DATABASE_PORT, INNER, LAN, PRIVATE_PORT
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import ANSWER_SECONDS, connect, flows, listen
 
 # wg-quick's default. It has the bits 0x4000 and 0x8000, which kube-proxy uses to masquerade and to drop.
 WIREGUARD_MARK = 0xCA6C

@@ -8,20 +8,20 @@ import re
 import socket
 import time
 
-import host_state
-import node_dns
-from case import INTERNET, LAN, SSH_PORT, only
-from catalog import MODES, NO_NFTABLES, in_debian_kernel, profile, with_conda, with_newer_engines
-from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest
-from engines import CONTAINER_PORT, IMAGE, Docker, Podman, labels
-from pods import CONDITION, Pods, address_of, create_network
-from sandbox import WORK, cgroup
-from system import run, stop
-from traffic import flows, send, serve
-
-from profiles.containers import SECOND_NETWORK
-from profiles.firewalls import enable_ufw, start_firewalld
-from profiles.links import NETFILTER_SYSCTLS, balance, create_pool
+from deploy.harness.cluster import state_directory
+from deploy.harness.namespaces import WORK, cgroup
+from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest
+from deploy.harness.suite import MODES, NO_NFTABLES
+from deploy.harness.system import run
+from deploy.test.hosts import host_state, node_dns
+from deploy.test.hosts.case import INTERNET, LAN, SSH_PORT, only
+from deploy.test.hosts.catalog import in_debian_kernel, profile, with_conda, with_newer_engines
+from deploy.test.hosts.engines import CONTAINER_PORT, IMAGE, Docker, Podman, labels
+from deploy.test.hosts.pods import CONDITION, Pods, address_of, create_network
+from deploy.test.hosts.profiles.containers import SECOND_NETWORK
+from deploy.test.hosts.profiles.firewalls import enable_ufw, start_firewalld
+from deploy.test.hosts.profiles.links import NETFILTER_SYSCTLS, balance, create_pool
+from deploy.test.hosts.traffic import flows, send, serve
 
 VXLAN_PORT = 7472
 
@@ -47,7 +47,9 @@ def start(case, make_engine, *flags, firewall=None):
     case.expect("off until asked for", leftovers(case))
     case.cluster.cli("network", "enable", *flags)
     if engine:
-        case.n1.run(*case.cluster.command, "dns", "install", "--mode=resolv-conf", "--state-dir", WORK / "n1-state")
+        case.n1.run(
+            *case.cluster.command, "dns", "install", "--mode=resolv-conf", "--state-dir", state_directory(case.n1)
+        )
     before = set(host_state.named_objects(case.n1, case.in_vm))
     pods = Pods(case, engine, "--open-firewall")
     if firewall is start_firewalld:
@@ -182,7 +184,7 @@ def restarts(case):
 
     case.cluster.program_a_change()
     case.agents[case.n1].stop()
-    stop(case.cluster.server)
+    case.server.stop()
     case.n1.shell("ip link del fairlead-vxlan; for f in inet bridge; do nft delete table $f fairlead-pods; done")
     case.agents[case.n1].start()
     case.expect_traffic("after a reboot without servers", pods.paths())
@@ -319,9 +321,9 @@ def wireguard(case):
     case.lan.shell(f"nft 'table bridge tap {{ {chain} }}'")
     pods.expect_working("WireGuard")
 
-    key = WORK / "n1-state/wireguard.key"
+    key = state_directory(case.n1) / "wireguard.key"
     old = key.read_text().strip()
-    stored = b"".join(file.read_bytes() for file in (WORK / "s1").rglob("*") if file.is_file())
+    stored = b"".join(file.read_bytes() for file in case.server.data.rglob("*") if file.is_file())
     case.expect("the private key stays on its node", ["the server has it"] if is_in(old, stored) else [])
     key.unlink()
     case.agents[case.n1].restart()

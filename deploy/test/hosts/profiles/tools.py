@@ -4,11 +4,12 @@ import concurrent.futures
 import itertools
 import threading
 
-from case import INNER
-from catalog import NO_NFTABLES, profile
-from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest, write_workload
-from system import Failure
-from traffic import flows, listen, send
+from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest, write_workload
+from deploy.harness.suite import NO_NFTABLES
+from deploy.harness.system import Failure
+from deploy.test.hosts.case import INNER
+from deploy.test.hosts.catalog import profile
+from deploy.test.hosts.traffic import flows, listen, send
 
 NFTABLES_ONLY = {"iptables": "this data plane does not program rules with nft", **NO_NFTABLES}
 BACKENDS = [f"sticky-{number}" for number in range(8)]

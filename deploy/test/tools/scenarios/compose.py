@@ -8,12 +8,14 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import sandbox
-from container_engines import import_image, start_docker, start_podman
-from lab import HOME, TOOLS_ROOT, Lab, differs, scenario
-from machine import Machine
-from manual import load_recipe
-from programs import add_program
+from deploy.harness.case import differs
+from deploy.harness.namespaces import cgroup
+from deploy.harness.sandbox import HOME, TOOLS_ROOT
+from deploy.test.tools.container_engines import import_image, start_docker, start_podman
+from deploy.test.tools.lab import Lab, scenario
+from deploy.test.tools.machine import Machine
+from deploy.test.tools.manual import load_recipe
+from deploy.test.tools.programs import add_program
 
 PAUSE_SECONDS = 0.005
 MIN_REQUESTS = 200
@@ -78,7 +80,7 @@ def compose(lab: Lab, start_engine: Callable[[Machine], None]) -> None:
     plugins.mkdir(parents=True)
     (plugins / "docker-compose").symlink_to(TOOLS_ROOT / "bin/docker-compose")
     # The sandbox removes this control group afterwards.
-    (HOME / "compose.override.yaml").write_text(json.dumps({"services": {"web": {"cgroup_parent": sandbox.cgroup()}}}))
+    (HOME / "compose.override.yaml").write_text(json.dumps({"services": {"web": {"cgroup_parent": cgroup()}}}))
     lab.administrator_shell(create_service)
     address = lab.cluster.api("/api/v1/namespaces/default/services/web")["spec"]["clusterIP"]
 

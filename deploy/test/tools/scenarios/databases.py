@@ -7,10 +7,12 @@ from collections.abc import Callable
 from subprocess import CompletedProcess
 from typing import Any
 
-from lab import TOOLS_ROOT, Lab, differs, log_lines, scenario
-from machine import Machine
-from manual import load_recipe
-from system import Failure, poll, wait_for
+from deploy.harness.case import differs
+from deploy.harness.sandbox import TOOLS_ROOT
+from deploy.harness.system import Failure, poll, wait_for
+from deploy.test.tools.lab import Lab, log_lines, scenario
+from deploy.test.tools.machine import Machine
+from deploy.test.tools.manual import load_recipe
 
 PASSWORD = "example7"
 THREADS = 4
@@ -46,7 +48,7 @@ class Database(ABC):
         def read() -> Exception | None:
             try:
                 found.update(self.lab.cluster.api(f"/api/v1/namespaces/{self.namespace}/endpoints/{self.name}"))
-            except (OSError, Failure) as error:
+            except Failure as error:
                 return error
             return None
 

@@ -1,7 +1,8 @@
 """Leader election by client-go, as kube-controller-manager uses it."""
 
-from lab import differs, log_lines, scenario
-from system import wait_for
+from deploy.harness.case import differs
+from deploy.harness.system import wait_for
+from deploy.test.tools.lab import log_lines, scenario
 
 LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
 # A list without "*" enables no controller, so the process does nothing but hold the Lease.

@@ -4,9 +4,11 @@ import base64
 import json
 import shutil
 
-from lab import ERROR_LINE, TOOLS_ROOT, differs, log_lines, scenario
-from sandbox import WORK
-from system import COMMAND_SECONDS, wait_for
+from deploy.harness.case import differs
+from deploy.harness.namespaces import WORK
+from deploy.harness.sandbox import TOOLS_ROOT
+from deploy.harness.system import COMMAND_SECONDS, wait_for
+from deploy.test.tools.lab import ERROR_LINE, log_lines, scenario
 
 NAMESPACE = "shop"
 CHART = TOOLS_ROOT / "chart"
@@ -58,7 +60,7 @@ def install_before_the_pod_exists(lab, release):
     wait_for("the Deployment's status", lambda: install.require_running() or counted())
     lab.expect("install --wait waits for the pod", differs(release.history(), ["pending-install"]))
     lab.add_backend("web", 8080, NAMESPACE)
-    code = install.process.wait(COMMAND_SECONDS)
+    code = install.wait(COMMAND_SECONDS)
     lab.expect("install --wait ends when the pod is ready", log_lines(install) if code else [])
     lab.expect_no_errors(install)
 

@@ -4,11 +4,12 @@ import json
 import os
 from pathlib import Path
 
-from container_engines import import_image, start_docker
-from lab import Lab, differs, log_lines, scenario
-from manual import load_recipe
-from programs import add_program
-from system import wait_for
+from deploy.harness.case import differs
+from deploy.harness.system import wait_for
+from deploy.test.tools.container_engines import import_image, start_docker
+from deploy.test.tools.lab import Lab, log_lines, scenario
+from deploy.test.tools.manual import load_recipe
+from deploy.test.tools.programs import add_program
 
 # As in the recipe.
 AGENT_PORT = 7491

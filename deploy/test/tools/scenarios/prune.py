@@ -2,8 +2,10 @@
 
 import json
 
-from lab import HOME, differs, scenario
-from manual import load_examples
+from deploy.harness.case import differs
+from deploy.harness.sandbox import HOME
+from deploy.test.tools.lab import scenario
+from deploy.test.tools.manual import load_examples
 
 KINDS = "services,configmaps,secrets,deployments,ingresses"
 LABELS = {"app": "shop"}

@@ -2,9 +2,11 @@
 
 import json
 
-from cluster import DEFAULT_NAMESPACE
-from lab import HOME, differs, scenario
-from queries import dig
+from deploy.harness.case import differs
+from deploy.harness.objects import DEFAULT_NAMESPACE
+from deploy.harness.sandbox import HOME
+from deploy.test.dns.queries import dig
+from deploy.test.tools.lab import scenario
 
 DNS_PORT = 5301
 

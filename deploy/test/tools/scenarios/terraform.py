@@ -5,10 +5,13 @@ import os
 import shutil
 from pathlib import Path
 
-from lab import HOME, TOOLS_ROOT, Lab, differs, scenario
-from manual import load_recipe
-from outside import start_nginx
-from programs import add_program, conda_prefix
+from deploy.harness.case import differs
+from deploy.harness.downloads import conda_prefix
+from deploy.harness.sandbox import HOME, TOOLS_ROOT
+from deploy.test.dns.outside import start_nginx
+from deploy.test.tools.lab import Lab, scenario
+from deploy.test.tools.manual import load_recipe
+from deploy.test.tools.programs import add_program
 
 ADDRESS = "10.0.0.200"
 SERVICE = "/api/v1/namespaces/default/services/web"

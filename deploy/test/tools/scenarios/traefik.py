@@ -2,9 +2,10 @@
 
 import json
 
-from lab import differs, scenario
-from manual import load_examples
-from system import wait_for
+from deploy.harness.case import differs
+from deploy.harness.system import wait_for
+from deploy.test.tools.lab import scenario
+from deploy.test.tools.manual import load_examples
 
 # As in the manual.
 ADDRESS, HOST, NAMESPACE = "192.0.2.10", "shop.example.com", "shop"

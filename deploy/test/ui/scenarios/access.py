@@ -7,14 +7,14 @@ import signal
 import threading
 from urllib.parse import quote
 
-import shop
-from appearance import inspect
-from failover.lab import differs
-from lab import ADMINISTRATOR, HOME, scenario
-from page import SERVICE_ROWS, endpoint, service_row, state
-from sandbox import BINARY
-from system import wait_for
-from ui_process import URL, UiProcess
+from deploy.harness.case import differs
+from deploy.harness.sandbox import BINARY, HOME
+from deploy.harness.system import wait_for
+from deploy.test.ui import shop
+from deploy.test.ui.appearance import inspect
+from deploy.test.ui.lab import ADMINISTRATOR, scenario
+from deploy.test.ui.page import SERVICE_ROWS, endpoint, service_row, state
+from deploy.test.ui.ui_process import URL, UiProcess
 
 MARKUP = "'><img id=injected src=/injected onerror=window.injected=1><script>window.injected=1</script>&amp;"
 QUOTED_MARKUP = f'"{MARKUP}'

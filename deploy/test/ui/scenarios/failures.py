@@ -1,13 +1,11 @@
 """Backends and nodes that fail while a page is open."""
 
-import signal
 import socket
 
-import shop
-from appearance import inspect
-from lab import scenario
-from page import NODE_ROWS, by_id, endpoint, service_row
-from system import freeze
+from deploy.test.ui import shop
+from deploy.test.ui.appearance import inspect
+from deploy.test.ui.lab import scenario
+from deploy.test.ui.page import NODE_ROWS, by_id, endpoint, service_row
 
 # The other sections of `check` are on the nodes' pages.
 SERVER_SECTIONS = "(?!node |traffic|endpoints).*"
@@ -163,14 +161,14 @@ def lagging_node(lab, page):
     frozen = lab.nodes[2]
     page.open("/services/shop/checkout")
     expect_programmed("every node has programmed the Service", lab.nodes)
-    freeze(frozen.agent.process)
+    frozen.agent.freeze()
     lab.cli("patch", "service", "checkout", "-n", "shop", "-p", '{"spec": {"sessionAffinity": "ClientIP"}}')
     expect_programmed("a frozen agent has not programmed a change", lab.others(frozen))
     inspect(page, "service-lagging")
     page.open("/nodes")
     page.expect("the list of nodes shows the lag", {f"#node-{frozen.name} > {LAG_COLUMN}": "revision"})
     page.open("/services/shop/checkout")
-    frozen.agent.process.send_signal(signal.SIGCONT)
+    frozen.agent.resume()
     expect_programmed("it catches up", lab.nodes)
 
 

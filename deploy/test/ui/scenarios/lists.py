@@ -1,11 +1,11 @@
 """Search, filters and paging, in the list of Services and in a large Service."""
 
-import shop
-from appearance import inspect
-from browser import BACKSPACE
-from failover.lab import differs
-from lab import scenario
-from page import NODE_ROWS, SERVICE_ROWS, by_id, service_row, state
+from deploy.harness.case import differs
+from deploy.test.ui import shop
+from deploy.test.ui.appearance import inspect
+from deploy.test.ui.browser import BACKSPACE
+from deploy.test.ui.lab import scenario
+from deploy.test.ui.page import NODE_ROWS, SERVICE_ROWS, by_id, service_row, state
 
 PAGE_SIZE = 100
 # More than one Endpoints object of Kubernetes holds.

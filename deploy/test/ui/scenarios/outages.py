@@ -3,13 +3,12 @@
 import itertools
 import signal
 
-import shop
-from appearance import inspect
-from failover.lab import differs
-from lab import ADMINISTRATOR, scenario
-from page import by_id, state
-from sandbox import BINARY
-from system import freeze
+from deploy.harness.case import differs
+from deploy.harness.sandbox import BINARY
+from deploy.test.ui import shop
+from deploy.test.ui.appearance import inspect
+from deploy.test.ui.lab import ADMINISTRATOR, scenario
+from deploy.test.ui.page import by_id, state
 
 STOREFRONT = "/services/shop/storefront"
 PAGES = ("/", "/services", "/nodes", "/nodes/node1", STOREFRONT)
@@ -84,28 +83,28 @@ def frozen_quorum(lab, page):
     lab.move_leader(leader)
     open_through(lab, page, leader)
     for node in frozen:
-        freeze(node.server.process)
+        node.server.freeze()
     expect_outage(page, "a leader without followers is no quorum", "no-quorum", "No quorum")
     for node in frozen:
-        node.server.process.send_signal(signal.SIGCONT)
+        node.server.resume()
     expect_live(lab, page, "the page recovers when the servers continue")
 
 
 def frozen_server(lab, page):
     used = lab.nodes[0]
     ui = open_through(lab, page, used)
-    freeze(used.server.process)
+    used.server.freeze()
     expect_live(lab, page, "the page leaves a frozen server")
-    used.server.process.send_signal(signal.SIGCONT)
+    used.server.resume()
     page.expect_clean("during outages of the servers")
     return ui
 
 
 def lost_process(lab, page, ui):
     lost = "Lost the connection to fairlead ui"
-    freeze(ui.process)
+    ui.process.freeze()
     expect_outage(page, "a frozen process is obvious", "stopped", lost)
-    ui.process.send_signal(signal.SIGCONT)
+    ui.process.resume()
     expect_live(lab, page, "the page recovers when the process continues")
     lab.expect("SIGTERM ends the process while a page is open", differs(ui.stop(signal.SIGTERM), 0))
     expect_outage(page, "a stopped process is obvious", "stopped", lost)

@@ -3,13 +3,13 @@
 import re
 from pathlib import Path
 
-import shop
-from appearance import inspect, save_top
-from browser import ENTER, TAB
-from cluster import workloads_directory
-from failover.lab import differs
-from lab import ADMINISTRATOR, scenario
-from page import SERVICE_ROWS, by_id, endpoint, service_row, state
+from deploy.harness.case import differs
+from deploy.harness.objects import workloads_directory
+from deploy.test.ui import shop
+from deploy.test.ui.appearance import inspect, save_top
+from deploy.test.ui.browser import ENTER, TAB
+from deploy.test.ui.lab import ADMINISTRATOR, scenario
+from deploy.test.ui.page import SERVICE_ROWS, by_id, endpoint, service_row, state
 
 STOREFRONT = "/services/shop/storefront"
 MAX_TAB_STOPS = 60

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Tests Fairlead's DNS with real resolvers, proxies and container engines. Needs root.
 
-Every scenario runs in a sandbox of the host profiles (../hosts), with its own network, /etc and upstream name server.
+Every scenario runs in a sandbox, with its own network, /etc and upstream name server.
 """
 
 import shutil
@@ -9,20 +8,16 @@ import subprocess
 import sys
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.dont_write_bytecode = True
-# First, so that `run` is the host profiles' module and not this file.
-sys.path.insert(0, str(HERE.parent / "hosts"))
+from deploy.harness.runner import Runner
+from deploy.harness.system import DEPLOY
+from deploy.test.dns import scenarios  # noqa: F401 - registers the scenarios
+from deploy.test.dns.lab import SUITE
 
-import scenario_runner  # noqa: E402
-import scenarios  # noqa: E402, F401 - registers the scenarios
-from lab import SCENARIOS  # noqa: E402
-from run import DEPLOY  # noqa: E402
+HERE = Path(__file__).resolve().parent
 
 
 def build_tools(directory, _scenarios):
-    """Fills the directory that each sandbox mounts as `lab.TOOLS_ROOT`."""
-    directory.chmod(0o755)
+    """Fills the directory that each sandbox mounts as TOOLS_ROOT."""
     (directory / "bin").mkdir()
     for library, compiler in (("glibc", ["gcc"]), ("musl", ["musl-gcc", "-static"])):
         program = directory / f"bin/lookup-{library}"
@@ -33,4 +28,6 @@ def build_tools(directory, _scenarios):
 
 
 if __name__ == "__main__":
-    sys.exit(scenario_runner.main(__doc__, SCENARIOS, build_tools))
+    runner = Runner(SUITE, __doc__)
+    runner.parse_arguments()
+    sys.exit(runner.run(build_tools))

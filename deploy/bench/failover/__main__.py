@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures what clients notice of failures, next to HAProxy and keepalived, in private network namespaces. Needs root.
 
 A missed target is only reported. See docs/benchmarks.md.
@@ -10,26 +9,20 @@ import subprocess
 import sys
 import time
 from functools import partial
-from pathlib import Path
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-
-import cost  # noqa: E402
-import faults  # noqa: E402
-import rack  # noqa: E402
-import switchover  # noqa: E402
-from figures import Figures  # noqa: E402
-from lab import run  # noqa: E402
-from launcher import between, check_machine, executable, launch, list_of  # noqa: E402
-from testbed import RATE, TIMEOUT_SECONDS, Testbed  # noqa: E402
+from deploy.bench.failover import cost, faults, rack, switchover
+from deploy.bench.failover.testbed import RATE, TIMEOUT_SECONDS, Testbed
+from deploy.bench.lib.figures import Figures
+from deploy.bench.lib.lab import output_of
+from deploy.harness.arguments import between, check_machine, executable, list_of, new_parser
+from deploy.harness.launcher import launch
 
 TOOLS = ("haproxy", "iptables", "keepalived", "nft", "patroni", "redis-sentinel")
 ROWS = [*faults.TRIALS, *switchover.DATABASES, "probes", "rack", "cost"]
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = new_parser(__doc__)
     add = parser.add_argument
     add("binary", type=executable, help="the fairlead binary, built in release mode")
     add("--rows", type=partial(list_of, ROWS), default=ROWS, help=f"default: {','.join(ROWS)}")
@@ -43,13 +36,13 @@ def parse_arguments() -> argparse.Namespace:
     return arguments
 
 
-def benchmark(arguments: argparse.Namespace, work: Path) -> None:
+def benchmark(arguments: argparse.Namespace) -> None:
     started = time.monotonic()
 
     def announce(step: str) -> None:
         print(f"{step}, after {time.monotonic() - started:.0f} s", file=sys.stderr)
 
-    testbed = Testbed(work, arguments.binary, arguments.mode)
+    testbed = Testbed(arguments.binary, arguments.mode)
     figures = Figures()
     for number in range(arguments.rounds):
         for name, trial in faults.TRIALS.items():
@@ -73,8 +66,8 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
 
     keepalived = subprocess.run(["keepalived", "--version"], capture_output=True, text=True, check=True).stderr
     versions = [
-        run(arguments.binary, "--version").split()[:2],
-        run("haproxy", "-v").split()[:3],
+        output_of(arguments.binary, "--version").split()[:2],
+        output_of("haproxy", "-v").split()[:3],
         keepalived.split()[:2],
     ]
     print(f"== Failover: {'; '.join(map(' '.join, versions))}; mode {arguments.mode}; {os.cpu_count()} cores")
@@ -86,4 +79,4 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(launch("bench-failover", partial(benchmark, parse_arguments())))
+    sys.exit(launch(partial(benchmark, parse_arguments())))

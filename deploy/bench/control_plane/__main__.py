@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the control plane and the data path next to their peers, and as they grow, in namespaces. Needs root.
 
 Exits with 1 if a write fails or changes nothing, a healthy node is declared dead, or a figure is more than 10% worse
@@ -16,19 +15,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-
-import data_path_row  # noqa: E402
-import growth_rows  # noqa: E402
-import grpc_rows  # noqa: E402
-import kubernetes_row  # noqa: E402
-import real_node_rows  # noqa: E402
-import soak_row  # noqa: E402
-from figures import Figure, Figures, fail_if_regressed  # noqa: E402
-from lab import Lab, run  # noqa: E402
-from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
-from stack import Bench  # noqa: E402
+from deploy.bench.control_plane import data_path_row, growth_rows, grpc_rows, kubernetes_row, real_node_rows, soak_row
+from deploy.bench.control_plane.stack import Bench
+from deploy.bench.lib.figures import Figure, Figures, fail_if_regressed
+from deploy.bench.lib.lab import Lab, output_of
+from deploy.harness.arguments import between, check_machine, executable, list_of, new_parser
+from deploy.harness.downloads import conda_program
+from deploy.harness.launcher import launch
 
 TOOLS = ("curl", "etcd", "haproxy", "nft", "openssl", "taskset")
 GROWTH = ["large-service", "services", *growth_rows.DIMENSIONS]
@@ -53,7 +46,7 @@ def examples_directory(text: str) -> Path:
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = new_parser(__doc__)
     add = parser.add_argument
     add("binary", type=executable, help="the fairlead binary, built in release mode")
     add("examples", type=examples_directory, help="the directory with the examples control_plane, load and path_cost")
@@ -119,13 +112,17 @@ def compare(bench: Bench, baseline: Path, row: Callable[[Bench, Figures], None],
     return regressed
 
 
-def benchmark(arguments: argparse.Namespace, work: Path) -> None:
+def benchmark(arguments: argparse.Namespace) -> None:
     # Each simulated agent has a socket.
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     options = (arguments.rounds, arguments.seconds, arguments.clients, arguments.profile)
-    bench = Bench(Lab(work), arguments.binary, arguments.examples, *options, time.monotonic())
-    programs = [arguments.binary, "etcd", *([conda_program("kube-apiserver")] if arguments.kubernetes else [])]
-    versions = "; ".join(run(program, "--version").splitlines()[0] for program in programs)
+    bench = Bench(Lab(), arguments.binary, arguments.examples, *options, time.monotonic())
+    programs = [
+        arguments.binary,
+        "etcd",
+        *([conda_program("kubernetes", "kube-apiserver")] if arguments.kubernetes else []),
+    ]
+    versions = "; ".join(output_of(program, "--version").splitlines()[0] for program in programs)
     print(f"== Control plane: {versions}; {os.cpu_count()} cores")
     print("Fairlead has three servers (one in the soak) with TLS and default settings; etcd has no TLS.")
     print("CPU is summed over the servers. A ratio is Fairlead's figure divided by the other.", flush=True)
@@ -146,4 +143,4 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
 
 if __name__ == "__main__":
     parsed = parse_arguments()
-    sys.exit(launch("bench", partial(benchmark, parsed), conda="kubernetes" if parsed.kubernetes else None))
+    sys.exit(launch(partial(benchmark, parsed), conda="kubernetes" if parsed.kubernetes else None))

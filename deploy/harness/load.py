@@ -1,4 +1,4 @@
-"""Clients of backend.py: a steady stream of new connections, and single connections that stay open."""
+"""A backend and its clients: a steady stream of new connections, and single connections that stay open."""
 
 import collections
 import errno
@@ -11,12 +11,12 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from daemons import Daemon
-from network import family_of, with_port
-from sandbox import WORK
-from system import Failure, wait_for
+from deploy.harness.namespaces import WORK
+from deploy.harness.network import Host, family_of, with_port
+from deploy.harness.process import Process
+from deploy.harness.system import Failure, wait_for
 
-CLIENT = Path(__file__).resolve().with_name("client.py")
+PROGRAMS = Path(__file__).resolve().with_name("programs")
 # Far less than the grace period, so a connection that waits for a lease to expire fails.
 TIMEOUT_SECONDS = 20
 
@@ -35,35 +35,52 @@ class Attempt:
     error: str | None
 
 
+def backend_process(host: Host, *ports: int) -> Process:
+    """Returns a server that answers with the host's name, not yet started."""
+    return Process(f"backend-{host.name}", *host.command(sys.executable, PROGRAMS / "backend.py", host.name, *ports))
+
+
+def burst(host: Host, address: str, port: int, rate: int, seconds: float, timeout: float) -> list[Attempt]:
+    """Opens `rate` connections per second for a while, and returns them."""
+    return _parse(host.run(*_client(address, port, rate, timeout), f"--seconds={seconds}").stdout)
+
+
+def _client(address: str, port: int, rate: int, timeout: float) -> list[object]:
+    return [sys.executable, PROGRAMS / "client.py", address, port, f"--rate={rate}", f"--timeout={timeout}"]
+
+
+def _parse(output: str) -> list[Attempt]:
+    # The last line may be incomplete.
+    return [Attempt(**json.loads(line)) for line in output.split("\n")[:-1]]
+
+
 class Load:
-    def __init__(self, host, address, port, rate):
+    """Opens `rate` connections per second until it is stopped."""
+
+    def __init__(self, host: Host, address: str, port: int, rate: int, timeout: float = TIMEOUT_SECONDS) -> None:
         self.name = f"{host.name} -> {with_port(address, port)}"
         self._output = WORK / f"load-{next(_numbers)}.jsonl"
-        self._output.touch()
-        command = [sys.executable, CLIENT, address, port, f"--rate={rate}", f"--timeout={TIMEOUT_SECONDS}"]
-        self._client = Daemon(self._output.stem, "sh", "-c", f'exec "$@" > {self._output}', "sh", *command)
-        with host.entered():
-            self._client.start()
+        command = host.command(*_client(address, port, rate, timeout))
+        self.client = Process(self._output.stem, *command, stdout=self._output).start()
 
-    def attempts(self, since=0):
+    def attempts(self, since: float = 0) -> list[Attempt]:
         """Returns the finished connections that were opened after `since`, in the order of opening."""
-        # The last line may be incomplete.
-        attempts = (Attempt(**json.loads(line)) for line in self._output.read_text().split("\n")[:-1])
+        attempts = _parse(self._output.read_text())
         return sorted((attempt for attempt in attempts if attempt.started >= since), key=lambda a: a.started)
 
-    def next(self, count):
+    def next(self, count: int) -> list[Attempt]:
         """Waits until `count` connections that are opened from now on have finished, and returns them."""
         now = time.monotonic()
         wait_for(f"{count} connections {self.name}", lambda: len(self.attempts(now)) >= count)
         return self.attempts(now)
 
-    def stop(self):
+    def stop(self) -> None:
         """Returns when every connection has finished."""
-        if self._client.process.returncode is None:
-            self._client.stop()
+        if self.client.is_started:
+            self.client.stop()
 
 
-def describe_failures(load, attempts):
+def describe_failures(load: Load, attempts: list[Attempt]) -> list[str]:
     """Returns one line for each kind of failure among `attempts`."""
     origin = load.attempts()[0].started
     kinds = collections.defaultdict(list)
@@ -82,24 +99,24 @@ class Sampler:
     It gives up before a SYN is retransmitted, so each attempt shows the state of the path at one moment.
     """
 
-    def __init__(self, host, address, port):
+    def __init__(self, host: Host, address: str, port: int) -> None:
         self.name = f"{host.name} -> {with_port(address, port)}"
-        self._attempts = []
+        self._attempts: list[Attempt] = []
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(host, address, port), daemon=True)
         self._thread.start()
 
-    def attempts(self, since=0):
+    def attempts(self, since: float = 0) -> list[Attempt]:
         return [attempt for attempt in self._attempts if attempt.started >= since]
 
-    def streak(self, since):
+    def streak(self, since: float) -> list[Attempt]:
         """Returns the attempts that have succeeded since the last failure."""
         return list(itertools.takewhile(lambda attempt: not attempt.error, reversed(self.attempts(since))))[::-1]
 
-    def stop(self):
+    def stop(self) -> None:
         self._stopped.set()
 
-    def _run(self, host, address, port):
+    def _run(self, host: Host, address: str, port: int) -> None:
         with host.entered():
             while not self._stopped.wait(0.1):
                 started, connected, backend, error = time.monotonic(), False, None, None
@@ -112,14 +129,16 @@ class Sampler:
                         backend = connection.recv(512).decode().partition(" ")[0]
                     error = None if backend else "closed without an answer"
                 except OSError as failure:
-                    error = errno.errorcode.get(failure.errno, "timeout")
+                    error = errno.errorcode.get(failure.errno or 0, "timeout")
                 self._attempts.append(Attempt(started, time.monotonic(), connected, backend, None, error))
 
 
 class Connection:
     """An established connection. With `backend`, it connects again until it reaches that one."""
 
-    def __init__(self, host, address, port, backend=None, connect_seconds=TIMEOUT_SECONDS):
+    def __init__(
+        self, host: Host, address: str, port: int, backend: str | None = None, connect_seconds: float = TIMEOUT_SECONDS
+    ) -> None:
         for _ in range(100):
             self._socket = host.socket(family_of(address), socket.SOCK_STREAM)
             self._socket.settimeout(connect_seconds)
@@ -130,7 +149,7 @@ class Connection:
             self._socket.close()
         raise Failure(f"no connection from {host.name} to {address} reached {backend}")
 
-    def problems(self):
+    def problems(self) -> list[str]:
         # After an outage, retransmissions are far apart.
         self._socket.settimeout(60)
         try:
@@ -139,6 +158,6 @@ class Connection:
             return [f"the connection to {self.backend} broke: {error}"]
         return [] if answer == self.backend else [f"the connection to {self.backend} was closed"]
 
-    def _ask(self):
+    def _ask(self) -> str:
         self._socket.sendall(b"request\n")
         return self._socket.recv(512).decode().partition(" ")[0]

@@ -7,8 +7,8 @@ import contextlib
 import socket
 
 
-async def serve(name, ports):
-    async def answer(reader, writer):
+async def serve(name: str, ports: list[int]) -> None:
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError), contextlib.closing(writer):
             while await reader.readline():
                 source = writer.get_extra_info("peername")[0].removeprefix("::ffff:")

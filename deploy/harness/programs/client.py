@@ -14,9 +14,10 @@ import socket
 import time
 
 
-async def request(address, port, timeout):
+async def request(address: str, port: int, timeout: float) -> None:
     loop = asyncio.get_running_loop()
-    result = {"started": time.monotonic(), "connected": False, "backend": None, "source": None, "error": None}
+    result: dict[str, object] = dict.fromkeys(("backend", "source", "error"))
+    result.update(started=time.monotonic(), connected=False)
     try:
         with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as connection:
             connection.setblocking(False)
@@ -35,7 +36,7 @@ async def request(address, port, timeout):
     print(json.dumps(result | {"ended": time.monotonic()}), flush=True)
 
 
-async def run(arguments):
+async def run(arguments: argparse.Namespace) -> None:
     stopped = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stopped.set)
     due = time.monotonic()

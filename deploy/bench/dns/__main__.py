@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures Fairlead's DNS with dnsperf, next to CoreDNS and Knot, in private network namespaces. Needs root.
 
 Exits with 1 if an answer is wrong, stale or lost, or a figure is more than 10% worse than that of --baseline.
@@ -12,19 +11,18 @@ import time
 from functools import partial
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-
-import dataset  # noqa: E402
-import peers  # noqa: E402
-import rows  # noqa: E402
-import short_name  # noqa: E402
-from dns_cluster import DnsCluster  # noqa: E402
-from figures import fail_if_regressed  # noqa: E402
-from lab import BenchError, Lab, Process, idle_cpu, run  # noqa: E402
-from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
-from measure import Load, Resolver, check_answers, measure  # noqa: E402
-from pinned_lab import PinnedLab  # noqa: E402
+from deploy.bench.dns import dataset, peers, rows, short_name
+from deploy.bench.dns.dns_cluster import DnsCluster
+from deploy.bench.dns.measure import Load, Resolver, check_answers, measure
+from deploy.bench.dns.pinned_lab import PinnedLab
+from deploy.bench.lib.figures import fail_if_regressed
+from deploy.bench.lib.lab import Lab, output_of
+from deploy.bench.lib.usage import idle_cpu
+from deploy.harness.arguments import between, check_machine, executable, list_of, new_parser
+from deploy.harness.downloads import conda_program
+from deploy.harness.launcher import launch
+from deploy.harness.process import Process, started_processes, wait_until
+from deploy.harness.system import Failure
 
 TOOLS = ("dig", "dnsperf", "knotd", "nft", "taskset")
 WARM_UP_SECONDS = 0.3
@@ -36,7 +34,7 @@ Resolvers = dict[tuple[str, str], Resolver]
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = new_parser(__doc__)
     add = parser.add_argument
     add("binary", type=executable, help="the fairlead binary, built in release mode")
     add("--baseline", type=executable, metavar="BINARY", help="an earlier release to compare the rows with")
@@ -84,7 +82,7 @@ def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[s
         on_node = place == "agent"
         if (place, "CoreDNS") in needed:
             resolvers[place, "CoreDNS"] = peers.start_coredns(
-                lab, host, on_node, conda_program("coredns"), cluster.kubeconfig
+                lab, host, on_node, conda_program("coredns", "coredns"), cluster.kubeconfig
             )
         if (place, "Knot") in needed:
             resolvers[place, "Knot"] = peers.start_knot(lab, host, on_node, dataset.zone_file(arguments.services))
@@ -95,22 +93,23 @@ def start_resolvers(lab: Lab, arguments: argparse.Namespace, needed: set[tuple[s
             agent = each.add_agent(f"forwarding-{number}", local=False, upstream=upstream.address)
             resolvers["agent", f"{prefix}forwarding"] = agent
         agent = resolvers["agent", "forwarding"]
-        coredns = peers.start_forwarding_coredns(lab, agent.host, conda_program("coredns"), upstream.address)
+        coredns = peers.start_forwarding_coredns(lab, agent.host, conda_program("coredns", "coredns"), upstream.address)
         resolvers |= {("agent", "CoreDNS forward"): coredns, UPSTREAM: upstream}
     return {key: resolver for key, resolver in resolvers.items() if key in needed}
 
 
-def wait_until_quiet(lab: Lab) -> None:
+def wait_until_quiet() -> None:
     """Waits until the work that follows loading, such as flushes and rule programming, has ended."""
+    processes = started_processes()
 
     def check() -> None:
-        if (used := idle_cpu({"all": lab.processes}, 1)["all"]) > IDLE_MICROS_PER_PROCESS * len(lab.processes):
-            raise BenchError(f"the idle processes use {used / 1e6:.0%} of a core")
+        if (used := idle_cpu({"all": processes}, 1)["all"]) > IDLE_MICROS_PER_PROCESS * len(processes):
+            raise Failure(f"the idle processes use {used / 1e6:.0%} of a core")
 
-    lab.wait_until(check)
+    wait_until(check)
 
 
-def benchmark(arguments: argparse.Namespace, work: Path) -> None:
+def benchmark(arguments: argparse.Namespace) -> None:
     started = time.monotonic()
     addresses = dataset.address_queries(arguments.services)
     loads = {
@@ -122,7 +121,7 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
         "srv-udp": Load(dataset.srv_queries(tcp=False)),
     }
     cases = rows.cases(arguments.rows, bool(arguments.baseline))
-    lab = PinnedLab(work)
+    lab = PinnedLab()
     print(f"loading {arguments.services:,} Services", file=sys.stderr)
     needed = {(case.place, case.program) for case in cases}
     needed |= {("agent", "forwarding"), UPSTREAM} if arguments.short_name else set()
@@ -130,8 +129,8 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     upstream = resolvers.pop(UPSTREAM, None)
     runs = [(case, resolvers[case.place, case.program], loads[case.load]) for case in cases]
     for _, resolver, load in runs:
-        lab.wait_until(partial(check_answers, resolver, load.queries))
-    wait_until_quiet(lab)
+        wait_until(partial(check_answers, resolver, load.queries))
+    wait_until_quiet()
     for (_, program), resolver in resolvers.items():
         measure(lab, resolver, loads["cached" if "forward" in program else "throughput"], WARM_UP_SECONDS)
 
@@ -145,7 +144,7 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
         check_answers(resolver, load.queries)
     short_names = []
     if upstream:
-        short_names = short_name.compare(lab, resolvers["agent", "forwarding"], upstream, arguments.rounds)
+        short_names = short_name.compare(resolvers["agent", "forwarding"], upstream, arguments.rounds)
     groups: dict[str, list[Process]] = {
         "Fairlead" if program in ("linearizable", "local", "forwarding") else program: resolver.charged
         for (_, program), resolver in resolvers.items()
@@ -153,9 +152,9 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
     idle = idle_cpu(groups, arguments.seconds)
 
     versions = [
-        run(arguments.binary, "--version"),
-        run(conda_program("coredns"), "-version"),
-        run("knotd", "--version"),
+        output_of(arguments.binary, "--version"),
+        output_of(conda_program("coredns", "coredns"), "-version"),
+        output_of("knotd", "--version"),
     ]
     print(f"== DNS: {'; '.join(version.splitlines()[0] for version in versions)}; {os.cpu_count()} cores")
     print(f"{arguments.services:,} Services, median of {arguments.rounds} runs of {arguments.seconds} s")
@@ -174,4 +173,4 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(launch("bench-dns", partial(benchmark, parse_arguments()), conda="coredns"))
+    sys.exit(launch(partial(benchmark, parse_arguments()), conda="coredns"))

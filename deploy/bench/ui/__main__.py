@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures `fairlead ui` in headless Chromium, next to kubectl, in private network namespaces. Needs root.
 
 Exits with 1 if a write fails or a page does not show it. A missed target is only reported. See docs/benchmarks.md.
@@ -12,27 +11,25 @@ import time
 from functools import partial
 from pathlib import Path
 
-sys.dont_write_bytecode = True
-BENCH = Path(__file__).resolve().parents[1]
-sys.path += [str(BENCH / "lib"), str(BENCH / "control_plane"), str(BENCH.parents[1])]
-
-import ui_cases  # noqa: E402
-from figures import Figures  # noqa: E402
-from kubectl_peer import KUBECTL  # noqa: E402
-from lab import BenchError, Lab, run  # noqa: E402
-from launcher import between, check_machine, conda_program, executable, launch, list_of  # noqa: E402
-from page_probe import Probe  # noqa: E402
-from stack import Bench, FairleadStack  # noqa: E402
-from ui_timings import WRITE_CLIENTS, CaseRun, Options  # noqa: E402
-
-from deploy.test.ui.browser import Browser, BrowserError  # noqa: E402
+from deploy.bench.control_plane.stack import Bench, FairleadStack
+from deploy.bench.lib.figures import Figures
+from deploy.bench.lib.lab import Lab, output_of
+from deploy.bench.ui import ui_cases
+from deploy.bench.ui.kubectl_peer import KUBECTL
+from deploy.bench.ui.page_probe import Probe
+from deploy.bench.ui.ui_timings import WRITE_CLIENTS, CaseRun, Options
+from deploy.harness.arguments import between, check_machine, executable, list_of, new_parser
+from deploy.harness.downloads import conda_program
+from deploy.harness.launcher import launch
+from deploy.harness.system import Failure
+from deploy.test.ui.browser import Browser, BrowserError
 
 TOOLS = ("chromedriver", "chromium", "nft")
 ROWS = ["services", "large-service"]
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = new_parser(__doc__)
     add, size = parser.add_argument, partial(between, 2, 60_000)
     add("binary", type=executable, help="the fairlead binary, built in release mode")
     add("--rows", type=partial(list_of, ROWS), default=ROWS, help=f"default: {','.join(ROWS)}")
@@ -55,25 +52,25 @@ def parse_arguments() -> argparse.Namespace:
 def measure(bench: Bench, case: ui_cases.Case, options: Options) -> Figures:
     stack, figures = FairleadStack(bench), Figures()
     # Without this directory, the pages would show the node as failing.
-    (stack.cluster.directory / "no-workloads").mkdir()
+    stack.cluster.no_workloads.mkdir()
     stack.start_proxy()
     try:
         with Browser() as browser:
             CaseRun(stack, Probe(browser), case, options, figures).run()
     except BrowserError as error:
-        raise BenchError(str(error)) from error
+        raise Failure(str(error)) from error
     bench.lab.clear()
     return figures
 
 
-def benchmark(arguments: argparse.Namespace, work: Path) -> None:
+def benchmark(arguments: argparse.Namespace) -> None:
     # Nothing here runs the Rust examples, or repeats writes for a length of time.
-    bench = Bench(Lab(work), arguments.binary, Path(os.devnull), 1, 0, WRITE_CLIENTS, None, time.monotonic())
+    bench = Bench(Lab(), arguments.binary, Path(os.devnull), 1, 0, WRITE_CLIENTS, None, time.monotonic())
     # The lab's /run is private, so the browser's profile disappears with it, even after an interruption.
     tempfile.tempdir = "/run"
     commands = [(arguments.binary, "--version"), ("chromium", "--version")]
-    versions = [run(*command).strip() for command in commands]
-    versions.append(f"kubectl {run(conda_program(KUBECTL), 'version', '--client').split()[2]}")
+    versions = [output_of(*command).strip() for command in commands]
+    versions.append(f"kubectl {output_of(conda_program(KUBECTL, KUBECTL), 'version', '--client').split()[2]}")
     print(f"== Web page: {'; '.join(versions)}; {os.cpu_count()} cores")
     print("Three servers with TLS and one agent share the cores with the browser. A timing is the median, with the")
     print("best and the worst sample; a target is met if the worst meets it.")
@@ -90,4 +87,4 @@ def benchmark(arguments: argparse.Namespace, work: Path) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(launch("bench-ui", partial(benchmark, parse_arguments()), conda=KUBECTL))
+    sys.exit(launch(partial(benchmark, parse_arguments()), conda=KUBECTL))

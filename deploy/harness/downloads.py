@@ -1,0 +1,49 @@
+"""Programs from conda-forge and from other Debian releases. The first call for each must be outside the namespaces."""
+
+import functools
+import subprocess
+import sys
+from pathlib import Path
+
+from deploy.harness.system import DEPLOY
+
+# Debian unstable changes daily and may need an archive key that this system does not have.
+OPTIONAL_SUITES = {"unstable"}
+ENGINE_PACKAGES = ("docker.io", "docker-cli", "podman", "netavark", "runc")
+
+
+@functools.cache
+def conda_prefix(pins: str) -> Path:
+    """Installs the packages of deploy/build/conda/PINS.txt, once."""
+    return _fetch("conda.sh", pins) or sys.exit(f"error: could not install {pins}")
+
+
+def conda_program(pins: str, name: str) -> Path:
+    return conda_prefix(pins) / "bin" / name
+
+
+@functools.cache
+def debian_engines(suite: str) -> Path | None:
+    """Returns the container engines of a Debian release, as the tools of a sandbox."""
+    return _from_debian("engines", suite, "unpack-suite.sh", "engines", suite, *ENGINE_PACKAGES)
+
+
+@functools.cache
+def debian_nft(suite: str) -> Path | None:
+    """Returns the nft of a Debian release, as the tools of a sandbox."""
+    if not (directory := _from_debian("nft", suite, "newer-nft.sh", suite)):
+        return None
+    print(f"Debian {suite}: {subprocess.check_output([directory / 'nft', '--version'], text=True).strip()}")
+    return directory.parent
+
+
+def _from_debian(what: str, suite: str, script: str, *arguments: str) -> Path | None:
+    if not (directory := _fetch(script, *arguments)) and suite not in OPTIONAL_SUITES:
+        sys.exit(f"error: could not fetch {what} from Debian {suite}")
+    return directory
+
+
+def _fetch(script: str, *arguments: str) -> Path | None:
+    """Returns the directory that a script in deploy/build prints, or None if it fails."""
+    done = subprocess.run([DEPLOY / "build" / script, *arguments], stdout=subprocess.PIPE, text=True, check=False)
+    return Path(done.stdout.strip()) if done.returncode == 0 else None

@@ -1,0 +1,61 @@
+"""The scenarios of a suite, and where each of them can run."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, TypeVar
+
+from deploy.harness.case import Case
+
+MODES = ("nftables", "iptables", "ipvs")
+NO_NFTABLES = {"ipvs": "the user-mode kernel that provides IPVS has no nftables address families"}
+
+Function = TypeVar("Function", bound=Callable[..., None])
+
+
+@dataclass(frozen=True)
+class Download:
+    """Tools for one scenario's sandbox. If `fetch` returns None, the scenario is reported as not run."""
+
+    description: str
+    fetch: Callable[[], Path | None]
+
+
+@dataclass(frozen=True)
+class Scenario:
+    summary: str
+    # Takes the suite's type of Case.
+    run: Callable[[Any], None]
+    modes: Sequence[str] = MODES
+    # The modes that --short runs.
+    short: Sequence[str] = ()
+    # Makes --short say that it has left the scenario out.
+    slow: bool = False
+    # {mode: reason} for the modes in which it cannot run.
+    excluded: Mapping[str, str] = field(default_factory=dict)
+    # The modes that run in another kernel, and the script in deploy/vm that starts it.
+    vm_modes: Sequence[str] = ("ipvs",)
+    vm_script: str = "run.sh"
+    download: Download | None = None
+
+
+@dataclass
+class Suite:
+    case_type: type[Case]
+    # Whether the report ends with a table of scenarios and modes.
+    has_table: bool = False
+    scenarios: dict[str, Scenario] = field(default_factory=dict)
+
+    def register(
+        self, name: str, summary: str, call: Callable[[Callable[..., None], Any], None], **fields: Any
+    ) -> Callable[[Function], Function]:
+        """Returns a decorator that adds a Scenario with `fields`. A function may be registered several times.
+
+        `call` gets the function and the Case, so that a suite can build its hosts first and pass other arguments.
+        """
+
+        def add(function: Function) -> Function:
+            self.scenarios[name] = Scenario(summary, lambda case: call(function, case), **fields)
+            return function
+
+        return add
