@@ -5,12 +5,12 @@ import secrets
 import socket
 import subprocess
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from case import Server, Session
+from cli.tests.differential.case import Server, Session
+from deploy.harness.system import poll, wait_for
 
 GATES = "--feature-gates=StrictIPCIDRValidation=true,RelaxedServiceNameValidation=true"
 CONTROLLERS = (
@@ -25,13 +25,14 @@ def free_port() -> int:
 
 
 def wait_until_ready(server: Server, process: subprocess.Popen[bytes], log: Path) -> None:
-    deadline = time.monotonic() + START_SECONDS
-    while process.poll() is None and time.monotonic() < deadline:
+    def is_ready() -> bool:
         with suppress(OSError):
-            if Session(server, "default").call("GET", "/readyz").ok:
-                return
-        time.sleep(0.5)
-    raise RuntimeError(f"kube-apiserver did not become ready:\n{log.read_text()[-3000:]}")
+            return Session(server, "default").call("GET", "/readyz").ok
+        return False
+
+    poll(lambda: process.poll() is None and not is_ready(), START_SECONDS)
+    if not is_ready():
+        raise RuntimeError(f"kube-apiserver did not become ready:\n{log.read_text()[-3000:]}")
 
 
 def kubeconfig(server: Server) -> str:
@@ -88,8 +89,4 @@ def kubernetes(programs: Path, service_cidrs: str) -> Iterator[Server]:
 def wait_for_controllers(session: Session) -> None:
     service = {"metadata": {"name": "ready"}, "spec": {"clusterIP": "None", "selector": {"app": "ready"}}}
     session.must("POST", "services", service)
-    deadline = time.monotonic() + START_SECONDS
-    while not session.must("GET", "endpointslices")["items"]:
-        if time.monotonic() > deadline:
-            raise RuntimeError("kube-controller-manager created no EndpointSlice")
-        time.sleep(0.5)
+    wait_for("an EndpointSlice", lambda: session.must("GET", "endpointslices")["items"], START_SECONDS)

@@ -1,6 +1,6 @@
 """Reduces Endpoints and EndpointSlices to what their consumers read, whatever the names, order and grouping."""
 
-from case import Json, Mismatch, Session, compact
+from cli.tests.differential.case import Json, Mismatch, Session, compact
 
 SERVICE_LABEL = "kubernetes.io/service-name"
 

@@ -1,7 +1,7 @@
 """The deliberate differences in the cases about the record kinds. docs/differences.md describes each."""
 
-from case import Difference, Json
-from service_differences import accepted, difference, fields, invalid
+from cli.tests.differential.case import Difference, Json
+from cli.tests.differential.service_differences import accepted, difference, fields, invalid
 
 # The fields of a response that may differ, by the name of the difference and the kinds that show it.
 VARYING: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {

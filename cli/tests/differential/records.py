@@ -3,7 +3,7 @@
 import copy
 from dataclasses import dataclass
 
-from case import Json, Session
+from cli.tests.differential.case import Json, Session
 
 RBAC = "rbac.authorization.k8s.io"
 LABELS = {"app": "web"}

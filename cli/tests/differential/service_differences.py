@@ -4,7 +4,7 @@ import re
 from collections.abc import Callable
 from http import HTTPStatus
 
-from case import Difference, Json, Mismatch
+from cli.tests.differential.case import Difference, Json, Mismatch
 
 NEWER_WARNINGS = ("spec.externalIPs", "spec.trafficDistribution")
 ADDRESS_FIELDS = re.compile(r"spec\.(clusterIPs?|ipFamilyPolicy)(\[\d\])?")

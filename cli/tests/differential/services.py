@@ -2,7 +2,7 @@
 
 import ipaddress
 
-from case import Json
+from cli.tests.differential.case import Json
 
 # Both servers allocate automatically only above these, so a recording can show which requested values are kept.
 IPV4, OTHER_IPV4, IPV6, OTHER_IPV6 = "10.96.0.50", "10.96.0.51", "fd00:96::50", "fd00:96::51"

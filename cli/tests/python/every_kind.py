@@ -1,7 +1,7 @@
 """Writes, lists and watches every kind in API discovery with the official Python client.
 
 The client's models are generated from Kubernetes' schema, and reject a response that lacks a required field. The server
-must have a node, a1, with one workload. `records` is the differential test's module.
+must have a node, a1, with one workload. PYTHONPATH must be the repository's root.
 
 Usage: every_kind.py KUBECONFIG
 """
@@ -14,9 +14,10 @@ from dataclasses import dataclass
 from functools import partial, wraps
 from typing import Any
 
-import records
 from kubernetes import client, config, watch
 from kubernetes.client.exceptions import ApiException
+
+from cli.tests.differential import records
 
 NAMESPACE = "default"
 NAME = "sample"

@@ -4,8 +4,8 @@ import random
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session, compact
-from endpoint_views import note_generated, only_in
+from cli.tests.differential.case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session, compact
+from cli.tests.differential.endpoint_views import note_generated, only_in
 
 HTTP, DNS = {"name": "http", "containerPort": 8080}, {"name": "dns", "containerPort": 5353, "protocol": "UDP"}
 # Pods are described by a name here, so that a case's name can show them all.

@@ -5,8 +5,14 @@ from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
-from case import Case, Difference, Json, Mismatch, Response, Session, compact
-from endpoint_views import is_accepted_with_warning, is_invalid, note_generated, only_in, subset_rows
+from cli.tests.differential.case import Case, Difference, Json, Mismatch, Response, Session, compact
+from cli.tests.differential.endpoint_views import (
+    is_accepted_with_warning,
+    is_invalid,
+    note_generated,
+    only_in,
+    subset_rows,
+)
 
 A, B, V6 = {"ip": "10.1.0.1"}, {"ip": "10.1.0.2"}, {"ip": "fd00:1::1"}
 HTTP, DNS = {"name": "http", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from functools import partial
 from urllib.parse import urlencode
 
-from case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session
+from cli.tests.differential.case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session
 
 LABELS = {"a": {"app": "web", "n": "1"}, "b": {"app": "db", "n": "10"}, "c": {"app": "", "x.io/in": "in"}, "d": {}}
 LABEL_SELECTORS = [

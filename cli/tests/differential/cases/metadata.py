@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, Case, Json, Session, compact
-from service_differences import METADATA
-from services import PORT, merged, service
+from cli.tests.differential.case import MERGE_PATCH, Case, Json, Session, compact
+from cli.tests.differential.service_differences import METADATA
+from cli.tests.differential.services import PORT, merged, service
 
 # Headless, because kube-apiserver tries every address of the range for a Service whose name is empty or has a "/".
 SPEC = {"clusterIP": "None", "ports": PORT}

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, STRATEGIC_PATCH, Case, Json, Session, compact
-from record_differences import RECORDS
-from records import KINDS, LABELS, RBAC, edited, leaves
-from services import changes
+from cli.tests.differential.case import MERGE_PATCH, STRATEGIC_PATCH, Case, Json, Session, compact
+from cli.tests.differential.record_differences import RECORDS
+from cli.tests.differential.records import KINDS, LABELS, RBAC, edited, leaves
+from cli.tests.differential.services import changes
 
 SELECTORS = [
     {"matchLabels": {"a b": "c"}},

@@ -4,9 +4,9 @@ import random
 from collections.abc import Iterator
 from functools import partial
 
-from case import Case, Json, Session, compact
-from service_differences import CREATION
-from services import EXTERNAL_IPS, IPV4, IPV6, OTHER_IPV4, PORT, changes, masked, merged, service
+from cli.tests.differential.case import Case, Json, Session, compact
+from cli.tests.differential.service_differences import CREATION
+from cli.tests.differential.services import EXTERNAL_IPS, IPV4, IPV6, OTHER_IPV4, PORT, changes, masked, merged, service
 
 TYPES: dict[str, Json] = {
     "ClusterIP": {"ports": PORT},

@@ -4,9 +4,20 @@ import random
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, Case, Json, Session, compact
-from service_differences import UPDATES
-from services import EXTERNAL_IPS, IPV4, IPV6, OTHER_IPV4, OTHER_IPV6, PORT, changes, masked, merged, service
+from cli.tests.differential.case import MERGE_PATCH, Case, Json, Session, compact
+from cli.tests.differential.service_differences import UPDATES
+from cli.tests.differential.services import (
+    EXTERNAL_IPS,
+    IPV4,
+    IPV6,
+    OTHER_IPV4,
+    OTHER_IPV6,
+    PORT,
+    changes,
+    masked,
+    merged,
+    service,
+)
 
 A, B = {"name": "a", "port": 80}, {"name": "b", "port": 81}
 FIXED = {"clusterIP": IPV4, "ports": [A | {"nodePort": 30001}, B | {"nodePort": 30002}]}

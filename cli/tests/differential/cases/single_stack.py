@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, Case, Json, Session, compact
-from service_differences import SINGLE_STACK
-from services import IPV4, IPV6, PORT, changes, masked, merged, service
+from cli.tests.differential.case import MERGE_PATCH, Case, Json, Session, compact
+from cli.tests.differential.service_differences import SINGLE_STACK
+from cli.tests.differential.services import IPV4, IPV6, PORT, changes, masked, merged, service
 
 SERVICE_CIDRS = "10.96.0.0/12"
 TYPES: dict[str, Json] = {

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 from functools import partial
 
-from case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session, compact
-from endpoint_views import is_accepted_with_warning, is_invalid
+from cli.tests.differential.case import MERGE_PATCH, Case, Difference, Json, Mismatch, Session, compact
+from cli.tests.differential.endpoint_views import is_accepted_with_warning, is_invalid
 
 BASE = {"addressType": "IPv4", "endpoints": [{"addresses": ["10.1.0.1"]}], "ports": [{"port": 80}]}
 ADDRESSES = {

@@ -11,11 +11,12 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from case import MERGE_PATCH, Case, Difference, Json, Mismatch, Server, Session, compact
-from control_plane import kubernetes
+from cli.tests.differential.case import MERGE_PATCH, Case, Difference, Json, Mismatch, Server, Session, compact
+from cli.tests.differential.control_plane import kubernetes
 
 HERE = Path(__file__).resolve().parent
 DOCUMENT = HERE.parents[2] / "docs/differences.md"
+CASES = "cli.tests.differential.cases"
 MODULES = sorted(path.stem for path in (HERE / "cases").glob("*.py"))
 CONCURRENT_CASES = 16
 # The ranges for a module that does not set SERVICE_CIDRS. cli/tests/it/differential.rs starts a server for each value.
@@ -44,7 +45,7 @@ def run_case(server: Server, case: Case) -> dict[str, Json]:
 
 
 def run_module(server: Server, module: str) -> Answers:
-    cases: list[Case] = list(importlib.import_module(f"cases.{module}").cases())
+    cases: list[Case] = list(importlib.import_module(f"{CASES}.{module}").cases())
     if repeated := [name for name, count in Counter(case.name for case in cases).items() if count > 1]:
         raise ValueError(f"{module} repeats the names {repeated}")
     answers = {case.name: run_case(server, case) for case in cases if not case.concurrent}
@@ -57,7 +58,7 @@ def run_module(server: Server, module: str) -> Answers:
 
 
 def service_cidrs(module: str) -> str:
-    return getattr(importlib.import_module(f"cases.{module}"), "SERVICE_CIDRS", DUAL_STACK)
+    return getattr(importlib.import_module(f"{CASES}.{module}"), "SERVICE_CIDRS", DUAL_STACK)
 
 
 def modules_for(server: Server, modules: list[str]) -> list[str]:
@@ -118,7 +119,7 @@ def replay(server: Server, modules: list[str]) -> list[str]:
     problems = []
     seen: Counter[str] = Counter()
     for module in modules_for(server, modules):
-        differences: list[Difference] = importlib.import_module(f"cases.{module}").DIFFERENCES
+        differences: list[Difference] = importlib.import_module(f"{CASES}.{module}").DIFFERENCES
         seen.update({difference.name: 0 for difference in differences})
         recorded, actual = load(module), run_module(server, module)
         if list(recorded) != list(actual):
@@ -145,7 +146,7 @@ def replay(server: Server, modules: list[str]) -> list[str]:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser("python3 -B -m cli.tests.differential", description=__doc__)
     parser.add_argument("action", choices=["record", "replay"])
     parser.add_argument(
         "target",
